@@ -24,7 +24,8 @@ from checkpoint.sealing.charter import Seat, Spans, machine_code
 from checkpoint.sealing.keys import PrivateKey, PublicKey
 from checkpoint.storage.store import Store
 
-APPLICANT, APPROVAL = "applicant-", "approval-"
+APPLICANT = "applicant-"
+APPROVAL = "approval-"
 
 
 def spans_of(layers: Iterable[int]) -> Spans:

@@ -158,7 +158,8 @@ def missing_files(store: Store, manifest: Manifest) -> list[str]:
     For the data files of a part only the sum of their sizes is compared, because the receipt does not have the size of
     each. Where members keep the store, others may have the data files. Raises StoreError.
     """
-    found, has_data = store.files(manifest.id.folder), manifest.seal is None or not is_kept(store)
+    found = store.files(manifest.id.folder)
+    has_data = manifest.seal is None or not is_kept(store)
     problems: list[str | None] = []
     for stage in manifest.stages:
         folder = manifest.id.stage(stage.stage)

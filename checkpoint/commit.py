@@ -52,7 +52,8 @@ def finalize_stage(
     _check_coverage(f"stage {stage} of checkpoint {id.folder}", slices, indexes)
     if other := [index.writer for index in indexes if not index.is_sealed_by(seal)]:
         raise IncompleteError(f"{other[0]} has written its part of checkpoint {id.folder} for other trustees.")
-    names, size = {one.name for one in slices}, sum(one.nbytes for one in slices)
+    names = {one.name for one in slices}
+    size = sum(one.nbytes for one in slices)
     if seal is not None:
         return StageReceipt(stage, len(names), size, None, ordered)
     data = dcp_metadata(indexes)

@@ -37,7 +37,8 @@ def data_files(id: CheckpointId, stage: int, part: PartReceipt) -> list[str]:
 
 def missing_bytes(store: Store, manifest: Manifest, stages: Collection[int] | None = None) -> dict[int, int]:
     """Return how many bytes are with other members, for each of these stages that lacks any. Raises StoreError."""
-    found, missing = store.files(manifest.id.folder), {}
+    found = store.files(manifest.id.folder)
+    missing = {}
     for stage in manifest.stages:
         paths = [path for part in stage.parts for path in data_files(manifest.id, stage.stage, part)]
         if (stages is None or stage.stage in stages) and not all(path in found for path in paths):

@@ -53,11 +53,13 @@ class PartWriter:
     """
 
     def __init__(self, store: Store, place: PartPlace, sizes: WriteSizes | None = None) -> None:
-        self._store, self._place = store, place
+        self._store = store
+        self._place = place
         if store.exists(place.id.manifest):
             raise CheckpointError(f"checkpoint {place.id.folder} is complete; its files cannot be written again.")
         self._sizes = sizes or WriteSizes()
-        self._buffer, self._filled = io.BytesIO(), 0
+        self._buffer = io.BytesIO()
+        self._filled = 0
         self._free: list[io.BytesIO] = []
         """Buffers of written files, for reuse."""
         self._entries: list[Entry] = []
@@ -74,7 +76,8 @@ class PartWriter:
         """
         held = TensorSlice.of(described)
         if tuple(values.shape) != held.sizes or str(values.dtype) != f"torch.{held.dtype}":
-            found, expected = f"{values.dtype} of {tuple(values.shape)}", f"torch.{held.dtype} of {held.sizes}"
+            found = f"{values.dtype} of {tuple(values.shape)}"
+            expected = f"torch.{held.dtype} of {held.sizes}"
             raise ValueError(f"tensor {held.name!r} is {found} instead of {expected}.")
         if not all_finite(values):
             raise DivergedError(held.name)
@@ -110,7 +113,9 @@ class PartWriter:
         return PartReceipt(place.part, place.parts, place.writer, record, len(self._done), size)
 
     def _index(self) -> PartIndex:
-        place, files, entries = self._place, tuple(self._done), tuple(self._entries)
+        place = self._place
+        files = tuple(self._done)
+        entries = tuple(self._entries)
         return PartIndex(place.stage, place.part, place.parts, place.writer, self._sizes.block_bytes, files, entries)
 
     def abort(self) -> None:
@@ -120,7 +125,8 @@ class PartWriter:
         self._threads.shutdown(wait=True)
         self._waiting.clear()
         self._free.clear()
-        self._buffer, self._filled = io.BytesIO(), 0
+        self._buffer = io.BytesIO()
+        self._filled = 0
 
     def _send(self) -> None:
         """Hand the current file to a thread, after waiting until fewer than `in_flight` files are being written."""
@@ -130,7 +136,8 @@ class PartWriter:
         path = f"{place.folder}/{data_file(place.part, place.writer, self._files)}"
         work = self._threads.submit(self._put, path, self._buffer, self._filled)
         self._waiting.append((work, self._buffer))
-        self._buffer, self._filled = self._free.pop() if self._free else io.BytesIO(), 0
+        self._buffer = self._free.pop() if self._free else io.BytesIO()
+        self._filled = 0
         self._files += 1
 
     def _wait(self) -> None:

@@ -62,7 +62,8 @@ def open_checkpoint(
 
 
 def _parts(store: Store, manifest: Manifest, stages: Iterable[int] | None) -> list[StoredPart]:
-    parts, wanted = [], None if stages is None else set(stages)
+    parts = []
+    wanted = None if stages is None else set(stages)
     for stage in manifest.stages:
         folder = manifest.id.stage(stage.stage)
         for receipt in stage.parts if wanted is None or stage.stage in wanted else ():
@@ -96,7 +97,8 @@ class Reader:
             warn("Reader(store, manifest)", "open_checkpoint(store, manifest)")
             parts = _parts(store, name, stages if parts is None else parts)
             name = f"checkpoint {name.id.folder}"
-        self._store, self._name = store, name
+        self._store = store
+        self._name = name
         self._keys = {commitment(key): key for key in keys}
         self._read: list[int] = []
         self._paths: dict[int, tuple[str, ...]] = {}
@@ -267,7 +269,9 @@ class ReadAhead:
 
     def pieces(self, source: ReadSource) -> Iterator[memoryview]:
         """Yield the bytes of a plain source's rows."""
-        size, file, at = source.index.content_block_bytes, source.entry.file, source.start
+        size = source.index.content_block_bytes
+        file = source.entry.file
+        at = source.start
         while at < source.stop:
             number = self._at[id(source.index), file, at // size]
             start = at - self._order[number].first * size
@@ -279,7 +283,8 @@ class ReadAhead:
 
     def decrypt_into(self, source: ReadSource, out: memoryview) -> None:
         """Put the bytes of a sealed source's rows into `out`."""
-        size, at = source.index.content_block_bytes, source.start
+        size = source.index.content_block_bytes
+        at = source.start
         while at < source.stop:
             number = self._at[id(source.index), source.entry.file, at // size]
             blocks = self._get(number)
@@ -310,7 +315,8 @@ def _plan(sources: Sequence[ReadSource], request_bytes: int) -> list[BlockRange]
     """Return the needed blocks, joined into ranges, with the files in the order in which they are first needed."""
     needed: dict[tuple[int, int], tuple[PartIndex, set[int]]] = {}
     for source in sources:
-        size, key = source.index.content_block_bytes, (id(source.index), source.entry.file)
+        size = source.index.content_block_bytes
+        key = (id(source.index), source.entry.file)
         blocks = needed.setdefault(key, (source.index, set()))[1]
         blocks.update(range(source.start // size, -(-source.stop // size)))
     ranges: list[BlockRange] = []

@@ -48,7 +48,8 @@ def recent_catalog(store: Store, policy: RetentionPolicy) -> list[CatalogEntry]:
 
     Raises StoreError.
     """
-    ids, every = checkpoint_ids(store), 0 if policy.max_age_s else policy.keep_every_n
+    ids = checkpoint_ids(store)
+    every = 0 if policy.max_age_s else policy.keep_every_n
     for_ever = [id for id in ids if every and id.commit % every == 0]
     old = set(for_ever[max(1, policy.keep_last) + MAX_COMPARED :])
     return catalog(store, ids=[id for id in ids if id not in old])
@@ -97,7 +98,8 @@ def clean_up(
     Raises StoreError; some checkpoints may be deleted already.
     """
     found = catalog(store, deep=True) if deep else recent_catalog(store, policy)
-    removed, kept_back = [], []
+    removed = []
+    kept_back = []
     for id in outdated(found, policy, now):
         if id in busy:
             continue

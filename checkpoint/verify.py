@@ -43,7 +43,8 @@ def verify(store: Store, manifest: Manifest) -> Iterator[DamagedError | Diverged
 
 
 def _verify_data(store: Store, id: CheckpointId, index: PartIndex) -> Iterator[DamagedError | DivergedError]:
-    step, is_spread = max(1, READ_BYTES // index.block_bytes), bool(index.terms) and is_kept(store)
+    step = max(1, READ_BYTES // index.block_bytes)
+    is_spread = bool(index.terms) and is_kept(store)
     for number, file in enumerate(index.files):
         path = f"{id.stage(index.stage)}/{index.file_name(number)}"
         if is_spread and not store.exists(path):  # its keepers verify it
@@ -81,8 +82,10 @@ def read_blocks(store: Store, path: str, index: PartIndex, number: int, first: i
 
     Raises DamagedError, which names a damaged tensor, and StoreError.
     """
-    file, size = index.files[number], index.block_bytes
-    start, end = first * size, min(file.size, stop * size)
+    file = index.files[number]
+    size = index.block_bytes
+    start = first * size
+    end = min(file.size, stop * size)
     try:
         data = store.read(path, start, end)
     except FileNotFoundError:
@@ -96,7 +99,8 @@ def read_blocks(store: Store, path: str, index: PartIndex, number: int, first: i
 
 
 def _tensors_in(index: PartIndex, number: int, block: int) -> str:
-    start, stop = block * index.content_block_bytes, (block + 1) * index.content_block_bytes
+    start = block * index.content_block_bytes
+    stop = (block + 1) * index.content_block_bytes
     names = [
         e.slice.name for e in index.entries if e.file == number and e.offset < stop and e.offset + e.length > start
     ]

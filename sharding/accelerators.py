@@ -136,7 +136,9 @@ class _Nvidia(Accelerator):
 
     def fuses_grouped_attention(self, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None) -> bool:
         """Only flash attention does. The memory-efficient kernel needs equally many heads."""
-        dropout, is_causal, is_grouped = 0.0, False, True
+        dropout = 0.0
+        is_causal = False
+        is_grouped = True
         call = torch.backends.cuda.SDPAParams(query, key, value, mask, dropout, is_causal, is_grouped)
         return torch.backends.cuda.can_use_flash_attention(call)
 

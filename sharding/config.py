@@ -142,7 +142,8 @@ class ModelConfig:
 
     def measured(self, layers: range) -> list[LayerCosts]:
         """Return the costs of these layers if they were measured, which is so for transformers' modules."""
-        size, kinds = len(LayerCosts._fields), self.generic.layers if self.generic and self.layer_costs else ()
+        size = len(LayerCosts._fields)
+        kinds = self.generic.layers if self.generic and self.layer_costs else ()
         return [
             LayerCosts(*self.layer_costs[size * one : size * (one + 1)]) for one in kinds[layers.start : layers.stop]
         ]

@@ -66,7 +66,8 @@ def accepts_aliases(positional: str) -> Callable[[type[T]], type[T]]:
             given = dict(**dict(zip(order, values, strict=False)), **given)
             init(self, **{name: value for name, value in given.items() if name not in aliases})
             for name in given.keys() & aliases.keys():
-                section, setting = aliases[name].section, aliases[name].setting
+                section = aliases[name].section
+                setting = aliases[name].setting
                 vars(self)[section] = replace(getattr(self, section), **{setting: given[name]})
 
         cls.__init__ = with_aliases  # type: ignore[assignment]

@@ -68,7 +68,8 @@ def _forward(block: nn.Module, model: ModelConfig, tokens: int, device: str) -> 
     """Return the FLOPs of one sequence, and the bytes that are kept for its backward pass."""
     x_BTD = torch.ones(1, tokens, model.hidden_size, device=device, requires_grad=True)
     state = [*block.parameters(), *block.buffers()]
-    versions, kept = [one._version for one in state], list[Tensor]()
+    versions = [one._version for one in state]
+    kept = list[Tensor]()
 
     def keep(tensor: Tensor) -> Tensor:
         kept.append(tensor)
@@ -97,7 +98,8 @@ class _Operations(TorchDispatchMode):
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.flops, self.is_random = 0, False
+        self.flops = 0
+        self.is_random = False
 
     def __torch_dispatch__(self, func: Any, types: object, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         self.is_random |= torch.Tag.nondeterministic_seeded in func.tags
@@ -126,8 +128,11 @@ class _FusedAttention(TorchFunctionMode):
             return func(*args, **(kwargs or {}))
         given = dict(zip(("query", "key", "value", "attn_mask", "dropout_p", "is_causal"), args, strict=False))
         given |= kwargs or {}
-        query, key, value = given["query"], given["key"], given["value"]
-        queries, keys = query.shape[-2], key.shape[-2]
+        query = given["query"]
+        key = given["key"]
+        value = given["value"]
+        queries = query.shape[-2]
+        keys = key.shape[-2]
         pairs = queries * (keys + 1) // 2 if given.get("is_causal") else queries * keys
         self._operations.flops += 2 * query.shape[:-2].numel() * pairs * (query.shape[-1] + value.shape[-1])
         self._operations.is_random |= bool(given.get("dropout_p"))

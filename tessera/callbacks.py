@@ -120,7 +120,8 @@ class CallbackList:
             except StopRun:
                 self.wants_stop = True
             except (Exception, SystemExit) as error:
-                self.wants_stop, self.error = True, error
+                self.wants_stop = True
+                self.error = error
                 return
 
 

@@ -49,7 +49,8 @@ def call(
     """Do a job of `worker.py` and return its value. No process or file of the call is left. Raises TesseraError."""
     ours, theirs = socket.socketpair()
     with ours, theirs, tempfile.TemporaryDirectory(prefix=FOLDER_PREFIX) as folder:
-        request, log = Path(folder, "request.json"), Path(folder, "output.log")
+        request = Path(folder, "request.json")
+        log = Path(folder, "output.log")
         request.write_text(json.dumps({"job": job, "arguments": arguments, **_surroundings(progress)}))
         with log.open("wb") as output:
             process = subprocess.Popen(
@@ -94,7 +95,9 @@ class _Child:
     """A process that does one job."""
 
     def __init__(self, process: subprocess.Popen[bytes], channel: socket.socket, callbacks: CallbackList) -> None:
-        self._process, self._channel, self._callbacks = process, channel, callbacks
+        self._process = process
+        self._channel = channel
+        self._callbacks = callbacks
         self._received = bytearray()
         self._deadline: float | None = None
         """Set once it is asked to stop."""

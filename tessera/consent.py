@@ -21,7 +21,8 @@ def check_consent(model: ModelConfig, folder: Path, allowed: str, console: Conso
     if not model.block:
         return
     part = find_part("block", model.block, model.block_hash)
-    agreed, path = f"{model.block} {model.block_hash}", folder / CONSENT
+    agreed = f"{model.block} {model.block_hash}"
+    path = folder / CONSENT
     if path.exists() and path.read_text() == agreed:
         return
     what = f"This run trains with the block {model.block!r}: {part.origin}, with the hash {part.source_hash[:12]}."

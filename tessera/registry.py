@@ -86,7 +86,8 @@ def hand_over(folder: Path) -> dict[str, str]:
 def _written(kind: str, name: str, part: Callable[..., Any], path: Path) -> dict[str, str]:
     """Pickle a part: by name if others can import it, and else whole. A problem matters only to a run that uses it."""
     inner = part.func if isinstance(part, partial) else part
-    module, attribute = getattr(inner, "__module__", None) or "", getattr(inner, "__qualname__", "<object>")
+    module = getattr(inner, "__module__", None) or ""
+    attribute = getattr(inner, "__qualname__", "<object>")
     is_shared = _can_import(module)
     copied = None if is_shared or module == "__main__" else sys.modules.get(module)
     entry = {"module": module, "attribute": attribute, "file": path.name, "hash": "", "problem": ""}

@@ -107,7 +107,8 @@ class Watcher:
     def __init__(
         self, callbacks: CallbackList, forward: Callable[[Step | Event | Result], None] = lambda news: None
     ) -> None:
-        self._callbacks, self._forward = callbacks, forward
+        self._callbacks = callbacks
+        self._forward = forward
         self._run: tuple[RunConfig, Path, Telemetry] | None = None
         self._steps: list[Step] = []
         self._validation_loss: float | None = None
@@ -171,7 +172,8 @@ class Watcher:
 
     def close(self, outcome: str = "", failure: str = "") -> None:
         """Note how the run has ended."""
-        self._outcome, self.failure = outcome, failure
+        self._outcome = outcome
+        self.failure = failure
 
     def _tell(self, news: Step | Event | Result) -> None:
         self._forward(news)

@@ -29,7 +29,8 @@ HEADER = (20240801, 7)
 def written_source(data: DataConfig) -> Path:
     """Return the file of the source that `data` names. The same content keeps its file. Raises PartError, OSError."""
     name = data.source.removeprefix(PREFIX)
-    documents, folder = _documents(name), cache_folder(data).expanduser() / "sources"
+    documents = _documents(name)
+    folder = cache_folder(data).expanduser() / "sources"
     if not (first := list(itertools.islice(documents, 1))):
         raise PartError(f"The source {name!r} has yielded nothing.")
     has_ids = _row(first[0], data.field) is None

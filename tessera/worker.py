@@ -46,7 +46,8 @@ class Caller(io.TextIOBase):
     def __init__(self, channel: socket.socket, *, in_lockstep: bool) -> None:
         super().__init__()
         self.watcher = runs.Watcher(CallbackList(), self._forward)
-        self._channel, self._in_lockstep = channel, in_lockstep
+        self._channel = channel
+        self._in_lockstep = in_lockstep
         self._waiting: queue.Queue[bytes | None] = queue.Queue(MAX_WAITING)
         self._continued = threading.Semaphore(0)
         self._stops = 0
@@ -198,7 +199,8 @@ JOBS: dict[str, Callable[..., object]] = {
 
 def _train(caller: Caller, request: Mapping[str, Any]) -> None:
     """Raises ValueError, and RunError."""
-    command, settings = request["job"], request["arguments"]
+    command = request["job"]
+    settings = request["arguments"]
     options = settings.pop("options", None)
     if options:
         from orchestrator.hosting.host import loaded_for_host
@@ -213,7 +215,8 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
     if not config.run_id and config.site.starts_all:  # the id of a Ray job would be that of all its calls
         config = dataclasses.replace(config, run_id=run_name())
     width, height = request["terminal"] or (FILE_WIDTH, None)
-    file, is_quiet = cast(IO[str], caller), not request["progress"]
+    file = cast(IO[str], caller)
+    is_quiet = not request["progress"]
     console = Console(file=file, force_terminal=bool(request["terminal"]), width=width, height=height, quiet=is_quiet)
     command_line = _command_line(command, **settings)
     if options:
@@ -265,7 +268,8 @@ def _command_line(command: str, path: str | None, layers: Sequence[Mapping[str, 
 def main() -> None:
     """Do the job of the request, and answer with its value or its error."""
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the caller may ignore it
-    channel, request = socket.socket(fileno=int(sys.argv[1])), json.loads(Path(sys.argv[2]).read_bytes())
+    channel = socket.socket(fileno=int(sys.argv[1]))
+    request = json.loads(Path(sys.argv[2]).read_bytes())
     channel.set_inheritable(False)
     channel.setblocking(True)
     job = request["job"]

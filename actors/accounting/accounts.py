@@ -68,18 +68,24 @@ class Accounts:
     def __init__(
         self, run_id: str, config_hash: str, me: str, process: str, crypto: Crypto, is_member: Callable[[str], bool]
     ) -> None:
-        self._run_id, self._config_hash, self._me, self._process = run_id, config_hash, me, process
-        self._crypto, self._is_member = crypto, is_member
+        self._run_id = run_id
+        self._config_hash = config_hash
+        self._me = me
+        self._process = process
+        self._crypto = crypto
+        self._is_member = is_member
         self._own = OwnTallies(me, process, lambda tally: crypto.sign(tally.text(run_id, config_hash)))
         self._pages: dict[str, tuple[Tally, frozenset[str]]] = {}
         """Own page -> its newest tally, and the gateways in it."""
         self._sent: dict[str, dict[str, tuple[int, float]]] = {}
         """Peer -> page -> number that it was sent, and when to send it again."""
-        self._book, self._was_full = TallyBook(), False
+        self._book = TallyBook()
+        self._was_full = False
         self._up: dict[str, bool] = {}
         """Peer that can be reached -> whether it is a founder."""
         self.keys = KeyList()
-        self._wants_keys, self._ask_at = False, 0.0
+        self._wants_keys = False
+        self._ask_at = 0.0
         self._subscribers: dict[str, float] = {}
         """Peer -> until when it wants new keys."""
         self.vocabulary = VocabularyTransfer()
@@ -146,7 +152,8 @@ class Accounts:
 
     def _send_tallies(self, now: float) -> list[Send]:
         self._sign()
-        sends, collectors = [], self._collectors() if self._pages else []
+        sends = []
+        collectors = self._collectors() if self._pages else []
         for page, (tally, gateways) in self._pages.items():
             for peer in sorted({*collectors, *(gateways & self._up.keys())}):
                 number, due = self._sent.setdefault(peer, {}).get(page, (0, 0.0))

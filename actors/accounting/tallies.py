@@ -97,7 +97,9 @@ class OwnTallies:
     """
 
     def __init__(self, me: str, process: str, sign: Callable[[Tally], bytes]) -> None:
-        self._me, self._process, self._sign = me, process, sign
+        self._me = me
+        self._process = process
+        self._sign = sign
         self._rows: list[Row] = []
         self._places: dict[Row, int] = {}
         """A row without counts -> its place in `_rows`."""
@@ -143,7 +145,9 @@ class OwnTallies:
 
     def news(self) -> list[Tally]:
         """Return the pages that have changed since the last call, signed."""
-        pages, self._changed, made = sorted(self._changed), set(), []
+        pages = sorted(self._changed)
+        self._changed = set()
+        made = []
         for page in pages:
             self._number += 1
             rows = tuple(self._rows[page * PAGE_ROWS : (page + 1) * PAGE_ROWS])

@@ -28,7 +28,9 @@ class VocabularyTransfer:
         """Empty until it is complete."""
         self.is_wanted = False
         self._download: Download | None = None
-        self._source, self._due, self._turn = "", 0.0, 0
+        self._source = ""
+        self._due = 0.0
+        self._turn = 0
         self._sent: Counter[str] = Counter()
 
     def tick(self, now: float, founders: Sequence[str]) -> list[Send]:
@@ -44,7 +46,8 @@ class VocabularyTransfer:
         if isinstance(part, ChunkPage) and self._download is not None:
             self._download.take(now, peer, part.chunk, part.data)
         elif isinstance(part, VocabularyOffer) and peer == self._source:
-            self._source, self._due = "", now
+            self._source = ""
+            self._due = now
             if 0 < part.size <= MAX_BYTES:
                 self._download = Download(TransferKind.TOKENIZER, part.digest, part.size, ANSWER_S)
                 self._download.offered([peer])

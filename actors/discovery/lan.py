@@ -33,7 +33,8 @@ async def announced(run_id: str, host: str, port: int) -> AsyncIterator[None]:
     """Answer searches in the network of `host`, an IPv4 address of this machine. Raises OSError."""
     from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
-    service, name = _service(run_id), secrets.token_hex(8)
+    service = _service(run_id)
+    name = secrets.token_hex(8)
     info = AsyncServiceInfo(service, f"{name}.{service}", port, addresses=[socket.inet_aton(host)])
     async with AsyncZeroconf([host]) as network:
         await (await network.async_register_service(info))
@@ -45,7 +46,8 @@ async def search(run_id: str, host: str) -> list[str]:
     from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
     socket.inet_aton(host)  # raises OSError unless it is an IPv4 address
-    service, names = _service(run_id), set[str]()
+    service = _service(run_id)
+    names = set[str]()
     async with AsyncZeroconf([host]) as network:
         async with AsyncServiceBrowser(network.zeroconf, service, [lambda name, **_: names.add(name)]):
             await asyncio.sleep(SEARCH_S)

@@ -29,8 +29,10 @@ MIN_RENEW_S = 1.0
 NAT_PMP_PORT = 5351
 NAT_PMP_WAITS_S = (0.25, 0.5, 1.0)
 UPNP_DISCOVERY_MS = 1500
-_MAP_TCP, _ANSWER = 2, 128
-_PCP_VERSION, _PCP_MAP = 2, 1
+_MAP_TCP = 2
+_ANSWER = 128
+_PCP_VERSION = 2
+_PCP_MAP = 1
 _PCP_NONCE = secrets.token_bytes(12)
 """A router renews and ends a mapping only with the nonce that has made it."""
 _ONLY_PERMANENT = "OnlyPermanentLeasesSupported"
@@ -125,7 +127,8 @@ def _upnp_router() -> Any:
 
 def map_by_upnp(port: int, lease_s: int, wanted: int = 0) -> OutsidePort:
     """A `Mapper`. It gets the wanted port or none."""
-    router, outside = _upnp_router(), wanted or port
+    router = _upnp_router()
+    outside = wanted or port
     try:
         if lease_s:
             return OutsidePort(outside, _add_by_upnp(router, port, outside, lease_s))

@@ -25,7 +25,8 @@ REFRESH_S = 300.0
 more requests."""
 ALONE_S = 10.0
 """Seconds between two reads of the files by a participant that reaches no other."""
-MAX_ADDRESSES, MAX_BYTES = 32, 16 << 10
+MAX_ADDRESSES = 32
+MAX_BYTES = 16 << 10
 
 
 class Rendezvous:
@@ -37,7 +38,8 @@ class Rendezvous:
     """
 
     def __init__(self, url: str, run_id: str) -> None:
-        self._url, self._path = url, f"{run_id}.addresses.json"
+        self._url = url
+        self._path = f"{run_id}.addresses.json"
 
     def _store(self) -> Store:
         return Store.open(self._url, RetryPolicy(max_attempts=1))

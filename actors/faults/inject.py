@@ -78,7 +78,8 @@ class Injector:
     """
 
     def __init__(self, spec: ParticipantSpec, victim: FaultVictim) -> None:
-        self._name, self._victim = spec.name, victim
+        self._name = spec.name
+        self._victim = victim
         joined_later = bool(spec.places) and all(spec.name != name for name, *_ in spec.places)
         self._place = (spec.name, -1, -1) if joined_later else (spec.name, spec.stage.index, spec.replica)
         """`stage-0/1` means a participant that the run begins with, not the first newcomer in stage 0."""
@@ -98,7 +99,8 @@ class Injector:
     def in_step(self, step: int, *, leads: bool) -> None:
         """Inject what is due at the beginning of a step. Seconds count from the first call of any participant."""
         if self._timers is None:
-            loop, since = asyncio.get_running_loop(), time.time() - self._log.began()
+            loop = asyncio.get_running_loop()
+            since = time.time() - self._log.began()
             self._timers = [
                 loop.call_later(max(0.0, (fault.second or 0.0) - since), self._strike, number, fault)
                 for number, fault in self._trigger.timed()
@@ -120,7 +122,8 @@ class Injector:
         whom = self._name if fault.means(*self._place) else LEADER
         if not self._log.claim(number, whom, FaultInjected(str(fault), self._name, step, phase)):
             return
-        shards, own = self._victim.shard_processes(), [os.getpid()]
+        shards = self._victim.shard_processes()
+        own = [os.getpid()]
         targets = {FaultTarget.SHARD: shards, FaultTarget.MESH: own, FaultTarget.PARTICIPANT: [*shards, *own]}[
             fault.part
         ]

@@ -38,7 +38,9 @@ CHANGED: dict[Lie, Callable[[ReadyToCommit], ReadyToCommit]] = {
 
 def _invented(lie: Lie, context: StepContext) -> Message | None:
     """Return a message that no honest participant sends; None if the lie has none."""
-    me, decision, slot = context.me, context.decision, context.paxos.slot
+    me = context.me
+    decision = context.decision
+    slot = context.paxos.slot
     match lie:
         case Lie.DECISION:
             everything = {**decision.assignments, me.peer_id: tuple(range(context.setup.stages))}

@@ -81,7 +81,8 @@ class FaultLog:
 
     def missing(self, faults: Sequence[Fault], places: Iterable[tuple[str, int, int]]) -> str | None:
         """Return one sentence that names the faults that have not happened, None if all have."""
-        known, texts = list(places), []
+        known = list(places)
+        texts = []
         for number, fault in enumerate(faults):
             late = [whom for whom in fault.hit(known) if not (self._folder / f"{number}-{whom}.json").exists()]
             if late:

@@ -86,7 +86,9 @@ class StepSamples:
     def __init__(
         self, source: TokenSource, train: TrainConfig, steps: CodecSteps | None = None, first_step: int = 0
     ) -> None:
-        self._source, self._train, self._steps = source, train, steps or CodecSteps()
+        self._source = source
+        self._train = train
+        self._steps = steps or CodecSteps()
         self._skipped = first_step - self._steps.updates_before(first_step)
         self._counted: dict[Purpose, tuple[int, int]] = {}
         """The latest step and its counted tokens."""
@@ -117,7 +119,8 @@ class StepSamples:
 
     def tensors(self, step: int, index: int, purpose: Purpose, dtype: str) -> tuple[Array, ...]:
         """Return what the first stage gets; see `split_labels`. `dtype` is that of token ids on the wire."""
-        sample, counted = self.sample(step, index, purpose), self.counted(step, purpose)
+        sample = self.sample(step, index, purpose)
+        counted = self.counted(step, purpose)
         ids = plain_ids(sample[:, :-1]).astype(dtype)
         if counted == positions(self._train, purpose):
             return ids, sample[:, 1:].astype(dtype)

@@ -44,7 +44,8 @@ def reason(error: BaseException) -> str:
     `'stage'`.
     """
     cause = innermost_cause(error)
-    name, text = type(cause).__name__, _message(cause)
+    name = type(cause).__name__
+    text = _message(cause)
     return text if is_explained(cause) or text == name else f"{name}: {text}"
 
 

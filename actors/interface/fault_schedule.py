@@ -22,7 +22,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-LEADER, DRIVER = "leader", "driver"
+LEADER = "leader"
+DRIVER = "driver"
 
 
 class FaultKind(StrEnum):

@@ -37,7 +37,8 @@ class RemovalWatch:
 
     def __init__(self, after_s: float) -> None:
         self._after_s = after_s
-        self._view, self._looked_at = -1, 0.0
+        self._view = -1
+        self._looked_at = 0.0
         self._since: float | None = None
         """When the quorum was first seen to be missing."""
         self._signed: set[frozenset[str]] = set()

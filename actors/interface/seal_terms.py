@@ -12,8 +12,10 @@ def seal_terms(spec: ParticipantSpec) -> SealTerms | None:
     settings = spec.checkpoint
     if not settings.is_sealed:
         return None
-    model, trustees = LayerShares.of(spec.model, spec.layout), tuple(settings.trustees)
-    needed, limit = settings.trustees_needed, share_limit(model)
+    model = LayerShares.of(spec.model, spec.layout)
+    trustees = tuple(settings.trustees)
+    needed = settings.trustees_needed
+    limit = share_limit(model)
     return SealTerms(settings.owner, settings.training, spec.run_id, trustees, needed, model.shares, limit)
 
 

@@ -151,7 +151,9 @@ def stage_bytes(model: ModelConfig, stage: StageSpec) -> int:
 
 def step_setup(spec: ParticipantSpec) -> StepSetup:
     """Return the settings of the step protocol."""
-    train, optimizer, steps = spec.train, spec.optimizer, spec.codec_steps
+    train = spec.train
+    optimizer = spec.optimizer
+    steps = spec.codec_steps
     stages = partition(spec.model, spec.layout.stages, spec.layout.layers_per_stage)
     return StepSetup(
         **StepSections.taken_from(spec),

@@ -145,7 +145,8 @@ def wanted_files(
 
     repairs: also replace the keepers of the newest complete checkpoint that are not present.
     """
-    own, live = disks[me], live_checkpoints(disks.values(), run, rules)
+    own = disks[me]
+    live = live_checkpoints(disks.values(), run, rules)
     known: dict[str, Place] = {}
     for disk in disks.values():
         known |= disk.places
@@ -160,7 +161,8 @@ def wanted_files(
             parts.setdefault(place, []).append(path)
         elif path not in own.files and place.kind is not Kind.TEXT:
             yield path, place
-    wished, complete = checkpoints_with(Kind.WISH, [own]), checkpoints_with(Kind.MANIFEST, disks.values())
+    wished = checkpoints_with(Kind.WISH, [own])
+    complete = checkpoints_with(Kind.MANIFEST, disks.values())
     needed = [one for one in parts if one.checkpoint in wished or (one.checkpoint, one.stage) in run.needed]
     repairs = repairs or any(disk.is_leaving for disk in disks.values())
     repaired = (run.newest, run.whole, run.best, *rules.pinned_ids) if repairs else ()

@@ -67,7 +67,9 @@ class Keeper:
     """One member's side of the protocol."""
 
     def __init__(self, me: str, person: str, rules: CheckpointConfig, now: float) -> None:
-        self._me, self._rules, self._run = me, rules, RunState()
+        self._me = me
+        self._rules = rules
+        self._run = RunState()
         self.disks = {me: Disk(person)}
         """This member, and the others that are present and whose listings have arrived."""
         self.progress_at = now
@@ -85,7 +87,8 @@ class Keeper:
         """By hash, each with the path of its file. A listing has none."""
         self._writing: dict[str, Blob] = {}
         self._retry_at: dict[bytes, float] = {}
-        self._announce_at, self._repair_at = math.inf, now + REPAIR_S
+        self._announce_at = math.inf
+        self._repair_at = now + REPAIR_S
         self._out: list[Effect] = []
 
     def handle(self, now: float, event: object) -> list[Effect]:
@@ -104,7 +107,8 @@ class Keeper:
                 self._scanned(now, event)
             case events.Tick():
                 self._tick(now)
-        out, self._out = self._out, []
+        out = self._out
+        self._out = []
         return out
 
     def _lose(self, now: float, peer: str) -> None:
@@ -131,7 +135,8 @@ class Keeper:
     # What is here
 
     def _scanned(self, now: float, event: Scanned) -> None:
-        own, self._run = self.disks[self._me], event.run
+        own = self.disks[self._me]
+        self._run = event.run
         for path in event.written:
             if (blob := self._writing.pop(path)) != event.files.get(path):
                 self._retry_at[blob.digest] = now + DAMAGED_RETRY_S
@@ -139,7 +144,8 @@ class Keeper:
             if own.is_full and not event.is_full:
                 self._retry_at.clear()
             self.disks[self._me], self.progress_at = replace(own, files=event.files, is_full=event.is_full), now
-            before, (root, self._own_listings) = self._own_listings, listings(event.files)
+            before = self._own_listings
+            (root, self._own_listings) = listings(event.files)
             self._sources = {blob.digest: data for blob, data in (before | self._own_listings).items()}
             self._sources |= {blob.digest: path for path, blob in event.files.items()}
             self._own = FilesKept(*root, event.is_full)
@@ -178,15 +184,18 @@ class Keeper:
             self._read_listings(now, peer)
         if only_listings_changed and unread <= self._unread:
             return  # no peer's files are known better than before, and going through all of them is costly
-        first, started = Kind.DATA, {path for _, path in self._downloads.values() if path} | self._writing.keys()
+        first = Kind.DATA
+        started = {path for _, path in self._downloads.values() if path} | self._writing.keys()
         large = sum(path.endswith(".distcp") or path.startswith(TEXTS) for path in started)
         room = {True: MAX_DATA - large, False: MAX_SMALL - len(started) + large}
         repairs = self._repair_at == math.inf
         for path, place in wanted_files(self._me, self.disks, self._run, self._rules, repairs=repairs):
-            is_data, offers = place.kind in (Kind.DATA, Kind.TEXT), self._offers(path, place.kind)
+            is_data = place.kind in (Kind.DATA, Kind.TEXT)
+            offers = self._offers(path, place.kind)
             if not offers or (not is_data and place.kind > max(first, Kind.INDEX)):
                 continue
-            first, blob = min(first, place.kind), max(offers, key=lambda one: len(offers[one]))
+            first = min(first, place.kind)
+            blob = max(offers, key=lambda one: len(offers[one]))
             if room[is_data] > 0 and path not in started:
                 room[is_data] -= 1
                 self._begin(now, blob, offers[blob], path)
@@ -204,7 +213,8 @@ class Keeper:
 
     def _read_listings(self, now: float, peer: str) -> None:
         """Fetch the listings that a peer has announced, and note its files when all are here."""
-        said, up = self._announced[peer], self._peers[peer]
+        said = self._announced[peer]
+        up = self._peers[peer]
         root = Blob(said.digest, said.size)
         blobs = [root, *(self._listing(root) or {}).values()]
         if not all(one.size > 0 for one in blobs) or sum(one.size for one in blobs) > MAX_LISTING_BYTES:
@@ -246,7 +256,8 @@ class Keeper:
             self._retry_at[download.name] = now + RETRY_S
 
     def _finish(self, now: float, download: Download, path: str) -> None:
-        data, blob = download.data(), Blob(download.name, download.length)
+        data = download.data()
+        blob = Blob(download.name, download.length)
         try:
             if Blob.of(data) != blob:
                 raise ValueError("it has another hash")

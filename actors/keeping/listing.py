@@ -81,7 +81,8 @@ class Place(NamedTuple):
     stage: int
 
 
-_NAME, _ID = r"\w[\w.-]{0,199}", r"(?P<id>t\d{4}-c\d{10})"
+_NAME = r"\w[\w.-]{0,199}"
+_ID = r"(?P<id>t\d{4}-c\d{10})"
 _PART = rf"(?P<part>{_ID}/stage-(?P<stage>\d{{4}})/p\d{{4}}-[\w-]{{1,64}})"
 _PATHS = {
     Kind.DATA: rf"{_PART}-\d{{5}}\.distcp",

@@ -30,6 +30,7 @@ async def share_uplink(meter: UploadMeter, charge: Callable[[int], None]) -> Non
     seen = meter.total()
     while True:
         await asyncio.sleep(LOOK_S)
-        before, seen = seen, meter.total()
+        before = seen
+        seen = meter.total()
         if seen > before:
             charge(min(seen - before, int(MAX_BACKLOG_S * meter.bytes_per_s) + meter.piece_bytes))

@@ -17,7 +17,8 @@ from typing import Any
 
 PIECE_S = 0.02
 """So many seconds of an upload are sent at once. More would delay the other traffic of a home; less costs timers."""
-MIN_PIECE, MAX_PIECE = 1 << 10, 1 << 20
+MIN_PIECE = 1 << 10
+MAX_PIECE = 1 << 20
 _COUNT_BYTES = 8
 _METER: ContextVar[UploadMeter | None] = ContextVar("meter", default=None)
 """All stores of a process share one client. fsspec carries the caller's context into that client's event loop."""
@@ -33,7 +34,9 @@ class UploadMeter:
     """
 
     def __init__(self, path: Path, bytes_per_s: float, clock: Callable[[], float] = time.monotonic) -> None:
-        self._path, self.bytes_per_s, self._clock = path, bytes_per_s, clock
+        self._path = path
+        self.bytes_per_s = bytes_per_s
+        self._clock = clock
         self.piece_bytes = int(min(MAX_PIECE, max(MIN_PIECE, bytes_per_s * PIECE_S))) if bytes_per_s else MAX_PIECE
         self._lock = threading.Lock()
         self._free_at = 0.0

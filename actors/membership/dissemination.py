@@ -35,7 +35,8 @@ class Dissemination:
 
     def due(self) -> None:
         """Send updates to `fanout` members that are not suspected."""
-        context, profile = self._context, self._context.profile
+        context = self._context
+        profile = self._context.profile
         if context.now < self.next_at:
             return
         max_transmits = profile.max_transmits(context.member_count)
@@ -53,7 +54,8 @@ class Dissemination:
 
         One is chosen from all, so that those with few links, such as joiners, do not hear everything late.
         """
-        context, fanout = self._context, self._context.profile.fanout
+        context = self._context
+        fanout = self._context.profile.fanout
         suspects = context.suspicions
         anywhere = context.random_members(fanout + min(len(suspects), 2 * fanout))
         chosen = [peer for peer in anywhere if peer not in suspects][:fanout]

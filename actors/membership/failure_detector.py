@@ -115,7 +115,8 @@ class FailureDetector:
 
     def on_suspicion(self, statement: FailureStatement) -> None:
         """Another member suspects a third one. About three times as many members as are needed probe it, too."""
-        context, subject = self._context, statement.subject
+        context = self._context
+        subject = statement.subject
         if statement.incarnation < context.table.records[subject].incarnation:
             context.refused["stale"] += 1
             return
@@ -131,7 +132,8 @@ class FailureDetector:
             self.prober.start(subject)
 
     def _open_suspicion(self, statement: FailureStatement) -> Suspicion:
-        context, subject = self._context, statement.subject
+        context = self._context
+        subject = statement.subject
         suspicion = context.suspicions.get(subject)
         if suspicion is None:
             suspicion = context.suspicions[subject] = Suspicion(statement, context.now)
@@ -140,7 +142,9 @@ class FailureDetector:
 
     def _confirm(self, suspicion: Suspicion, statement: FailureStatement) -> None:
         """Count a reporter, and pass its statement on while that shortens the suspicion elsewhere."""
-        context, subject, reporter = self._context, statement.subject, statement.reporter
+        context = self._context
+        subject = statement.subject
+        reporter = statement.reporter
         silent = statement.evidence is Evidence.SILENT
         needed = 1 + context.profile.confirmations
         enough = silent and len(suspicion.reporters) >= needed and reporter != context.local_id
@@ -185,7 +189,8 @@ class FailureDetector:
     # Death
 
     def _declare_dead(self, subject: str, suspicion: Suspicion) -> None:
-        context, profile = self._context, self._context.profile
+        context = self._context
+        profile = self._context.profile
         isolated = self.prober.last_ack_at < suspicion.since and context.member_count > 2
         if isolated and Evidence.REFUSED not in suspicion.reporters.values():
             # No member answers, so this member's own link may be at fault: wait for the longest suspicion.
@@ -193,13 +198,16 @@ class FailureDetector:
             if context.now < suspicion.deadline:
                 return
         evidence = suspicion.reporters.get(context.local_id, Evidence.SILENT)
-        incarnation, reporter = suspicion.incarnation, context.local_id
+        incarnation = suspicion.incarnation
+        reporter = context.local_id
         self.mark_dead(context.signer.sign_failure(subject, incarnation, FailureState.DEAD, evidence, reporter))
 
     def mark_dead(self, statement: FailureStatement) -> None:
         """Remove a member that this or another member declared dead."""
-        context, subject = self._context, statement.subject
-        record, departure = context.table.records[subject], context.table.departed.get(subject)
+        context = self._context
+        subject = statement.subject
+        record = context.table.records[subject]
+        departure = context.table.departed.get(subject)
         if departure is not None and departure.statement and departure.incarnation == statement.incarnation:
             context.broadcasts.heard(subject)
         if statement.incarnation < record.incarnation:
@@ -213,14 +221,16 @@ class FailureDetector:
             self._contradict(statement)
             self._remove(subject, DepartedMember(context.now, statement.incarnation, statement), statement.wire)
             context.changed(subject, MemberChange.DEAD)
-            refused, declared_by = statement.evidence is Evidence.REFUSED, context.name_of(statement.reporter)
+            refused = statement.evidence is Evidence.REFUSED
+            declared_by = context.name_of(statement.reporter)
             context.report(MemberDied(record.name, subject, statement.incarnation, refused, declared_by))
 
     # Verdicts that are wrong
 
     def _crossed_a_partition(self, verdict: FailureStatement) -> bool:
         """Whether the reporter was dead here until lately, so that all members on this side were silent for it."""
-        context, reporter = self._context, verdict.reporter
+        context = self._context
+        reporter = verdict.reporter
         if verdict.evidence is not Evidence.SILENT:
             return False
         if (departure := context.table.departed.get(reporter)) is not None:
@@ -228,7 +238,8 @@ class FailureDetector:
         return context.now < self._merging_until.get(reporter, -math.inf)
 
     def _doubts(self, statement: FailureStatement) -> bool:
-        reporter, context = statement.reporter, self._context
+        reporter = statement.reporter
+        context = self._context
         return reporter != context.local_id and context.voices.doubted(reporter, context.now)
 
     def _check_doubted(self, subject: str) -> None:
@@ -241,7 +252,8 @@ class FailureDetector:
 
         A few such statements are enough, so not every member signs one.
         """
-        context, subject = self._context, verdict.subject
+        context = self._context
+        subject = verdict.subject
         profile = context.profile
         silent_s = profile.suspicion_s if verdict.evidence is Evidence.SILENT else profile.refused_suspicion_s
         answered = context.now - context.heard_at.get(subject, -math.inf) < _SILENT_SHARE * silent_s
@@ -250,8 +262,11 @@ class FailureDetector:
 
     def on_answer(self, statement: AnswerStatement) -> None:
         """A member signed that another one answered it. The first ones are passed on."""
-        context, subject = self._context, statement.subject
-        voices, known, incarnation = context.voices, context.table.records, statement.incarnation
+        context = self._context
+        subject = statement.subject
+        voices = context.voices
+        known = context.table.records
+        incarnation = statement.incarnation
         if subject not in known or statement.reporter not in known or statement.reporter == subject:
             context.refused["unknown-member"] += 1
         elif known[subject].incarnation != incarnation and not voices.knows(subject, incarnation):
@@ -262,7 +277,8 @@ class FailureDetector:
 
     def on_return(self, departure: DepartedMember, *, restarted: bool) -> None:
         """A member that had been declared dead is back with a higher incarnation."""
-        context, verdict = self._context, departure.statement
+        context = self._context
+        verdict = departure.statement
         if verdict is not None and not restarted:
             self._merging_until[verdict.subject] = context.now + context.profile.push_pull_s
             self._lower_voice(context.voices.refuted(verdict, context.now))
@@ -276,7 +292,8 @@ class FailureDetector:
 
     def mark_left(self, record: MemberRecord) -> None:
         """Remove a member that announced that it leaves."""
-        context, subject = self._context, record.peer_id
+        context = self._context
+        subject = record.peer_id
         context.table.put(record)
         self._remove(subject, DepartedMember(context.now, record.incarnation, None), record.wire)
         context.changed(subject, MemberChange.LEFT)
@@ -314,7 +331,8 @@ class PartitionDetector:
 
     def on_death(self, peer: str, evidence: Evidence) -> None:
         """A member was declared dead."""
-        context, profile = self._context, self._context.profile
+        context = self._context
+        profile = self._context.profile
         if evidence is Evidence.REFUSED:
             return
         self._silent.append((context.now, peer))

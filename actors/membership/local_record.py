@@ -63,7 +63,8 @@ class LocalRecord:
         A statement above this member's record is true only if an earlier process of this identity published such a
         record. The reporter then has it, and is asked for it; `on_record` continues above it.
         """
-        context, local = self._context, self._context.table.local
+        context = self._context
+        local = self._context.table.local
         if statement.incarnation < local.incarnation:
             context.refused["stale"] += 1
         elif statement.incarnation > local.incarnation:
@@ -79,7 +80,8 @@ class LocalRecord:
 
     def on_record(self, record: MemberRecord) -> None:
         """Others hold a record of this identity: an earlier process of it made it, or a second one that runs now."""
-        context, local = self._context, self._context.table.local
+        context = self._context
+        local = self._context.table.local
         if record.incarnation < local.incarnation:
             context.refused["stale"] += 1
             return

@@ -197,7 +197,8 @@ class Membership:
         if context.broadcasts.queue:
             self._dissemination.schedule()
         self._next_at = math.inf if self.left else self._deadline()
-        effects, context.effects = context.effects, []
+        effects = context.effects
+        context.effects = []
         return effects
 
     def _on_event(self, event: Event) -> None:

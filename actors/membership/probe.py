@@ -127,9 +127,11 @@ class Prober:
             if probe.target == target:
                 probe.hinted |= hinted
                 return False
-        now, profile = self._context.now, self._context.profile
+        now = self._context.now
+        profile = self._context.profile
         factor = self._context.awareness.timeout_factor
-        relay_at, fail_at = now + profile.ack_timeout_s * factor, now + profile.probe_timeout_s * factor
+        relay_at = now + profile.ack_timeout_s * factor
+        fail_at = now + profile.probe_timeout_s * factor
         seq = self._next_seq()
         self._probes[seq] = Probe(target, now, relay_at, fail_at, hinted)
         self.ping(target, seq)
@@ -208,7 +210,8 @@ class Prober:
 
     def on_request(self, requester: str, request: PingRequest) -> None:
         """Another member asks whether the target answers this one."""
-        context, profile = self._context, self._context.profile
+        context = self._context
+        profile = self._context.profile
         if request.target == context.local_id:
             context.send(requester, Ack(request.seq, context.table.view_hash))
         elif request.target not in context.table.records:

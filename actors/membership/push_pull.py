@@ -28,7 +28,8 @@ from actors.run_events.membership import ViewDiverged
 
 _ENTRY = struct.Struct(">8sQB")
 """The start of an identity, the incarnation, and whether the member has departed."""
-_LIVE, _DEPARTED = 0, 1
+_LIVE = 0
+_DEPARTED = 1
 _DIVERGED_AFTER = 3
 """Push-pulls with a member that a difference must survive before it is reported."""
 _MAX_REQUESTED = 4096
@@ -84,7 +85,8 @@ class PushPull:
                 self._differences.pop(peer, None)
                 self.diverged.discard(peer)
             return
-        now, profile = context.now, context.profile
+        now = context.now
+        profile = context.profile
         since, syncs = self._differences.setdefault(peer, (now, 0))
         settled = now - context.changed_at > 10 * profile.gossip_s
         if settled and now >= self._next_early_at:
@@ -123,7 +125,8 @@ class PushPull:
             if known is None:
                 requested.append(short_id)
                 continue
-            our_version, their_version = self._version(known), (incarnation, min(departed, _DEPARTED))
+            our_version = self._version(known)
+            their_version = (incarnation, min(departed, _DEPARTED))
             if our_version > their_version:
                 newer_here.append(known)
             elif our_version < their_version:
@@ -174,7 +177,8 @@ def _batches(wires: Iterable[bytes]) -> Iterable[tuple[bytes, ...]]:
     for wire in wires:
         if batch and (size + len(wire) > MAX_BATCH_BYTES or len(batch) >= MAX_BATCH_STATEMENTS):
             yield tuple(batch)
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(wire)
         size += len(wire)
     if batch:

@@ -31,11 +31,13 @@ class Revocations:
     """
 
     def __init__(self, context: MembershipContext, detector: FailureDetector) -> None:
-        self._context, self._detector = context, detector
+        self._context = context
+        self._detector = detector
 
     def apply(self, statement: Revocation) -> None:
         """Take a revocation that the run's owner has signed, and pass it on."""
-        context, name = self._context, statement.name
+        context = self._context
+        name = statement.name
         if name in context.table.revoked:
             context.broadcasts.heard(_subject(name))
         elif len(context.table.revoked) >= MAX_REVOCATIONS:
@@ -54,7 +56,8 @@ class Revocations:
 
     def refuses(self, record: MemberRecord) -> str:
         """Return why a record changes nothing; empty if its member may take part."""
-        context, table = self._context, self._context.table
+        context = self._context
+        table = self._context.table
         if name := next((name for name in _revoked_by(record) if name in table.revoked), ""):
             context.effects.append(Send(record.peer_id, (), Gossip((table.revoked[name],))))  # so that it ends
             return "revoked"

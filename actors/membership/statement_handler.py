@@ -93,7 +93,8 @@ class StatementHandler:
                 self._on_failure(statement)
 
     def _on_failure(self, statement: FailureStatement) -> None:
-        context, records = self.context, self.context.table.records
+        context = self.context
+        records = self.context.table.records
         if statement.subject == context.local_id:
             self.local_record.refute(statement)
         elif statement.subject not in records or statement.reporter not in records:
@@ -107,14 +108,16 @@ class StatementHandler:
 
     def _on_record(self, record: MemberRecord) -> None:
         """The higher incarnation wins; of two records with one incarnation, the higher digest wins everywhere."""
-        context, peer = self.context, record.peer_id
+        context = self.context
+        peer = record.peer_id
         if peer == context.local_id:
             self.local_record.on_record(record)
             return
         if refusal := self.revocations.refuses(record):
             context.refused[refusal] += 1
             return
-        known, departure = context.table.records.get(peer), context.table.departed.get(peer)
+        known = context.table.records.get(peer)
+        departure = context.table.departed.get(peer)
         if known is None:
             if record.state is not MemberState.LEFT:
                 self._add(record)
@@ -142,7 +145,8 @@ class StatementHandler:
             self._put(record, MemberChange.JOINED)
 
     def _replace(self, record: MemberRecord) -> None:
-        context, peer = self.context, record.peer_id
+        context = self.context
+        peer = record.peer_id
         departed = peer in context.table.departed
         if record.state is MemberState.LEFT:
             if not departed:
@@ -156,7 +160,8 @@ class StatementHandler:
             self._put(record, MemberChange.REFUTED if refuted else MemberChange.UPDATED)
 
     def _put(self, record: MemberRecord, change: MemberChange) -> None:
-        context, peer = self.context, record.peer_id
+        context = self.context
+        peer = record.peer_id
         context.table.put(record)
         context.broadcasts.add(peer, record.wire)
         context.changed(peer, change)

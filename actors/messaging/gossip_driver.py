@@ -82,8 +82,10 @@ class GossipDriver:
         self._linked: Callable[[], Sequence[str]] = links.linked if isinstance(links, KnowsLinks) else tuple
         self._on_broken = broken
         self._folder = folder
-        self._links, self._signer = links, signer
-        self._on_change, self._report = on_change, report
+        self._links = links
+        self._signer = signer
+        self._on_change = on_change
+        self._report = report
         self._loop = asyncio.get_running_loop()
         saved = read_saved(folder)
         self.generation = max(saved.incarnation + 1, int(clock.wall()))
@@ -129,7 +131,8 @@ class GossipDriver:
 
     def report_throughput(self, tokens_per_s: float) -> None:
         """Publish the measured throughput, if it changed enough and a record can have it."""
-        now, published = self._loop.time(), self.core.record.throughput
+        now = self._loop.time()
+        published = self.core.record.throughput
         changed = abs(tokens_per_s - published) > MIN_THROUGHPUT_CHANGE * published
         if changed and 0 <= tokens_per_s < 1e18 and now - self._throughput_at >= THROUGHPUT_INTERVAL_S:
             self._throughput_at = now
@@ -232,7 +235,8 @@ class GossipDriver:
 
     def _save(self) -> None:
         """Save the incarnation, and addresses of other members, so that a restart needs no founder of the mesh."""
-        self._saved_at, self._changed_since_save = self._loop.time(), False
+        self._saved_at = self._loop.time()
+        self._changed_since_save = False
         if self._folder is None:
             return
         live = [self.core.records[peer] for peer in self.core.live[:MAX_SAVED_ADDRESSES]]

@@ -62,7 +62,9 @@ class PeerLinks:
         report: Callable[[RunEvent], None] = lambda event: None,
         limits: SendLimits | None = None,
     ) -> None:
-        self._gossip, self._transport, self._tell = gossip, transport, tell
+        self._gossip = gossip
+        self._transport = transport
+        self._tell = tell
         self._queues = SendQueues(transport, resolve, spawn, self._not_sent, self._dropped, limits)
         self._report = report
         self._drops: Counter[str] = Counter()
@@ -120,8 +122,10 @@ class PeerLinks:
             self._tell(self._peer_up(peer_id))
 
     def _peer_up(self, peer_id: str) -> events.PeerUp:
-        peer, record = self._peers.get(peer_id), self._gossip.core.records.get(peer_id)
-        name, ticket = peer.name if peer is not None else "", record.ticket if record is not None else ""
+        peer = self._peers.get(peer_id)
+        record = self._gossip.core.records.get(peer_id)
+        name = peer.name if peer is not None else ""
+        ticket = record.ticket if record is not None else ""
         capacity, group, level = (record.capacity, record.group, record.level) if record is not None else (0, "", 0)
         return events.PeerUp(peer_id, name, ticket, peer_id in self._presumed, capacity, group, level)
 
@@ -130,7 +134,8 @@ class PeerLinks:
         if self._left:
             return
         peers = {m.peer_id: Peer(m.peer_id, m.name, m.address) for m in self._gossip.view.members if m.takes_part}
-        before, self._peers = self._peers, peers
+        before = self._peers
+        self._peers = peers
         on_standby = self._transport.set_members(peers)
         replaced = {peer for peer, old in before.items() if peer not in peers or not keeps_link(old, peers[peer])}
         for peer_id in sorted(self._up & (replaced | (peers.keys() - before.keys()))):
@@ -187,7 +192,8 @@ class PeerLinks:
 
     def traffic(self) -> Traffic:
         """Return the bytes sent since the last call."""
-        sent, before = self._transport.sent, self._counted
+        sent = self._transport.sent
+        before = self._counted
         boundary = {number: total for number, total in sent.boundary.items() if number >= 0}
         tokens = sum(total for number, total in sent.boundary.items() if number < 0)
         self._counted = Traffic(boundary, sent.averaging, sent.control + tokens)

@@ -38,7 +38,8 @@ class GossipReceiver:
             driver: receives them.
             on_refused: called with (peer, host:port) when a peer's address refuses connections.
         """
-        self._driver, self._on_refused = driver, on_refused
+        self._driver = driver
+        self._on_refused = on_refused
 
     def on_gossip(self, peer_id: str, data: bytes) -> None:
         """A member sent a message."""

@@ -47,7 +47,8 @@ class SendLimits:
 
 def send_limits(spec: ParticipantSpec) -> SendLimits:
     """Return the limits for the activations of a run."""
-    train, codecs = spec.train, used_codecs(spec.codec, spec.model, spec.train, spec.layout.stages)
+    train = spec.train
+    codecs = used_codecs(spec.codec, spec.model, spec.train, spec.layout.stages)
     sizes = [boundary_bytes_per_token(codec, spec.model, way) for codec in codecs for way in Direction]
     activation = math.ceil(train.microbatch_size * train.seq_len * max(sizes, default=0))
     return SendLimits.of(
@@ -137,8 +138,12 @@ class SendQueues:
         dropped: Callable[[str, str], None] = lambda peer, reason: None,
         limits: SendLimits | None = None,
     ) -> None:
-        self._dropped, self._limits = dropped, limits or SendLimits(MAX_QUEUED_BYTES, MAX_SEND_S)
-        self._transport, self._resolve, self._spawn, self._failed = transport, resolve, spawn, failed
+        self._dropped = dropped
+        self._limits = limits or SendLimits(MAX_QUEUED_BYTES, MAX_SEND_S)
+        self._transport = transport
+        self._resolve = resolve
+        self._spawn = spawn
+        self._failed = failed
         self._queues: dict[tuple[str, Priority], SendQueue] = {}
 
     def put(self, to: str, message: object, payload: Payload) -> None:

@@ -21,11 +21,13 @@ class ServingAdmission:
         """A replica that computes in bf16 sends that."""
         if bits := row_bits(spec):
             arrays = QuantizedFormat(bits, CODEC_BLOCK).arrays((self._width,))
-            self._types, self._width = ["uint8"], sum(array.nbytes for array in arrays)
+            self._types = ["uint8"]
+            self._width = sum(array.nbytes for array in arrays)
 
     def check(self, stage: int, message: ServingMessage, specs: tuple[TensorSpec, ...]) -> str | None:
         """Return why these tensors from a replica of `stage` are not expected, None if they are."""
-        spec, own = self._spec, self._spec.stage.index
+        spec = self._spec
+        own = self._spec.stage.index
         if not spec.serve.answers:
             return "this run answers no requests"
         if not isinstance(message, Activations):
@@ -37,7 +39,8 @@ class ServingAdmission:
         sizes = [piece.tokens for piece in message.pieces]
         if not (0 < len(sizes) <= MAX_PIECES and 0 < min(sizes) <= max(sizes) <= PIECE and sum(sizes) <= MAX_ROWS):
             return "its pieces are no batch"
-        rows, dtype = sum(sizes), specs[-1].dtype if specs[-1].dtype in self._types else self._types[0]
+        rows = sum(sizes)
+        dtype = specs[-1].dtype if specs[-1].dtype in self._types else self._types[0]
         fits = specs == (TensorSpec("int32", (rows,)), TensorSpec(dtype, (rows, self._width)))
         return None if fits else f"expected int32[{rows}], {dtype}[{rows}, {self._width}]"
 

@@ -55,7 +55,8 @@ class TensorAdmission:
     """
 
     def __init__(self, spec: ParticipantSpec, stage_of: Callable[[str], int | None]) -> None:
-        self._spec, self._stage_of = spec, stage_of
+        self._spec = spec
+        self._stage_of = stage_of
         self._serving = ServingAdmission(spec)
         self.gradient_length = 0
         """Elements of the stage's flat gradient; 0 until the shards are built."""
@@ -69,7 +70,8 @@ class TensorAdmission:
 
     def check(self, peer_id: str, message: object, specs: tuple[TensorSpec, ...], step_id: int) -> str | None:
         """Return why a message with these tensors is not expected, None if it is. `step_id`: of the step under way."""
-        stage, part = self._stage_of(peer_id), transfer_kind(message)
+        stage = self._stage_of(peer_id)
+        part = transfer_kind(message)
         if part is TransferKind.FILE:  # it is sealed, so it may come from any stage
             fits = all(one.dtype == "uint8" and math.prod(one.shape) <= FILE_CHUNK_BYTES for one in specs)
             return None if fits and self._spec.checkpoint.keepers else f"{_listed(specs)} is no chunk of a file"
@@ -150,7 +152,8 @@ class TensorAdmission:
             return f"token ids outside the vocabulary of {vocab_size}"
         if counted is None:
             return None
-        least, most = max(1, int((labels >= 0).sum())), positions(self._spec.train, message.purpose)
+        least = max(1, int((labels >= 0).sum()))
+        most = positions(self._spec.train, message.purpose)
         fits = least <= counted <= most and bool((tensors[-1] == counted).all())
         return None if fits else f"the step's counted tokens have to be one number from {least} to {most}"
 
@@ -207,7 +210,8 @@ class TensorAdmission:
         return TensorSpec(token_dtype(self._spec.model.vocab_size), (train.microbatch_size, length))
 
     def _boundary(self, boundary: int, message: Forward | Backward, length: int) -> tuple[TensorSpec, ...]:
-        spec, train = self._spec, self._spec.train
+        spec = self._spec
+        train = self._spec.train
         validates = isinstance(message, Forward) and message.purpose is Purpose.VALIDATE
         coding = spec.codec_steps.coding(step_of(message.step_id), message.index if validates else -1)
         arrays = message_format(
@@ -220,7 +224,9 @@ class TensorAdmission:
 
 def _original(record: Recorded) -> Forward | Backward:
     """Return the message whose tensors a twin gets."""
-    step_id, index, route = record.step_id, record.order.index, record.order.route
+    step_id = record.step_id
+    index = record.order.index
+    route = record.order.route
     if record.is_gradient:
         return Backward(step_id, index, record.boundary, 0.0, route)
     return Forward(step_id, index, Purpose.TRAIN, record.boundary + 1, route)

@@ -36,7 +36,8 @@ class AccountsDriver:
         is_member: Callable[[str], bool],
     ) -> None:
         self._accounts = Accounts(spec.run_id, spec.config_hash, peer_id, secrets.token_hex(8), crypto, is_member)
-        self._peers, self._now = peers, clock.monotonic
+        self._peers = peers
+        self._now = clock.monotonic
 
     def handle(self, event: object) -> None:
         """Take any event of the participant."""

@@ -122,8 +122,10 @@ class RunCheckpoints:
 
         Otherwise only a complete checkpoint leads to deletions, and a store that is full would never get one.
         """
-        context, rules = self.protocol.context, self.spec.checkpoint
-        before, self._begun = self._begun, (effect.timeline, effect.commit)
+        context = self.protocol.context
+        rules = self.spec.checkpoint
+        before = self._begun
+        self._begun = (effect.timeline, effect.commit)
         is_cleaner = not rules.keepers and (effect.part < CLEANERS or not self.spec.mesh.joins)
         if not (is_cleaner and context.saved.newest_checkpoint < before < self._begun):
             return
@@ -238,11 +240,14 @@ def commit_checkpoint(
 
     Raises CheckpointError (a ValueError), or ValueError for a malformed receipt.
     """
-    store, id = Store.open(spec.checkpoint.url, PATIENT), CheckpointId(timeline, commit_number)
+    store = Store.open(spec.checkpoint.url, PATIENT)
+    id = CheckpointId(timeline, commit_number)
     if not spec.checkpoint.keepers:
         _check_owner(spec, store)
     stages = tuple(StageReceipt.from_json(json.loads(receipt)) for receipt in receipts)
-    train, layout, rules = spec.train, spec.layout, spec.checkpoint
+    train = spec.train
+    layout = spec.layout
+    rules = spec.checkpoint
     updates = spec.codec_steps.updates_before(commit_number) - spec.codec_steps.updates_before(rules.first_commit)
     trained = updates * train.num_microbatches * train.microbatch_size
     manifest = Manifest(

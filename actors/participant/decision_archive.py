@@ -70,7 +70,8 @@ def pages_of(store: Store, config_hash: str) -> list[Page]:
 
 def write_page(store: Store, config_hash: str, first: int, decisions: Sequence[bytes]) -> None:
     """Add consecutive decisions, each `packed` with its details, to a store. Raises StoreError."""
-    data, slots = msgpack.packb({"format": FORMAT, "decisions": decisions}), (first, first + len(decisions) - 1)
+    data = msgpack.packb({"format": FORMAT, "decisions": decisions})
+    slots = (first, first + len(decisions) - 1)
     store.create(f"{RECORDS}/decisions-{config_hash}-{slots[0]:012d}-{slots[1]:012d}-{digest(data)[:16]}", data)
 
 
@@ -88,7 +89,9 @@ def publish(folder: Path, store: Store) -> None:
             if any(page.first <= slot <= page.last for slot in pending):
                 _drop_published(pending, page, store)
         while pending:
-            first, decisions, size = min(pending), list[bytes](), 0
+            first = min(pending)
+            decisions = list[bytes]()
+            size = 0
             while first + len(decisions) in pending and len(decisions) < PAGE_DECISIONS and size < PAGE_BYTES:
                 decisions.append(pending[first + len(decisions)].read_bytes())
                 size += len(decisions[-1])
@@ -116,9 +119,13 @@ class DecisionArchive:
     """
 
     def __init__(self, folder: Path, url: str, config_hash: str, report: Callable[[RunEvent], None]) -> None:
-        self._folder, self._url, self._config_hash, self._report = folder, url, config_hash, report
+        self._folder = folder
+        self._url = url
+        self._config_hash = config_hash
+        self._report = report
         self._turn_s = TURN_S * zlib.crc32(folder.name.encode()) / 2**32
-        self._is_due, self._has_ended = asyncio.Event(), asyncio.Event()
+        self._is_due = asyncio.Event()
+        self._has_ended = asyncio.Event()
         self._pending = 0
         self._has_warned = False
 

@@ -35,7 +35,9 @@ class DecisionHistory:
     """
 
     def __init__(self, folder: Path, config_hash: str, report: Callable[[RunEvent], None]) -> None:
-        self._folder, self._config_hash, self._report = folder / FOLDER, config_hash, report
+        self._folder = folder / FOLDER
+        self._config_hash = config_hash
+        self._report = report
         self._has_warned = False
 
     def add(self, proven: ProvenDecision) -> None:

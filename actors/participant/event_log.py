@@ -115,7 +115,8 @@ class EventLog:
     """
 
     def __init__(self, name: str, clock: Clock = SYSTEM_CLOCK) -> None:
-        self._name, self._clock = name, clock
+        self._name = name
+        self._clock = clock
         self.records = RecentRecords()
         """Newest last."""
         self.decisions = RecentDecisions()
@@ -197,7 +198,8 @@ class EventLog:
         if self._abridged.pop(slot, None) is None or details is None:
             return
         steps = {one.step: one for one in details.record.single_steps()}
-        records, decisions = list(self.records), list(self.decisions)
+        records = list(self.records)
+        decisions = list(self.decisions)
         self.records.reset(steps[one.step] if one.slot == slot else one for one in records)
         self.decisions.reset(
             ProvenDecision(one.decision.with_details(details), one.proof) if one.decision.slot == slot else one
@@ -230,7 +232,8 @@ class EventLog:
 
     def failed(self, reason: str, *, stopped: bool, damaged_checkpoint: tuple[int, int] | None = None) -> None:
         """The run cannot continue; stopped: a user has ended it."""
-        self._stopped, self.damaged_checkpoint = stopped, damaged_checkpoint
+        self._stopped = stopped
+        self.damaged_checkpoint = damaged_checkpoint
         self._end(RunStopped(reason) if stopped else RunFailed(reason, damaged_checkpoint))
 
     def finished(self) -> None:

@@ -90,8 +90,11 @@ class FallbackReporter:
         """Return what has to be written, None if there is nothing to do. Called in the event loop."""
         if self._spec.sink is None or self._done:
             return None
-        log, end, keeps_report = runtime.log, None, runtime.keeps_report
-        era, step = self._newest[0], self._newest[1] + 1
+        log = runtime.log
+        end = None
+        keeps_report = runtime.keeps_report
+        era = self._newest[0]
+        step = self._newest[1] + 1
         if keeps_report and log.lacking(era, step):
             runtime.fetch_details(era, step)
         if log.ended_at is not None and keeps_report and not log.lacking(era, step):

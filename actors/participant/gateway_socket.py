@@ -66,7 +66,8 @@ class GatewaySocket:
     """Listens from the first gateway on."""
 
     def __init__(self, driver: ServingDriver) -> None:
-        self._driver, self._secret = driver, secrets.token_bytes(SECRET_BYTES)
+        self._driver = driver
+        self._secret = secrets.token_bytes(SECRET_BYTES)
         self._servers: dict[str, asyncio.Server] = {}
         self._opening = asyncio.Lock()
 
@@ -89,10 +90,12 @@ class GatewayConnection(asyncio.Protocol):
     """One gateway. Its answers end with its connection."""
 
     def __init__(self, driver: ServingDriver, secret: bytes) -> None:
-        self._driver, self._secret = driver, secret
+        self._driver = driver
+        self._secret = secret
         self._greeting: bytes | None = b""
         """What has come of the secret; None once it is complete."""
-        self._unpacker, self._outgoing = unpacker(), list[bytes]()
+        self._unpacker = unpacker()
+        self._outgoing = list[bytes]()
         self._keys: dict[int, int] = {}
         """The gateway's key of each answer under way -> the driver's."""
         self._routes: dict[int, object] = {}
@@ -115,7 +118,8 @@ class GatewayConnection(asyncio.Protocol):
             if not hmac.compare_digest(self._greeting[:SECRET_BYTES], self._secret):
                 self._transport.abort()
                 return
-            data, self._greeting = self._greeting[SECRET_BYTES:], None
+            data = self._greeting[SECRET_BYTES:]
+            self._greeting = None
             self._deadline.cancel()
         try:
             self._unpacker.feed(data)
@@ -129,7 +133,8 @@ class GatewayConnection(asyncio.Protocol):
 
     def _take(self, word: Word, key: int, values: list[Any]) -> None:
         if word is Word.GENERATE:
-            request, self._routes[key] = Request(*values[0]), None
+            request = Request(*values[0])
+            self._routes[key] = None
             own = self._driver.ask(lambda own: Requested(own, request, *values[1:]), partial(self._reply, key))
             if key in self._routes:  # unless it was refused at once
                 self._keys[key] = own
@@ -147,7 +152,8 @@ class GatewayConnection(asyncio.Protocol):
 
     def _reply(self, key: int, reply: Reply) -> None:
         if isinstance(reply, Answered):
-            update, news = reply.update, None
+            update = reply.update
+            news = None
             if self._routes.get(key) is not update.route:
                 self._routes[key] = update.route
                 news = reply.version, [(hop.peer_id, hop.name) for hop in update.route]
@@ -168,6 +174,7 @@ class GatewayConnection(asyncio.Protocol):
         self._outgoing.append(msgpack.packb(message))
 
     def _flush(self) -> None:
-        outgoing, self._outgoing = self._outgoing, []
+        outgoing = self._outgoing
+        self._outgoing = []
         if not self._transport.is_closing():
             self._transport.write(b"".join(outgoing))

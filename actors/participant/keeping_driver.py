@@ -65,7 +65,8 @@ class _Chunks:
     hashes: tuple[bytes, ...] = ()
 
     def read(self, chunk: int) -> Any:
-        start, data = chunk * FILE_CHUNK_BYTES, b""
+        start = chunk * FILE_CHUNK_BYTES
+        data = b""
         if isinstance(self.source, bytes):
             data = self.source[start : start + FILE_CHUNK_BYTES]
         else:  # a file may be deleted meanwhile; a chunk of the wrong size then sends the receiver to others
@@ -94,8 +95,12 @@ class KeepingDriver:
         send: Callable[[str, object, Payload], None],
         report: Callable[[RunEvent], None],
     ) -> None:
-        self._name, self._rules, self._context = spec.name, spec.checkpoint, context
-        self._send, self._report, self._now = send, report, asyncio.get_running_loop().time
+        self._name = spec.name
+        self._rules = spec.checkpoint
+        self._context = context
+        self._send = send
+        self._report = report
+        self._now = asyncio.get_running_loop().time
         self._folder = KeptFolder(self._rules.url or self._rules.resume, int(spec.limits.disk_gb * 1e9))
         self._keeper = Keeper(context.me.peer_id, person, self._rules, self._now())
         self._arrived: list[StoreFile] = []
@@ -104,7 +109,9 @@ class KeepingDriver:
         self._told: object = None
         """What the keeper was last told of the folder and the run."""
         self._tidied: object = None
-        self._problem, self._full_until, self._lacked = "", -math.inf, 0
+        self._problem = ""
+        self._full_until = -math.inf
+        self._lacked = 0
         self._continues = not spec.serve.only
         self._doubted: set[str] = set()
         """The files that the next look verifies again."""
@@ -161,12 +168,15 @@ class KeepingDriver:
                     await self._woken.wait()
 
     async def _look(self) -> None:
-        context, rules, folder = self._context, self._rules, self._folder
+        context = self._context
+        rules = self._rules
+        folder = self._folder
         named = {CheckpointId(*place): one.hex() for place, one in known_manifests(context).items()}
         named |= {rules.resumed: rules.resume_manifest} if rules.resumed else {}
         best = context.best.checkpoint if context.best else None
         run = RunState(max(named, default=None), self._may_exist, tuple(self._needed), best)
-        arrived, self._arrived = self._arrived, []
+        arrived = self._arrived
+        self._arrived = []
         folder.doubt(self._due_for_verification())
         problem = await asyncio.to_thread(self._work, arrived, named, run)
         self._fallback_since = min(self._fallback_since, self._now()) if self._fallback else math.inf
@@ -192,7 +202,8 @@ class KeepingDriver:
                 await asyncio.to_thread(folder.mark_handed_over, is_done=is_done)
 
     def _due_for_verification(self) -> Collection[str]:
-        files, due = self._folder.files, self._doubted
+        files = self._folder.files
+        due = self._doubted
         self._doubted = set()
         waited_s = self._now() - self._verified_at
         if waited_s < VERIFY_S or waited_s < sum(blob.size for blob in files.values()) / VERIFY_BYTES_PER_S:
@@ -208,12 +219,14 @@ class KeepingDriver:
 
     def _work(self, arrived: Sequence[StoreFile], named: dict[CheckpointId, str], run: RunState) -> str:
         """Write, delete and verify, in a thread. Return why the disk does not take something, if so."""
-        folder, problem = self._folder, ""
+        folder = self._folder
+        problem = ""
         for one in arrived:
             try:
                 self._add(one, named, run)
             except (StoreError, OSError) as error:
-                problem, self._lacked = str(error).rstrip("."), len(one.data)
+                problem = str(error).rstrip(".")
+                self._lacked = len(one.data)
         try:
             folder.scan(named)
             folders = {path.partition("/")[0] for path in folder.files}
@@ -231,7 +244,8 @@ class KeepingDriver:
 
     def _add(self, one: StoreFile, named: Collection[CheckpointId], run: RunState) -> None:
         """The quota does not keep a member from loading its own stage, nor from taking a proof or a request."""
-        place, folder = place_of(one.path), self._folder
+        place = place_of(one.path)
+        folder = self._folder
         assert place is not None
         if len(one.data) > folder.room():
             self._count_copies(run)
@@ -241,13 +255,15 @@ class KeepingDriver:
 
     def _disks(self) -> list[Disk]:
         """Return those of the members that are present. This member's is as new as its last scan."""
-        disks, me = dict(self._keeper.disks), self._context.me.peer_id
+        disks = dict(self._keeper.disks)
+        me = self._context.me.peer_id
         if disks[me].files != self._folder.files:
             disks[me] = replace(disks[me], files=dict(self._folder.files))
         return list(disks.values())
 
     def _count_copies(self, run: RunState) -> None:
-        disks, newest = self._disks(), run.newest
+        disks = self._disks()
+        newest = run.newest
         settled = {id: one for id, one in self._folder.manifests.items() if newest and id <= newest}
         copies = {id: stage_copies(one, disks) for id, one in settled.items() if run.may_exist(id)}
         self._whole = sorted((id for id in copies if all(copies[id])), reverse=True)
@@ -255,7 +271,9 @@ class KeepingDriver:
 
     def _tidy(self, named: Collection[CheckpointId], run: RunState, *, is_short: bool) -> None:
         """A member that is short of room keeps the data of the newest whole checkpoint only."""
-        rules, folder, disks = self._rules, self._folder, self._disks()
+        rules = self._rules
+        folder = self._folder
+        disks = self._disks()
         run = replace(run, whole=next(iter(self._whole), None))
         provable = set(last_before_gap(folder.store, self._context.setup.run_id))
         spared = Spared(run.whole, provable | live_checkpoints(disks, run, rules), rules.first_timeline, rules.resumed)
@@ -267,7 +285,8 @@ class KeepingDriver:
 
     def is_given_up(self, id: CheckpointId) -> bool:
         """Whether the run should return to an older checkpoint, because files of this one have long been missing."""
-        fallback, context = self._fallback, self._context
+        fallback = self._fallback
+        context = self._context
         if fallback is None or id <= fallback:
             return False
         decision = context.decision
@@ -300,11 +319,14 @@ class KeepingDriver:
 
         Raises StoreError if those who are present cannot get there.
         """
-        keepers, began = self._rules.keepers, self._now()
-        possible_at, disks = began, self._keeper.disks.values()
+        keepers = self._rules.keepers
+        began = self._now()
+        possible_at = began
+        disks = self._keeper.disks.values()
         self.wake()
         while (open_ := [one for one in parts if len(people_with(one, disks)) < keepers]) or not self.has(here):
-            now, able = self._now(), {disk.person for disk in disks if not disk.is_full}
+            now = self._now()
+            able = {disk.person for disk in disks if not disk.is_full}
             lacks_people = any(len(able | people_with(one, disks)) < keepers for one in open_)
             if not lacks_people and all(map(self.is_offered, [here, *open_])):
                 possible_at = now

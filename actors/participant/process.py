@@ -97,7 +97,8 @@ class ParticipantProcess:
     ) -> None:
         self._folder = ParticipantFolder(spec)
         self._spec = dataclasses.replace(spec, folder=str(self._folder.path))
-        self._end_process, self._restart_process = end_process, restart_process
+        self._end_process = end_process
+        self._restart_process = restart_process
         self._log = EventLog(spec.name)
         machine = hashlib.sha256(f"{spec.run_id} {socket.gethostname()}".encode())  # reports are shared
         self.processors = ProcessorWatch(spec.name, machine.hexdigest()[:8], self._log.add)
@@ -158,7 +159,9 @@ class ParticipantProcess:
 
     async def listen(self, cert_pem: bytes, ca_pem: bytes) -> str:
         """Install the certificate (empty: keep the one in the folder) and listen; return the `host:port` for others."""
-        identity, spec, emulate = _opened(self._identity), self._spec, self._spec.emulate
+        identity = _opened(self._identity)
+        spec = self._spec
+        emulate = self._spec.emulate
         if cert_pem:
             identity.install(cert_pem, ca_pem)
         up_mbps = min((rate for rate in (emulate.up_mbps, self._own_mbps) if rate), default=0.0)
@@ -260,7 +263,9 @@ class ParticipantProcess:
             _opened(self._tcp).known.add(address, peer_id)
         if not all(map(on_loopback, bootstrap)):  # before its first record, so that no guest sees a loopback address
             await self.listen_in_lan()
-        identity, endpoint, scratch = _opened(self._identity), _opened(self._endpoint), self._folder.scratch
+        identity = _opened(self._identity)
+        endpoint = _opened(self._endpoint)
+        scratch = self._folder.scratch
         self._authority = authority_id(identity.ca_path.read_bytes())
         spec = self._spec
         room = ShardRoom(spec.actor_name, spec.needs)
@@ -268,7 +273,8 @@ class ParticipantProcess:
         def make_shards(served: ParticipantSpec, on_lost: Callable[[str], None], number: int) -> RayShardGroup:
             return RayShardGroup(served, room, str(scratch / f"rendezvous-{number}"), on_lost, number)
 
-        crypto, capacity = RunCrypto(identity, spec.run_id), stage_capacity(spec, free_memory())
+        crypto = RunCrypto(identity, spec.run_id)
+        capacity = stage_capacity(spec, free_memory())
         runtime = self._runtime = ParticipantRuntime(
             self._spec,
             endpoint,
@@ -346,7 +352,8 @@ class ParticipantProcess:
 
     async def _watch(self, runtime: ParticipantRuntime) -> None:
         """Write the report if no driver does, and end the process after the run."""
-        reporter, lifetime = FallbackReporter(self._spec), ProcessLifetime(time.monotonic())
+        reporter = FallbackReporter(self._spec)
+        lifetime = ProcessLifetime(time.monotonic())
         while not lifetime.is_over(runtime, time.monotonic()):
             await asyncio.sleep(CHECK_INTERVAL_S)
             if self._driver_is_gone:
@@ -371,7 +378,8 @@ class ParticipantProcess:
                     await asyncio.to_thread(reporter.write_tallies, runtime.accounts.exchange(reporter.tallies_cursor))
                 self._report_problem = ""
         except Exception as error:
-            problem, reported = f"{type(error).__name__}: {error}", self._report_problem
+            problem = f"{type(error).__name__}: {error}"
+            reported = self._report_problem
             self._report_problem = problem
             if problem != reported:  # it is tried again every half second
                 log.warning("%s cannot write the report: %s", self._spec.name, error)

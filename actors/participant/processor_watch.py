@@ -82,7 +82,9 @@ class ProcessorWatch:
     """
 
     def __init__(self, name: str, machine: str, report: Callable[[RunEvent], None]) -> None:
-        self._name, self._machine, self._report = name, machine, report
+        self._name = name
+        self._machine = machine
+        self._report = report
         self._last: tuple[float, ProcessorTimes] | None = None
         self._previous: tuple[float, float] | None = None
         """Length and wait of the last interval if it was short of processors; zeros once they are in the sums."""
@@ -92,13 +94,15 @@ class ProcessorWatch:
 
     def take(self, now: float, times: ProcessorTimes) -> None:
         """Take a measurement."""
-        last, self._last = self._last, (now, times)
+        last = self._last
+        self._last = (now, times)
         if last is None:
             return
         seconds = now - last[0]
         waited = min(seconds, _longest_wait(last[1], times))
         if waited <= MIN_WAIT * seconds:
-            self._previous, self.share = None, 0.0
+            self._previous = None
+            self.share = 0.0
         elif self._previous is None:
             self._previous = (seconds, waited)
         else:

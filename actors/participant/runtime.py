@@ -130,9 +130,12 @@ class ParticipantRuntime:
         device: str = "",
         newest_level: int = NEWEST_LEVEL,
     ) -> None:
-        self._on_broken, self._in_doubt = broken, False
-        self.log, self.transport = event_log, endpoint.transport
-        self._clock, self._crypto = clock, crypto
+        self._on_broken = broken
+        self._in_doubt = False
+        self.log = event_log
+        self.transport = endpoint.transport
+        self._clock = clock
+        self._crypto = crypto
         folder = Path(spec.folder) if spec.folder else None
         self._storage = StableStorage(
             folder,
@@ -253,7 +256,9 @@ class ParticipantRuntime:
 
     async def _gather(self) -> None:
         """Wait until every stage has its replicas; then begin the run with them."""
-        layout, timeout_s, founders = self.spec.layout, MAX_GATHER_S[self.spec.profile], dict(self.spec.founders)
+        layout = self.spec.layout
+        timeout_s = MAX_GATHER_S[self.spec.profile]
+        founders = dict(self.spec.founders)
         try:
             async with asyncio.timeout(None if self.spec.mesh.hosted else timeout_s):
                 while not complete(self.gossip.core, layout.stages, layout.replicas, founders):
@@ -272,13 +277,16 @@ class ParticipantRuntime:
 
     def _begin(self, members: tuple[Voter, ...]) -> None:
         """Make the step protocol; without `members` it joins a run that others have begun."""
-        spec, state, credential = self.spec, self._acceptor_state, self._crypto.credential
+        spec = self.spec
+        state = self._acceptor_state
+        credential = self._crypto.credential
         own = self.gossip.core.record  # gossip raises its generation above that of a process with a wrong clock
         generation = state.generation if state is not None else own.generation
         if state is not None and self._storage.is_copy and not state.decision.finished:
             generation = max(own.generation, generation + 1)  # see `CopiedVote`
             self.log.add(VoteCopied(spec.name))
-        group, ticket = self._crypto.group(credential), self._crypto.ticket(credential)
+        group = self._crypto.group(credential)
+        ticket = self._crypto.ticket(credential)
         setup = replace(step_setup(spec), group=group, ticket=ticket, newest_level=own.level)
         admissions = Admissions(spec.checkpoint)
         if admissions.is_needed:
@@ -299,7 +307,8 @@ class ParticipantRuntime:
             is_owners=self._crypto.owner_signed,
         )
         checkpoints = RunCheckpoints(spec, protocol, self.handle, self.log.add, self.log.records)
-        context, report = protocol.context, self.log.add
+        context = protocol.context
+        report = self.log.add
         self.shards.level = lambda: context.decision.level
         if self.log.history is not None:
             context.history = self.log.history.since
@@ -334,7 +343,8 @@ class ParticipantRuntime:
             protocol, executor, self._storage, self._clock, self._faults, self._broken, self._steps_settled
         )
         self._peers.begin()
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for event in (*waiting, events.Tick()):
             steps.handle(event)
         self._spawn(steps.keep_time())
@@ -342,7 +352,8 @@ class ParticipantRuntime:
     def handle(self, event: events.Event) -> None:
         """Give an event to the protocol, or keep it until the run has begun."""
         message = event.message if isinstance(event, events.Received) else None
-        part, is_link = transfer_kind(message), isinstance(event, events.PeerUp | events.PeerLost)
+        part = transfer_kind(message)
+        is_link = isinstance(event, events.PeerUp | events.PeerLost)
         is_serving = isinstance(message, ServingMessage)
         is_accounting = isinstance(message, AccountingMessage) or part is TransferKind.TOKENIZER
         is_keeping = isinstance(message, FilesKept) or part is TransferKind.FILE
@@ -387,7 +398,8 @@ class ParticipantRuntime:
         """Whether the run is at commit 0, and this participant has begun it or has no replica to fetch it from."""
         if self.spec.checkpoint.resumed is not None or self.protocol is None:
             return self.spec.checkpoint.resumed is None
-        context, stage = self.protocol.context, self.spec.stage.index
+        context = self.protocol.context
+        stage = self.spec.stage.index
         others = {one.peer_id for one in context.view.replicas(stage)} - {context.me.peer_id, *context.peers.gone}
         return context.step <= 0 and (stage == self._first_stage or not others)
 
@@ -403,7 +415,8 @@ class ParticipantRuntime:
 
     def _broken(self, event: object, error: Exception) -> None:
         """Handling an event has failed, so nothing that this process holds can be relied on."""
-        message, peer = getattr(event, "message", event), getattr(event, "peer", "")
+        message = getattr(event, "message", event)
+        peer = getattr(event, "peer", "")
         sender = f" from {self.gossip.name_of(peer)}" if message is not event else ""
         if self._on_broken is not None and not self._in_doubt:
             self._in_doubt = True

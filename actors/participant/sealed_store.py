@@ -121,7 +121,9 @@ class SealedStore:
 
     def manifest_signer(self) -> Callable[[Store, Manifest], None]:
         """Return a function for a thread, which stores this member's signature of a manifest. It raises StoreError."""
-        proven, views, me = self._proven, self.context.proofs.view_changes, self.context.me.peer_id
+        proven = self._proven
+        views = self.context.proofs.view_changes
+        me = self.context.me.peer_id
 
         def sign(store: Store, manifest: Manifest) -> None:
             post_views(store, manifest.run, [one for one in views if one.decision.slot > self._posted_slot])
@@ -176,7 +178,8 @@ class SealedStore:
         def is_needed() -> bool:
             return is_awaited() and self.context.step == effect.commit
 
-        place, settings = (effect.timeline, effect.commit), self.spec.checkpoint
+        place = (effect.timeline, effect.commit)
+        settings = self.spec.checkpoint
         named = settings.resume_manifest if effect.first else known_manifests(self.context).get(place, b"").hex()
         answer: events.Event = events.KeysNotGiven()
         try:
@@ -217,8 +220,11 @@ class SealedStore:
         """
         if (keeping := self.keeping) is None:
             return True
-        stage, clock = self.context.me.stage, asyncio.get_running_loop().time
-        began, paths, is_told = clock(), [id.manifest], False
+        stage = self.context.me.stage
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        paths = [id.manifest]
+        is_told = False
         with keeping.needing(id, stage):
             while is_awaited() and clock() - began < COPY_S:
                 if keeping.has(paths) and len(paths) > 1:
@@ -248,13 +254,16 @@ class SealedStore:
         is_published: bool = False,
     ) -> tuple[bytes, ...] | None:
         """Return None if the run has gone on, or if a rollback is to ask again. Raises CheckpointError."""
-        context, clock, limit_s = self.context, asyncio.get_running_loop().time, self.spec.checkpoint.trustee_timeout_s
+        context = self.context
+        clock = asyncio.get_running_loop().time
+        limit_s = self.spec.checkpoint.trustee_timeout_s
         layers = LayerShares.of(self.spec.model, self.spec.layout).layers([context.me.stage])
         wanted = (await asyncio.to_thread(load_keys, store, manifest)).of_layers(layers)
         answers = self._answers.get(slot := manifest.digest * is_published)
         if answers is not None and (answers.wanted != wanted or (answers.refusals and not answers.is_complete)):
             answers = None
-        began, told = clock(), ""
+        began = clock()
+        told = ""
         again_s = ASK_AGAIN_S
         begins_run = first and not (context.decision.rollbacks or self.spec.mesh.hosted)  # hosted runs wait for people
         while is_awaited():
@@ -285,8 +294,11 @@ class SealedStore:
         return None
 
     async def _ask(self, store: Store, manifest: Manifest, wanted: KeySet) -> Answers:
-        reply_key, run, views = PrivateKey("reply"), self.spec.run_id, self.context.proofs.view_changes
-        me, decision = self.context.me.peer_id, packed(self._proven)
+        reply_key = PrivateKey("reply")
+        run = self.spec.run_id
+        views = self.context.proofs.view_changes
+        me = self.context.me.peer_id
+        decision = packed(self._proven)
         request = KeyRequest(manifest.id, manifest.digest, me, reply_key.public, run, decision).signed(self.sign)
         await asyncio.to_thread(post_views, store, run, views)
         await asyncio.to_thread(mailbox.post, store, mailbox.REQUESTS, [("", request.to_bytes())])

@@ -67,7 +67,9 @@ class ServingDriver:
         broken: Callable[[object, Exception], None],
         device: str = "",
     ) -> None:
-        self._parts, self._clock, self._on_broken = parts, clock, broken
+        self._parts = parts
+        self._clock = clock
+        self._on_broken = broken
         first_number = round(clock.wall() * 1e6)
         self.protocol = ServingProtocol(
             serving_setup(spec), parts.transport.peer_id, self._round_trip, first_number, device
@@ -81,10 +83,12 @@ class ServingDriver:
         self._links_read_at = -math.inf
 
     def _round_trip(self, peer: str) -> float:
-        now, transport = self._clock.monotonic(), self._parts.transport
+        now = self._clock.monotonic()
+        transport = self._parts.transport
         if now - self._links_read_at > LINKS_READ_S:
             measured = {link.peer_id: link.rtt_s for link in transport.links() if link.rtt_s is not None}
-            self._round_trips, self._links_read_at = {**measured, transport.peer_id: 0.0}, now
+            self._round_trips = {**measured, transport.peer_id: 0.0}
+            self._links_read_at = now
         return self._round_trips.get(peer, UNMEASURED_S)
 
     # Gateways
@@ -113,7 +117,8 @@ class ServingDriver:
             published: the weights that answer in place of the last commit, if any.
             others: those that answer on request.
         """
-        held, member = context.held, context.view.member(context.me.peer_id)
+        held = context.held
+        member = context.view.member(context.me.peer_id)
         is_member = member is not None and member.stage == context.me.stage and context.paxos.is_admitted
 
         def version(commit: int) -> int:

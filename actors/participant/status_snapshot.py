@@ -161,7 +161,8 @@ def _fewest_people(context: StepContext) -> int:
 
 
 def _largest_share(context: StepContext) -> GroupShare:
-    decision, model = context.decision, context.setup.layers
+    decision = context.decision
+    model = context.setup.layers
     most, group = largest_share(holdings_of(decision, model), model)
     if not group.startswith(("site-", "delegate-")):
         names = sorted(one.name for one in decision.members if group_of(decision, one.peer_id) == group)
@@ -177,7 +178,8 @@ def _profiles(records: Sequence[CommitRecord]) -> dict[str, StepProfile]:
 
 def vote_statuses(protocol: StepProtocol, *, voting: bool) -> tuple[VoteStatus, ...]:
     """Return the members of the committed view that vote, or those that do not."""
-    context, view = protocol.context, protocol.context.view
+    context = protocol.context
+    view = protocol.context.view
     members = [one for one in view.members if one.peer_id not in view.removed and view.has_vote(one.peer_id) == voting]
     lost = context.lost_votes() if voting else context.lost_members() if members else {}
     return tuple(VoteStatus(m.name, m.peer_id, m.generation, lost.get(m.peer_id, "")) for m in members)
@@ -196,7 +198,8 @@ def _members(runtime: DescribedRuntime, core: Membership) -> tuple[ParticipantSt
 
 
 def _describe(runtime: DescribedRuntime, core: Membership, record: MemberRecord, stage: StageSpec) -> ParticipantStatus:
-    spec, peer = runtime.spec, record.peer_id
+    spec = runtime.spec
+    peer = record.peer_id
     newest = runtime.log.records[-1] if runtime.log.records else None
     by_gossip = record.throughput if newest is None or runtime.log.gets_summaries else 0.0
     measured = newest.throughput.get(record.name, by_gossip) if newest is not None else by_gossip

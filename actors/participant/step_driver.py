@@ -48,12 +48,16 @@ class StepDriver:
         settled: Callable[[], None] = lambda: None,
     ) -> None:
         self.protocol = protocol
-        self._executor, self._storage, self._clock, self._faults = executor, storage, clock, faults
+        self._executor = executor
+        self._storage = storage
+        self._clock = clock
+        self._faults = faults
         self._events: deque[events.Event] = deque()
         """They wait until the effects under way are carried out."""
         protocol.forwarder.intercept = self._with_faults
         self._busy = False
-        self._on_broken, self._settled = broken, settled
+        self._on_broken = broken
+        self._settled = settled
         self._broken = False
         """The protocol's state may be half changed, so it gets no further events."""
 
@@ -75,7 +79,8 @@ class StepDriver:
         self._settled()
 
     def _handle(self, event: events.Event) -> None:
-        protocol, faults = self.protocol, self._faults
+        protocol = self.protocol
+        faults = self._faults
         leads = protocol.is_leader
         self._broken = True  # unless the next line returns
         following = protocol.handle(self._clock.monotonic(), event)

@@ -18,7 +18,8 @@ from checkpoint.format.strict_json import MalformedError
 from checkpoint.sealing import mailbox
 from checkpoint.storage.store import Store
 
-MAX_DECISION_BYTES, MAX_ENTRIES = 16 << 20, 1 << 20
+MAX_DECISION_BYTES = 16 << 20
+MAX_ENTRIES = 1 << 20
 PROOF = "proof-"
 _CONVERTER = converter_for(ProvenDecision)
 
@@ -88,7 +89,8 @@ def last_before_gap(store: Store, run: str) -> list[CheckpointId]:
 
     No later one can be opened until a member supplies that change, so this one must not be deleted.
     """
-    folder, length = mailbox.run_folder(run), len(view_prefix(0))
+    folder = mailbox.run_folder(run)
+    length = len(view_prefix(0))
     stored = {path.rpartition("/")[2][:length] for path in mailbox.listed(store, folder, "view-")}
     gap = next(number for number in count() if view_prefix(number) not in stored)
     if gap == len(stored):

@@ -56,7 +56,8 @@ def event(kind: str, severity: Severity = Severity.DETAIL) -> Callable[[type[E]]
     """Make a subclass of `RunEvent` a frozen dataclass of this kind and severity."""
 
     def define(cls: type[E]) -> type[E]:
-        cls.kind, cls.severity = kind, severity
+        cls.kind = kind
+        cls.severity = severity
         return dataclass(frozen=True)(cls)
 
     return define

@@ -107,8 +107,10 @@ def next_batch(routes: Collection[HostedRoute], prompt_rows: int = PIECE) -> lis
     taken: Counter[tuple[str, ...]] = Counter()
     rows = 0
     for route in ready:
-        opened, tokens = route.opened, len(route.waiting[0][0])
-        hops, window = opened.route, opened.window
+        opened = route.opened
+        tokens = len(route.waiting[0][0])
+        hops = opened.route
+        window = opened.window
         if route.stage == 0 and (len(under_way[hops]) >= window or taken[hops] * window >= answers[hops]):
             continue
         if rows + tokens > MAX_ROWS or (batch and _kind(route) != _kind(batch[0])):

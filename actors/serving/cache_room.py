@@ -33,7 +33,8 @@ class CacheRoom:
     """Keeps all caches together within `ServingSetup.cache_bytes`. `routes` are the open routes of the replica."""
 
     def __init__(self, context: ServingContext, routes: Mapping[tuple[str, int], HostedRoute]) -> None:
-        self._context, self._routes = context, routes
+        self._context = context
+        self._routes = routes
         self.parked: dict[tuple[str, int], ParkedCache] = {}
         """By the entry and the number of its route."""
         self.freed: list[int] = []
@@ -45,7 +46,8 @@ class CacheRoom:
 
     def admit(self, route: HostedRoute) -> bool:
         """Give a new route room for its prompt, and the parked cache that it names. Return False if there is none."""
-        opened, key = route.opened, (route.entry, route.opened.source)
+        opened = route.opened
+        key = (route.entry, route.opened.source)
         route.nbytes = self._bytes(route.stage, min(opened.capacity, opened.prompt_tokens + 1))
         # Without a spare block for each answer, the next one that grows would push this route out again.
         needed = route.nbytes + self._bytes(route.stage, BLOCK * len(self._routes))
@@ -73,7 +75,8 @@ class CacheRoom:
 
     def release(self, route: HostedRoute, *, parks: bool) -> None:
         """Park or free the cache of a route that has been closed."""
-        context, opened = self._context, route.opened
+        context = self._context
+        opened = route.opened
         if not (parks and route.turn and context.setup.park_ticks):
             self.freed += [route.slot] if route.turn or route.source == route.slot else []
             return

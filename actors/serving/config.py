@@ -10,7 +10,8 @@ from annotated_types import Interval, Unit
 from actors.steps.consensus.timeline import step_id
 from checkpoint.format.names import CheckpointId
 
-AUTO, NO_API = "auto", "none"
+AUTO = "auto"
+NO_API = "none"
 MAX_OTHERS = 3
 """The versions that a stage holds beside the one that answers."""
 SHARED_SERVE_SETTINGS = ("only", "while_training", "max_context", "kept_channels", "codec", "published", "versions")

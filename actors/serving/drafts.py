@@ -31,7 +31,8 @@ class Acceptance:
     """Estimates how often a source's draft is right, given that those before it were."""
 
     def __init__(self, assumed: float) -> None:
-        self._right, self._trials = assumed * PRIOR_TRIALS, PRIOR_TRIALS
+        self._right = assumed * PRIOR_TRIALS
+        self._trials = PRIOR_TRIALS
 
     def add(self, drafts: Sequence[int], chosen: Sequence[int]) -> None:
         """Compare drafts with the tokens that were chosen in their place."""
@@ -63,7 +64,8 @@ class Trip:
 
 def look_up(ids: array[int], most: int) -> tuple[int, tuple[int, ...]]:
     """Return the length of the longest earlier match of the text's end, and so many tokens that would follow it."""
-    text, size = ids.tobytes(), ids.itemsize
+    text = ids.tobytes()
+    size = ids.itemsize
     for length in MATCHES:
         end = len(text) - size
         while (at := text.rfind(text[-length * size :], 0, end)) >= 0:
@@ -81,8 +83,11 @@ class DraftPolicy:
         self._matches = {length: Acceptance(assumed) for length, assumed in MATCHES.items()}
         self._model = Acceptance(MODEL_ACCEPTANCE) if has_model else None
         self._plain: deque[float] = deque(maxlen=5)
-        self._since_plain, self._row_cost, self._draft_s = 0, ROW_COST, 0.0
-        self._probing_s, self._probes_again = 0.0, False
+        self._since_plain = 0
+        self._row_cost = ROW_COST
+        self._draft_s = 0.0
+        self._probing_s = 0.0
+        self._probes_again = False
 
     @property
     def plain_s(self) -> float:
@@ -101,7 +106,8 @@ class DraftPolicy:
         elif model_gain >= LEAST_GAIN:
             trip.wanted = wanted if self._draft_s else min(wanted, 2)
         elif self._model is not None and (self._probing_s > 0 or self._probes_again):
-            trip.wanted, trip.is_probe = 1, True
+            trip.wanted = 1
+            trip.is_probe = True
         return trip
 
     def learn(self, now: float, trip: Trip, chosen: Sequence[int]) -> None:

@@ -102,8 +102,10 @@ class Entry:
     """
 
     def __init__(self, context: ServingContext, first_number: int) -> None:
-        self._context, self._number = context, first_number
-        self._replicas, self._prefixes = KnownReplicas(context), Prefixes(context)
+        self._context = context
+        self._number = first_number
+        self._replicas = KnownReplicas(context)
+        self._prefixes = Prefixes(context)
         self.answers: dict[int, Answer] = {}
         self._by_number: dict[int, Answer] = {}
         self._questions: dict[int, int] = {}
@@ -115,7 +117,8 @@ class Entry:
 
     def requested(self, event: Requested) -> None:
         """Begin an answer, or refuse it."""
-        context, most = self._context, self._context.setup.max_requests
+        context = self._context
+        most = self._context.setup.max_requests
         try:
             check_request(event.request, event.answered, context.setup)
             if problem := self._own_problem():
@@ -153,7 +156,8 @@ class Entry:
         return [peer in self._replicas.statuses for peers in self._replicas.candidates for peer in peers]
 
     def _tell_state(self) -> None:
-        context, replicas = self._context, self._replicas
+        context = self._context
+        replicas = self._replicas
         for key, since in list(self._questions.items()):
             known = self._own_problem() or replicas.unserved_stage()
             problem = known or replicas.missing_stage()
@@ -199,7 +203,8 @@ class Entry:
 
     def _place(self, answer: Answer) -> None:
         """Open a route for an answer that has none, or let it wait, or refuse it."""
-        context, replicas = self._context, self._replicas
+        context = self._context
+        replicas = self._replicas
         waited = context.ticks - answer.since
         is_queued = answer.queued_at is not None  # a link that breaks for a second must not empty the queue
         may_be_loading = answer.lacks_tokenizer or answer.version in context.setup.others
@@ -209,7 +214,8 @@ class Entry:
         if not answer.round and (is_unkept or replicas.awaited(answer.version, replicas.round + 1)):
             self._ask()
             answer.round = replicas.round
-        awaited, route = replicas.awaited(answer.version, answer.round), self._route(answer, answer.version)
+        awaited = replicas.awaited(answer.version, answer.round)
+        route = self._route(answer, answer.version)
         if not route and Obstacle.NO_ROOM in answer.refusals.values():
             self._enqueue(answer)
         elif is_late:
@@ -254,7 +260,8 @@ class Entry:
         if answer.version in others:  # no other one will do, so it waits until the stages have loaded it
             return
         if answer.version != self._context.situation.newest:
-            answer.version, answer.round = self._context.situation.newest, 0
+            answer.version = self._context.situation.newest
+            answer.round = 0
             self._place(answer)
             return
         kept = {version for status in self._replicas.statuses.values() for version in status.versions}
@@ -291,7 +298,8 @@ class Entry:
         )
 
     def _open(self, answer: Answer, route: tuple[str, ...]) -> None:
-        context, request = self._context, answer.request
+        context = self._context
+        request = answer.request
         devices = {self._replicas.statuses[peer].device for peer in route}
         opened = OpenRoute(
             self._number,
@@ -316,7 +324,8 @@ class Entry:
         context.send(route[-1], replace(opened, grammar=request.grammar, grant=request.grant * bool(opened.score_from)))
 
     def _extended(self, opened: OpenRoute, answer: Answer) -> OpenRoute:
-        setup, request = self._context.setup, answer.request
+        setup = self._context.setup
+        request = answer.request
         prefix = next((one for one in self._cached(answer, opened.version) if one.route == opened.route), Prefix())
         drafts = setup.max_drafts if setup.rolls_back and not request.score_from else 0
         return replace(
@@ -366,7 +375,9 @@ class Entry:
             ids = token_array((*answer.request.prompt, *answer.ids))
             self._context.send(attempt.opened.route[0], Prompt(number, attempt.cached), (ids,))
             answer.refusals.clear()
-            was_queued, answer.queued_at, answer.lacks_tokenizer = answer.queued_at is not None, None, False
+            was_queued = answer.queued_at is not None
+            answer.queued_at = None
+            answer.lacks_tokenizer = False
             if was_queued:
                 self._try_queue()
 
@@ -387,7 +398,8 @@ class Entry:
     def chosen(self, chosen: Chosen) -> None:
         """Pass the tokens of a trip on to the gateway."""
         answer, attempt = self._attempt(chosen.number)
-        opened, position = attempt.opened, attempt.opened.prompt_tokens + attempt.new_tokens
+        opened = attempt.opened
+        position = attempt.opened.prompt_tokens + attempt.new_tokens
         attempt.scores += chosen.scores
         scores = (1 if attempt.new_tokens else position + 1 - opened.score_from) if opened.score_from else 0
         if chosen.token == NOT_FINITE or not all(math.isfinite(score.logprob) for score in chosen.scores):
@@ -404,10 +416,14 @@ class Entry:
             self._pass_on(answer, attempt, chosen)
 
     def _pass_on(self, answer: Answer, attempt: Attempt, chosen: Chosen) -> None:
-        context, opened, tokens = self._context, attempt.opened, (*chosen.agreed, chosen.token)
+        context = self._context
+        opened = attempt.opened
+        tokens = (*chosen.agreed, chosen.token)
         finish = opened.finish(chosen.position, chosen.token)
-        shown, cached = slice(-1 if finish is Finish.STOP else None), 0 if answer.ids else attempt.cached
-        scores, attempt.scores = tuple(attempt.scores[shown]), []
+        shown = slice(-1 if finish is Finish.STOP else None)
+        cached = 0 if answer.ids else attempt.cached
+        scores = tuple(attempt.scores[shown])
+        attempt.scores = []
         answer.ids += tokens[shown]
         answer.attempts, attempt.progress_at, attempt.passed = 0, context.ticks, chosen.position
         attempt.new_tokens += len(tokens)
@@ -434,7 +450,8 @@ class Entry:
 
     def tick(self) -> None:
         """Ask the replicas again, and replace routes that stand still."""
-        context, replicas = self._context, self._replicas
+        context = self._context
+        replicas = self._replicas
         self._prefixes.tick()
         if self.answers:
             self._used_at = context.ticks
@@ -459,7 +476,8 @@ class Entry:
 
     def _standing_still(self, answer: Answer, attempt: Attempt) -> set[str]:
         """Return the hops because of which a route should be replaced."""
-        waited, route = self._context.ticks - attempt.progress_at, set(attempt.opened.route)
+        waited = self._context.ticks - attempt.progress_at
+        route = set(attempt.opened.route)
         if attempt.unconfirmed and waited > PATIENCE_TICKS:
             return attempt.unconfirmed
         if waited > STALLED_TICKS:
@@ -481,15 +499,15 @@ class Entry:
         self._context.out.append(Refused(answer.key, error.reason, error.text))
 
     def _close(self, answer: Answer, ending: Ending) -> None:
-        context, attempt = self._context, answer.attempt
+        context = self._context
+        attempt = answer.attempt
         if attempt is None:
             return
-        opened, answer.attempt = attempt.opened, None
+        opened = attempt.opened
+        answer.attempt = None
         del self._by_number[opened.number]
-        computed, done = (
-            (*answer.request.prompt, *answer.ids)[: attempt.passed],
-            attempt.passed * bool(attempt.new_tokens),
-        )
+        computed = (*answer.request.prompt, *answer.ids)[: attempt.passed]
+        done = attempt.passed * bool(attempt.new_tokens)
         parks = ending is not Ending.REROUTED and self._prefixes.add(opened, answer.request, computed)
         for peer in opened.route:
             context.send(peer, CloseRoute(opened.number, ending, parks, done if opened.max_drafts else 0))

@@ -53,7 +53,8 @@ class Grant:
 
     def signers(self, trustees: tuple[str, ...]) -> int:
         """Return how many of these public keys have signed it."""
-        text, keys = self._signed_text, set(map(PublicKey.parse, trustees))
+        text = self._signed_text
+        keys = set(map(PublicKey.parse, trustees))
         return sum(any(key.has_signed(text, one) for one in self.signatures) for key in keys)
 
     def __str__(self) -> str:

@@ -26,7 +26,8 @@ class KeptVersions:
 
     def update(self, wanted: Collection[int], in_use: Collection[int]) -> None:
         """Drop and make copies. That of the last commit stays for the next request."""
-        context, held = self._context, self._context.situation.held
+        context = self._context
+        held = self._context.situation.held
         if not context.situation.is_built:
             self._copies = ()
         if not (context.setup.copies_commits and context.situation.is_built):

@@ -50,7 +50,8 @@ class KnownReplicas:
 
     def members_changed(self) -> None:
         """Forget those that are lost or have another stage."""
-        before, self._candidates = self._candidates or (), None
+        before = self._candidates or ()
+        self._candidates = None
         for stage, peers in enumerate(before):
             for peer in peers:
                 if not self._context.serves(peer, stage):
@@ -70,7 +71,8 @@ class KnownReplicas:
     def ask(self, versions: Collection[int], hops: Collection[str], oldest: int) -> None:
         """Ask the candidates, and the `hops` of routes that are open; see `StatusRequest`."""
         self.round += 1
-        stages, listed = self.candidates, tuple(sorted(versions)[:MAX_LISTED])
+        stages = self.candidates
+        listed = tuple(sorted(versions)[:MAX_LISTED])
         following = {peer: stages[(stage + 1) % len(stages)] for stage, peers in enumerate(stages) for peer in peers}
         asked = sorted({*following, *hops})
         for peer in self._unanswered.keys() - asked:

@@ -130,9 +130,11 @@ class OpenRoute(ServingMessage):
 
     def ended(self, entry: str, stage: int, done: int, ending: Ending, cached: int = 0) -> RouteEnded:
         """Return the record of this route at a participant at which `done` of its tokens are in the cache."""
-        given, new = max(0, min(done, self.prompt_tokens) - cached), max(0, done - self.prompt_tokens + 1)
+        given = max(0, min(done, self.prompt_tokens) - cached)
+        new = max(0, done - self.prompt_tokens + 1)
         counts = (0, given, new) if self.repeats else (given, 0, new)
-        commit, cached = step_of(self.version), cached if counts[0] else 0
+        commit = step_of(self.version)
+        cached = cached if counts[0] else 0
         return RouteEnded(entry, self.number, self.account, commit, self.route, stage, *counts, ending, cached)
 
 

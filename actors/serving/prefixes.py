@@ -58,7 +58,8 @@ class Prefixes:
 
     def find(self, request: Request, version: int, ids: Sequence[int]) -> list[Prefix]:
         """Return the caches that begin as these ids do, the longest match first, and of equal ones the newest."""
-        wanted, found = token_array(ids), []
+        wanted = token_array(ids)
+        found = []
         owner = (request.account, request.cache_key, (version, request.is_base))
         for number, one in self._parked.items() if request.uses_cache else ():
             if (one.opened.account, one.cache_key, one.opened.weights) == owner:

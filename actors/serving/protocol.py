@@ -61,7 +61,8 @@ class ServingProtocol:
             self.replica.work()
             if not context.inbox:
                 break
-        effects, context.out = context.out, []
+        effects = context.out
+        context.out = []
         return effects
 
     def _dispatch(self, event: Event) -> None:
@@ -158,7 +159,8 @@ class ServingProtocol:
     def _activations(self, peer: str, message: Activations, tensors: Tensors) -> str:
         (ids_R, x_RW), row = tensors, 0
         for piece in message.pieces:
-            rows, row = slice(row, row + piece.tokens), row + piece.tokens
+            rows = slice(row, row + piece.tokens)
+            row = row + piece.tokens
             if (route := self.replica.routes.get((piece.entry, piece.number))) is None:
                 self.context.ignored[CLOSED] += 1
             elif wrong := rules.wrong_piece(route, peer, piece):

@@ -74,7 +74,8 @@ class Replica:
         self._kept = KeptVersions(context)
         self._leases: dict[str, Lease] = {}
         self.room = CacheRoom(context, self.routes)
-        self._drafts, self._pace = DraftPolicy(has_model=context.setup.has_draft_model), PromptPace()
+        self._drafts = DraftPolicy(has_model=context.setup.has_draft_model)
+        self._pace = PromptPace()
         self._has_tokenizer = False
         """Whether the shards have got it."""
         self._running: RunningBatch | None = None
@@ -92,7 +93,9 @@ class Replica:
         self._tell_status(entry)
 
     def _tell_status(self, entry: str) -> None:
-        context, lease, running = self._context, self._leases[entry], self._running
+        context = self._context
+        lease = self._leases[entry]
+        running = self._running
         is_stuck = (
             running is not None
             and context.ticks - running.began_tick > STUCK_TICKS
@@ -124,12 +127,15 @@ class Replica:
 
     def open(self, entry: str, opened: OpenRoute) -> None:
         """Make room for the prompt of a route, or refuse it."""
-        context, setup, stage = self._context, self._context.setup, self._context.situation.stage
+        context = self._context
+        setup = self._context.setup
+        stage = self._context.situation.stage
         if stage < 0 or opened.route[stage] != context.me or opened.version not in self._kept.versions:
             context.send(entry, RouteRefused(opened.number, Obstacle.NO_WEIGHTS))
             return
         self._slots += 1
-        route, is_last = HostedRoute(entry, opened, stage, self._slots, 0), stage == setup.stages - 1
+        route = HostedRoute(entry, opened, stage, self._slots, 0)
+        is_last = stage == setup.stages - 1
         if neighbour := self._lost_neighbour(opened, stage):
             context.send(entry, RouteRefused(opened.number, Obstacle.NO_NEIGHBOUR, neighbour))
         elif is_last and (why := setup.scores.refusal(opened, context.spent, charges=False)):
@@ -172,7 +178,8 @@ class Replica:
 
     def _begin(self, route: HostedRoute, first: int) -> bool:
         """Return whether a route can begin. Its grant pays only now, as a request that waits opens many routes."""
-        context, setup = self._context, self._context.setup
+        context = self._context
+        setup = self._context.setup
         if not setup.rolls_back and first not in (0, route.cached):
             self._give_up(route, Obstacle.NO_WEIGHTS)
         elif route.stage == setup.stages - 1 and (
@@ -217,7 +224,8 @@ class Replica:
         """Give the shards the next batch, if they have none."""
         if self._running is not None:
             return
-        context, hosted = self._context, self.routes.values()
+        context = self._context
+        hosted = self.routes.values()
         routes = next_batch(hosted, self._pace.rows(hosted, context.now, self._drafts.plain_s))
         for route in routes:
             # Without room, the youngest answer goes back to its entry's queue. All hops agree on which one that is.
@@ -229,7 +237,8 @@ class Replica:
         self._batches += 1
         if routes and routes[0].stage == 0:
             self._begin_trips(routes)
-        batch, given = self._batch_of(routes), tuple((route, route.waiting.popleft()[0]) for route in routes)
+        batch = self._batch_of(routes)
+        given = tuple((route, route.waiting.popleft()[0]) for route in routes)
         for route, ids in given:
             route.given, route.turn = route.given + len(ids), self._batches
         self.room.freed = []
@@ -238,7 +247,8 @@ class Replica:
 
     def _begin_trips(self, routes: Sequence[HostedRoute]) -> None:
         """Stage 0: note what is under way, and add drafts."""
-        now, setup = self._context.now, self._context.setup
+        now = self._context.now
+        setup = self._context.setup
         self._pace.sent(self._batches, sum(len(one.waiting[0][0]) for one in routes if not one.is_decoding), now)
         is_calm = len(self.routes) <= DRAFTING_ROUTES and all(one.is_decoding for one in self.routes.values())
         for route in routes:
@@ -250,7 +260,8 @@ class Replica:
                 route.received += len(route.trip.drafts)
 
     def _batch_of(self, routes: Sequence[HostedRoute]) -> Batch:
-        context, freed = self._context, tuple(self.room.freed)
+        context = self._context
+        freed = tuple(self.room.freed)
         if not routes:
             return Batch(-1, freed)
         opened = tuple(_new_sequence(route) for route in routes if not route.turn)
@@ -275,12 +286,14 @@ class Replica:
 
     def computed(self, event: BatchComputed) -> None:
         """Pass the results on, in one message for each receiver."""
-        context, running = self._context, self._running
+        context = self._context
+        running = self._running
         if running is None or running.number != event.number:
             return
         self._running, seconds = None, context.now - running.began
         self._longest_s = max(self._longest_s, seconds)
-        result, pieces = BatchResult.of(event.result), []
+        result = BatchResult.of(event.result)
+        pieces = []
         if running.pieces and all(len(ids) == 1 for _, ids in running.pieces) and not result.drafts:
             self._batch_s += (SMOOTHING if self._batch_s else 1.0) * (seconds - self._batch_s)
         for number, (route, given) in enumerate(running.pieces):
@@ -316,7 +329,8 @@ class Replica:
     def _send_tokens(self, routes: Sequence[HostedRoute], result: BatchResult) -> None:
         parts: defaultdict[str, list[Chosen]] = defaultdict(list)
         for number, (route, last) in enumerate(zip(routes, result.values.tolist(), strict=True)):
-            tokens, opened = (*(result.agreed[number] if result.agreed else ()), last), route.opened
+            tokens = (*(result.agreed[number] if result.agreed else ()), last)
+            opened = route.opened
             end = next((at for at, token in enumerate(tokens) if token in opened.end_ids), len(tokens) - 1)
             chosen = Chosen(route.entry, opened.number, route.confirmed + end, tokens[end], tokens[:end])
             for peer in dict.fromkeys((opened.route[0], route.entry)) if self._is_open(route) else ():
@@ -349,7 +363,8 @@ class Replica:
 
     def tick(self) -> None:
         """Free what silent entries have reserved, and give up shards that do not answer."""
-        context, running = self._context, self._running
+        context = self._context
+        running = self._running
         self._leases = {entry: one for entry, one in self._leases.items() if context.ticks - one.at <= LEASE_TICKS}
         for route in [route for route in self.routes.values() if route.entry not in self._leases]:
             self.close(route, Ending.EXPIRED)

@@ -42,7 +42,8 @@ def token_array(ids: Sequence[int]) -> Array:
 
 def check_request(request: Request, answered: Sequence[int], setup: ServingSetup) -> None:
     """Raise RefusedError for a request that no run of this model could answer."""
-    prompt, most = len(request.prompt), setup.offered_context
+    prompt = len(request.prompt)
+    most = setup.offered_context
     if prompt + request.max_tokens > most:
         text = f"The prompt has {prompt:,} tokens and the answer up to {request.max_tokens:,}"
         raise RefusedError(Reason.TOO_LONG, f"{text}, but together they may have {most:,}.")

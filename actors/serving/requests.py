@@ -14,7 +14,8 @@ MAX_ACCOUNT = 64
 """Characters of an account id."""
 MAX_GRAMMAR = 128 << 10
 """Bytes."""
-MAX_ALTERNATIVES, MAX_BIASES = 20, 300
+MAX_ALTERNATIVES = 20
+MAX_BIASES = 300
 
 
 @dataclass(frozen=True)
@@ -120,7 +121,8 @@ class RefusedError(Exception):
 
     def __init__(self, reason: Reason, text: str) -> None:
         super().__init__(reason, text)
-        self.reason, self.text = reason, text
+        self.reason = reason
+        self.text = text
 
     def __str__(self) -> str:
         return self.text

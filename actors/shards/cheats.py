@@ -22,7 +22,8 @@ class Cheater:
     """
 
     def __init__(self, engine: TwinEngine, lie: Lie) -> None:
-        self._engine, self._lie = engine, lie
+        self._engine = engine
+        self._lie = lie
         self._noise = np.random.default_rng(0)
         self._first: dict[bool, Array] = {}
         """Whether it is a gradient -> the answer that is replayed."""

@@ -53,7 +53,8 @@ def listen(target: object, *, overlaps: bool) -> str:
 
     overlaps: further threads read the next call and write the last result meanwhile. Each delays a call a little.
     """
-    folder, server = "", socket.socket(socket.AF_UNIX)
+    folder = ""
+    server = socket.socket(socket.AF_UNIX)
     try:
         folder = tempfile.mkdtemp(prefix="tessera-")
         server.bind(path := os.path.join(folder, "shard"))
@@ -108,7 +109,8 @@ def _answer(target: object, call: bytes) -> tuple[bytes, ...]:
         method, arguments = pickle.loads(call)
         return _pieces((getattr(target, method)(*arguments), None, ""))
     except BaseException as error:  # a library may raise a panic, or exit
-        text, said = traceback.format_exc(), ShardFailedError(reason(error))
+        text = traceback.format_exc()
+        said = ShardFailedError(reason(error))
         with contextlib.suppress(Exception):  # not every error can be made again from its arguments
             said = pickle.loads(pickle.dumps(innermost_cause(error))) if is_explained(error) else said
         return _pieces((None, said, text))
@@ -160,7 +162,8 @@ class DirectChannel(asyncio.BufferedProtocol):
         """Bytes were read."""
         self._filled += nbytes
         while self._filled >= LENGTH.size:
-            data, end = memoryview(self._buffer)[: self._filled], LENGTH.size + LENGTH.unpack_from(self._buffer)[0]
+            data = memoryview(self._buffer)[: self._filled]
+            end = LENGTH.size + LENGTH.unpack_from(self._buffer)[0]
             if len(data) < end:
                 if len(self._buffer) < end:
                     self._begin_buffer(data, end)

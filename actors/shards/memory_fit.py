@@ -86,7 +86,8 @@ def stage_memory(
     run: Sections, stage: StageSpec, *, on_gpu: bool, checkpoints: bool = False, checks: bool = False
 ) -> MemoryEstimate:
     """Return what each shard of a stage needs with these settings."""
-    train, layout = run.train, run.layout
+    train = run.train
+    layout = run.layout
     flying = min(schedule_of(train).in_flight(layout.stages), math.ceil(train.num_microbatches / layout.replicas))
     work = Microbatches(train.microbatch_size, train.seq_len, flying, schedule_of(train).weights_apart)
     duties = Duties(True, layout.replicas, run.averaging, train.local_snapshot_interval > 0, checkpoints, checks)
@@ -96,7 +97,8 @@ def stage_memory(
 def shortage(group: Sequence[ParticipantSpec], free: FreeMemory) -> Shortage | None:
     """Return what is too small for these participants, or None."""
     estimates = [(spec, participant_memory(spec if free.has_bf16 else _on_old_cards(spec))) for spec in group]
-    cards, taken = sorted(free.gpus, reverse=True), 0.0
+    cards = sorted(free.gpus, reverse=True)
+    taken = 0.0
     for spec, estimate in sorted(estimates, key=lambda one: -one[1].gpu.total) if cards else ():
         # At best, the largest shards get the emptiest cards. With unlike shares, the estimate is that of the largest.
         taken += spec.needs.gpus * (spec.local.data_parallel if spec.local.tensor_shares else spec.local.world_size)

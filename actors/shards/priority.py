@@ -16,7 +16,8 @@ from pathlib import Path
 
 import psutil
 
-_WORKERS, _SHARDS = "RAY_worker_niceness", "TESSERA_SHARD_NICENESS"
+_WORKERS = "RAY_worker_niceness"
+_SHARDS = "TESSERA_SHARD_NICENESS"
 NORMAL_PRIORITY = {_WORKERS: "0"}
 """For the environment of Ray's workers."""
 NO_MEMORY_MONITOR = {"RAY_memory_monitor_refresh_ms": "0", "RAY_worker_oom_score_adjustment": "0"}

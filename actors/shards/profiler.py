@@ -57,7 +57,8 @@ class TimelineRecorder:
     """
 
     def __init__(self, began: float) -> None:
-        self._began, self._slice_s = began, FIRST_SLICE_S
+        self._began = began
+        self._slice_s = FIRST_SLICE_S
         states = (*WORKING, DeviceState.AVERAGING, LineState.SENDING, LineState.RECEIVING)
         self._seconds: dict[DeviceState | LineState, list[float]] = {state: [0.0] * MAX_SLICES for state in states}
 
@@ -133,8 +134,10 @@ class StepProfiler:
     def __init__(
         self, spec: ParticipantSpec, links: Links | None = None, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self._links, self._clock = links or NoLinks(), clock
-        self._up, self._down = spec.emulate.up_mbps, spec.emulate.down_mbps
+        self._links = links or NoLinks()
+        self._clock = clock
+        self._up = spec.emulate.up_mbps
+        self._down = spec.emulate.down_mbps
         self._allowed_bytes_per_s = spec.limits.up_mbps * 1e6 / 8
         self._peak_flops = self._job_flops = self._flops = 0.0
         self._passes: dict[JobKind, float] = dict(PASSES)
@@ -216,13 +219,15 @@ class StepProfiler:
 
     def line_seconds(self) -> tuple[float, float]:
         """Return the seconds that microbatches have used this participant's uplink and downlink since the last call."""
-        seconds, self._for_microbatches = self._for_microbatches, [0.0, 0.0]
+        seconds = self._for_microbatches
+        self._for_microbatches = [0.0, 0.0]
         up, down = (one and one * line.own_share() for one, line in zip(seconds, self._lines, strict=True))
         return up, down
 
     def _settle(self) -> None:
         """Count the time since the last call in which the shards had nothing to do, and that of both lines."""
-        now, transfers = self._clock(), self._links.transfers.seconds
+        now = self._clock()
+        transfers = self._links.transfers.seconds
         if self._began is not None and not self._working:
             waited = now - self._settled_at
             link = min(waited, transfers - self._transfers)
@@ -235,7 +240,8 @@ class StepProfiler:
             self._line_times[number] = line.seconds
         if self._timeline is not None and self._working == self._updating and (self._updating or self._averaging):
             self._timeline.add(DeviceState.UPDATE if self._updating else DeviceState.AVERAGING, self._settled_at, now)
-        self._settled_at, self._transfers = now, transfers
+        self._settled_at = now
+        self._transfers = transfers
 
     # Called by the step protocol
 
@@ -244,10 +250,14 @@ class StepProfiler:
         if self._began is None:
             return StepProfile()
         self._settle()
-        seconds, self._began = self._settled_at - self._began, self._settled_at
-        waited, self._waited = self._waited, {"link": 0.0, "peers": 0.0}
-        flops, self._flops = self._flops, 0.0
-        times, before = self._times, self._reported
+        seconds = self._settled_at - self._began
+        self._began = self._settled_at
+        waited = self._waited
+        self._waited = {"link": 0.0, "peers": 0.0}
+        flops = self._flops
+        self._flops = 0.0
+        times = self._times
+        before = self._reported
         self._reported = times
         sent, received, arriving = self._link_news()
         rates = (self._links.transfers.uploads.bytes_per_s(), self._allowed_bytes_per_s)
@@ -267,7 +277,8 @@ class StepProfiler:
 
     def _link_news(self) -> tuple[int, int, list[tuple[str, float]]]:
         """Return bytes sent and received since the last call, and the senders that took the longest."""
-        links, before = {link.peer_id: link for link in self._links.links()}, self._seen
+        links = {link.peer_id: link for link in self._links.links()}
+        before = self._seen
         self._seen = links
         sent = received = 0
         arriving = []

@@ -89,7 +89,8 @@ class RayShardGroup:
         number: int = 0,
     ) -> None:
         self._spec = spec
-        self._data_parallel, self._tensor_parallel = spec.local.data_parallel, spec.local.tensor_parallel
+        self._data_parallel = spec.local.data_parallel
+        self._tensor_parallel = spec.local.tensor_parallel
         self._gradient_length = 0
         self._vectors = SharedVectors()
         self._order = asyncio.Lock()
@@ -146,7 +147,8 @@ class RayShardGroup:
             return dataclasses.replace(results[0], times=times)
         tensors = tuple(np.concatenate(parts) for parts in zip(*(result.tensors for result in results), strict=True))
         loss = sum(result.loss * len(mine) for result, mine in zip(results, sequences, strict=True))
-        seconds, size = max(result.seconds for result in results), max(result.size for result in results)
+        seconds = max(result.seconds for result in results)
+        size = max(result.size for result in results)
         tally = sum((result.tally for result in results), NO_TALLY)
         return JobResult(tensors, loss / sequences[-1].stop, seconds, times, size, results[0].turn, tally)
 

@@ -87,14 +87,17 @@ class KeptGradients:
 
     def detach(self) -> None:
         """The accumulated gradient is about to change."""
-        newest, self._newest = self._newest, None
+        newest = self._newest
+        self._newest = None
         if newest is not None and newest[1].number not in self._copies:
             self._copy(newest[1].number, self._engine.export_gradient())
 
     def take(self, average: Float32 | KeptGradient) -> Float32 | None:
         """Return the values of the decided average, None for those on the device, and forget all gradients."""
-        copies, newest = self._copies, self._newest
-        self._copies, self._newest = {}, None
+        copies = self._copies
+        newest = self._newest
+        self._copies = {}
+        self._newest = None
         if not isinstance(average, KeptGradient):
             return average
         if newest is not None and newest[1].number == average.number:
@@ -222,7 +225,9 @@ class Shard:
     """
 
     def __init__(self, spec: ParticipantSpec, rank: int, engine: ShardEngine) -> None:
-        self._spec, self._rank, self._engine = spec, rank, engine
+        self._spec = spec
+        self._rank = rank
+        self._engine = engine
         self._weights_apart = schedule_of(spec.train).weights_apart
         self._lock = threading.Lock()
         """Held by the thread that uses the engine."""
@@ -268,7 +273,9 @@ class Shard:
 
     def _compute_pairs(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
         """Compute a job of a preference tuning. Each pair has the same weight, however many tokens it has."""
-        key, train, scores = (job.step, job.index), self._spec.train, self._spec.codec_steps.scores(job.step)
+        key = (job.step, job.index)
+        train = self._spec.train
+        scores = self._spec.codec_steps.scores(job.step)
         self.tally = NO_TALLY
         if scores and job.kind is JobKind.BACKWARD:
             self._pairs.count(key)
@@ -283,12 +290,14 @@ class Shard:
             loss = self._pairs.evaluate(key, x, labels)
         else:
             result = self._engine.loss(key, x, labels, len(labels) / train.microbatch_size / train.num_microbatches)
-            gradient, loss = result.gradient or (), result.loss
+            gradient = result.gradient or ()
+            loss = result.loss
         self.tally = self._pairs.tally
         return gradient, loss
 
     def _compute(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
-        engine, key = self._engine, (job.step, job.index)
+        engine = self._engine
+        key = (job.step, job.index)
         if job.kind is JobKind.WEIGHTS:
             return (), 0.0
         if job.kind is JobKind.BACKWARD:
@@ -348,7 +357,8 @@ class Shard:
         return None
 
     def _export(self, operation: effects.ExportGradient, out: Array | None) -> Array | KeptGradient:
-        engine, calibrates = self._engine, self._spec.codec_steps.calibrates(operation.step)
+        engine = self._engine
+        calibrates = self._spec.codec_steps.calibrates(operation.step)
         export: Callable[..., Array] | None = None
         if calibrates:
             export = self._calibration.export_calibration
@@ -440,7 +450,9 @@ class Shard:
         return events.StateRestored(operation.commit, self._engine.parameter_hash())
 
     def _load_checkpoint(self, operation: effects.FetchCheckpoint) -> Answer:
-        spec, timeline, commit = self._spec, operation.timeline, operation.commit
+        spec = self._spec
+        timeline = operation.timeline
+        commit = operation.commit
         url = spec.checkpoint.resume if operation.first else spec.checkpoint.url
         self._detach()
         try:
@@ -457,7 +469,9 @@ class Shard:
 
     def _begin_part(self, operation: effects.SavePart) -> None:
         """Several ranks put tensors together in step, so they do it at once; rank 0 writes the result."""
-        part, parts, several = operation.part, operation.parts, self._spec.local.world_size > 1
+        part = operation.part
+        parts = operation.parts
+        several = self._spec.local.world_size > 1
         if self._rank == 0:
             place = (self._spec.checkpoint.url, operation.timeline, operation.commit)
             self._saver.begin(place, self._spec.stage.index, part, parts, ascii_name(self._spec.name), copy=several)

@@ -68,7 +68,9 @@ class ShardActor:
 
     def __init__(self, spec: ParticipantSpec, rank: int, rendezvous: str) -> None:
         lower_priority()
-        self._spec, self._rank, self._rendezvous = spec, rank, rendezvous
+        self._spec = spec
+        self._rank = rank
+        self._rendezvous = rendezvous
         reserved: DeviceKind = "cuda" if spec.needs.gpus else "cpu"  # a GPU that torch cannot use is an error
         self._local = dataclasses.replace(
             spec.local,
@@ -86,7 +88,8 @@ class ShardActor:
         self._shard: Any = None
         self._stopwatch = Stopwatch()
         """That of the engine, once there is one."""
-        self._slow, self._slow_until = 1.0, 0.0
+        self._slow = 1.0
+        self._slow_until = 0.0
         self._vectors = MappedVectors()
 
     def build(self) -> BuiltStage:
@@ -132,7 +135,9 @@ class ShardActor:
         keep_small_heap(stage_parameters(spec.model, spec.stage))
         self._shard, self._stopwatch = Shard(spec, self._rank, engine), engine.stopwatch
         state = tuple(TensorSlice.of(one) for one in engine.state_inventory())
-        length, hash_, peak = engine.gradient_length, engine.parameter_hash(), engine.peak_flops()
+        length = engine.gradient_length
+        hash_ = engine.parameter_hash()
+        peak = engine.peak_flops()
         return BuiltStage(hash_, engine.parameters_count, length, state, (os.getpid(),), peak, (engine.computes_on,))
 
     def _explaining_memory(self, *, in_pass: bool = False) -> AbstractContextManager[None]:
@@ -142,7 +147,8 @@ class ShardActor:
 
     def run(self, job: Job, tensors: tuple[np.ndarray, ...]) -> JobResult:
         """Run a job on this rank's slice of a microbatch."""
-        began, codec_s = time.perf_counter(), self._stopwatch.seconds[Activity.CODEC]
+        began = time.perf_counter()
+        codec_s = self._stopwatch.seconds[Activity.CODEC]
         with self._explaining_memory(in_pass=True), self._stopwatch.during(ACTIVITIES[job.kind]):
             out, loss = self._shard.compute(job, tensors)
         with self._stopwatch.during(ACTIVITIES[job.kind]):  # by now, it has waited for the GPU
@@ -213,7 +219,8 @@ class ShardActor:
         return answer
 
     def _recompute(self, request: Recompute) -> Answer:
-        began, train = time.perf_counter(), self._spec.train
+        began = time.perf_counter()
+        train = self._spec.train
         with self._explaining_memory(in_pass=True), self._stopwatch.during(Activity.OTHER):
             answer: Answer = self._shard.execute(request)
         with self._stopwatch.during(Activity.OTHER):

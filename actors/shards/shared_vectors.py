@@ -40,14 +40,17 @@ class _File:
 
     def __init__(self, length: int) -> None:
         if hasattr(os, "memfd_create") and os.path.isdir(f"/proc/{os.getpid()}/fd"):
-            descriptor, name = os.memfd_create("tessera-vector"), ""
+            descriptor = os.memfd_create("tessera-vector")
+            name = ""
         else:
             descriptor, name = tempfile.mkstemp(prefix="tessera-vector-")
         self.path = name or f"/proc/{os.getpid()}/fd/{descriptor}"
         self.remove_name = weakref.finalize(self, _remove, name)
         weakref.finalize(self, os.close, descriptor)
         os.ftruncate(descriptor, FP32 * length)
-        self.length, self.id, self.memory = length, _file_id(descriptor), mmap.mmap(descriptor, FP32 * length)
+        self.length = length
+        self.id = _file_id(descriptor)
+        self.memory = mmap.mmap(descriptor, FP32 * length)
 
 
 class SharedVectors:
@@ -62,7 +65,9 @@ class SharedVectors:
 
     def new(self, length: int) -> Float32:
         """Return a vector with arbitrary values. Raises OSError."""
-        free, self._free, self._keeps_free = self._free, [], True
+        free = self._free
+        self._free = []
+        self._keeps_free = True
         file = free[0] if free and free[0].length == length else _File(length)
         vector = np.frombuffer(file.memory, np.float32)
         self._used[vector.ctypes.data] = file
@@ -90,7 +95,8 @@ class SharedVectors:
 
     def shrink(self) -> None:
         """Free all memory as soon as it is not used, until the next vector is needed."""
-        self._free, self._keeps_free = [], False
+        self._free = []
+        self._keeps_free = False
 
 
 class MappedVectors:

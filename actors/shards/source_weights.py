@@ -25,7 +25,8 @@ class Pace:
     """Says when progress is worth reporting, and how long the rest will take."""
 
     def __init__(self, interval_s: float, steps: int) -> None:
-        self._interval_s, self._steps = interval_s, steps
+        self._interval_s = interval_s
+        self._steps = steps
         self._reports: list[tuple[float, int]] = []
 
     def is_due(self, done: int, total: int) -> bool:
@@ -50,17 +51,22 @@ class SourceWeights:
     def __init__(
         self, spec: ParticipantSpec, add_event: Callable[[RunEvent], object], is_wanted: Callable[[], bool]
     ) -> None:
-        self._spec, self._add_event, self._is_wanted = spec, add_event, is_wanted
+        self._spec = spec
+        self._add_event = add_event
+        self._is_wanted = is_wanted
         self._bars = {work: Pace(BAR_S, BAR_STEPS) for work in ("downloads", "quantises")}
-        self._lines, self._file = Pace(LINE_S, LINES), ""
+        self._lines = Pace(LINE_S, LINES)
+        self._file = ""
 
     def prepare(self) -> list[Path]:
         """Return the files that hold the stage, once its quantised matrices are cached. Raises PretrainedError."""
-        model, stage = self._spec.model, self._spec.stage
+        model = self._spec.model
+        stage = self._spec.stage
         shapes = stage_shapes(model, stage)
         paths = ModelTensors(model).fetch(shapes, self._downloaded)
         if quantized_type(model):
-            done, total = 0, sum(map(math.prod, shapes.values()))
+            done = 0
+            total = sum(map(math.prod, shapes.values()))
             for tensor in held_tensors(model, stage, paths):
                 done += math.prod(tensor.shape)
                 self._advance("quantises", 2 * done, 2 * total)  # as bytes of a model in 16 bits

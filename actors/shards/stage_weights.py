@@ -50,7 +50,9 @@ class StageWeights:
     def __init__(
         self, spec: ParticipantSpec, tell: Callable[[events.Event], None], add_event: Callable[[RunEvent], None]
     ) -> None:
-        self._spec, self._tell, self._add_event = spec, tell, add_event
+        self._spec = spec
+        self._tell = tell
+        self._add_event = add_event
         self._kept = KeptWeights(spec)
         self._disk = asyncio.Lock()
         """Keeps the order of what is done in the participant's folder."""
@@ -79,7 +81,9 @@ class StageWeights:
 
     async def frozen(self) -> Prepared | None:
         """Prepare LoRA. Without a source, wait until the protocol has fetched the weights; None after `close`."""
-        spec, retry_s, is_asked = self._spec, RETRY_S, False
+        spec = self._spec
+        retry_s = RETRY_S
+        is_asked = False
         while not self._closed:
             self._arrived.clear()
             if not is_asked and (prepared := await self._from_disk()) is not None:
@@ -91,7 +95,8 @@ class StageWeights:
                     self._add_event(SourceUnusable(spec.name, spec.stage.index, str(error)))
                     elements = tuple(map(math.prod, stage_shapes(spec.model, spec.stage).values()))
                     self._tell(events.WeightsMissing(spec.stage.index, elements, str(error)))
-            is_asked, retry_s = not await self._arrives(retry_s), min(MAX_RETRY_S, 2 * retry_s)
+            is_asked = not await self._arrives(retry_s)
+            retry_s = min(MAX_RETRY_S, 2 * retry_s)
         return None
 
     async def _from_disk(self) -> Prepared | None:
@@ -122,14 +127,16 @@ class StageWeights:
         model = self._spec.model
         if not model.pretrained:
             raise PretrainedError(NO_SOURCE)
-        loop, is_awaited = asyncio.get_running_loop(), True
+        loop = asyncio.get_running_loop()
+        is_awaited = True
 
         def add_event(event: RunEvent) -> None:
             loop.call_soon_threadsafe(self._add_event, event)
 
         source = SourceWeights(self._spec, add_event, lambda: is_awaited and not self._closed)
         try:
-            self._paths, self._chunks = await asyncio.to_thread(source.prepare), None
+            self._paths = await asyncio.to_thread(source.prepare)
+            self._chunks = None
         finally:
             is_awaited = False  # a thread cannot be cancelled, and would download for hours
         return Prepared(self._with(model.pretrained, ""))
@@ -169,6 +176,7 @@ class StageWeights:
 
     def close(self) -> None:
         """The participant serves another stage: delete what was fetched, and tell the protocol nothing more."""
-        self._closed, self._tell = True, lambda event: None
+        self._closed = True
+        self._tell = lambda event: None
         self._arrived.set()
         self.drop()

@@ -91,10 +91,15 @@ class ShardSupervisor:
         *,
         founds: bool = True,
     ) -> None:
-        self._wants_initial, self._founds = wants_initial, founds
+        self._wants_initial = wants_initial
+        self._founds = founds
         self._weights: StageWeights | None = None
         """Of a pretrained model, from the first build of the stage on."""
-        self._spec, self._make, self._tell, self._fail, self._add_event = spec, make, tell, fail, add_event
+        self._spec = spec
+        self._make = make
+        self._tell = tell
+        self._fail = fail
+        self._add_event = add_event
         self._profiler = profiler or StepProfiler(spec)
         self._number = 0
         """Of the next group."""
@@ -166,8 +171,10 @@ class ShardSupervisor:
 
     async def build(self) -> None:
         """Build shards; `ShardsReady` tells the protocol when they are complete."""
-        number, self._number = self._number, self._number + 1
-        attempt, self._attempts = self._attempts, self._attempts + 1
+        number = self._number
+        self._number = self._number + 1
+        attempt = self._attempts
+        self._attempts = self._attempts + 1
         await asyncio.sleep(BUILD_DELAYS_S[min(attempt, len(BUILD_DELAYS_S) - 1)])
         if self._closed or number != self._number - 1:
             return
@@ -205,7 +212,8 @@ class ShardSupervisor:
         """Tell the user what the shards compute on, and whether another type would be faster."""
         if not devices:
             return
-        name, is_bf16 = self._spec.name, devices[0].compute_type == "bf16"
+        name = self._spec.name
+        is_bf16 = devices[0].compute_type == "bf16"
         could_be_faster = not is_bf16 and self._spec.local.dtype == "model" and all(one.has_bf16 for one in devices)
         advice = "local.dtype=auto would use its tensor cores" if could_be_faster else ""
         self._add_event(DevicesChosen(name, describe_devices(devices), advice))
@@ -237,11 +245,15 @@ class ShardSupervisor:
     def serve(self, spec: ParticipantSpec) -> None:
         """Serve another stage: end the shards, if there are any, and build those of the stage."""
         self._spec = spec
-        self._built, self._attempts, self._errors = None, 0, 0
-        group, self._group = self._group, None
+        self._built = None
+        self._attempts = 0
+        self._errors = 0
+        group = self._group
+        self._group = None
         if group is not None:
             group.close()
-        weights, self._weights = self._weights, None
+        weights = self._weights
+        self._weights = None
         if weights is not None:
             weights.close()
         if self._snapshots is not None:
@@ -257,7 +269,8 @@ class ShardSupervisor:
         """Report a dead group to the protocol, once, and build the next one."""
         if self._closed or number != self._number - 1 or self._group is None:
             return
-        group, self._group = self._group, None
+        group = self._group
+        self._group = None
         group.close()
         self._tell(events.ShardsLost(reason))
         self.start()

@@ -29,7 +29,9 @@ class TokenReader:
     def __init__(
         self, read: Callable[[TokensOf], tuple[Array, ...]], tell: Callable[[events.Event], None], kept: int
     ) -> None:
-        self._read, self._tell, self._kept = read, tell, kept
+        self._read = read
+        self._tell = tell
+        self._kept = kept
         self._threads = ThreadPoolExecutor(AT_ONCE, "tokens")  # a store that hangs must not take the loop's own
         self._ready: dict[TokensOf, tuple[Array, ...]] = {}
         self._under_way: set[TokensOf] = set()

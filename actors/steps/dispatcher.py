@@ -116,7 +116,8 @@ class AllParts(Hooks):
 
 def in_order(parts: Sequence[Part]) -> list[Part]:
     """Return the parts in their order, each moved behind those that `ORDER` puts before it."""
-    left, ordered = list(parts), list[Part]()
+    left = list(parts)
+    ordered = list[Part]()
     while left:
         waiting = {after for before, after, _ in ORDER if any(type(part) is before for part in left)}
         following = next(part for part in left if type(part) not in waiting)
@@ -162,7 +163,8 @@ class Dispatcher:
 
     def _settle(self) -> None:
         """Handle what follows at this participant from the last event or message."""
-        context, released = self._context, self.thin_messages.rosters.released
+        context = self._context
+        released = self.thin_messages.rosters.released
         while released and not context.failed:
             self._receive(*released.pop(0), ())
         rounds = 0
@@ -223,7 +225,8 @@ class Dispatcher:
             self._everyone.peer_up(peer)
 
     def _peer_lost(self, lost: events.PeerLost) -> None:
-        context, peer = self._context, lost.peer
+        context = self._context
+        peer = lost.peer
         if lost.gone and peer not in context.peers.gone and not lost.said_goodbye:
             context.notify(PeerUnreachable(context.named(peer), lost.reason))
         context.lose_peer(peer, lost.reason, gone=lost.gone)
@@ -287,7 +290,8 @@ class Dispatcher:
 
     def _keeps(self, rule: Rule, peer: str, message: Message) -> bool:
         """Whether a message keeps its rule. A peer that breaks one is reported once for each class of messages."""
-        context, kind = self._context, type(message)
+        context = self._context
+        kind = type(message)
         wrong = rule(context, peer, message) if peer != context.me.peer_id else ""
         if wrong:
             context.ignore("a message that its sender may not send")

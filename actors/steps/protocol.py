@@ -106,8 +106,11 @@ class StepProtocol:
         self._worker = worker = StageWorker(context)
         self._quorum = quorum = Quorum(context)
         weights = WeightFetcher(context)
-        saver, provider, fetcher = CheckpointSaver(context), StateProvider(context), StateFetcher(context, weights)
-        origin, averaging = MicrobatchOrigin(context), ReplicaRound(context, provider.forget_last)
+        saver = CheckpointSaver(context)
+        provider = StateProvider(context)
+        fetcher = StateFetcher(context, weights)
+        origin = MicrobatchOrigin(context)
+        averaging = ReplicaRound(context, provider.forget_last)
         self._leader = leader = Leader(context, saver)
         election = LeaderElection(context, leader, quorum)
         report = SelfReport(context, worker)
@@ -230,7 +233,8 @@ class StepProtocol:
             return context.out
         if not context.failed:
             self._dispatcher.handle(event)
-        effects, context.out = context.out, []
+        effects = context.out
+        context.out = []
         if context.failed:  # nothing that followed on the failure matters
             del effects[next((n for n, effect in enumerate(effects, 1) if isinstance(effect, Failed)), None) :]
             context.timeouts.clear()
@@ -245,7 +249,8 @@ class StepProtocol:
         A member without a vote saves a decision only with another committee or entry of its own, and with a state from
         which the run could go on.
         """
-        context, paxos = self._context, self._context.paxos
+        context = self._context
+        paxos = self._context.paxos
         seen = (paxos.decision, paxos.view, paxos.promised, context.saved.snapshots, context.saved.newest_checkpoint)
         if seen == self._seen and not paxos.unsaved:  # as after nearly all events
             return []
@@ -255,11 +260,15 @@ class StepProtocol:
             saved = (context.saved.snapshots, context.saved.newest_checkpoint, context.timeline)
             view = (paxos.view.committee, paxos.view.member(context.me.peer_id), saved)
         view = (view, paxos.decision.level)
-        given, new_view = paxos.unsaved_state, self._kept_view != view
+        given = paxos.unsaved_state
+        new_view = self._kept_view != view
         if given is None or not (paxos.unsaved or (given != self._kept_vote and (new_view or paxos.has_promised))):
             return []
-        self._kept_vote, self._kept_view, paxos.unsaved = given, view, False
-        state, proofs = paxos.acceptor_state(self._context.process.restart_count), self._context.proofs
+        self._kept_vote = given
+        self._kept_view = view
+        paxos.unsaved = False
+        state = paxos.acceptor_state(self._context.process.restart_count)
+        proofs = self._context.proofs
         proven = replace(state, removals=proofs.removals, proof=proofs.newest, view_changes=proofs.view_changes)
         return [SaveAcceptorState(proven)]
 

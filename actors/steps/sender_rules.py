@@ -105,7 +105,8 @@ def _joins(context: StepContext, sender: str, message: membership.AdmissionReque
 
 def _attests(context: StepContext, sender: str, message: membership.StateAttestation) -> str:
     """Only another replica of the same stage can compare parameters."""
-    member, assigned = context.view.member(sender), context.decision.assignments.get(message.peer, ())
+    member = context.view.member(sender)
+    assigned = context.decision.assignments.get(message.peer, ())
     if sender == message.peer:
         return "it vouches for itself"
     same = member is not None and assigned[-1:] == (member.stage,)

@@ -38,7 +38,9 @@ class Envelopes:
     """
 
     def __init__(self, identity: Identity, run_id: str, max_hops: int = MAX_HOPS) -> None:
-        self._identity, self._run_id, self._max_hops = identity, run_id, max_hops
+        self._identity = identity
+        self._run_id = run_id
+        self._max_hops = max_hops
         self._number = 0
         self._opened: dict[str, dict[int, int]] = {}
         """Sender -> the highest numbers that have arrived -> how many more times each is admitted."""
@@ -63,7 +65,8 @@ class Envelopes:
 
         A repeat costs its sender only if it comes `from_sender`, since others can repeat an envelope.
         """
-        left, number = self._opened.setdefault(envelope.sender, {}), envelope.number
+        left = self._opened.setdefault(envelope.sender, {})
+        number = envelope.number
         is_new = number not in left
         if is_new and len(left) == WINDOW:
             if number < (lowest := min(left)):
@@ -165,7 +168,8 @@ class AsideRouter:
         linked = (link.peer.peer_id for link in table.active if not link.closed)
         hops = table.overlay.route(table.own_id, envelope.to, envelope.via, linked, table.quiet_s, self._random)
         for peer, via in hops:
-            link, copy = table.links[peer], replace(envelope, hops_left=envelope.hops_left - 1, via=via)
+            link = table.links[peer]
+            copy = replace(envelope, hops_left=envelope.hops_left - 1, via=via)
             if link.up:
                 link.tell(copy)
             else:

@@ -132,9 +132,11 @@ class Dialer:
 
     async def _try_again_later(self, link: PeerLink, lane: Lane, relayed: Connection, relay: Peer) -> None:
         """Look for a direct connection as long as a relayed one lasts: packets get lost, and firewalls change."""
-        pause, ipv6 = FIRST_RETRY_S, True
+        pause = FIRST_RETRY_S
+        ipv6 = True
         while not (await asyncio.wait([relayed.closed], timeout=pause * random.uniform(1.0, 1.5)))[0]:
-            pause, ipv6 = min(2 * pause, MAX_RETRY_S), not ipv6
+            pause = min(2 * pause, MAX_RETRY_S)
+            ipv6 = not ipv6
             with contextlib.suppress(OSError, ValueError):
                 if (sock := await self._connect_directly(link)) is not None:
                     await self._move(link, lane, await self._secure(sock, Path.DIRECT))

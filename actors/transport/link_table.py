@@ -46,7 +46,9 @@ class LinkTable:
     """
 
     def __init__(self, own_id: str, profile: LinkProfile, make_link: Callable[[Peer], PeerLink]) -> None:
-        self.own_id, self._profile, self._make_link = own_id, profile, make_link
+        self.own_id = own_id
+        self._profile = profile
+        self._make_link = make_link
         self.members: Mapping[str, Peer] | None = None
         """None until they are known."""
         self.links: dict[str, PeerLink] = {}

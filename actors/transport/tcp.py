@@ -78,7 +78,8 @@ class TcpTransport:
         gossip: GossipEvents | None = None,
     ) -> None:
         self.profile = profile
-        self._identity, self._peer_id = identity, identity.peer_id
+        self._identity = identity
+        self._peer_id = identity.peer_id
         self._tunnels: list[asyncio.Task[None]] = []
         self._registry = registry.merged(LINK_MESSAGES)
         self._max_payload = max_payload
@@ -172,7 +173,8 @@ class TcpTransport:
 
         Connections stay open, as if the network lost all packets. An empty set ends the fault.
         """
-        self._blocked, self._blocks_incoming = frozenset(peers), incoming
+        self._blocked = frozenset(peers)
+        self._blocks_incoming = incoming
         if self._gossip is not None:
             self._gossip.block(peers, incoming=incoming)
         for connection in self._connections:
@@ -427,7 +429,8 @@ class Notifications:
     """Calls the owner of a transport. An error in its handlers is counted, and does not affect the links."""
 
     def __init__(self, events: TransportEvents, refusals: Refusals) -> None:
-        self._events, self._refusals = events, refusals
+        self._events = events
+        self._refusals = refusals
 
     def message(self, peer: Peer, message: object, tensors: tuple[Array, ...]) -> None:
         """Pass on a message."""

@@ -32,7 +32,8 @@ class DamagedError(CheckpointError):
 
     def __init__(self, file: str, problem: str) -> None:
         super().__init__(f"{file} {problem}.")
-        self.file, self.problem = file, problem
+        self.file = file
+        self.problem = problem
 
 
 class DivergedError(CheckpointError):

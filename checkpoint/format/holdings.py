@@ -47,7 +47,8 @@ class Holdings:
 
     def add(self, key: str, group: str, layers: Iterable[int]) -> None:
         """Record that a key of a group has these layers."""
-        group, added = group or key, frozenset(layers)
+        group = group or key
+        added = frozenset(layers)
         self._layers[key], self._layers[group] = self.of(key) | added, self.of(group) | added
         self._entries[key, group] = self._entries.get((key, group), frozenset()) | added
 

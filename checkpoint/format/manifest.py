@@ -16,7 +16,8 @@ from checkpoint.format.receipts import StageReceipt
 from checkpoint.format.seal import SEALED_VERSION, SealTerms
 from checkpoint.format.strict_json import Fields, JsonObject, MalformedError, VersionMismatchError, decode, encode
 
-FORMAT, VERSION = "tessera-checkpoint", 2
+FORMAT = "tessera-checkpoint"
+VERSION = 2
 TIMELINE_FIELDS = {1: "history", 2: "timeline", SEALED_VERSION: "timeline"}
 """Format versions that can be read -> their name of the timeline."""
 MAX_MANIFEST_BYTES = 32 << 20

@@ -17,7 +17,11 @@ from checkpoint.compat.moved import warn
 
 MANIFEST = "manifest.json"
 DCP_METADATA = ".metadata"
-MAX_TIMELINE, MAX_COMMIT, MAX_STAGES, MAX_PARTS, MAX_FILES = 9999, 10**10 - 1, 10_000, 10_000, 100_000
+MAX_TIMELINE = 9999
+MAX_COMMIT = 10**10 - 1
+MAX_STAGES = 10_000
+MAX_PARTS = 10_000
+MAX_FILES = 100_000
 _FOLDER = re.compile(r"([ht])([0-9]{4})-c([0-9]{10})")
 WRITER_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 NAME_CHARACTERS = r"\w\u0300-\u036f\u064b-\u065f\u0900-\u0eff"

@@ -19,10 +19,12 @@ from checkpoint.format.seal import SEALED_VERSION, TAG_BYTES, SealedKey, SealTer
 from checkpoint.format.slices import DTYPE_BYTES, TensorSlice
 from checkpoint.format.strict_json import Fields, JsonObject, MalformedError, VersionMismatchError, decode, encode
 
-FORMAT, VERSION = "tessera-checkpoint-part", 2
+FORMAT = "tessera-checkpoint-part"
+VERSION = 2
 MAX_INDEX_BYTES = 64 << 20
 MAX_FILE_BYTES = 1 << 40
-MAX_DIMENSIONS, MAX_SIZE = 8, 1 << 48
+MAX_DIMENSIONS = 8
+MAX_SIZE = 1 << 48
 _TENSOR = re.compile(r"[A-Za-z0-9_.\-/]{1,256}")
 
 
@@ -123,8 +125,10 @@ def parse_index(data: bytes) -> PartIndex:
         raise VersionMismatchError(version, SEALED_VERSION)
     terms = fields.digest("terms", 2 * DIGEST_BYTES) if version == SEALED_VERSION else ""
     keys = fields.items("keys", MAX_LAYERS, SealedKey.from_json) if terms else ()
-    stage, part = fields.integer("stage", 0, MAX_STAGES), fields.integer("part", 0, MAX_PARTS)
-    parts, writer = fields.integer("parts", 1, MAX_PARTS), fields.name("writer", WRITER_NAME)
+    stage = fields.integer("stage", 0, MAX_STAGES)
+    part = fields.integer("part", 0, MAX_PARTS)
+    parts = fields.integer("parts", 1, MAX_PARTS)
+    writer = fields.name("writer", WRITER_NAME)
     block = fields.integer("block_bytes", 1 + TAG_BYTES * bool(terms), 1 << 30)
     files = fields.items("files", MAX_FILES, lambda value, where: _file(value, where, block, bool(terms)))
     if terms and sorted(key.layer for key in keys) != sorted({file.layer or 0 for file in files}):
@@ -163,7 +167,8 @@ def _file(value: Any, where: str, block: int, is_sealed: bool) -> DataFile:
 
 def _tensor(value: Any, where: str) -> tuple[str, str, tuple[int, ...]]:
     fields = Fields(value, where)
-    name, dtype = fields.name("name", _TENSOR), fields.text("dtype", 16)
+    name = fields.name("name", _TENSOR)
+    dtype = fields.text("dtype", 16)
     shape = fields.integers("shape", MAX_DIMENSIONS, MAX_SIZE)
     fields.done()
     if dtype not in DTYPE_BYTES:

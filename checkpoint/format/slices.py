@@ -120,11 +120,13 @@ def part_of(inventory: Iterable[SliceLike], part: int, parts: int) -> tuple[Tens
     """
     slices = [TensorSlice.of(one) for one in inventory]
     total = sum(one.nbytes for one in slices)
-    low, high = part * total // parts, (part + 1) * total // parts
+    low = part * total // parts
+    high = (part + 1) * total // parts
     mine: list[TensorSlice] = []
     at = 0
     for group in _divided_together(slices):
-        rows, nbytes = group[0].rows, sum(one.nbytes for one in group)
+        rows = group[0].rows
+        nbytes = sum(one.nbytes for one in group)
         first, stop = (_row(bound - at, nbytes // max(1, rows), rows) for bound in (low, high))
         if part == parts - 1:
             stop = rows

@@ -27,7 +27,8 @@ class VersionMismatchError(MalformedError):
 
     def __init__(self, found: int, supported: int) -> None:
         super().__init__(f"it has format version {found}, but this version of Tessera reads version {supported}")
-        self.found, self.supported = found, supported
+        self.found = found
+        self.supported = supported
 
 
 def encode(value: JsonObject) -> bytes:
@@ -50,7 +51,8 @@ def decode(data: bytes, limit: int) -> JsonObject:
         text = data.decode("ascii")
     except UnicodeDecodeError:
         raise MalformedError("it is not JSON") from None
-    depth, may_be_deep = 0, text.count("[") + text.count("{") > MAX_DEPTH
+    depth = 0
+    may_be_deep = text.count("[") + text.count("{") > MAX_DEPTH
     for found in _BRACKETS.finditer(text) if may_be_deep else ():
         depth += {"[": 1, "{": 1, "]": -1, "}": -1}.get(found[0], 0)
         if depth > MAX_DEPTH:
@@ -75,7 +77,8 @@ class Fields:
     def __init__(self, value: Any, where: str) -> None:
         if not isinstance(value, dict):
             raise MalformedError(f"{where} is not an object")
-        self._left, self._where = dict(value), where
+        self._left = dict(value)
+        self._where = where
 
     def take(self, key: str) -> Any:
         """Return a field of any type."""

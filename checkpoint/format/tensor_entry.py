@@ -67,7 +67,8 @@ class _Readable(io.RawIOBase):
 
     def __init__(self, view: memoryview) -> None:
         super().__init__()
-        self._view, self._at = view, 0
+        self._view = view
+        self._at = 0
 
     def readable(self) -> bool:
         return True
@@ -120,7 +121,8 @@ def fill(target: Tensor, pieces: Iterable[memoryview]) -> None:
     import numpy as np
     import torch
 
-    flat, at = target.reshape(-1).view(torch.uint8).numpy(), 0
+    flat = target.reshape(-1).view(torch.uint8).numpy()
+    at = 0
     for piece in pieces:
         flat[at : at + len(piece)] = np.frombuffer(piece, np.uint8)
         at += len(piece)

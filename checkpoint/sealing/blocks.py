@@ -29,8 +29,12 @@ class BlockEncryptor:
     """
 
     def __init__(self, out: BinaryIO, key: bytes, file: int, block_bytes: int) -> None:
-        self._out, self._cipher, self._file, self._size = out, AESGCM(key), file, block_bytes
-        self._begun, self._blocks = bytearray(), 0
+        self._out = out
+        self._cipher = AESGCM(key)
+        self._file = file
+        self._size = block_bytes
+        self._begun = bytearray()
+        self._blocks = 0
         self.position = 0
         """Bytes that were added."""
 
@@ -39,7 +43,8 @@ class BlockEncryptor:
         self.position += len(data)
         while data:
             room = self._size - len(self._begun)
-            piece, data = data[:room], data[room:]
+            piece = data[:room]
+            data = data[room:]
             if len(piece) == self._size:
                 self._encrypt(piece)
                 continue
@@ -71,14 +76,19 @@ class BlockDecryptor:
     """
 
     def __init__(self, data: bytes, key: bytes, file: int, first: int, block_bytes: int, path: str) -> None:
-        self._data, self._cipher, self._size = memoryview(data), AESGCM(key), block_bytes
-        self._file, self._first, self._path = file, first, path
+        self._data = memoryview(data)
+        self._cipher = AESGCM(key)
+        self._size = block_bytes
+        self._file = file
+        self._first = first
+        self._path = path
         self._divided = (-1, memoryview(b""))
         """The last block of which only a piece was needed, and its values. The next tensor begins in it."""
 
     def read_into(self, start: int, out: memoryview) -> int:
         """Put the values from byte `start` on into `out`; return how many there were. Raises DamagedError."""
-        done, stored = 0, self._size + TAG_BYTES
+        done = 0
+        stored = self._size + TAG_BYTES
         while done < len(out):
             number, skipped = divmod(start + done, self._size)
             block = self._data[number * stored : (number + 1) * stored]

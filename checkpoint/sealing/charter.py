@@ -27,7 +27,8 @@ from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey, PublicKey
 from checkpoint.storage.store import Store
 
-CHARTER, CONSENT = "charter-", "consent-"
+CHARTER = "charter-"
+CONSENT = "consent-"
 Admission = Literal["host", "trustees"]
 Spans = tuple[tuple[int, int], ...]
 """The first layer of each range, and one past its last."""

@@ -185,7 +185,9 @@ class Answers:
     """
 
     def __init__(self, request: KeyRequest, reply_key: PrivateKey, wanted: KeySet) -> None:
-        self.request, self._reply_key, self.wanted = request, reply_key, wanted
+        self.request = request
+        self._reply_key = reply_key
+        self.wanted = wanted
         self.shares: dict[int, Shares] = {}
         """By the trustee's number."""
         self.refusals: dict[int, KeyAnswer] = {}

@@ -27,7 +27,8 @@ from checkpoint.sealing.keys import PublicKey
 from checkpoint.sealing.shares import KeySet, StoredKey, sealed_key
 from checkpoint.storage.store import Store
 
-DEALING, OPENED = "proof-dealing-", "proof-opened-"
+DEALING = "proof-dealing-"
+OPENED = "proof-opened-"
 
 
 def has_trustees_of(terms: SealTerms, charter: Charter) -> bool:

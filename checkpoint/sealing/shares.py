@@ -87,7 +87,8 @@ class KeySet:
 
     def shares_of(self, trustee: PrivateKey) -> Shares:
         """Decrypt a trustee's shares. Raises SealedError, and DamagedError for one that belongs elsewhere."""
-        number, shares = self.number_of(trustee.public), []
+        number = self.number_of(trustee.public)
+        shares = []
         for key in self.keys:
             context = _context(self.terms, self.id, key.writer, key.sealed.layer, key.sealed.commitment)
             share = trustee.decrypt(bytes.fromhex(key.sealed.shares[number]), context)
@@ -112,7 +113,8 @@ class KeySet:
                 f"checkpoint {self.id.folder} needs {self.terms.needed}, but has the key shares of {len(right)}"
                 + (f": those of {wrong} are not for this checkpoint." if wrong else ".")
             )
-        used, keys = list(right)[: self.terms.threshold], []
+        used = list(right)[: self.terms.threshold]
+        keys = []
         for place, key in enumerate(self.keys):
             keys.append(Shamir.combine([(number + 1, right[number][place]) for number in used]))
             if commitment(keys[-1]) != key.sealed.commitment:

@@ -30,7 +30,8 @@ class ProvidedState:
 
     def __init__(self, path: Path) -> None:
         index = read_index(path)
-        self._size, self._block_bytes = index.files[0].size, index.block_bytes
+        self._size = index.files[0].size
+        self._block_bytes = index.block_bytes
         self.hashes = tuple(bytes.fromhex(block)[:PREFIX_BYTES] for block in index.files[0].blocks)
         """Of each block."""
         self._file = os.open(path, os.O_RDONLY)
@@ -57,7 +58,9 @@ class ReceivedState:
     """
 
     def __init__(self, path: Path, stage: int, inventory: Sequence[SliceLike], block_bytes: int) -> None:
-        self._stage, self._inventory, self._block_bytes = stage, inventory, block_bytes
+        self._stage = stage
+        self._inventory = inventory
+        self._block_bytes = block_bytes
         self._size = sum(TensorSlice.of(one).nbytes for one in inventory)
         self._blocks: dict[int, str] = {}
         self._lock = threading.Lock()
@@ -85,7 +88,8 @@ class ReceivedState:
     def _write(self, data: memoryview, at: int) -> None:
         while data:
             written = os.pwrite(self._file, data, at)
-            data, at = data[written:], at + written
+            data = data[written:]
+            at = at + written
 
     def _finish(self) -> None:
         blocks = [self._blocks[number] for number in range(len(self._blocks))]

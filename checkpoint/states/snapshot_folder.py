@@ -25,7 +25,8 @@ class SnapshotFolder:
     """
 
     def __init__(self, folder: Path, stage: int) -> None:
-        self._folder, self.stage = folder, stage
+        self._folder = folder
+        self.stage = stage
 
     def saved(self) -> frozenset[tuple[int, int]]:
         """Return (timeline, commit) of all snapshots, without verifying them."""

@@ -44,7 +44,8 @@ def index_of(stage: int, inventory: Iterable[SliceLike], block_bytes: int, block
         block_bytes: size of the blocks that have a hash.
         blocks: BLAKE3 hash of each block, hexadecimal.
     """
-    entries, at = [], 0
+    entries = []
+    at = 0
     for one in map(TensorSlice.of, inventory):
         entries.append(Entry(one, 0, at, one.nbytes, at))
         at += one.nbytes
@@ -91,7 +92,9 @@ class _BlockHashes:
     """Hashes consecutive bytes in blocks."""
 
     def __init__(self, block_bytes: int) -> None:
-        self._size, self._filled, self._hash = block_bytes, 0, blake3()
+        self._size = block_bytes
+        self._filled = 0
+        self._hash = blake3()
         self._done: list[str] = []
 
     def add(self, data: memoryview) -> None:
@@ -105,7 +108,8 @@ class _BlockHashes:
 
     def _end_block(self) -> None:
         self._done.append(self._hash.hexdigest())
-        self._hash, self._filled = blake3(), 0
+        self._hash = blake3()
+        self._filled = 0
 
     def finish(self) -> list[str]:
         """Return the hashes; the last block may be shorter."""

@@ -21,7 +21,8 @@ from pydantic import TypeAdapter
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
 
-TEXTS, WISH = "texts", "wishes/text-"
+TEXTS = "texts"
+WISH = "wishes/text-"
 PIECE_BYTES = 4 << 20
 HASH = "[0-9a-f]{64}"
 _FILE_NAME = re.compile(r"\w[\w.-]{0,199}", re.ASCII)

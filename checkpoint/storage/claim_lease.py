@@ -98,7 +98,8 @@ def _age(store: Store, claim: RunClaim) -> float | None:
     """Return the seconds since the claim was written, by the store's clock; None if the store does not tell."""
     clock = f"{FOLDER}/{claim.run}.clock"
     store.put(clock, b"")
-    here, there = store.info(clock), store.info(claim.path)
+    here = store.info(clock)
+    there = store.info(claim.path)
     delete_if_allowed(store, clock)
     if here is None or there is None or here.modified is None or there.modified is None:
         return None

@@ -38,7 +38,9 @@ def probe_rights(store: Store, writer: str) -> Rights:
     """Return this machine's rights. Raises StoreError if it cannot save sealed checkpoints, or renew a run's claim."""
     check_writable(store, writer)
     store.folders()
-    path, first, second = PREFIX + secrets.token_hex(8), b"created", b"replaced"
+    path = PREFIX + secrets.token_hex(8)
+    first = b"created"
+    second = b"replaced"
     try:
         store.create(path, first)
         if store.fetch(path) != first:

@@ -57,7 +57,8 @@ def process_table() -> str:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         namespace = os.readlink("/proc/self/ns/pid")
     except OSError:  # not Linux
-        boot, namespace = f"{uuid.getnode():x}", ""
+        boot = f"{uuid.getnode():x}"
+        namespace = ""
     return hashlib.blake2b(f"{boot} {namespace}".encode(), digest_size=8).hexdigest()
 
 
@@ -75,7 +76,8 @@ def check_writable(store: Store, writer: str) -> None:
         store: the store.
         writer: names the file, because several may check at the same time.
     """
-    path, content = f"{FOLDER}/{writer}.probe", os.urandom(PROBE_BYTES)
+    path = f"{FOLDER}/{writer}.probe"
+    content = os.urandom(PROBE_BYTES)
     store.put(path, content)
     try:
         if store.read(path, 0, PROBE_BYTES + 1) != content:

@@ -35,7 +35,8 @@ class S3Service:
             return S3Service()
         options = fsspec.config.conf.get("s3", {})
         options = options | options.get("client_kwargs", {})
-        endpoint, region = options.get("endpoint_url"), options.get("region_name")
+        endpoint = options.get("endpoint_url")
+        region = options.get("region_name")
         session = Session(include_builtin_handlers=False, profile=options.get("profile"))
         with contextlib.suppress(BotoCoreError):  # the first request reports a wrong profile
             region = region or session.get_config_variable("region")

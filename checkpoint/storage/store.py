@@ -62,8 +62,12 @@ class Store:
 
     def __init__(self, fs: Any, root: str, retry: RetryPolicy | None = None, meter: Meter | None = None) -> None:
         protocol = (fs.protocol,) if isinstance(fs.protocol, str) else tuple(fs.protocol)
-        self._fs, self._root, self._retry = fs, root.rstrip("/"), retry or RetryPolicy()
-        self._local, self._is_s3, self._meter = "file" in protocol, "s3" in protocol, meter
+        self._fs = fs
+        self._root = root.rstrip("/")
+        self._retry = retry or RetryPolicy()
+        self._local = "file" in protocol
+        self._is_s3 = "s3" in protocol
+        self._meter = meter
 
     @classmethod
     def open(cls, url: str, retry: RetryPolicy | None = None, meter: Meter | None = None) -> Store:

@@ -691,7 +691,8 @@ def _add_export(commands: Subcommands) -> None:
 
 
 def _add_trustee(commands: Subcommands) -> None:
-    key_example, run_example = "tessera trustee key ada", "tessera trustee run ada s3://bucket/run --owner owner.tk1..."
+    key_example = "tessera trustee key ada"
+    run_example = "tessera trustee run ada s3://bucket/run --owner owner.tk1..."
     approve_example = "tessera trustee approve ada s3://bucket/run"
     text = "Act as one of the people whose keys together open sealed checkpoints."
     trustee = _add(commands, "trustee", text, key_example, run_example, approve_example)

@@ -38,7 +38,8 @@ def show_rights(url: str, *, as_json: bool, console: Console) -> int:
     try:
         rights = probe_rights(store, "rights")
     except StoreError as error:
-        found, text = {"saves": False, "reason": str(error)}, f"This machine cannot save checkpoints there: {error}"
+        found = {"saves": False, "reason": str(error)}
+        text = f"This machine cannot save checkpoints there: {error}"
     else:
         found = {"saves": True, **vars(rights)}
         text = f"This machine can save sealed checkpoints there. {rights.risk or 'It cannot overwrite or delete them.'}"

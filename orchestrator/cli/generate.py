@@ -30,7 +30,9 @@ def generate_command(options: argparse.Namespace, console: Console) -> int:
     if chat and not prompt:
         raise ValueError("This model answers a question: give one with --prompt, or let it write freely with --raw.")
     ids = model.encode(prompt, chat=chat, system=options.system)
-    most, written, last = options.max_tokens or model.default_tokens(ids), 0, ""
+    most = options.max_tokens or model.default_tokens(ids)
+    written = 0
+    last = ""
 
     def tokens() -> Iterator[int]:
         nonlocal written
@@ -71,7 +73,8 @@ def _say(line: str) -> None:
 
 def chosen_model(options: argparse.Namespace) -> TextModel:
     """Load the model that the options name. Raises ValueError."""
-    source, frozen = options.checkpoints, getattr(options, "frozen", None)
+    source = options.checkpoints
+    frozen = getattr(options, "frozen", None)
     if is_model(source):
         if options.commit is not None or options.before or (options.base and not is_adapter_source(source)):
             raise ValueError(

@@ -81,7 +81,8 @@ async def write_answer(
     [request] = requests_of(body, replace(vocabulary, is_chat=True, defaults={}), context, "")
     most = options.max_tokens or min(DEFAULT_TOKENS, context - len(request.prompt))
     body = Body() if chat else body  # the text is shown as it was written, with any reasoning
-    routes, last = dict[tuple[str, ...], None](), "\n"
+    routes = dict[tuple[str, ...], None]()
+    last = "\n"
     try:
         async with aclosing(pieces_of(model, vocabulary, body, [replace(request, max_tokens=most)])) as pieces:
             async for piece in pieces:

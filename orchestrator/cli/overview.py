@@ -51,19 +51,22 @@ def subcommands(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentP
 
 def grouped_help(parser: argparse.ArgumentParser) -> str:
     """Return the parser's description and its commands under their headings, wrapped for the terminal."""
-    commands, width = subcommands(parser), max(shutil.get_terminal_size().columns - 2, 40)
+    commands = subcommands(parser)
+    width = max(shutil.get_terminal_size().columns - 2, 40)
     lines = textwrap.wrap(parser.description or "", width)
     for heading, names in GROUPS.items():
         lines += ["", f"{heading}:"]
         for name in names:
-            label, text = f"    {name:<14} ", commands[name].description or ""
+            label = f"    {name:<14} "
+            text = commands[name].description or ""
             lines += textwrap.wrap(text, width, initial_indent=label, subsequent_indent=" " * len(label))
     return "\n".join(lines)
 
 
 def commands_page(parser: argparse.ArgumentParser) -> str:
     """Return the page of the manual that lists every command with its arguments."""
-    commands, lines = subcommands(parser), [_PAGE_HEAD]
+    commands = subcommands(parser)
+    lines = [_PAGE_HEAD]
     for heading, names in GROUPS.items():
         lines += [f"## {heading}", "", "| command | what it does | options |", "|---|---|---|"]
         lines += [*(row for name in names for row in _rows(commands[name])), ""]

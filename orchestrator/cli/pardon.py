@@ -29,7 +29,8 @@ def pardon(run_id: str, name: str, address: str, owner: str, console: Console) -
     """Give the voters a pardon; return 1 if they have not decided on it in time. Raises ConfigError."""
     say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
     with connect(run_id, address, as_owner=True) as connection:
-        status, run_id = connection.status(), connection.run_id
+        status = connection.status()
+        run_id = connection.run_id
         order = pardon_for(status, name)
         order = replace(order, signature=load_owner(run_id, owner, "pardon a member", status).sign(order.text(run_id)))
         if not give_order(

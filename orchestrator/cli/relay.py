@@ -35,7 +35,8 @@ def _listener(listen: str, port: int) -> socket.socket:
     has_both = not listen and socket.has_dualstack_ipv6()
     try:
         host, named_port = split_optional_port(listen or ("::" if has_both else "0.0.0.0"))
-        family, port = socket.AF_INET6 if ":" in host else socket.AF_INET, named_port or port
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        port = named_port or port
         return socket.create_server((host, port), family=family, backlog=BACKLOG, dualstack_ipv6=has_both)
     except (OSError, ValueError) as error:
         why = str(getattr(error, "strerror", error)).partition(" (while")[0]

@@ -88,7 +88,8 @@ def watch_voters(
         if not assume_yes and not _confirmed(console, "Watch the run, and remove voters without asking again"):
             return 1
         say(f"Watching run {connection.run_id}. Ctrl+C ends that, and the run continues.")
-        remove, answers = UnattendedRemoval(key, after_s, lambda: connection.actors().values(), report), True
+        remove = UnattendedRemoval(key, after_s, lambda: connection.actors().values(), report)
+        answers = True
         while status.phase not in ("finished", "failed", "stopped"):
             time.sleep(LOOK_INTERVAL_S)
             try:

@@ -16,7 +16,8 @@ from tessera.own_parts import prepared
 
 def serve_command(options: argparse.Namespace, command_line: str, console: Console) -> int:
     """Serve, and return the exit code. Raises ValueError."""
-    source, settings = options.source, options.set
+    source = options.source
+    settings = options.set
     if "=" in source.partition("/")[0]:  # the source may be left out
         source, settings = "", [source, *settings]
     config = served_config(source, options.config, settings, commit=options.commit, base=options.base)

@@ -50,7 +50,8 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
     with connect(run_id, address, as_owner=True) as connection:
         import ray
 
-        run_id, actors = connection.run_id, connection.actors()
+        run_id = connection.run_id
+        actors = connection.actors()
         if not actors:
             raise ConfigError(f"Run {run_id} has no participant at {connection.address}. It may have ended.")
         texts = answers_in_time([actor.config_text.remote() for actor in actors.values()], ANSWER_S)

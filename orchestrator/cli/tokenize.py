@@ -47,7 +47,8 @@ def tokenize_command(options: argparse.Namespace, console: Console) -> int:
         return 0
     path = local_path(url)
     columns = progress.BarColumn(), progress.TaskProgressColumn(), progress.TimeRemainingColumn()
-    text, logged = progress.TextColumn("{task.description}"), Progress("")
+    text = progress.TextColumn("{task.description}")
+    logged = Progress("")
     try:
         with progress.Progress(text, *columns, console=console, transient=True, disable=not console.is_terminal) as bar:
             task = bar.add_task("Opening", total=None)
@@ -74,7 +75,8 @@ def tokenize_command(options: argparse.Namespace, console: Console) -> int:
 
 
 def _result(written: Written, url: str) -> str:
-    record, shards = written.shards.record, len(written.shards.manifest.shards)
+    record = written.shards.record
+    shards = len(written.shards.manifest.shards)
     kind = "conversation" if record.conversations else "document"
     what = (
         f"{record.documents:,} {kind}{'s' * (record.documents != 1)}, {size(record.bytes)}, as {count(record.tokens)} "

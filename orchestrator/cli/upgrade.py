@@ -32,7 +32,8 @@ def upgrade(run_id: str, address: str, owner: str, console: Console, *, raises: 
     """
     say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
     with connect(run_id, address, as_owner=raises) as connection:
-        status, run_id = connection.status(), connection.run_id
+        status = connection.status()
+        run_id = connection.run_id
         if not status.level:
             raise ConfigError(f"Run {run_id} has no level: it has not begun here, or its release is 0.4.0 or older.")
         say(f"Run {run_id} is at level {status.level}.")

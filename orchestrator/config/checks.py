@@ -33,7 +33,9 @@ from sharding.plan.presets import check_model
 
 def check(config: RunConfig) -> None:
     """Raise ConfigError for a value or combination that cannot work."""
-    model, layout, train = config.model, config.layout, config.train
+    model = config.model
+    layout = config.layout
+    train = config.train
     _check_names(config)
     try:
         check_model(dataclasses.replace(model, vocab_size=model.vocab_size or 256))
@@ -87,7 +89,8 @@ def check(config: RunConfig) -> None:
 
 
 def _check_pairs(config: RunConfig) -> None:
-    train, bounds = config.train, config.train.scoring_steps
+    train = config.train
+    bounds = config.train.scoring_steps
     if len(bounds) % 2 or bounds != sorted(bounds):
         raise ConfigError("train.scoring_steps is set by the launcher. Leave it out.")
     if not (train.has_pairs and config.site.trains):
@@ -144,7 +147,8 @@ def _check_mix(data: DataConfig) -> None:
 
 def check_model_share(config: RunConfig) -> None:
     """Raise ConfigError if a stage is too large a part of the model. Before the tokenizer is known, assume bytes."""
-    model, layout = config.model, config.layout
+    model = config.model
+    layout = config.layout
     sized = dataclasses.replace(model, vocab_size=model.vocab_size or 256)
     try:
         stages = partition(sized, layout.stages, layout.layers_per_stage)
@@ -173,7 +177,8 @@ def _check_codec_overrides(config: RunConfig) -> None:
 
 def _check_message_size(config: RunConfig) -> None:
     """A message between stages carries the activation of one microbatch, B x T x D."""
-    model, train = config.model, config.train
+    model = config.model
+    train = config.train
     boundaries = used_codecs(config.codec, model, train, config.layout.stages)
     sizes = [boundary_bytes_per_token(codec, model, direction) for codec in boundaries for direction in Direction]
     activation = train.microbatch_size * train.seq_len * max(sizes, default=0)
@@ -187,7 +192,8 @@ def _check_message_size(config: RunConfig) -> None:
 
 def _check_run_size(config: RunConfig) -> None:
     """The plan of a step, and its decision, have to fit into a message."""
-    layout, train = config.layout, config.train
+    layout = config.layout
+    train = config.train
     validations = config.codec_steps.most_validations(train.validation_microbatches if train.validate_every else 0)
     members = layout.stages * (layout.replicas + layout.spares)
 

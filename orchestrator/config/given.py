@@ -53,7 +53,8 @@ def from_file(path: str) -> Given:
 
 
 def _check_slips(path: str) -> None:
-    slip, file = "", Path(path).expanduser()
+    slip = ""
+    file = Path(path).expanduser()
     with contextlib.suppress(OSError, ValueError):
         slip = first_slip(read_yaml_text(file)) if file.is_file() else ""  # a pipe cannot be read again
     if slip:

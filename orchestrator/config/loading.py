@@ -90,7 +90,8 @@ def _composed(given: Given) -> RunConfig:
     sizes = {f"model.{name}": value for name, value in from_preset.items() if name != "vocab_size"}
     config = validated(sizes | given)  # the tokenizer decides the vocabulary
     if (continued := with_adapter(config, given)) is not given:
-        given, config = continued, validated(sizes | continued)
+        given = continued
+        config = validated(sizes | continued)
     return _with_default_codec(with_pretrained(config, given), given)
 
 

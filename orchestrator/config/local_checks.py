@@ -24,7 +24,8 @@ def variants(local: LocalConfig) -> dict[str, LocalConfig]:
 def check_local(config: RunConfig) -> None:
     """Raise ConfigError for local devices that cannot compute the model, and for contradictions."""
     model = dataclasses.replace(config.model, vocab_size=config.model.vocab_size or 256)
-    sequences, found = config.train.microbatch_size, variants(config.local)
+    sequences = config.train.microbatch_size
+    found = variants(config.local)
     most_ranks = max(local.tensor_parallel for local in found.values())
     for key, local in found.items():
         if local.device == "mps" and local.world_size > 1:

@@ -97,7 +97,8 @@ def _is_emulated(key: str, value: Any) -> bool:
 
 def renamed_arguments(arguments: Iterable[str]) -> tuple[list[str], str]:
     """Return `key=value` arguments with their new names, and the warning; for programs that add settings to them."""
-    old, found = OldSettings(), []
+    old = OldSettings()
+    found = []
     for argument in arguments:
         key, equals, value = argument.partition("=")
         found += [f"{new}{equals}{text}" for new, text in old.renamed({key: value}, "").items()]

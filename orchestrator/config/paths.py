@@ -23,7 +23,10 @@ def with_absolute_paths(config: RunConfig) -> RunConfig:
 
     Raises ValueError for a path that cannot be used, and ConfigError for outputs that Ray would delete.
     """
-    data, mesh, telemetry, checkpoint = config.data, config.mesh, config.telemetry, config.checkpoint
+    data = config.data
+    mesh = config.mesh
+    telemetry = config.telemetry
+    checkpoint = config.checkpoint
     absolute = dataclasses.replace(
         config,
         model=dataclasses.replace(

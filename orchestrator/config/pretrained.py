@@ -18,7 +18,8 @@ FULL_RATE, LORA_RATE = 2e-5, 2e-4
 """Usual peak learning rates. The default of a training from scratch would erase what the model knows."""
 DPO_DIVISOR = 10
 """Preference tuning takes lower rates: its loss does not keep the model from unlearning both answers."""
-WARMUP_SHARE, MAX_WARMUP_STEPS = 0.05, 100
+WARMUP_SHARE = 0.05
+MAX_WARMUP_STEPS = 100
 OWN_DECODER = ("rope_", "norm_eps", "family", "head_dim", "sliding_window")
 CHANGEABLE = ("model.rope_", "model.norm_eps", "model.pad_token_id")
 """Settings of the model with which its weights still fit, such as YaRN for longer texts."""
@@ -37,7 +38,8 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
         return config
     if model.preset != ModelConfig.preset:
         raise ConfigError(f"model.pretrained decides the sizes of the model. Leave model.preset={model.preset} out.")
-    revision, tokenizer = decided.pop("model.revision", ""), decided.pop("data.tokenizer", model.pretrained)
+    revision = decided.pop("model.revision", "")
+    tokenizer = decided.pop("data.tokenizer", model.pretrained)
     for key, value in decided.items():
         found = getattr(model, key.removeprefix("model."))
         if key in given and found != value and not key.startswith(CHANGEABLE):
@@ -108,7 +110,8 @@ def _model_settings(config: RunConfig) -> Given:
 
 def check_pretrained(config: RunConfig) -> None:
     """Raise ConfigError for a setting that does not fit the pretrained model, or that needs one."""
-    model, length = config.model, config.train.seq_len
+    model = config.model
+    length = config.train.seq_len
     for name in ("lora_rank", "revision", "tie_embeddings"):
         if getattr(model, name) and not model.is_pretrained:
             raise ConfigError(f"model.{name} needs model.pretrained: a name on the Hub, or a model's folder.")

@@ -9,7 +9,9 @@ from typing import Any
 
 from orchestrator.config.run_config import ConfigError
 
-MAX_REPLACEMENTS, MAX_CHARACTERS, MAX_DEPTH = 2000, 8 << 20, 20
+MAX_REPLACEMENTS = 2000
+MAX_CHARACTERS = 8 << 20
+MAX_DEPTH = 20
 _OPENING = re.compile(r"(?<!\\)(?:\\\\)*\$\{(?=([^}]{0,300}))")
 _NAME = re.compile(r"[\w-]+")
 Path = tuple[str, ...]

@@ -100,9 +100,11 @@ def fields_of(owner: type) -> dict[str, Setting]:
 
 
 def _settings(owner: Any, prefix: str) -> Iterator[Setting]:
-    hints, explanations = get_type_hints(owner, include_extras=True), _explanations(owner)
+    hints = get_type_hints(owner, include_extras=True)
+    explanations = _explanations(owner)
     for field in dataclasses.fields(owner):
-        key, hint = prefix + field.name, hints[field.name]
+        key = prefix + field.name
+        hint = hints[field.name]
         if dataclasses.is_dataclass(hint):
             yield from _settings(hint, f"{key}.")
             continue

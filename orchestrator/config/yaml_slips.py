@@ -20,15 +20,21 @@ _SEPARATORS = (
 def first_slip(text: str) -> str:
     """Return the line and the kind of the first slip at a known setting or section, or nothing."""
     known = {*sections(), *settings(), *(key.rpartition(".")[2] for key in settings())}
-    section, depth, inside, top = "", None, False, None
+    section = ""
+    depth = None
+    inside = False
+    top = None
     for number, line in enumerate(text.splitlines() if re.search("[:=\uff1a]", text) else (), start=1):
         if not (found := _LINE.match(line)) or found[2] not in known:
             continue
-        indent, name, rest = len(found[1]), found[2], found[3]
+        indent = len(found[1])
+        name = found[2]
+        rest = found[3]
         top = indent if top is None else top
         if inside and indent > (top if depth is None else depth):
             continue
-        where, is_of_section = f"line {number}: {name}", f"{section}.{name}" in settings()
+        where = f"line {number}: {name}"
+        is_of_section = f"{section}.{name}" in settings()
         if problem := next((problem for pattern, problem in _SEPARATORS if re.match(pattern, rest)), ""):
             return f"{where} {problem}; write `{name}:{'' if name in sections() and not is_of_section else ' value'}`"
         if indent <= top and is_of_section and name not in {*sections(), *settings()}:

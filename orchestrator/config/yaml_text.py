@@ -23,7 +23,9 @@ class _TextLoader(yaml.SafeLoader):  # type: ignore[misc]  # PyYAML has no types
     """Reads numbers, booleans and dates as text, and refuses a key that is given twice."""
 
     def construct_document(self, node: Any) -> Any:
-        pending, values, characters = [(node, 0)], 0, 0
+        pending = [(node, 0)]
+        values = 0
+        characters = 0
         while pending:
             one, depth = pending.pop()
             if isinstance(one, yaml.ScalarNode):

@@ -46,7 +46,8 @@ def show_proof(local: LocalConfig, *, as_json: bool, console: Console) -> int:
         results.append(one)
         if not as_json:
             console.print(f"{one.verdict:8} {one.name:21} {one}", highlight=False, markup=False, soft_wrap=True)
-    driver, passed = find_driver(), not any(one.wrong or one.error for one in results)
+    driver = find_driver()
+    passed = not any(one.wrong or one.error for one in results)
     report = {
         "passed": passed,
         "versions": version_line(),
@@ -88,7 +89,8 @@ def check_own_devices(config: RunConfig, console: Console) -> None:
 
 def results_of(local: LocalConfig, names: Sequence[str], card: int = 0) -> Iterator[TrialResult]:
     """Yield the results of these trials on a device. After a crash or at the deadline, a failed one is the last."""
-    context, deadline = multiprocessing.get_context("spawn"), time.monotonic() + TIMEOUT_S
+    context = multiprocessing.get_context("spawn")
+    deadline = time.monotonic() + TIMEOUT_S
     # A card that torch cannot use must fail, and not pass as a CPU.
     device = "cuda" if local.device == "auto" and has_nvidia_gpu() else local.device
     tested = LocalConfig(device=device, threads=local.threads, offload="none" if local.offload == "none" else "cpu")

@@ -38,7 +38,8 @@ from sharding.pretrained.published import NO_BITSANDBYTES, has_bitsandbytes
 
 MODEL = ModelConfig(vocab_size=251, hidden_size=128, num_layers=2, num_heads=4, num_kv_heads=2, intermediate_size=192)
 TIMED_MODEL = replace(MODEL, hidden_size=1024, num_heads=16, num_kv_heads=8, intermediate_size=2816)
-TIMED_TOKENS, TIMED_S = 512, 3.0
+TIMED_TOKENS = 512
+TIMED_S = 3.0
 STEPS = 2
 FP32_TOLERANCE = 1e-3
 """The relative distance that results may have if nothing is rounded to fewer bits. Others may differ as in a run."""
@@ -165,7 +166,8 @@ def _check_of_work(replica: Replica, result: TrialResult) -> None:
 def _serving(replica: Replica, result: TrialResult, model: ModelConfig = MODEL) -> None:
     """Both choose tokens after the same texts, greedily and by sampling. A near tie may change a few of them."""
     engines = [ServingEngine(spec, {}) for spec in replica.specs("fp32", model)]
-    prompt, (texts, _) = 8, _samples(8, 12)
+    prompt = 8
+    (texts, _) = _samples(8, 12)
     rules = [SamplingRule(temperature=slot % 2, top_p=0.9, seed=slot) for slot in range(len(texts))]
     opened = tuple(NewSequence(slot, prompt, texts.shape[1], rule) for slot, rule in enumerate(rules))
     chosen = []
@@ -184,10 +186,12 @@ def _speed(replica: Replica, result: TrialResult) -> None:
     if replica.is_reference:
         return
     engine = StageEngine(replica.specs("auto", TIMED_MODEL, codec=CodecConfig(name="quantized"))[0])
-    kind, (tokens, labels) = accelerator(engine.device), _samples(1 if engine.device == "cpu" else 8, TIMED_TOKENS)
+    kind = accelerator(engine.device)
+    (tokens, labels) = _samples(1 if engine.device == "cpu" else 8, TIMED_TOKENS)
     seconds: list[float] = []
     while len(seconds) < 2 or sum(seconds[1:]) < TIMED_S:  # the first pass loads kernels
-        began, key = time.perf_counter(), (0, len(seconds))
+        began = time.perf_counter()
+        key = (0, len(seconds))
         engine.backward(key, engine.forward(key, tokens, True, labels))
         kind.synchronize()
         seconds.append(time.perf_counter() - began)

@@ -61,19 +61,25 @@ class Greeter:
         try:
             cause, remedy = self._greet(address)
         except socket.gaierror:
-            cause, remedy = "the name is not known", "Check the DNS of this machine"
+            cause = "the name is not known"
+            remedy = "Check the DNS of this machine"
         except ConnectionRefusedError:
-            cause, remedy = "nothing listens there", "The run may have ended: ask its owner"
+            cause = "nothing listens there"
+            remedy = "The run may have ended: ask its owner"
         except TimeoutError:
-            cause, remedy = "no answer", "Check that this network allows outgoing connections to this port"
+            cause = "no answer"
+            remedy = "Check that this network allows outgoing connections to this port"
         except ssl.SSLError as error:
             cause, remedy = _explained(error)
         except ConnectionError:
-            cause, remedy = "the connection was cut", "Check whether a firewall or proxy of this network cuts it"
+            cause = "the connection was cut"
+            remedy = "Check whether a firewall or proxy of this network cuts it"
         except WireError:
-            cause, remedy = "what answers there is no participant", "Ask the run's owner for another ticket"
+            cause = "what answers there is no participant"
+            remedy = "Ask the run's owner for another ticket"
         except OSError as error:
-            cause, remedy = f"it cannot be reached: {error.strerror or error}", "Check the connection of this machine"
+            cause = f"it cannot be reached: {error.strerror or error}"
+            remedy = "Check the connection of this machine"
         if cause:
             return Finding(address, Level.PROBLEM, cause, remedy)
         return good(address, f"it answers after {(time.monotonic() - began) * 1000:.0f} ms")

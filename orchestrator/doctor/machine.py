@@ -178,7 +178,8 @@ def check_devices() -> Iterator[Finding]:
     from sharding.accelerators import APPLE, accelerator, has_cards
     from sharding.engine.device_choice import check_gpu
 
-    cards, has_amd = accelerator("cuda"), AMD_DRIVER.exists()
+    cards = accelerator("cuda")
+    has_amd = AMD_DRIVER.exists()
     count = cards.count() if has_cards() else int(has_amd if torch.version.hip else has_nvidia_gpu())
     if APPLE.count():
         yield good("devices", "shards compute on the processor, or with local.device=mps on Apple's GPU")

@@ -29,7 +29,8 @@ BATCHES = (2, 8, 32, 128)
 """Frames that are sent at once, until that takes `ENOUGH_S`. The earlier batches end TCP's slow start."""
 ENOUGH_S = 0.5
 MAX_TRIES = 3
-MIN_MBPS, MAX_LOSS = 5.0, 0.02
+MIN_MBPS = 5.0
+MAX_LOSS = 0.02
 
 
 @dataclass(frozen=True)
@@ -65,7 +66,8 @@ def _observe(greeter: Greeter, address: str, own_port: int) -> Observation:
         read_frame(connection)
         began = time.time()
         write_frame(connection, FrameKind.OBSERVE, b"")
-        seen, ended = LINK_MESSAGES.decode(read_frame(connection)), time.time()
+        seen = LINK_MESSAGES.decode(read_frame(connection))
+        ended = time.time()
         if not isinstance(seen, Observed):
             raise ValueError("another answer")
         segment = None

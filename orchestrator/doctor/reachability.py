@@ -44,7 +44,8 @@ def reachable(config: RunConfig, greeter: Greeter, addresses: Sequence[str]) -> 
     """
     listen = addresses_here(config, read_invitation(config)[1])[greeter.name]
     with contextlib.ExitStack() as mapping:
-        port, problem = listen.port, "the router forwards a port, but a firewall or another router blocks it"
+        port = listen.port
+        problem = "the router forwards a port, but a firewall or another router blocks it"
         if config.mesh.map_port:
             try:
                 port = mapping.enter_context(mapped_port(listen.port))
@@ -79,7 +80,8 @@ def _dial_back(listen: ListenAddress, port: int, greeter: Greeter, addresses: Se
 
 def _answers(listener: socket.socket, prefix: bytes, count: int) -> list[str]:
     """Return the hosts in up to `count` answers that arrive in time. Other connections are ignored."""
-    deadline, hosts = time.monotonic() + DIAL_BACK_S, list[str]()
+    deadline = time.monotonic() + DIAL_BACK_S
+    hosts = list[str]()
     while len(hosts) < count and (left := deadline - time.monotonic()) > 0:
         with contextlib.suppress(OSError, ValueError):
             listener.settimeout(left)
@@ -146,7 +148,9 @@ def _described(address: str, certificate: x509.Certificate, took: float) -> Find
     def named(oid: x509.ObjectIdentifier) -> str:
         return ", ".join(str(attribute.value) for attribute in certificate.subject.get_attributes_for_oid(oid))
 
-    name, run, now = named(NameOID.COMMON_NAME), named(NameOID.ORGANIZATION_NAME), datetime.now(UTC)
+    name = named(NameOID.COMMON_NAME)
+    run = named(NameOID.ORGANIZATION_NAME)
+    now = datetime.now(UTC)
     if now < certificate.not_valid_before_utc:
         text = f"the certificate of {name} is valid only from {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
         return Finding(address, Level.PROBLEM, text, f"Set the clock of this machine: it says {now:%Y-%m-%d %H:%M} UTC")

@@ -96,13 +96,18 @@ class FileLoss:
 
     def figures(self, subject: Subject, advance: Advance) -> list[Figure]:
         """Return the mean loss in nats, the perplexity, and the share of the tokens that were the likeliest."""
-        samples, total, right, count = islice(self._samples(), self._limit), 0.0, 0, 0
+        samples = islice(self._samples(), self._limit)
+        total = 0.0
+        right = 0
+        count = 0
         while some := list(islice(samples, SAMPLES_AT_ONCE)):
             texts = [Text(plain_ids(one).tolist(), 1 + int((one[1:] >= 0).argmax())) for one in some]
             for sample, scores in zip(some, subject.score(texts, advance), strict=True):
                 for token, score in zip(sample[-len(scores) :], scores, strict=True):
                     if token >= 0:
-                        total, right, count = total - score.logprob, right + score.is_likeliest, count + 1
+                        total = total - score.logprob
+                        right = right + score.is_likeliest
+                        count = count + 1
         if not math.isfinite(total):
             raise ValueError("The model computes values that are not finite: its training had diverged.")
         values = {

@@ -67,7 +67,8 @@ def grant_command(options: argparse.Namespace, console: Console) -> int:
         grant = grant.signed_by(key)
     with atomic_write(path, 0o600) as file:
         file.write(f"{grant}\n".encode())
-    lines, model = [f"You have signed {path} for {_terms(grant)}."], saved_settings(manifest)["model"]
+    lines = [f"You have signed {path} for {_terms(grant)}."]
+    model = saved_settings(manifest)["model"]
     if grant.tokens > LARGEST_SHARE * (head := model["vocab_size"] * model["hidden_size"]):
         lines.append(f"Warning: so many scores can give away much of the head, which has {head:,} parameters.")
     if (missing := seal.threshold - grant.signers(seal.trustees)) > 0:

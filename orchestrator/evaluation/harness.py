@@ -31,7 +31,10 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
 
     def __init__(self, subject: Subject, tokenizer: ChatTokenizer, window: int, begin: Begin) -> None:
         super().__init__()
-        self._subject, self._tokenizer, self._window, self._begin = subject, tokenizer, window, begin
+        self._subject = subject
+        self._tokenizer = tokenizer
+        self._window = window
+        self._begin = begin
         self.texts = 0
         self.cut = 0
         """Those of the texts so far that have lost their beginning."""
@@ -126,7 +129,8 @@ class Tasks:
             raise ValueError(f"lm-eval has failed: {type(error).__name__}: {' '.join(str(error).split())}") from error
         figures = []
         for task, results in found["results"].items():
-            count, shots = found["n-samples"].get(task, {}).get("effective"), found["n-shot"].get(task)
+            count = found["n-samples"].get(task, {}).get("effective")
+            shots = found["n-shot"].get(task)
             size = f"{count:,} examples" + f", {shots}-shot" * bool(shots) if count else "its tasks"
             size += ", as a chat" * self.apply_chat_template
             numbers = {

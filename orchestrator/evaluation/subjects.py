@@ -113,7 +113,8 @@ class MeshSubject:
 
         async def answer(one: Question) -> str:
             request = replace(self.common, prompt=tuple(one.ids), max_tokens=one.max_tokens)
-            text, written = one.new_text(), ""
+            text = one.new_text()
+            written = ""
             async with aclosing(self.model.generate(request)) as updates:
                 async for update in updates:
                     written += _written(text, self._checked(update).ids)

@@ -55,7 +55,8 @@ def local_target(source: str, commit: int | None, base: str, **where: Any) -> Ta
         longest = _longest_scored(model.config, model.context)
         return Target(lambda: LocalSubject(model), other, model.tokenizer, context, longest_scored=longest)
     saved = open_saved_model(source, commit, base)
-    run, context = saved.manifest.run, max(saved.model.max_positions, saved.seq_len)
+    run = saved.manifest.run
+    context = max(saved.model.max_positions, saved.seq_len)
     near = (
         Path(source),
         Path(source).parent,
@@ -81,7 +82,8 @@ def _longest_scored(model: ModelConfig, context: int) -> int:
 
 def served_target(model: ServedModel, runner: asyncio.Runner, vocabulary: Vocabulary, grant: Grant | None) -> Target:
     """Open a model on stages. With LoRA they answer as the base model, too, which no single machine may hold."""
-    state, common = runner.run(model.state()), Request((), 1, vocabulary.end_ids[:MAX_END_IDS])
+    state = runner.run(model.state())
+    common = Request((), 1, vocabulary.end_ids[:MAX_END_IDS])
     common = common if grant is None else replace(common, grant=str(grant), account=grant.account)
     subject = partial(MeshSubject, model, runner, commit=state.commit)
     base = partial(subject, replace(common, is_base=True)) if state.has_base else None
@@ -95,7 +97,8 @@ def run_target(run_id: str, address: str, grant: Grant | None, base: str, **wher
         from orchestrator.run.answering.asking import ready_vocabulary  # Ray is imported after its token is set
         from orchestrator.serving.client import MeshModel
 
-        actors, report = list(run.actors().values()), find_report(run.run_id)
+        actors = list(run.actors().values())
+        report = find_report(run.run_id)
         model = MeshModel(lambda: actors)
         try:
             target = served_target(model, runner, runner.run(ready_vocabulary(model, actors)), grant)

@@ -111,10 +111,12 @@ class Consent:
 
     def _await_files(self, store: Store, manifest: Manifest) -> None:
         """Raises TrusteeError if no file comes for `wait_s`."""
-        before, since = dict[int, int](), time.monotonic()
+        before = dict[int, int]()
+        since = time.monotonic()
         while missing := missing_bytes(store, manifest):
             if missing != before and (not before or time.monotonic() - since > PROGRESS_S):
-                before, since = missing, time.monotonic()
+                before = missing
+                since = time.monotonic()
                 self.say(f"{sum(missing.values()) / 1e6:,.1f} MB of the checkpoint have yet to come from its keepers.")
             if not self._is_connected or (missing == before and time.monotonic() - since > self.wait_s):
                 raise TrusteeError(
@@ -142,7 +144,8 @@ class Consent:
             raise TrusteeError(f"The store takes no request: {error} Ask by files, with --request FILE.") from None
         command = "tessera trustee approve" + " KEY STORE" * (self._kept is None)
         self.say(f"{pending.answers}. A trustee consents with `{command}`. Waiting up to {self.wait_s:g} s ...")
-        deadline, said = time.monotonic() + self.wait_s, str(pending.answers)
+        deadline = time.monotonic() + self.wait_s
+        said = str(pending.answers)
         while not pending.answers.is_complete and time.monotonic() < deadline:
             time.sleep(LOCAL_POLL_S if store.is_local else REMOTE_POLL_S)
             pending.answers.collect(store)

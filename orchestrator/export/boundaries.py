@@ -39,10 +39,12 @@ def boundary_config(saved: SavedModel) -> dict[str, Any]:
 
 def boundary_weights(saved: SavedModel) -> list[Weight]:
     """Return what each boundary has learned, and the levels that it rounds to. Raises CheckpointError."""
-    rows, weights = 2 * (min(saved.model.vocab_size, LISTED) + 1), []
+    rows = 2 * (min(saved.model.vocab_size, LISTED) + 1)
+    weights = []
     thresholds, levels = _levels()
     for number, (layer, format_) in enumerate(saved.boundaries.items()):
-        name, kept = f"optimizer.codec.after.{layer}.forward", format_.kept
+        name = f"optimizer.codec.after.{layer}.forward"
+        kept = format_.kept
         state = np.concatenate([*saved_tensor(saved, name, ((rows + kept) * kept,))]).reshape(-1, kept)
         basis = state[rows:] if state[rows:].any() else np.eye(kept, dtype=np.float32)
         tables = {"table": state[:rows], "basis": basis, "thresholds": thresholds, "levels": levels}
@@ -54,7 +56,8 @@ def _levels() -> tuple[Floats, Floats]:
     """Return thresholds and values of the codes, those of b bits from place 2^b on."""
     thresholds, levels = np.zeros((2, 2 << MOST_BITS), np.float32)
     for bits in range(1, MOST_BITS + 1):
-        best, first = normal_levels(bits), 1 << bits
+        best = normal_levels(bits)
+        first = 1 << bits
         thresholds[first : 2 * first - 1] = best.thresholds
         levels[first : 2 * first] = np.array(best.levels, np.float32) / np.float32(1 - best.error)
     return thresholds, levels

@@ -41,7 +41,8 @@ class Carried:
 
 def carried_files(saved: SavedModel, written: Collection[str]) -> Carried:
     """Return the files to copy beside those that are `written`."""
-    found, base = Carried(), saved.base
+    found = Carried()
+    base = saved.base
     if base is None:
         return found
     try:

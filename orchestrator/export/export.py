@@ -100,7 +100,8 @@ def export_model(
         weights += boundary_weights(saved)
         texts[f"{MODULE}.py"] = modelling_file(saved)
     carried = carried_files(saved, texts)
-    done, total = 0, sum(one.nbytes for one in weights)
+    done = 0
+    total = sum(one.nbytes for one in weights)
 
     def advance(written: int) -> None:
         nonlocal done
@@ -127,9 +128,11 @@ def _check_is_no_source(saved: SavedModel, folder: Path) -> None:
 
 
 def _model_configs(saved: SavedModel, dtype: str, is_tied: bool) -> dict[str, dict[str, Any]]:
-    model, original = saved.model, base_file(saved.base, CONFIG)
+    model = saved.model
+    original = base_file(saved.base, CONFIG)
     model = dataclasses.replace(model, tie_embeddings=is_tied, max_positions=model.max_positions or saved.seq_len)
-    ends, beginning = list(saved.end_ids), saved.tokenizer.tokenizer.beginning
+    ends = list(saved.end_ids)
+    beginning = saved.tokenizer.tokenizer.beginning
     tokens = {
         "bos_token_id": original.get("bos_token_id") if beginning is None else beginning,
         "eos_token_id": ends[0] if len(ends) == 1 else ends or None,

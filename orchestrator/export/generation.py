@@ -114,7 +114,9 @@ class TextModel:
 
         Raises ValueError.
         """
-        ids, window, sampling = list(prompt), self.config.sliding_window, sampling or Sampling()
+        ids = list(prompt)
+        window = self.config.sliding_window
+        sampling = sampling or Sampling()
         if not ids:
             raise ValueError("This tokenizer has no token with which a text begins, so the prompt cannot be empty.")
         if max(ids) >= self.config.vocab_size:
@@ -230,7 +232,8 @@ def load_model(
         config = saved.required_base() if saved.model.lora_rank else saved.model
         kept = {layer: one.kept for layer, one in saved.boundaries.items() if one.kept < one.width}
     else:
-        config, kept = dataclasses.replace(saved.required_base(), lora_rank=0, trained_tokens=[]), {}
+        config = dataclasses.replace(saved.required_base(), lora_rank=0, trained_tokens=[])
+        kept = {}
     config = dataclasses.replace(config, adapter="", adapter_hash="")  # the checkpoint has newer values of it
     module = _build(config, saved if trained else None, device, dtype, frozen)
     return TextModel(module, config, saved.tokenizer, saved.end_ids, saved.is_chat, context, kept)
@@ -260,7 +263,8 @@ def _pretrained(
 ) -> TextModel:
     if config.adapter and (added := tokenizer.tokenizer.vocab_size - config.vocab_size) > 0:
         config = dataclasses.replace(config, vocab_size=config.vocab_size + added, added_tokens=added)
-    ends, module = end_ids(config, tokenizer.stop_ids), _build(config, None, device, dtype, frozen)
+    ends = end_ids(config, tokenizer.stop_ids)
+    module = _build(config, None, device, dtype, frozen)
     return TextModel(module, config, tokenizer, ends, tokenizer.has_own_template, config.max_positions)
 
 

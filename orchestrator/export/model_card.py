@@ -22,7 +22,8 @@ BOUNDARIES = (
 
 def model_card(saved: SavedModel, parameters: int, dtype: str, *, adapter: bool) -> str:
     """Return the card of a model or an adapter with this many parameters of this type."""
-    model, manifest = saved.model, saved.manifest
+    model = saved.model
+    manifest = saved.manifest
     metadata: dict[str, object] = {
         "library_name": "peft" if adapter else "transformers",
         "pipeline_tag": "text-generation",

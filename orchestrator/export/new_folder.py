@@ -70,7 +70,8 @@ def new_folder(folder: Path, needed: int, *, overwrite: bool) -> Iterator[Path]:
     Raises ExportError, also for a full disk, and OSError.
     """
     created = [one for one in (folder, *folder.parents) if not os.path.lexists(one)]
-    lock, unfinished = FileLock(folder / LOCK), folder / UNFINISHED
+    lock = FileLock(folder / LOCK)
+    unfinished = folder / UNFINISHED
     too_full = f"The disk of {folder} is too full for the model's {size(needed)}: make room, or name another folder."
     try:
         folder.mkdir(parents=True, exist_ok=True)

@@ -80,7 +80,8 @@ def nearby(stored: str, place: str) -> Iterator[str]:
 
 
 def _chosen(url: str, commit: int, timeline: int | None) -> Found:
-    store, choice = Store.open(url), CheckpointConfig(resume_commit=commit, resume_timeline=timeline)
+    store = Store.open(url)
+    choice = CheckpointConfig(resume_commit=commit, resume_timeline=timeline)
     return Found(store, url, *choose_checkpoint(store, choice, frozenset()))
 
 

@@ -16,7 +16,8 @@ from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.id_store import Tokens
 from orchestrator.export.text_stream import without_control_codes
 
-OPENS, CLOSES = "⟦", "⟧"
+OPENS = "⟦"
+CLOSES = "⟧"
 
 
 def show_samples(

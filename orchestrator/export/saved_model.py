@@ -120,7 +120,8 @@ def _older(place: str, commit: int | None, damaged: Collection[CheckpointId]) ->
 
 
 def _saved_model(found: Found, given_base: str, keys: KeySource) -> SavedModel:
-    manifest, settings = found.manifest, saved_settings(found.manifest)
+    manifest = found.manifest
+    settings = saved_settings(found.manifest)
     try:
         model, data = _section(settings, "model", ModelConfig), _section(settings, "data", DataConfig)
         codec, layout = _section(settings, "codec", CodecConfig), _section(settings, "layout", LayoutConfig)

@@ -22,7 +22,9 @@ class TextDecoder:
     """Takes the tokens that follow those `before`, one at a time. Each costs the same, however long the text is."""
 
     def __init__(self, decode: Callable[[Sequence[int]], str], before: Sequence[int] = ()) -> None:
-        self._decode, self._shown, self._waiting = decode, list(before[-CONTEXT:]), list[int]()
+        self._decode = decode
+        self._shown = list(before[-CONTEXT:])
+        self._waiting = list[int]()
         for count in range(CONTEXT, CONTEXT + MAX_BYTES):  # a part of a character would spoil the bytes that follow
             if not decode(context := list(before[-count:])).startswith(INCOMPLETE):
                 self._shown = context
@@ -34,7 +36,8 @@ class TextDecoder:
         text = self._new_text()
         if not text or text.endswith(INCOMPLETE):
             return ""
-        self._shown, self._waiting = self._waiting, []
+        self._shown = self._waiting
+        self._waiting = []
         return text
 
     def rest(self) -> str:

@@ -19,7 +19,8 @@ def with_changed_rows(table: Weight, tokens: Sequence[int], changes: Floats) -> 
     """Return an embedding or a head to whose rows of these tokens the changes are added."""
 
     def pieces() -> Iterator[Floats]:
-        first, ids = 0, np.array(tokens)
+        first = 0
+        ids = np.array(tokens)
         for values in map(np.array, table.pieces()):
             is_here = (first <= ids) & (ids < first + len(values))
             values[ids[is_here] - first] += changes[is_here]
@@ -31,7 +32,9 @@ def with_changed_rows(table: Weight, tokens: Sequence[int], changes: Floats) -> 
 
 def row_adapter(module: str, size: int, tokens: Sequence[int], changes: Floats, *, is_embedding: bool) -> list[Weight]:
     """Return the two matrices of an adapter that adds the changes to some of the `size` rows of a module."""
-    prefix, every, ids = f"base_model.model.{module}", np.arange(size), np.array(tokens)
+    prefix = f"base_model.model.{module}"
+    every = np.arange(size)
+    ids = np.array(tokens)
     if is_embedding:
         return [_selection(f"{prefix}.lora_embedding_A", ids, every), _whole(f"{prefix}.lora_embedding_B", changes.T)]
     return [_whole(f"{prefix}.lora_A.weight", changes), _selection(f"{prefix}.lora_B.weight", every, ids)]

@@ -90,8 +90,10 @@ def model_weights(saved: SavedModel, dtype: str) -> tuple[list[Weight], bool]:
     Without a `dtype`, they have the types of the pretrained model if that loses nothing, and else fp32.
     Raises CheckpointError, PretrainedError.
     """
-    model, original = saved.model, _original(saved)
-    shapes, places = parameter_shapes(model, whole_stage(model)), stage_places(model, whole_stage(model))
+    model = saved.model
+    original = _original(saved)
+    shapes = parameter_shapes(model, whole_stage(model))
+    places = stage_places(model, whole_stage(model))
     grouped: dict[str, list[str]] = {}
     for name, place in places.items():
         grouped.setdefault(place.name, []).append(name)
@@ -180,7 +182,8 @@ def _with_added_rows(base: ModelConfig, original: dict[str, Weight]) -> dict[str
 
 
 def _frozen(model: ModelConfig, original: dict[str, Weight], place: Stored) -> Weight:
-    wanted, shape = place.name, place.shape
+    wanted = place.name
+    shape = place.shape
     found = next((original[one] for one in stored_names(model, wanted) if one in original), None)
     if found is None or found.shape != shape:
         raise PretrainedError(f"The model {model.pretrained} has no tensor {wanted} of shape {shape}.")
@@ -189,7 +192,8 @@ def _frozen(model: ModelConfig, original: dict[str, Weight], place: Stored) -> W
 
 def _merged(saved: SavedModel, name: str, frozen: Weight, shapes: Mapping[str, tuple[int, ...]]) -> Weight:
     """Return W + alpha / rank * B A if the matrix has an adapter."""
-    model, layer = saved.model, name.removesuffix(".weight")
+    model = saved.model
+    layer = name.removesuffix(".weight")
     if layer in modules_with_rows(model):
         return with_changed_rows(frozen, model.trained_tokens, _changed_rows(saved, layer))
     if f"{layer}.lora_A.weight" not in shapes:

@@ -72,12 +72,14 @@ def requests_of(
 
     `state` says what the run can do. `key_hash` keeps apart the caches of two API keys that have had the same name.
     """
-    prompts, is_chat = _prompts(body, vocabulary, context), isinstance(body, ChatBody)
+    prompts = _prompts(body, vocabulary, context)
+    is_chat = isinstance(body, ChatBody)
     echoes = isinstance(body, CompletionBody) and body.echo
     if body.limit == 0 and not echoes:
         raise ApiError("`max_tokens` must be 1 or more, unless `echo` is set.", param="max_tokens")
     default = vocabulary.defaults.get("max_tokens", CHAT_TOKENS) if is_chat else COMPLETION_TOKENS
-    limit, alternatives = default if body.limit is None else max(1, body.limit), body.alternatives
+    limit = default if body.limit is None else max(1, body.limit)
+    alternatives = body.alternatives
     if alternatives == 1 and not is_chat and not (state and state.is_head_public):
         alternatives = 0  # harnesses ask for one only to see whether the given token is the likeliest
     grammar = grammar_of(body, vocabulary, is_reasoning=is_chat and vocabulary.opens_reasoning(prompts[0]))
@@ -119,7 +121,8 @@ def _with_defaults(body: Body, vocabulary: Vocabulary, *, is_extended: bool) -> 
 
 def _prompts(body: Body, vocabulary: Vocabulary, context: int) -> list[list[int]]:
     if isinstance(body, ChatBody):
-        field, prompts = "messages", [conversation_ids(body, vocabulary, context)]
+        field = "messages"
+        prompts = [conversation_ids(body, vocabulary, context)]
     else:
         assert isinstance(body, CompletionBody)
         field = "prompt"

@@ -28,7 +28,8 @@ from sharding.sampling_options import MAX_BIAS, SamplingOptions
 
 MAX_CHOICES = 64
 """Answers to one request: prompts times `n`."""
-MAX_STOPS, MAX_STOP_CHARACTERS = 16, 256
+MAX_STOPS = 16
+MAX_STOP_CHARACTERS = 256
 MAX_MESSAGES = 4096
 MAX_TOOLS, MAX_DEPTH = 128, 64
 """The depth is that of the lists and objects in a schema, in a template's variables or in a call's arguments."""
@@ -236,7 +237,8 @@ class Turn(_Fields):
     def _only_text(cls, given: object) -> object:
         if not isinstance(given, dict):
             return given
-        role, content = given.get("role"), given.get("content")
+        role = given.get("role")
+        content = given.get("content")
         if role == "function" or given.get("function_call"):
             raise ValueError("`function_call` is not supported: use `tools` and `tool_calls`")
         if given.get("images") or given.get("audio"):
@@ -296,7 +298,8 @@ class ChatBody(Body):
 
         has_tools: whether the model's template has tools. Any other model calls one only if it must.
         """
-        tools, choice = [tool.function for tool in self.tools], self.tool_choice
+        tools = [tool.function for tool in self.tools]
+        choice = self.tool_choice
         if not self.must_call:
             return tools if has_tools and choice == "auto" else []
         if not (tools := [tool for tool in tools if isinstance(choice, str) or tool.name == choice.function.name]):

@@ -37,7 +37,8 @@ def conversation_ids(body: ChatBody, vocabulary: Vocabulary, context: int) -> li
 
 
 def _variables(body: ChatBody, vocabulary: Vocabulary) -> dict[str, Any]:
-    given, effort = body.chat_template_kwargs, body.reasoning_effort
+    given = body.chat_template_kwargs
+    effort = body.reasoning_effort
     if reserved := sorted(given.keys() & {*_RESERVED, *vocabulary.tokenizer.special_tokens}):
         raise ApiError(f"`chat_template_kwargs` cannot set `{reserved[0]}`.", param="chat_template_kwargs")
     if not effort or vocabulary.form.reasoning is None:

@@ -32,7 +32,9 @@ class ApiError(ValueError):
         self, message: str, code: str = "invalid_value", param: str | None = None, status: int = HTTPStatus.BAD_REQUEST
     ) -> None:
         super().__init__(message)
-        self.code, self.param, self.status = code, param, status
+        self.code = code
+        self.param = param
+        self.status = status
 
     @classmethod
     def because(cls, reason: Reason, message: str, param: str | None = None) -> ApiError:

@@ -43,7 +43,8 @@ class Guard:
     """
 
     def __init__(self, keys: Keys, *, needs_key: bool) -> None:
-        self._keys, self.needs_key = keys, needs_key
+        self._keys = keys
+        self.needs_key = needs_key
         self.own_key = secrets.token_hex(32)
         """For the live page, which is in this process and has a guard of its own."""
 

@@ -85,7 +85,8 @@ class KeyFile:
         except OSError:
             return {}
         if (version := (found.st_ino, found.st_mtime_ns, found.st_size)) != self._version:
-            self._version, self._valid = version, {}
+            self._version = version
+            self._valid = {}
             try:
                 self._valid = {key.hash: key.name for key in self.read() if not key.revoked}
             except KeyFileError as error:
@@ -123,7 +124,8 @@ class KeyFile:
     @contextlib.contextmanager
     def _changing(self) -> Iterator[list[ApiKey]]:
         """Yield the keys, and write them afterwards. Without the lock, a new key could undo a revocation."""
-        lock, deadline = FileLock(self.path.with_name(f"{self.path.name}.lock")), time.monotonic() + LOCK_S
+        lock = FileLock(self.path.with_name(f"{self.path.name}.lock"))
+        deadline = time.monotonic() + LOCK_S
         try:
             self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             while not lock.acquire():

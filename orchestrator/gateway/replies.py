@@ -36,12 +36,14 @@ class Reply:
     """The last bytes of a complete stream."""
 
     def __init__(self, model: str, body: Body, requests: Sequence[Request]) -> None:
-        self._body, self._is_chat = body, isinstance(body, ChatBody)
+        self._body = body
+        self._is_chat = isinstance(body, ChatBody)
         prefix = "chatcmpl" if self._is_chat else "cmpl"
         self._head = {"id": f"{prefix}-{secrets.token_hex(12)}", "created": int(time.time()), "model": model}
         self._prompt_tokens = sum(len(request.prompt) for request in requests[:: body.n])
         self._pieces: list[list[Piece]] = [[] for _ in requests]
-        self._calls, self._characters = [0] * len(requests), [0] * len(requests)
+        self._calls = [0] * len(requests)
+        self._characters = [0] * len(requests)
 
     def add(self, piece: Piece) -> None:
         """Take a piece for `whole`."""
@@ -51,7 +53,8 @@ class Reply:
         """Return the reply to a request without `stream`, after its last piece."""
         choices = []
         for pieces in self._pieces:
-            text, calls = "".join(piece.text for piece in pieces), [call for piece in pieces for call in piece.calls]
+            text = "".join(piece.text for piece in pieces)
+            calls = [call for piece in pieces for call in piece.calls]
             message: Json = {"role": "assistant", "content": text or (None if calls else ""), "refusal": None}
             message |= _reasoning("".join(piece.reasoning for piece in pieces))
             message |= {"tool_calls": list(map(_call, calls))} if calls else {}
@@ -108,7 +111,8 @@ class Reply:
     def _choice(self, index: int, content: Json, pieces: Sequence[Piece], finish: str | None) -> Json:
         choice = {"index": index, **content, "logprobs": None, "finish_reason": finish}
         if pieces and self._body.alternatives is not None:
-            scored, offset = [token for piece in pieces for token in piece.scored], self._characters[index]
+            scored = [token for piece in pieces for token in piece.scored]
+            offset = self._characters[index]
             choice["logprobs"] = chat_logprobs(scored) if self._is_chat else completion_logprobs(scored, offset)
             self._characters[index] += sum(len(token.text) for token in scored)
         if self._body.return_token_ids:
@@ -116,7 +120,8 @@ class Reply:
         return choice
 
     def _usage(self) -> Json:
-        prompt, new = self._prompt_tokens, sum(len(piece.ids) for pieces in self._pieces for piece in pieces)
+        prompt = self._prompt_tokens
+        new = sum(len(piece.ids) for pieces in self._pieces for piece in pieces)
         cached = sum(pieces[0].cached_tokens for pieces in self._pieces[:: self._body.n] if pieces)
         counts = {"prompt_tokens": prompt, "completion_tokens": new, "total_tokens": prompt + new}
         return {**counts, "prompt_tokens_details": {"cached_tokens": cached}}

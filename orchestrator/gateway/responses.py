@@ -49,7 +49,9 @@ class ResponsesBody(ChatBody):
             text = f"This gateway stores no responses: leave `{name}` out, and send the whole conversation as `input`."
             raise ApiError(text, "unsupported_parameter", name)
         refuse_unless_neutral(given, _UNSUPPORTED)
-        tools, options, choice = given.get("tools", []), given.get("text", {}), given.get("tool_choice")
+        tools = given.get("tools", [])
+        options = given.get("text", {})
+        choice = given.get("tool_choice")
         if not (isinstance(tools, list) and isinstance(options, dict)):
             raise ApiError("`tools` must be a list, and `text` an object.")
         system = [{"role": "system", "content": given["instructions"]}] if given.get("instructions") else []
@@ -126,7 +128,8 @@ class ResponsesReply(Reply):
 
     def whole(self) -> Json:
         """See `Reply`."""
-        chat, pieces = self._usage(), self._pieces[0]
+        chat = self._usage()
+        pieces = self._pieces[0]
         usage = {
             "input_tokens": chat["prompt_tokens"],
             "input_tokens_details": chat["prompt_tokens_details"] | {"cache_write_tokens": 0},

@@ -92,7 +92,8 @@ def _regex(pattern: str) -> str:
 
 def _json(schema: Mapping[str, Any], *, is_strict: bool = True) -> str:
     """An object that lists its properties gets no others: a model that may invent some seldom stops."""
-    listed, required = schema.get("properties"), schema.get("required", [])
+    listed = schema.get("properties")
+    required = schema.get("required", [])
     is_simple = schema.keys() <= _SIMPLE_OBJECT and isinstance(listed, dict) and isinstance(required, list)
     closed = {"additionalProperties": False} if is_simple and {*map(str, required)} <= {*schema["properties"]} else {}
     return "%json " + json.dumps({**schema, **closed, "x-guidance": _LAYOUT | {"lenient": not is_strict}})
@@ -100,12 +101,14 @@ def _json(schema: Mapping[str, Any], *, is_strict: bool = True) -> str:
 
 def _chat_rules(body: ChatBody, vocabulary: Vocabulary, answer: str, is_reasoning: bool) -> list[str]:
     form = vocabulary.form
-    tools, reasoning = body.callable_tools(has_tools=form.has_tools), form.reasoning
+    tools = body.callable_tools(has_tools=form.has_tools)
+    reasoning = form.reasoning
     if not (answer or body.must_call or any(tool.strict for tool in tools)):
         return []
     if body.continue_final_message:
         raise ApiError("A message that is continued cannot follow a schema.", param="continue_final_message")
-    rules, choices = [r"SPACE: /[ \n]{1,2}/"], []
+    rules = [r"SPACE: /[ \n]{1,2}/"]
+    choices = []
     if tools:
         rules += ["call: " + " | ".join(f"call_{number}" for number in range(len(tools)))]
         rules += [_call_rules(number, tool, vocabulary) for number, tool in enumerate(tools)]
@@ -132,7 +135,8 @@ def _chat_rules(body: ChatBody, vocabulary: Vocabulary, answer: str, is_reasonin
 def _call_rules(number: int, tool: Function, vocabulary: Vocabulary) -> str:
     calls = vocabulary.form.calls
     before, after = ("".join(calls.openers[:1]) + calls.forced + calls.closer).split("JSON")
-    before, after = _literal(before.replace("NAME", tool.name), vocabulary), _literal(after, vocabulary)
+    before = _literal(before.replace("NAME", tool.name), vocabulary)
+    after = _literal(after, vocabulary)
     arguments = _json({"type": "object", **(tool.parameters or {"properties": {}})}, is_strict=tool.strict)
     return f"call_{number}: {before} arguments_{number} {after}\narguments_{number}: {arguments}"
 

@@ -63,8 +63,10 @@ class Gateway:
     """Serves one model."""
 
     def __init__(self, offer: Offer, guard: Guard) -> None:
-        self._offer, self._guard = offer, guard
-        self._created, self._state_until = int(time.time()), 0.0
+        self._offer = offer
+        self._guard = guard
+        self._created = int(time.time())
+        self._state_until = 0.0
         self._state: ServingState | None = None
         self.under_way = 0
         """Answers that are asked for and not complete."""
@@ -188,7 +190,8 @@ class Gateway:
                 body = body.model_copy(update={"grant": grant})
             if self._offer.until_started is not None:
                 await self._offer.until_started()
-            vocabulary, state = self._offer.vocabulary(), await self._recent_state()
+            vocabulary = self._offer.vocabulary()
+            state = await self._recent_state()
             encode = partial(requests_of, body, vocabulary, state.max_context, caller.account, state, caller.key_hash)
             has_schema = body.structured_outputs.model_fields_set or (isinstance(body, ChatBody) and body.tools)
             requests = encode() if is_small and not has_schema else await asyncio.to_thread(encode)

@@ -94,7 +94,8 @@ class Vocabulary:
 
     def decode_with_marks(self, ids: Sequence[int]) -> str:
         """Return the text of ids, without the special tokens that are no marks."""
-        marks, decode = self.mark_ids.values(), self.tokenizer.decode
+        marks = self.mark_ids.values()
+        decode = self.tokenizer.decode
         if not any(token in marks for token in ids):
             return decode(ids)
         return decode(

@@ -103,7 +103,8 @@ def watched(
     def watch() -> None:
         before = progress()
         while not is_over.wait(WATCH_S):
-            is_stalled, before = progress() == before, progress()
+            is_stalled = progress() == before
+            before = progress()
             if is_stalled and (answer := ask(greeter, addresses, known)) and answer.notice.replaces(known):
                 is_replaced.set()
                 end()

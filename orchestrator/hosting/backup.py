@@ -33,7 +33,8 @@ from orchestrator.run.local.join_lock import running_join
 from orchestrator.telemetry.report_folders import REBUILT
 from orchestrator.trustee.key_folder import KEY_FILE
 
-FORMAT, INDEX = 1, "tessera-backup.json"
+FORMAT = 1
+INDEX = "tessera-backup.json"
 COMMAND, HOST_CONFIG = "command.json", "host.yaml"
 """In a member's folder: the arguments with which she takes part, and the settings that a host has given."""
 OTHER_STATE = ("trustees", "grants", "api-keys.json")

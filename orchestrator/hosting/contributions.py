@@ -30,7 +30,8 @@ from orchestrator.data.corpus.pairs import PAIR_FIELD
 from orchestrator.hosting.membership import Membership
 from orchestrator.trustee.members import FURTHER_MACHINE
 
-OFFER, VERDICT = "contribution-", "verdict-"
+OFFER = "contribution-"
+VERDICT = "verdict-"
 FOLDER = "contributed.files"
 """In the host's folder. It has a folder for each file that has arrived."""
 MAX_BYTES, MAX_WAITING = 256_000_000, 8

@@ -67,7 +67,8 @@ class Lobby:
         except ValueError:
             return "it cannot read what this machine reports. Install the host's version of Tessera"
         crypto = self._crypto
-        name, ticket = crypto.certified_name(credential) or "", crypto.ticket(credential)
+        name = crypto.certified_name(credential) or ""
+        ticket = crypto.ticket(credential)
         if not (crypto.certified(peer_id, credential) and ticket and PARTICIPANT_NAME.fullmatch(name)):
             return "this ticket is not valid. Ask for another one"
         if self._is_revoked(name):

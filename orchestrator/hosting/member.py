@@ -25,7 +25,8 @@ MAX_NAMED = 12
 
 def take_over_folder(folder: Path, say: Callable[[str], None]) -> None:
     """End a participant that has outlived its command, so that this command can start it again. Raises ConfigError."""
-    lock, deadline = folder / folder.name / LOCK, time.monotonic() + TAKE_OVER_S
+    lock = folder / folder.name / LOCK
+    deadline = time.monotonic() + TAKE_OVER_S
     if not is_locked(lock):
         return
     say(f"{folder.name} still runs from an earlier command. It saves its state, and then starts again here.")

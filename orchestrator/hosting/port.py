@@ -33,7 +33,8 @@ SILENT_S = 300.0
 def with_port(training: Training, mesh: MeshConfig, port: int, address: str, relay: str = "") -> Training:
     """Return the training with the port and the address or relay that a command names. Raises ConfigError."""
     if not (address or relay):
-        address, relay = "" if mesh.advertise == AUTO else mesh.advertise, mesh.relay
+        address = "" if mesh.advertise == AUTO else mesh.advertise
+        relay = mesh.relay
     if address and relay:
         raise ConfigError("Name either --address or --relay, not both: friends connect to one of them.")
     is_relayed = bool(relay) or (training.is_relayed and not address)
@@ -69,7 +70,8 @@ def opened_port(training: Training, mesh: MeshConfig, say: Callable[[str], None]
 
     Raises ConfigError if the port is taken.
     """
-    bound, port = bound_host(training, mesh), training.port
+    bound = bound_host(training, mesh)
+    port = training.port
     _check_free(training, bound)
     near = bound if bound not in ("0.0.0.0", "::") else lan_host() or "127.0.0.1"
     host, outside = split_optional_port(training.address) if training.address else ("", None)
@@ -80,7 +82,8 @@ def opened_port(training: Training, mesh: MeshConfig, say: Callable[[str], None]
         if mesh.map_port and not training.is_relayed:
             try:
                 given = mapping.enter_context(mapped_port(port))
-                host, outside = host or router, outside or given
+                host = host or router
+                outside = outside or given
             except OSError as error:
                 if not _is_at_home(router):
                     say(f"The router does not forward port {port} on request ({error}). Forward it in its settings.")
@@ -101,7 +104,8 @@ def opened_port(training: Training, mesh: MeshConfig, say: Callable[[str], None]
 
 async def _relay_state(training: Training, relay: str) -> str:
     """Try the relay, and return whether it works, or else how to start it."""
-    identity, port = training.identity(), split_optional_port(relay)[1]
+    identity = training.identity()
+    port = split_optional_port(relay)[1]
     try:
         async with attached(relay, identity):
             return f"Friends reach this machine through the relay at {relay}."

@@ -73,7 +73,8 @@ class Gathering:
 
     def start_training(self, present: Present, expected: int) -> Notice | Shortfall:
         """Cut the stages to the machines, if they cover the model and the `expected` number of people has come."""
-        config, offers = self.config, [one.offer for one in present.values()]
+        config = self.config
+        offers = [one.offer for one in present.values()]
         fixed = config.layout.stages if config.layout.stages > 1 else 0
         config = fitted_to(config, offers, self.given, stages=fixed)
         cut = cut_stages(config, offers, stages=fixed)
@@ -157,7 +158,8 @@ class Gathering:
         return founded(notice, founders, signature, sealed, config.total_steps)
 
     def _notice(self, config: RunConfig) -> Notice:
-        store, settings = config.checkpoint, shared_settings(as_yaml(config))
+        store = config.checkpoint
+        settings = shared_settings(as_yaml(config))
         if store.is_sealed:
             settings |= {f"checkpoint.{name}": getattr(store, name) for name in RULES}
         if store.is_sealed and not store.keepers:

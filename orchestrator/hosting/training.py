@@ -121,7 +121,8 @@ class Training:
 
     def identity(self) -> Identity:
         """Return the certified key of the host's participant, which the first call makes. Raises IdentityError."""
-        identity, owner = Identity.load_or_create(self.folder / self.name), self.owner()
+        identity = Identity.load_or_create(self.folder / self.name)
+        owner = self.owner()
         if not identity.has_certificate:
             issued = owner.issue(identity.public_key, self.name, self.run_id, holder=person_group(self.name))
             identity.install(issued, owner.ca_pem)
@@ -129,7 +130,8 @@ class Training:
 
     def save(self) -> None:
         """Write it, unless the disk has the same. So a full disk does not keep the host from coming back."""
-        path, data = self.folder / FILE, json.dumps(asdict(self), indent=1).encode()
+        path = self.folder / FILE
+        data = json.dumps(asdict(self), indent=1).encode()
         if not path.exists() or path.read_bytes() != data:
             with atomic_write(path) as file:
                 file.write(data)

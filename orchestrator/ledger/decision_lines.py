@@ -51,11 +51,13 @@ class LineWriter:
         decision = proven.decision
         if decision.signed_whole:
             return {"slot": decision.slot, "decided": _proven(proven, replace(decision, signed_whole=False))}
-        last, self._last = self._last, decision
+        last = self._last
+        self._last = decision
         if last is not None:
             decision.follow(last)
         line = {"slot": decision.slot, "head": _proven(proven, thinned(decision, details=True))}
-        base, roster = last.roster if last is not None else None, decision.roster
+        base = last.roster if last is not None else None
+        roster = decision.roster
         if base is not None and base.digest == roster.digest:
             return line
         change = roster.change_from(base) if base is not None else None
@@ -76,7 +78,8 @@ class LineReader:
     """
 
     def __init__(self, file: IO[bytes], rosters: Mapping[str, int]) -> None:
-        self._file, self._offsets = file, rosters
+        self._file = file
+        self._offsets = rosters
         self._recent: deque[Roster] = deque(maxlen=4)
 
     def decision(self, line: Mapping[str, Any]) -> ProvenDecision:

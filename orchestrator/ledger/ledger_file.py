@@ -32,10 +32,12 @@ class LedgerFile:
     """
 
     def __init__(self, folder: Path, *, resume: bool = False) -> None:
-        self._slots, self._resumes = Ranges(), resume
+        self._slots = Ranges()
+        self._resumes = resume
         self._beginning: Mapping[str, Any] = {}
         """The newest line with a genesis."""
-        self._lines, self._has_failed = LineWriter(), False
+        self._lines = LineWriter()
+        self._has_failed = False
         self._journal = Journal(folder, resume=resume, name=NAME)
 
     def slots(self) -> Ranges:
@@ -76,7 +78,9 @@ class LedgerFile:
         if slot in self.slots():
             return
         self._slots.add(slot)
-        line, had_failed, self._has_failed = self._lines.line(proven), self._has_failed, True
+        line = self._lines.line(proven)
+        had_failed = self._has_failed
+        self._has_failed = True
         if had_failed:  # a full journal drops lines, so the next one must not build on this one
             self._lines = LineWriter()
         self._journal.append(line)
@@ -128,10 +132,12 @@ class Ledger:
 
     def _find_stretches(self) -> dict[str, Any] | None:
         """Return the last genesis, or the first line if there is none."""
-        first, newest = None, 0
+        first = None
+        newest = 0
         for start, end, line in placed_lines(self._path):
             if "genesis" in line:
-                first, self._stretches = line, self._stretches if _continues(line) else []
+                first = line
+                self._stretches = self._stretches if _continues(line) else []
                 continue
             first = first or line
             slot = _slot(line)

@@ -17,7 +17,8 @@ from actors.accounting.tallies import Row, Tally, TallyBook, Witness
 from orchestrator.ledger.genesis import Genesis, LedgerError, fingerprint
 from orchestrator.output.files import write_atomic
 
-NAME, PATTERN = "serving.jsonl", "serving*.jsonl"
+NAME = "serving.jsonl"
+PATTERN = "serving*.jsonl"
 FORMAT = "tessera.serving/1"
 _ROW = {one.name: {"int": int}.get(str(one.type), str) for one in fields(Row)}
 
@@ -102,7 +103,8 @@ def add_tallies(folder: Path, tallies: Iterable[Tally], run: RunIdentity | None 
 
     run: of the tallies. The file of another one is renamed. None: the run of the file, which must exist.
     """
-    path, book = folder / name, TallyBook()
+    path = folder / name
+    book = TallyBook()
     try:
         old = read_serving(path)
     except LedgerError as error:
@@ -110,7 +112,8 @@ def add_tallies(folder: Path, tallies: Iterable[Tally], run: RunIdentity | None 
             raise OSError(str(error)) from None
         old = None
     if old is not None and run in (None, old.run):
-        run, tallies = old.run, [*old.tallies.values(), *tallies]
+        run = old.run
+        tallies = [*old.tallies.values(), *tallies]
     elif path.exists() and (old is None or old.tallies):
         names = (path.with_name(f"{path.stem}.{number}{path.suffix}") for number in itertools.count(1))
         path.rename(next(one for one in names if not one.exists()))

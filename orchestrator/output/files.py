@@ -135,7 +135,9 @@ def placed_lines(path: Path, start: int = 0) -> Iterator[tuple[int, int, dict[st
     with path.open("rb") as file:
         end = file.seek(start)
         for text in file:
-            start, end, line = end, end + len(text), None
+            start = end
+            end = end + len(text)
+            line = None
             with contextlib.suppress(ValueError, RecursionError):
                 line = json.loads(text)
             if isinstance(line, dict):

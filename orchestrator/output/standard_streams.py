@@ -35,7 +35,8 @@ class TerminalConsole(Console):
 def standard_console() -> Iterator[Console]:
     """Make standard output and standard error streams that never raise; yield the console of the first."""
     _open_missing_handles()
-    output, errors = OutputStream(sys.stdout, own_handle=True), OutputStream(sys.stderr)
+    output = OutputStream(sys.stdout, own_handle=True)
+    errors = OutputStream(sys.stderr)
     try:
         with contextlib.redirect_stdout(output), contextlib.redirect_stderr(errors):
             yield _console(output)

@@ -59,7 +59,8 @@ class OutputStream(io.TextIOBase):
         self.problem = ""
         self.is_abandoned = False
         """The reader has closed its end and wants no more."""
-        self._stream, self._encoding = stream, getattr(stream, "encoding", None) or "utf-8"
+        self._stream = stream
+        self._encoding = getattr(stream, "encoding", None) or "utf-8"
         handle = _handle(stream)
         self._owned = os.dup(handle) if own_handle and handle is not None else None
         self._handle = handle if self._owned is None else self._owned

@@ -91,7 +91,8 @@ def plan_json(plan: RunPlan) -> dict[str, Any]:
 
 
 def _layout(planned: PlannedLayout, plan: RunPlan) -> dict[str, Any]:
-    layout, forecast = planned.layout, planned.forecast
+    layout = planned.layout
+    forecast = planned.forecast
     config = plan.config_of(planned)
     return {
         "stages": layout.stages,

@@ -38,12 +38,16 @@ class ParticipantFigures:
 
 def participant_figures(planned: PlannedLayout, plan: RunPlan) -> list[ParticipantFigures]:
     """Return the figures of all participants that train, ordered by stage."""
-    step, pipeline, seconds = planned.step, planned.forecast.pipeline, planned.forecast.seconds
-    stages, found = stages_of(planned.layout.layers), []
+    step = planned.step
+    pipeline = planned.forecast.pipeline
+    seconds = planned.forecast.seconds
+    stages = stages_of(planned.layout.layers)
+    found = []
     work = planned.layout.applied_to(plan.config_of(planned).train), planned.layout.replicas
     for number, (replica, member) in enumerate(zip(step.replicas, planned.members, strict=True)):
         averaged = step.averaged_bytes(replica.stage, number)
-        sent, received = pipeline.sent[number] + averaged, pipeline.received[number] + averaged
+        sent = pipeline.sent[number] + averaged
+        received = pipeline.received[number] + averaged
         machine = plan.participants[member]
         memory = plan.costs.memory(stages[replica.stage], *work, on_gpu=machine.on_gpu, has_bf16=machine.has_bf16)
         found.append(

@@ -65,8 +65,12 @@ def variants(
     The last one needs the least memory. A codec that needs a calibration is never among them: it costs more loss, and
     its time grows with the third power of the width.
     """
-    model, local, tight = config.model, config.local, is_tight(config, machines)
-    frozen, recomputes, codecs = [model.frozen], [local.activation_checkpointing], [config.codec]
+    model = config.model
+    local = config.local
+    tight = is_tight(config, machines)
+    frozen = [model.frozen]
+    recomputes = [local.activation_checkpointing]
+    codecs = [config.codec]
     if tight and model.lora_rank and model.frozen == "model" and "model.frozen" not in given:
         in_bf16 = all(
             local.compute_type(model.dtype, has_bf16=one.on_gpu and one.has_bf16) == "bf16" for one in machines

@@ -41,7 +41,9 @@ class SpeedLimit:
 
 def speed_limit(planned: PlannedLayout) -> SpeedLimit:
     """Return what the largest part of a step is spent on."""
-    step, forecast, pipeline = planned.step, planned.forecast, planned.forecast.pipeline
+    step = planned.step
+    forecast = planned.forecast
+    pipeline = planned.forecast.pipeline
 
     def place(replica: int) -> tuple[int, int]:
         return step.replicas[replica].stage, planned.members[replica]
@@ -51,9 +53,11 @@ def speed_limit(planned: PlannedLayout) -> SpeedLimit:
     down = [pipeline.received[number] / step.replicas[number].connection.down for number in numbers]
     device = max(numbers, key=lambda number: pipeline.computed_s[number])
     link = max(numbers, key=lambda number: max(up[number], down[number]))
-    compute_s, link_s = pipeline.computed_s[device], max(up[link], down[link])
+    compute_s = pipeline.computed_s[device]
+    link_s = max(up[link], down[link])
     waiting_s = pipeline.seconds - max(compute_s, link_s) + forecast.agreement_s
-    delay_s, total = _delays(step) + forecast.agreement_s, forecast.seconds
+    delay_s = _delays(step) + forecast.agreement_s
+    total = forecast.seconds
     waiting = LimitKind.LATENCY if delay_s > waiting_s / 2 else LimitKind.FILLING
     limits = [
         SpeedLimit(LimitKind.COMPUTE, compute_s / total, *place(device)),
@@ -66,7 +70,8 @@ def speed_limit(planned: PlannedLayout) -> SpeedLimit:
 
 def _delays(step: PlannedStep) -> float:
     """Return how long messages are on their way, those of microbatches that are in flight together counted once."""
-    stages, schedule = len(step.stages), step.schedule
+    stages = len(step.stages)
+    schedule = step.schedule
     together = len(step.stages[0]) * schedule.in_flight(stages)
     round_trip = 2 * sum(step.replicas[group[0]].connection.delay_s for group in step.stages[:-1])
     return round_trip * max(1.0, step.microbatches / together)

@@ -149,7 +149,8 @@ def cut_stages(config: RunConfig, offers: Sequence[Offer], *, stages: int = 0) -
 def _cut(config: RunConfig, offers: Sequence[Offer], stages: int) -> Cut | Callable[[], Shortfall]:
     """Return the cut, or a function that works out why there is none, which takes as long again."""
     planner = _Planner(config, offers)
-    fixed, fewest = stages or len(config.layout.layers_per_stage), 1 if config.layout.max_model_share >= 1 else 2
+    fixed = stages or len(config.layout.layers_per_stage)
+    fewest = 1 if config.layout.max_model_share >= 1 else 2
     most = min(config.model.num_layers, len(offers), 2 if config.codec.even_bits else len(offers))
     counts = [fixed] if fixed else range(fewest, most + 1)
     found = [one for count in counts for one in planner.placements(count) if planner.is_allowed(one)]
@@ -166,7 +167,8 @@ def _cut(config: RunConfig, offers: Sequence[Offer], stages: int) -> Cut | Calla
 
 def fitted_to(config: RunConfig, offers: Sequence[Offer], given: Collection[str], *, stages: int = 0) -> RunConfig:
     """Return the config with the open settings chosen for these machines; see `fitting.py`."""
-    machines, train = _machines(offers), config.train
+    machines = _machines(offers)
+    train = config.train
     config, rows = with_type(config, machines, given), max(1 + train.has_pairs, config.local.data_parallel)
 
     def seconds(one: RunConfig) -> float:
@@ -209,7 +211,9 @@ def _machines(offers: Sequence[Offer]) -> list[PlannedParticipant]:
 
 class _Planner:
     def __init__(self, config: RunConfig, offers: Sequence[Offer]) -> None:
-        self._config, self._offers, self._costs = config, offers, StageCosts(config)
+        self._config = config
+        self._offers = offers
+        self._costs = StageCosts(config)
         self._machines = _machines(offers)
         self._forecasts = LayoutForecasts(config, self._machines)
         room = self._room(self._machines)
@@ -221,13 +225,15 @@ class _Planner:
 
     def _cost(self, stage: StageSpec) -> StageCost:
         """A stage is above the exact limit only if so few stages leave no choice, as with two halves."""
-        cost, limit = self._costs.of(stage), self._config.layout.max_model_share
+        cost = self._costs.of(stage)
+        limit = self._config.layout.max_model_share
         if math.isinf(cost.memory) or (stage.stages * limit > 1.01 and share(self._costs.model, stage) > limit):
             return replace(cost, memory=math.inf)
         return replace(cost, memory=0.0, gpu_memory=0.0)  # `Room` knows what each kind of machine needs
 
     def placements(self, stages: int) -> Iterator[Placement]:
-        layout, count = self._config.layout, len(self._offers)
+        layout = self._config.layout
+        count = len(self._offers)
         for replicas in sorted({layout.replicas, count // stages}) if stages * layout.replicas <= count else ():
             if layout.layers_per_stage:
                 found = self._search.place(layout.layers_per_stage, replicas)

@@ -99,7 +99,8 @@ def limits(plan: RunPlan) -> str:
 
 
 def _why_unfit(plan: RunPlan) -> str:
-    layout, there = plan.config.layout, len(plan.participants)
+    layout = plan.config.layout
+    there = len(plan.participants)
     if (needed := layout.stages * layout.replicas) > there:
         return f"it needs {needed:,} participants, not {there:,}"
     return f"with layout.stages={layout.stages}, its stages do not fit into the participants' memory"
@@ -126,7 +127,8 @@ def describe_limit(planned: PlannedLayout, plan: RunPlan) -> str:
 def reason(plan: RunPlan) -> str:
     """Return why the best layout is the best: how it compares to fewer and to more stages."""
     best = plan.best
-    stages, each = best.layout.stages, "participant" if len(best.members) == best.layout.stages else "participants"
+    stages = best.layout.stages
+    each = "participant" if len(best.members) == best.layout.stages else "participants"
     text = f"{_number(stages, 'stage')} with {_replicas(best)} {each} each {'is' if stages == 1 else 'are'} "
     others = [one for one in plan.layouts if one.layout.stages != stages]
     text += "the best." if any(one.forecast.seconds < best.forecast.seconds for one in others) else "the fastest."
@@ -225,7 +227,8 @@ def without_splitting(plan: RunPlan) -> Iterator[str]:
 
 
 def _replicas(planned: PlannedLayout) -> str:
-    fewest, most = planned.layout.replicas, max(map(len, planned.layout.groups))
+    fewest = planned.layout.replicas
+    most = max(map(len, planned.layout.groups))
     return str(most) if fewest == most else f"{fewest} to {most}"
 
 
@@ -277,8 +280,10 @@ def _participants(plan: RunPlan) -> Table:
 
 def timeline(planned: PlannedLayout) -> Text:
     """Draw one step: a row for each stage, that of its first simulated replica. The forecast must have a timeline."""
-    forecast, stages = planned.forecast, planned.step.stages
-    per_cell, simulated = forecast.seconds / WIDTH, {one.replica for one in forecast.pipeline.passes}
+    forecast = planned.forecast
+    stages = planned.step.stages
+    per_cell = forecast.seconds / WIDTH
+    simulated = {one.replica for one in forecast.pipeline.passes}
     text = Text(f"One step, {duration(forecast.seconds)}. {FORWARD} forward  {BACKWARD} backward  ")
     text.append(f"{LINKS} only sends or receives  {WAITING} waits  {AVERAGING} averages  {AGREEING} votes, updates\n")
     for stage, group in enumerate(stages[:MAX_ROWS]):
@@ -309,7 +314,8 @@ def _cells(times: PipelineTimes, replica: int, per_cell: float) -> str:
     for use in times.link_uses:
         if use.replica == replica:
             add(LINKS, use.begin, use.end)
-    row, undrawn = "", {FORWARD: 0.0, BACKWARD: 0.0}
+    row = ""
+    undrawn = {FORWARD: 0.0, BACKWARD: 0.0}
     for forward, backward, links in zip(*(seconds[kind][:cells] for kind in (FORWARD, BACKWARD, LINKS)), strict=True):
         undrawn[FORWARD] += forward
         undrawn[BACKWARD] += backward

@@ -49,10 +49,12 @@ def configured_run(
         measured_flops: returns the speed of each of so many participants on this machine. Called if the config
             emulates no speed.
     """
-    layout, costs = config.layout, StageCosts(config)
+    layout = config.layout
+    costs = StageCosts(config)
     stages = partition(costs.model, layout.stages, layout.layers_per_stage)
     places = [(stage, replica) for stage in stages for replica in range(layout.replicas)]
-    participants, flops = [], 0.0
+    participants = []
+    flops = 0.0
     for number, (stage, replica) in enumerate(places, 1):
         emulate = settings_of(config.emulate, "", stage.index, replica)
         if not emulate.tokens_per_s:
@@ -175,7 +177,8 @@ class RunPlan:
 
     def seconds(self, planned: PlannedLayout) -> float:
         """Return how long the whole run takes with a layout, with the short rounds at its start."""
-        config, steps = self.config_of(planned), self.tokens / planned.tokens
+        config = self.config_of(planned)
+        steps = self.tokens / planned.tokens
         averaging_s = planned.forecast.averaging_s * planned.step.round_steps
         return steps * planned.forecast.seconds + extra_rounds(config, steps) * averaging_s
 
@@ -211,7 +214,8 @@ def plan_run(
     else:
         layout = _configured_layout(config, participants)
     total = tokens or run_tokens(config)
-    as_given, fitting = LayoutForecasts(config, participants), config
+    as_given = LayoutForecasts(config, participants)
+    fitting = config
     typed = config if given is None else with_type(config, participants, given)
     participants = machines = in_bf16 if in_bf16 and typed is not config else participants
     if given is not None:
@@ -226,9 +230,11 @@ def plan_run(
         layouts = [configured, *(one for one in layouts if one.layout.stages != configured.layout.stages)]
     longest = (1 + TOLERANCE) * layouts[0].forecast.seconds
     chosen = min((one for one in layouts if one.forecast.seconds <= longest), key=lambda one: one.layout.stages)
-    best, others = forecasts.forecast(chosen.layout, record=True), [one for one in layouts if one is not chosen]
+    best = forecasts.forecast(chosen.layout, record=True)
+    others = [one for one in layouts if one is not chosen]
     changes = setting_changes(traffic, participants, best.layout)
-    single, whole = best_single(typed, participants, given or ()), None
+    single = best_single(typed, participants, given or ())
+    whole = None
     if single and config.model.is_pretrained and config.layout.max_model_share < 1:
         whole = whole_replicas(dataclasses.replace(typed, averaging=traffic.averaging), participants, given or ())
         whole = whole if whole and whole.tokens_per_s > MUCH_FASTER * best.tokens_per_s else None
@@ -259,7 +265,8 @@ def _fitted(
 
 
 def _why_nothing_fits(config: RunConfig, participants: int) -> str:
-    stages, share = min(participants, config.model.num_layers), config.layout.max_model_share
+    stages = min(participants, config.model.num_layers)
+    share = config.layout.max_model_share
     if stages < 2 and share < 1:
         return (
             f"No layout fits: with layout.max_model_share={share:g}, a run needs two participants or more, and a model "
@@ -283,7 +290,9 @@ def step_tokens(config: RunConfig) -> int:
 
 def _configured_layout(config: RunConfig, participants: Sequence[PlannedParticipant]) -> RunLayout | None:
     """Return the layout of the config with the best places for the participants; None if it does not fit them."""
-    layout, train, costs = config.layout, config.train, StageCosts(config)
+    layout = config.layout
+    train = config.train
+    costs = StageCosts(config)
     if layout.stages * layout.replicas > len(participants):
         return None
     stages = partition(costs.model, layout.stages, layout.layers_per_stage)

@@ -93,7 +93,9 @@ def changed_traffic_settings(config: RunConfig, chosen: RunConfig) -> dict[str, 
 
 def loss_costs(config: RunConfig, stages: int, replicas: int) -> list[str]:
     """Return a sentence for each of these settings that costs loss, with the nearest figure that was measured."""
-    averaging, ratio, found = config.averaging, config.codec.ratio, []
+    averaging = config.averaging
+    ratio = config.codec.ratio
+    found = []
     if averaging.has_local_steps and replicas > 1:
         near = min(LOCAL_STEPS_EXCESS, key=lambda one: (abs(one[0] - replicas - 0.5), abs(one[1] - averaging.interval)))
         more = "; expect more here" if replicas > near[0] or averaging.interval > near[1] else ""

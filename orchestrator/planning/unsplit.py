@@ -29,7 +29,8 @@ def whole_replicas(config: RunConfig, machines: Sequence[PlannedParticipant], gi
     chosen = fitted(whole, machines, given, seconds)
     if (step_s := seconds(chosen)) == math.inf:
         return None
-    train, settings = config.train, {"layout.stages": 1, "layout.max_model_share": 1, **chosen_settings(whole, chosen)}
+    train = config.train
+    settings = {"layout.stages": 1, "layout.max_model_share": 1, **chosen_settings(whole, chosen)}
     return Unsplit(
         tuple(one.name for one in machines),
         train.num_microbatches * train.microbatch_size * train.seq_len / step_s,
@@ -39,7 +40,8 @@ def whole_replicas(config: RunConfig, machines: Sequence[PlannedParticipant], gi
 
 def best_single(config: RunConfig, machines: Sequence[PlannedParticipant], given: Collection[str]) -> Unsplit | None:
     """Return the fastest machine that can train the model alone; None if none can."""
-    found, most = [], -1.0
+    found = []
+    most = -1.0
     for machine in sorted(machines, key=lambda one: (-one.flops, -one.memory)):
         if machine.memory > most:  # a slower machine can only be better by its memory
             most = machine.memory

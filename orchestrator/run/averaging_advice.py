@@ -28,7 +28,8 @@ GPU_FLOPS, CORE_FLOPS = 50e12, 50e9
 
 def expected_slow_averaging(config: RunConfig, *, local: bool) -> SlowAveraging | None:
     """Return the advice for a run that is about to begin, if it needs any. `local`: all run on this machine."""
-    emulate, assumed = config.emulate, 0.0
+    emulate = config.emulate
+    assumed = 0.0
     if not (local or emulate.up_mbps):
         assumed = config.limits.up_mbps or HOME_UP_MBPS * (config.mesh.profile == "wan")
         emulate = dataclasses.replace(emulate, up_mbps=assumed)
@@ -47,7 +48,9 @@ class AveragingWatch:
     """Reports once, when averaging has taken too much of the time. The short rounds of the start do not count."""
 
     def __init__(self, config: RunConfig, report: Callable[[RunEvent], None]) -> None:
-        self._config, self._report, self._rounds = config, report, config.rounds
+        self._config = config
+        self._report = report
+        self._rounds = config.rounds
         self._seconds = self._averaging_s = 0.0
         self._has_reported = False
 

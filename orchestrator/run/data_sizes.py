@@ -32,7 +32,8 @@ USUAL_LENGTH, MAX_LENGTH, TEXT_LENGTH = 2048, 8192, 512
 
 def with_data_sizes(config: RunConfig, on_build: Callable[[], None] = lambda: None) -> RunConfig:
     """Return the config with these sizes. Tickets and invitations have them already. Raises ValueError."""
-    train, site = config.train, config.site
+    train = config.train
+    site = config.site
     if config.data.packing:
         unpacked = replace(config, data=replace(config.data, packing=False))
         if train.has_pairs or not config.model.can_pack or (site.trains and _resumed_length(unpacked)):

@@ -141,8 +141,11 @@ class Driver:
     """Drives one run, whose id, report folder and store this process has claimed."""
 
     def __init__(self, config: RunConfig, folder: Path, command_line: str, console: Console) -> None:
-        self._config, self._site = config, config.site
-        self._folder, self._command_line, self._console = folder, command_line, console
+        self._config = config
+        self._site = config.site
+        self._folder = folder
+        self._command_line = command_line
+        self._console = console
         self._say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
         self._started: list[LaunchedParticipant] = []
         self._gateway: RunGateway | None = None
@@ -161,8 +164,12 @@ class Driver:
             news: about the data, and the choice of that checkpoint.
             terminal: None to connect to a Ray cluster; else a local one is started, and writes its last words there.
         """
-        config, folder, telemetry = self._config, self._folder, self.telemetry
-        outcome, failure, resumes = "failed", "", continues_report(start)
+        config = self._config
+        folder = self._folder
+        telemetry = self.telemetry
+        outcome = "failed"
+        failure = ""
+        resumes = continues_report(start)
         cluster: LocalCluster | None = None
         note: Path | None = None
         try:
@@ -190,10 +197,12 @@ class Driver:
                 outcome = self._train(start)
                 failure = self._why_stopped() if outcome == "stopped" else ""
         except StopRequestedError:
-            outcome, failure = "stopped", "stopped by the program that has started it"
+            outcome = "stopped"
+            failure = "stopped by the program that has started it"
         except KeyboardInterrupt:
             INTERRUPTED.set()
-            outcome, failure = "stopped", "the driver was interrupted"
+            outcome = "stopped"
+            failure = "the driver was interrupted"
         except (RunIdTakenError, ClusterUnreachableError):  # nothing of this run exists, so it has no report
             telemetry.detach()
             raise
@@ -254,13 +263,18 @@ class Driver:
 
     def _show_end(self, outcome: str, failure: str) -> int:
         """Print how the run ended, and where its report and its checkpoint are; return the exit code."""
-        config, telemetry, console, finished = self._config, self.telemetry, self._console, outcome == "finished"
+        config = self._config
+        telemetry = self.telemetry
+        console = self._console
+        finished = outcome == "finished"
         if not telemetry.outcome_shown:
             self._say(failure if failure.startswith(outcome) else f"{outcome}: {failure}" if failure else outcome)
         if outcome == "failed" and (log := self._folder / LIBRARY_LOG).exists() and log.stat().st_size:
             self._say(f"Log of Ray and the participants: {log}")
-        is_complete, events = show_report(telemetry, self._folder, console), telemetry.events()
-        last, goes_on = telemetry.last_commit, self.is_outlived
+        is_complete = show_report(telemetry, self._folder, console)
+        events = telemetry.events()
+        last = telemetry.last_commit
+        goes_on = self.is_outlived
         if not self._site.trains:
             return EXIT_CODES[outcome]
         is_kept = show_checkpoint(
@@ -295,7 +309,8 @@ class Driver:
                 if is_chosen or not self._site.chooses_start:
                     raise
                 self.telemetry.report(CheckpointSkipped(damaged.folder, f"{error}. Trying the checkpoint before it."))
-                skip, unusable = skip | {damaged}, error
+                skip = skip | {damaged}
+                unusable = error
             except ray.exceptions.RayTaskError as error:
                 is_optional = asked.keep_model and asked.url not in ("", asked.resume)
                 if not (is_optional and isinstance(innermost_cause(error), StoreUnusableError)):
@@ -317,7 +332,8 @@ class Driver:
         return member_trustee(start, key, self._say)
 
     def _train_once(self, config: RunConfig, check_commit: Callable[[CommitRecord], None]) -> str:
-        telemetry, started = self.telemetry, self._started
+        telemetry = self.telemetry
+        started = self._started
         report = ReportOpener(config, self._command_line, str(self._folder))
         if (genesis := launch(config, report, telemetry.phase, started, telemetry.report)) is not None:
             telemetry.begin(genesis)
@@ -329,7 +345,8 @@ class Driver:
         churn = ScheduledChurn(config, report, started, churn_schedule(config))
         log = FaultLog(fault_folder(report.folder))
         faults = DriverFaults(fault_schedule(config), initial_participants(config), log)
-        first, renewal = config.checkpoint.first_commit, PeriodicRenewal(config)
+        first = config.checkpoint.first_commit
+        renewal = PeriodicRenewal(config)
         is_told_to_leave = (self._site.folder / LEAVE).exists if self._site.returns else lambda: False
         grace_s = last_checkpoint_limit_s(config)
         averaging = AveragingWatch(config, telemetry.report)
@@ -400,7 +417,8 @@ class Driver:
         if not can_ask(self._console) or not self._site.trains:  # its gateway is in this process
             return OnSignal.STOP_RUN
         self.telemetry.close_display()  # it would overwrite the question
-        choices, stop = {"c": OnSignal.DETACH}, "Stop the run (s, Enter)"
+        choices = {"c": OnSignal.DETACH}
+        stop = "Stop the run (s, Enter)"
         if not self._site.starts_all:
             choices["l"], stop = OnSignal.LEAVE, "Stop the run at all sites (s, Enter), leave it to the others (l),"
         with contextlib.suppress(KeyboardInterrupt, EOFError):
@@ -480,7 +498,8 @@ class Driver:
 
 def _loss_check(config: RunConfig, expected: float | None) -> Callable[[CommitRecord], None]:
     """Return a function that fails the run if its first loss shows that the resumed parameters have diverged."""
-    resumed, fine_tuning = config.checkpoint.resumed, bool(config.model.pretrained_hash)
+    resumed = config.checkpoint.resumed
+    fine_tuning = bool(config.model.pretrained_hash)
 
     def check(record: CommitRecord) -> None:
         if expected is None or resumed is None or record.step != resumed.commit or record.loss is None:
@@ -512,9 +531,11 @@ def _start_cluster(config: RunConfig, terminal: int) -> LocalCluster:
 def _connect(config: RunConfig, cluster: LocalCluster | None) -> None:
     """Connect to the local cluster, or else to the one of the config. Raises ClusterUnreachableError."""
     if cluster or config.ray.address:
-        source, address = "ray.address", cluster.address if cluster else config.ray.address
+        source = "ray.address"
+        address = cluster.address if cluster else config.ray.address
     else:
-        source, address = "RAY_ADDRESS", os.environ.get("RAY_ADDRESS") or "auto"
+        source = "RAY_ADDRESS"
+        address = os.environ.get("RAY_ADDRESS") or "auto"
     os.environ["RAY_OVERRIDE_JOB_RUNTIME_ENV"] = "1"  # accept a Ray job with a PYTHONPATH; the one below includes it
     is_prepared = cluster or (has_this_project(address) and REGISTERED not in os.environ)
     runtime_env = None if is_prepared else {"env_vars": worker_environment()}
@@ -526,7 +547,8 @@ def _write_note(config: RunConfig, cluster: LocalCluster | None) -> Path:
     """Leave the note from which `tessera status` finds the run's Ray cluster."""
     address = cluster.address if cluster else ray.get_runtime_context().gcs_address
     token = cluster.token if cluster else os.environ.get("RAY_AUTH_TOKEN", "")
-    owner, report = str(owner_folder_at(config.site, config.run_id)), str(report_folder(config).absolute())
+    owner = str(owner_folder_at(config.site, config.run_id))
+    report = str(report_folder(config).absolute())
     return ActiveRun(config.run_id, address, token, os.getpid(), not config.site.manages, owner, report).write(
         claim_name(config)
     )

@@ -24,7 +24,9 @@ class DriverFaults:
     """
 
     def __init__(self, faults: Sequence[Fault], participants: Sequence[tuple[str, int, int]], log: FaultLog) -> None:
-        self._faults, self._participants, self._log = tuple(faults), list(participants), log
+        self._faults = tuple(faults)
+        self._participants = list(participants)
+        self._log = log
 
     def inject_due(self, step: int, report_event: Callable[[Event], None]) -> None:
         """Inject what hits the driver in `step`, the step under way, and report all faults that have happened."""

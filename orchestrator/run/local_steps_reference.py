@@ -101,7 +101,8 @@ class _ReplicatedStage:
     """The replicas of a stage by name, and what they have in common. A new name is a replica that has joined."""
 
     def __init__(self, stage: StageModule, optimizer: OptimizerConfig) -> None:
-        self._stage, self._optimizer = stage, optimizer
+        self._stage = stage
+        self._optimizer = optimizer
         trained = {name: one.detach() for name, one in stage.named_parameters() if one.requires_grad}
         self.shapes = {name: tuple(one.shape) for name, one in trained.items()}
         self.start = parameters_to_vector(trained.values()).float()
@@ -123,8 +124,11 @@ class ReplicatedModel:
     """
 
     def __init__(self, config: RunConfig, rounds: Iterable[RoundRoutes]) -> None:
-        model, stages = config.model, partition(config.model, config.layout.stages, config.layout.layers_per_stage)
-        self._averaging, self._codec_steps, self._rounds = config.averaging, config.codec_steps, iter(rounds)
+        model = config.model
+        stages = partition(config.model, config.layout.stages, config.layout.layers_per_stage)
+        self._averaging = config.averaging
+        self._codec_steps = config.codec_steps
+        self._rounds = iter(rounds)
         modules = [build_stage(model, stage, config.train.seed) for stage in stages]
         for module in modules:
             module.activation_checkpointing = config.local.activation_checkpointing
@@ -132,7 +136,8 @@ class ReplicatedModel:
         self._new_dropout = partial(AdapterDropout, rate=model.lora_dropout, seed=config.train.seed)
         self._layouts = [gradient_layout(model, stage) for stage in stages]
         self._crossings = list(map(Crossing, build_boundaries(config.codec, model, len(stages), config.averaging)))
-        self._round, self._step = next(self._rounds, RoundRoutes(-1, [[("",) * len(stages)]])), 0
+        self._round = next(self._rounds, RoundRoutes(-1, [[("",) * len(stages)]]))
+        self._step = 0
 
     def begin_step(self, step: int) -> range:
         """Return the steps of the round that the step begins: only then do the replicas have the same weights."""
@@ -147,9 +152,12 @@ class ReplicatedModel:
         """Run a microbatch along its route."""
         trains = index is not None and not self._codec_steps.calibrates(self._step)
         route = self._routes[index or 0] if trains else self._round.routes[0][0]
-        x, known, context = inputs, Known.of(labels), PassContext.of(labels.numpy())
+        x = inputs
+        known = Known.of(labels)
+        context = PassContext.of(labels.numpy())
         for stage, name, crossing in zip(self._stages, route, (*self._crossings, None), strict=True):
-            replica, id = stage.replica(name), None if index is None else PassId(self._step, index)
+            replica = stage.replica(name)
+            id = None if index is None else PassId(self._step, index)
             replica.dropout = replica.dropout or self._new_dropout(replica.stage)
             x = replica.dropout.run(partial(replica.stage, x, context=context), id, range(len(x)), x.shape[1])
             if crossing is not None:
@@ -167,7 +175,8 @@ class ReplicatedModel:
             if self._codec_steps.calibrates(self._step):
                 self._end_calibrating_step()
             return 0.0
-        count, squares = self._codec_steps.updates_before(self._step), 0.0
+        count = self._codec_steps.updates_before(self._step)
+        squares = 0.0
         for number, stage in enumerate(self._stages):
             for name, counted in Counter(route[number] for route in self._routes).items():
                 scale = len(self._routes) / counted
@@ -190,7 +199,8 @@ class ReplicatedModel:
         for number, stage in enumerate(self._stages):
             counted = sorted(Counter(route[number] for route in routes).items())
             shares = [(stage.start - stage.replica(name).weights()) * (count / len(routes)) for name, count in counted]
-            vectors, bits = [share.numpy() for share in shares], self._averaging.bits
+            vectors = [share.numpy() for share in shares]
+            bits = self._averaging.bits
             total = sum_of_replicas(vectors, bits, self._round.first, self._layouts[number]).average
             outer_step(stage.start, stage.velocity, torch.from_numpy(total), lr, momentum)
             for replica in stage.replicas.values():
@@ -217,7 +227,9 @@ class ReplicatedModel:
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         """Continue with what `state_dict` returned."""
         for stage, (start, velocity, replicas) in zip(self._stages, saved["stages"], strict=True):
-            stage.start, stage.velocity, stage.replicas = start, velocity, {}
+            stage.start = start
+            stage.velocity = velocity
+            stage.replicas = {}
             for name, moments in replicas.items():
                 for own, given in zip(stage.replica(name).moments(), moments, strict=True):
                     own.update(given)

@@ -45,7 +45,8 @@ class MissedDecisions:
     """
 
     def __init__(self, folder: Path, store: Store) -> None:
-        self._folder, self._store = folder, store
+        self._folder = folder
+        self._store = store
         self.genesis = Ledger(folder).genesis
         self._file = LedgerFile(folder, resume=True)
         self._tried: object = None
@@ -53,10 +54,12 @@ class MissedDecisions:
 
     def fetch(self, *, newest: bool) -> list[int]:
         """Return the slots that were added. Without `newest`, those after the last one are left to the poll."""
-        pages, added = pages_of(self._store, self.genesis.config_hash), list[int]()
+        pages = pages_of(self._store, self.genesis.config_hash)
+        added = list[int]()
         founding = self._founding()
         while (gaps := self._gaps(pages, newest)) and (gaps, founding) != self._tried:
-            ledger, before = Ledger(self._folder), {first - 1 for first, _, _ in gaps}
+            ledger = Ledger(self._folder)
+            before = {first - 1 for first, _, _ in gaps}
             views = {one.decision.slot: one.decision.view for one in ledger.select(before.__contains__)}
             for first, last, overlapping in gaps:
                 chain = DecisionChain(proofs_of(founding), views.get(first - 1, founding.view))
@@ -106,7 +109,9 @@ class SharedTallies:
     """Exchanges the serving records of a folder with the other members. Errors are those of `MissedDecisions`."""
 
     def __init__(self, folder: Path, store: Store, run: RunIdentity) -> None:
-        self._folder, self._store, self._run = folder, store, run
+        self._folder = folder
+        self._store = store
+        self._run = run
         self._prefix = f"serving-{run.config_hash}-"
         self._read: set[str] = set()
         self._doubted: set[str] = set()
@@ -160,7 +165,9 @@ class MissedRecords:
     def __init__(
         self, config: RunConfig, take: Callable[[Sequence[int]], None], clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self._url, self._take, self._clock = config.checkpoint.url or config.checkpoint.resume, take, clock
+        self._url = config.checkpoint.url or config.checkpoint.resume
+        self._take = take
+        self._clock = clock
         self._own = report_folder(config)
         trained = replace(config.telemetry, folder_suffix=config.telemetry.folder_suffix.partition("-serve")[0])
         self._training = report_folder(replace(config, serve=replace(config.serve, only=False), telemetry=trained))

@@ -140,10 +140,16 @@ class RunMonitor:
         after: CommitRecord | None = None,
         is_patient: bool = False,
     ) -> None:
-        self._on_status, self._is_patient = on_status, is_patient
-        self._renew, self._is_told_to_leave, self._save_grace_s = renew, is_told_to_leave, save_grace_s
-        self._started, self._telemetry = started, telemetry
-        self._faults, self._churn, self._check_commit = faults, churn, check_commit
+        self._on_status = on_status
+        self._is_patient = is_patient
+        self._renew = renew
+        self._is_told_to_leave = is_told_to_leave
+        self._save_grace_s = save_grace_s
+        self._started = started
+        self._telemetry = telemetry
+        self._faults = faults
+        self._churn = churn
+        self._check_commit = check_commit
         self._polled: list[PolledParticipant] = []
         self._answered_at = time.monotonic()
         self._order = CommitOrder(first_commit)
@@ -248,7 +254,8 @@ class RunMonitor:
 
     def _excuse_sleep(self, now: float) -> None:
         """Time in which this process did not run, as when its machine slept, does not count against a participant."""
-        slept, self._looked_at = now - self._looked_at, now
+        slept = now - self._looked_at
+        self._looked_at = now
         if slept > LOST_AFTER_S:
             self._answered_at = min(now, self._answered_at + slept)
             for participant in self._polled:
@@ -256,7 +263,8 @@ class RunMonitor:
 
     def _receive(self, participant: PolledParticipant) -> None:
         """Take the answer of a poll. Raises RunFailedError if the participant reports that the run failed."""
-        pending, participant.pending = participant.pending, None
+        pending = participant.pending
+        participant.pending = None
         try:
             answer: PollAnswer = ray.get(pending)
         except (ray.exceptions.RayActorError, ray.exceptions.ObjectLostError) as error:  # large answers stay behind
@@ -267,7 +275,8 @@ class RunMonitor:
         if participant.phase == "lost":
             name = participant.launched.spec.name
             self._telemetry.report(ParticipantAnswers(name), name)
-        participant.phase, participant.is_dead = answer.phase, False
+        participant.phase = answer.phase
+        participant.is_dead = False
         self._order.add(answer.records)
         for proven in answer.decisions:
             participant.last_slot = max(participant.last_slot, proven.decision.slot)

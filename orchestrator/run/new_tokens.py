@@ -25,7 +25,8 @@ def with_new_tokens(config: RunConfig) -> tuple[RunConfig, list[str]]:
     if not (model.pretrained and config.site.starts_all):
         return config, []
     source = OpenTokens(config.data, config.train)()
-    names, lines = added_tokens(source.tokenizer), []
+    names = added_tokens(source.tokenizer)
+    lines = []
     stored = model.vocab_size - model.added_tokens
     rowless = range(stored, source.tokenizer.vocab_size)
     if rowless and all(token in names for token in rowless):  # otherwise it is the tokenizer of another model

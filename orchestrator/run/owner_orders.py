@@ -9,7 +9,8 @@ from typing import Any
 from actors.interface.status import MeshStatus
 from orchestrator.run.run_connection import RunConnection
 
-CONFIRM_S, LOOK_S = 120.0, 1.0
+CONFIRM_S = 120.0
+LOOK_S = 1.0
 
 
 def give_order(

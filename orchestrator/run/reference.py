@@ -149,8 +149,11 @@ class WholeModel:
         expect: Callable[[torch.Tensor, Coding], None] = lambda labels, coding: None,
         dropout: AdapterDropout | None = None,
     ) -> None:
-        self._dropout, self._step = dropout or AdapterDropout(whole, 0.0, 0), 0
-        self._whole, self._begin_step, self._expect = whole, begin_step, expect
+        self._dropout = dropout or AdapterDropout(whole, 0.0, 0)
+        self._step = 0
+        self._whole = whole
+        self._begin_step = begin_step
+        self._expect = expect
         self._masters = MasterWeights(whole.named_parameters())
         self._updates = updates or build_whole_optimizer(self._masters.by_name, optimizer)
         self._clip = optimizer.max_grad_norm or float("inf")
@@ -184,7 +187,9 @@ class ReferencePairs:
     """The loss of a preference tuning from whole logits."""
 
     def __init__(self, plan: PairPlan) -> None:
-        self._plan, self._loss, self._tally = plan, PreferenceLoss(plan), NO_TALLY
+        self._plan = plan
+        self._loss = PreferenceLoss(plan)
+        self._tally = NO_TALLY
 
     def loss(self, id: PassId, logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
         """Return the loss of a microbatch. In a step that scores, keep its scores as the reference's."""
@@ -198,7 +203,8 @@ class ReferencePairs:
 
     def take_tally(self) -> PairTally:
         """Return the margins since the last call."""
-        tally, self._tally = self._tally, NO_TALLY
+        tally = self._tally
+        self._tally = NO_TALLY
         return tally
 
 
@@ -212,8 +218,10 @@ def train_steps(
     first: int = 0,
 ) -> None:
     """Give a learner the microbatches of each step from `first` on, and call `on_step` after each and at the end."""
-    samples, last = StepSamples(tokens, train, steps), steps.total(train.steps)
-    pairs, best = ReferencePairs(PairPlan(train, steps)), (math.inf, first)
+    samples = StepSamples(tokens, train, steps)
+    last = steps.total(train.steps)
+    pairs = ReferencePairs(PairPlan(train, steps))
+    best = (math.inf, first)
 
     def losses(step: int, purpose: Purpose, count: int) -> Iterator[torch.Tensor]:
         trains = purpose is Purpose.TRAIN
@@ -231,15 +239,20 @@ def train_steps(
 
     for step in range(first, last + 1):
         began = time.perf_counter()
-        closing, half = step == last, train.validation_microbatches
+        closing = step == last
+        half = train.validation_microbatches
         begun = learner.begin_step(step)
         validates = any(steps.validates(one, train.validate_every, closing=closing) for one in begun)
         with torch.no_grad():
             count = 2 * steps.compared if steps.checks(step) else half * validates
             held_out = [one.item() for one in losses(step, Purpose.VALIDATE, count)]
-        coded, dense = sum(held_out[:half]) / half, sum(held_out[half:]) / half
+        coded = sum(held_out[:half]) / half
+        dense = sum(held_out[half:]) / half
         check = codec_checked(step, coded, dense, steps.advice) if steps.checks(step) else None
-        loss, norm, lr, validation_tally = None, None, None, pairs.take_tally()
+        loss = None
+        norm = None
+        lr = None
+        validation_tally = pairs.take_tally()
         if not closing:
             with torch.set_grad_enabled(not steps.scores(step)):
                 loss = _accumulate(losses(step, Purpose.TRAIN, train.num_microbatches), train.num_microbatches)

@@ -80,7 +80,8 @@ def resolve_data(
             console.print(line, markup=False, highlight=False, soft_wrap=True)
 
     config = with_earlier_tokenizer(pinned(config))
-    invited, asked = read_invited_data(config), config.train
+    invited = read_invited_data(config)
+    asked = config.train
     source = "the sources of data.mix" if config.data.mix else config.data.source
     on_build = cache(lambda: say(f"Tokenising {source}, once on this machine ..."))
     config = with_data_sizes(config, on_build)

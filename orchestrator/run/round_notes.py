@@ -13,7 +13,9 @@ MIN_LENGTH = 0.9
 
 def round_notes(config: RunConfig) -> list[str]:
     """Return a sentence for each setting that shortens rounds, or does not happen just when it says."""
-    interval, every, notes = config.averaging.interval, config.train.validate_every, []
+    interval = config.averaging.interval
+    every = config.train.validate_every
+    notes = []
     if interval == 1:
         return []
     ends = {"train.validate_every": every} if every >= RARE_ROUNDS * interval else {}

@@ -32,7 +32,9 @@ class RoundRoutes:
 
 def regular_routes(config: RunConfig) -> Iterator[RoundRoutes]:
     """Yield rounds in which the microbatches of the run go to the replicas in turn, to the same one in every stage."""
-    stages, replicas, microbatches = config.layout.stages, config.layout.replicas, config.train.num_microbatches
+    stages = config.layout.stages
+    replicas = config.layout.replicas
+    microbatches = config.train.num_microbatches
     for steps in undisturbed_rounds(config):
         numbers = (range(step * microbatches, (step + 1) * microbatches) for step in steps)
         yield RoundRoutes(steps.start, [[(str(one % replicas),) * stages for one in step] for step in numbers])
@@ -78,7 +80,8 @@ def recorded_routes(place: str, config: RunConfig) -> list[RoundRoutes]:
 
 def _routed(line: Mapping[str, Any], config: RunConfig) -> tuple[int, list[Route]]:
     """Return the first step of a journal line's round, and the route of each of its microbatches."""
-    stages, microbatches = range(config.layout.stages), range(config.train.num_microbatches)
+    stages = range(config.layout.stages)
+    microbatches = range(config.train.num_microbatches)
     counters = {(line["stages"][name], index): name for name, indices in line["counted"].items() for index in indices}
     if len(counters) != len(stages) * len(microbatches):
         raise ValueError("the step has other stages or microbatches")

@@ -49,7 +49,9 @@ class RunConnection:
     """The participants of one run on one Ray cluster."""
 
     def __init__(self, run_id: str, address: str, via: str) -> None:
-        self.run_id, self.address, self._via = run_id, address, via
+        self.run_id = run_id
+        self.address = address
+        self._via = via
         self._last_responder = ""
 
     def status(self) -> MeshStatus:
@@ -72,7 +74,8 @@ class RunConnection:
         for name, actor in actors:
             with contextlib.suppress(ray.exceptions.RayError):
                 names[actor.status.remote()] = name
-        waiting, deadline = list(names), time.monotonic() + ANSWER_S
+        waiting = list(names)
+        deadline = time.monotonic() + ANSWER_S
         while waiting:
             ready, waiting = ray.wait(waiting, timeout=max(0.0, deadline - time.monotonic()))
             if not ready:

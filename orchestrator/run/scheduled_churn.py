@@ -35,7 +35,9 @@ class ScheduledChurn:
         started: list[LaunchedParticipant],
         schedule: Sequence[ChurnEvent],
     ) -> None:
-        self._config, self._report, self._started = config, report, started
+        self._config = config
+        self._report = report
+        self._started = started
         self._waiting = list(schedule)
         self._training_since: float | None = None
         """Monotonic clock in seconds at the first commit."""

@@ -20,7 +20,9 @@ LINE_INTERVAL_S = 15.0
 
 def last_checkpoint_limit_s(config: RunConfig) -> float:
     """Return how long participants may take to stop: one timeout more than they wait for their last checkpoint."""
-    model, layout, timeout_s = config.model, config.layout, MIN_TIMEOUT_S[config.mesh.profile]
+    model = config.model
+    layout = config.layout
+    timeout_s = MIN_TIMEOUT_S[config.mesh.profile]
     stages = partition(model, layout.stages, layout.layers_per_stage) if model.vocab_size else ()
     return last_save_s(timeout_s, [stage_bytes(model, stage) for stage in stages]) + timeout_s
 

@@ -41,7 +41,8 @@ def show_model_in_use(config: RunConfig, console: Console) -> None:
             console.print(Text(f"The model cannot write here: {error}"), soft_wrap=True)
         except KeyboardInterrupt:  # the run is finished, and its model is kept
             console.print()
-    command, place = os.environ.get(COMMAND_VARIABLE, "tessera"), shlex.quote(shareable(url) if "://" in url else url)
+    command = os.environ.get(COMMAND_VARIABLE, "tessera")
+    place = shlex.quote(shareable(url) if "://" in url else url)
     use = f"generate {place} --prompt '...'" if opens else f"serve {place}"
     console.print(Text(f"Let it write: {command} {use}"), soft_wrap=True)
     console.print(Text(f"Export it:    {command} export {place} my-model"), soft_wrap=True)

@@ -39,7 +39,8 @@ def best_checkpoint(
 
 def resumed_best(manifest: Manifest, config: RunConfig) -> str:
     """Return `checkpoint.resumed_best` of a run that resumes from this checkpoint."""
-    best, before = manifest.best, saved_settings(manifest).get("train", {})
+    best = manifest.best
+    before = saved_settings(manifest).get("train", {})
     if best is None or not (config.train.tracks_best and config.site.trains and is_same_corpus(manifest, config)):
         return ""
     if any(before.get(name) != getattr(config.train, name) for name in VALIDATION_SETTINGS):

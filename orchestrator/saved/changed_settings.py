@@ -102,7 +102,8 @@ def samples_per_step(train: dict[str, Any]) -> int:
 
 def is_same_corpus(manifest: Manifest, config: RunConfig) -> bool:
     """Whether the run has the samples of the checkpoint's run: corpus, tokenizer and held-out part are the same."""
-    before, now = manifest.data_position.get("fingerprint"), config.data.fingerprint
+    before = manifest.data_position.get("fingerprint")
+    now = config.data.fingerprint
     if not before or not now or before == now or (manifest.version > 1 and has_same_samples(str(before), now)):
         return True
     return manifest.version == 1 and format_1.has_fingerprint(config.data, config.train.seq_len, str(before))
@@ -132,7 +133,8 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
     _check_architecture(manifest, before.get("model", {}), config.model)
     _check_tokenizer(manifest, before, config)
     for section, key in EQUAL:
-        old, new = before.get(section, {}).get(key), now[section][key]
+        old = before.get(section, {}).get(key)
+        new = now[section][key]
         if key == "seq_len" and _has_other_tokens(manifest, config):  # no sample of them was trained yet
             continue
         if old is not None and old != new and not _means_the_same(config.model, key, old):
@@ -157,7 +159,8 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
 
 
 def _has_other_tokens(manifest: Manifest, config: RunConfig) -> bool:
-    before, now = str(manifest.data_position.get("fingerprint", "")), config.data.fingerprint
+    before = str(manifest.data_position.get("fingerprint", ""))
+    now = config.data.fingerprint
     return manifest.version > 1 and bool(before and now) and not has_same_tokens(before, now)
 
 
@@ -241,7 +244,8 @@ def _was_read_otherwise(config: RunConfig, fingerprint: str) -> bool:
 def _check_tokenizer(manifest: Manifest, before: Settings, config: RunConfig) -> None:
     """Raise ConfigError if token ids have another meaning than in the checkpoint's run."""
     data = before.get("data", {})
-    old, new = data.get("tokenizer_hash"), config.data.tokenizer_hash
+    old = data.get("tokenizer_hash")
+    new = config.data.tokenizer_hash
     if not old or not new or old == new or _was_read_otherwise(config, str(old)):
         return
     raise ConfigError(

@@ -47,7 +47,8 @@ def has_fingerprint(data: DataConfig, seq_len: int, fingerprint: str) -> bool:
 
 def check_trained_tokenizer(config: RunConfig, saved: Mapping[str, Any]) -> None:
     """Raise ConfigError unless `bpe` gives the vocabulary that it gave the run whose `data` section is `saved`."""
-    data, seq_len = config.data, config.train.seq_len
+    data = config.data
+    seq_len = config.train.seq_len
     if not saved.get("tokenizer") == data.tokenizer == "bpe" or not (fingerprint := saved.get("fingerprint")):
         return
     data = dataclasses.replace(data, holdout=saved.get("holdout", data.holdout))
@@ -86,7 +87,8 @@ def _of_corpus(data: DataConfig) -> str:
 def _of_tokens(documents: Iterable[bytes], tokenizer: Tokenizer) -> str:
     dtype = dtype_for(tokenizer.vocab_size)
     separator = b"" if tokenizer.separator is None else tokenizer.separator.to_bytes(dtype.itemsize, "little")
-    content, ids = RunningDigest(), RunningDigest()
+    content = RunningDigest()
+    ids = RunningDigest()
     for document in documents:
         content.add(document)
         ids.add(tokenizer.encode(document).astype(dtype).tobytes() + separator)

@@ -56,7 +56,9 @@ def parse(text: str) -> list[ChurnEvent]:
         raise ValueError(
             f"Cannot parse {text!r}. Write `join x2 at step 5`, `leave NAME at second 20` or `remove NAME at step 9`."
         )
-    action, participant, count = ChurnAction(match["action"]), match["participant"] or "", int(match["count"] or 1)
+    action = ChurnAction(match["action"])
+    participant = match["participant"] or ""
+    count = int(match["count"] or 1)
     if action is ChurnAction.JOIN and participant not in ("", SPARE):
         raise ValueError(f"{text!r}: a participant that joins cannot be named. Write `join` or `join spare`.")
     if action is ChurnAction.JOIN and not 1 <= count <= MAX_JOINS:

@@ -72,8 +72,10 @@ def churn_from_trace(lines: Sequence[TraceLine], participants: Sequence[str], sp
     """
     if not lines:
         return []
-    begin, newcomers = lines[0].second, 0
-    free, schedule = list(participants), list[str]()
+    begin = lines[0].second
+    newcomers = 0
+    free = list(participants)
+    schedule = list[str]()
     names: dict[str, str] = {}
     for line in lines:
         when = f"at second {(line.second - begin) / speed:.1f}"

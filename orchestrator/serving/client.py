@@ -137,7 +137,9 @@ class MeshModel:
         """See `ServedModel`."""
         fields = [getattr(request, one.name) for one in dataclasses.fields(request)]
         answered: list[int] = []
-        version, route, failures = -1, tuple[Hop, ...](), 0
+        version = -1
+        route = tuple[Hop, ...]()
+        failures = 0
         while True:
             entry = await self._connected()
             try:
@@ -195,7 +197,8 @@ class MeshModel:
                 elif has_asked:
                     break
                 else:
-                    self._others, has_asked = await asyncio.to_thread(self._accesses), True
+                    self._others = await asyncio.to_thread(self._accesses)
+                    has_asked = True
         raise RefusedError(Reason.UNAVAILABLE, UNREACHABLE)
 
     async def _connect(self, access: GatewayAccess) -> None:
@@ -210,7 +213,8 @@ class MeshModel:
         if not ray.is_initialized():  # otherwise a call would start a Ray cluster
             return []
         node = ray.get_runtime_context().get_node_id()
-        calls, found = [actor.gateway_access.remote(node) for actor in self._actors()], []
+        calls = [actor.gateway_access.remote(node) for actor in self._actors()]
+        found = []
         if calls and ray.wait(calls, timeout=ANSWER_S)[0]:
             for call in ray.wait(calls, num_returns=len(calls), timeout=OTHERS_S)[0]:
                 with contextlib.suppress(ray.exceptions.RayError):

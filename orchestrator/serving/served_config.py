@@ -67,10 +67,12 @@ def served_config(
         chosen := (given if is_resumed else arguments).get("checkpoint.resume_commit"), int
     ):
         commit = chosen
-    run, trained_with = "", CodecConfig()
+    run = ""
+    trained_with = CodecConfig()
     if not is_model(source):
         found = find_checkpoint(source, commit)
-        layer, run = _of_checkpoint(found, base, given.keys()), found.manifest.run
+        layer = _of_checkpoint(found, base, given.keys())
+        run = found.manifest.run
         trained_with = TypeAdapter(CodecConfig).validate_python(saved_settings(found.manifest)["codec"])
     elif commit is not None or (base and not is_adapter_source(source)):
         raise ConfigError(f"{source} is a model, and no folder of checkpoints. Leave --commit and --base out.")
@@ -103,7 +105,8 @@ def _named_source(given: Given) -> str:
 
 def _of_checkpoint(found: Found, given_base: str, given: Collection[str]) -> dict[str, dict[str, Any]]:
     """Return the settings that follow from a checkpoint. Its layout counts unless the user has chosen one."""
-    manifest, saved = found.manifest, saved_settings(found.manifest)
+    manifest = found.manifest
+    saved = saved_settings(found.manifest)
     try:
         model, codec = TypeAdapter(ModelConfig).validate_python(saved["model"]), saved["codec"]
         layout, seq_len = TypeAdapter(LayoutConfig).validate_python(saved["layout"]), saved["train"]["seq_len"]

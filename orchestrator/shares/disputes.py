@@ -41,7 +41,9 @@ class Dispute:
 
 def disputes_of(run: CountedRun) -> list[Dispute]:
     """Return the disputes and revocations in the reports and events of a run, except those of convicted members."""
-    run_id, members, found = run.stored.genesis.run_id, run.members, dict[tuple[str, ...], Dispute]()
+    run_id = run.stored.genesis.run_id
+    members = run.members
+    found = dict[tuple[str, ...], Dispute]()
     paid = {name for peer, name in members.names.items() if peer not in members.barred}
     for event in (event for ledger in run.stored.ledgers for event in _events(ledger)):
         with contextlib.suppress(LookupError, TypeError, ValueError, OverflowError):  # of another version

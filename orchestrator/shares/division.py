@@ -92,7 +92,8 @@ def shares_of(
     """Return the contributors, the largest first; none if no work has a weight."""
     found: dict[tuple[str, str], Share] = {}
     for run in runs:
-        run_id, costs = run.stored.genesis.run_id, stage_costs(run.stored.genesis, rule)
+        run_id = run.stored.genesis.run_id
+        costs = stage_costs(run.stored.genesis, rule)
         trained = Counter({(one.peer_id, stage): n for one in run.trained for stage, n in one.tokens.items()})
         served = Counter(run.served.tokens)
         for peer, stage in trained | served:
@@ -149,7 +150,8 @@ def read_amount(text: str, decimals: int | None = None) -> Decimal:
     written = re.fullmatch(rf"([0-9]{{0,30}})(?:\.([0-9]{{0,{MAX_DECIMALS}}}))?", text.strip())
     if written is None or not written[0].strip("."):
         raise ValueError(f"--amount {text!r} must be digits with at most one point, such as 1500 or 1500.50.")
-    whole, fraction = written[1], written[2] or ""
+    whole = written[1]
+    fraction = written[2] or ""
     decimals = max(2, len(fraction)) if decimals is None else decimals
     if not 0 <= decimals <= MAX_DECIMALS:
         raise ValueError(f"--decimals must be from 0 to {MAX_DECIMALS}.")

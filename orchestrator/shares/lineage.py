@@ -59,7 +59,9 @@ def lineage_of(runs: StoredRuns, last: StoredRun, checkpoint: CheckpointId | Non
 
     checkpoint: of `last`, with which the model ends; None for all of its steps.
     """
-    lineage, present, chain = Lineage(), Ranges(), list[StoredRun]()
+    lineage = Lineage()
+    present = Ranges()
+    chain = list[StoredRun]()
     run: StoredRun | None = last
     limit = None if checkpoint is None else checkpoint.commit
     end = max(last.reported_commit, last.resumed.commit if last.resumed else 0) if limit is None else limit
@@ -69,7 +71,8 @@ def lineage_of(runs: StoredRuns, last: StoredRun, checkpoint: CheckpointId | Non
         for first, final in counted.steps:
             for step in range(first, final + 1):
                 present.add(step)
-        checkpoint, parent = run.resumed, runs.parent(run)
+        checkpoint = run.resumed
+        parent = runs.parent(run)
         if checkpoint is None:
             break
         # A rollback may have returned to a checkpoint before the one with which the run has begun.

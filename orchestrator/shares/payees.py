@@ -40,7 +40,8 @@ class Payees:
     def doubts(self) -> Iterator[str]:
         """Yield a sentence for each line that has matched nobody, or by one name the keys of several runs."""
         for line, who, _ in self.rules:
-            where, keys = f"Line {line} of {self.path} names {who!r}", len(self._matched.get(line, ()))
+            where = f"Line {line} of {self.path} names {who!r}"
+            keys = len(self._matched.get(line, ()))
             if not keys:
                 yield f"{where}, which is no contributor."
             elif keys > 1 and not set(who) & set("*?[/"):
@@ -77,7 +78,8 @@ def _rules(text: str, delimiter: str, path: str) -> list[tuple[int, str, str]] |
     """Return the rows below the header; None if there is none with this delimiter."""
     reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True)
     places: list[int] = []
-    rules, width = [], 0
+    rules = []
+    width = 0
     try:
         for row in reader:
             cells = [" ".join(unicodedata.normalize("NFC", cell).split()) for cell in row]

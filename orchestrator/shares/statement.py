@@ -85,7 +85,8 @@ class Statement:
 
     def to_csv(self) -> str:
         """Return a header, and a line for each contributor."""
-        text, last = io.StringIO(), -1 if self.amount is None else None
+        text = io.StringIO()
+        last = -1 if self.amount is None else None
         writer = csv.writer(text, lineterminator="\n")
         writer.writerow(["name", "peer_ids", "runs", "trained_tokens", "served_tokens", "share", "payout"][:last])
         for one, share, payout in zip(self.shares, self._parts(ONE), self._parts(self.amount), strict=True):
@@ -118,7 +119,8 @@ class Statement:
             say(line)
 
     def _table(self) -> Table:
-        last, table = -1 if self.amount is None else None, Table(box=None, pad_edge=False)
+        last = -1 if self.amount is None else None
+        table = Table(box=None, pad_edge=False)
         for name in ("contributor", "key"):
             table.add_column(name, overflow="fold")
         for name in ("trained tokens", "served tokens", "share", "payout")[:last]:

@@ -89,7 +89,8 @@ class ScheduledFaults:
 
     def strike(self, number: int, place: Place, now: float, *, leads: bool) -> list[WorldFault]:
         """What a fault of the schedule does to a participant; empty if it has happened, or is not meant for it."""
-        fault, name = self.faults[number], place[0]
+        fault = self.faults[number]
+        name = place[0]
         named = fault.means(*place)
         target = name if named else LEADER
         if (number, target) in self._happened or not (named or leads):

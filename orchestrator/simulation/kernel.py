@@ -36,7 +36,8 @@ class Kernel:
 
     def run(self, until: float) -> None:
         """Let time pass until this time."""
-        heap, pop = self._heap, heapq.heappop
+        heap = self._heap
+        pop = heapq.heappop
         while heap and heap[0][0] <= until:
             self.now, _, call, args = pop(heap)
             self.events += 1

@@ -183,7 +183,8 @@ class World(Generic[CoreT]):
         self.give(node, self._next_tick(node))
 
     def _next_tick(self, node: Node[CoreT]) -> Any:
-        stalled_s, node.stalled_s = node.stalled_s, 0.0
+        stalled_s = node.stalled_s
+        node.stalled_s = 0.0
         return self._tick(stalled_s)
 
     def deliver(self, node: Node[CoreT], generation: int, event: Any) -> None:
@@ -218,7 +219,8 @@ class World(Generic[CoreT]):
             return
         node.condition = Condition.UP
         self.say(node, ("resume",))
-        backlog, node.backlog = node.backlog, []
+        backlog = node.backlog
+        node.backlog = []
         node.armed = math.inf
         if self.kernel.rng.random() < 0.5:
             self.give(node, self._next_tick(node))
@@ -241,7 +243,8 @@ class World(Generic[CoreT]):
 
     def crash_between(self, node: Node[CoreT], effects: int, then: Callable[[], None]) -> None:
         """Kill a process after this many effects of the next event that has more of them; then call `then`."""
-        node.dies_after, node.dies_then = effects, then
+        node.dies_after = effects
+        node.dies_then = then
 
     def restart(self, node: Node[CoreT], *, memory: bool) -> None:
         """Start a new process of the same identity."""

@@ -86,7 +86,8 @@ class LobbyDisplay:
     """A context manager. A terminal gets a table that is redrawn, and a log gets a line for each change."""
 
     def __init__(self, config: TelemetryConfig, console: Console) -> None:
-        self._config, self._console = config, console
+        self._config = config
+        self._console = console
         is_live = config.progress == "live" or (config.progress == "auto" and console.is_terminal)
         self._live = Live(console=console, auto_refresh=False, redirect_stdout=False) if is_live else None
         self._view: LobbyView | None = None
@@ -105,7 +106,8 @@ class LobbyDisplay:
 
     def show(self, view: LobbyView) -> None:
         """Show a state, unless it is the one before."""
-        before, self._view = self._view, view
+        before = self._view
+        self._view = view
         if before is None:
             self._begin(view)
         if view == before:

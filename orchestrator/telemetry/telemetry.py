@@ -45,7 +45,8 @@ class Telemetry:
     def __init__(
         self, report: Report, participants: Sequence[str] = (), *, clock: Callable[[], float] = time.time
     ) -> None:
-        self._report, self._clock = report, clock
+        self._report = report
+        self._clock = clock
         self._expected: Sequence[str] | None = participants
         """Participants that the run waits for; None once it trains."""
         self._sinks: dict[str, Sink] = {}
@@ -192,7 +193,8 @@ class Telemetry:
 
     def status(self, status: MeshStatus) -> None:
         """Take a snapshot of the mesh, with the events in it."""
-        status, starting = _as_at_the_end(status), ""
+        status = _as_at_the_end(status)
+        starting = ""
         if self._expected is not None and status.phase == RunPhase.STARTING:
             starting = awaited(status, self._expected)
         self.newest_status = status

@@ -21,7 +21,8 @@ _ANSWERED = f"{mailbox.TRUST}/answers"
 
 def write_requests(store: Store, path: Path) -> int:
     """Write the requests of participants with their proofs, and return their number. Raises ValueError, OSError."""
-    paths, count = set[str](), 0
+    paths = set[str]()
+    count = 0
     for name in mailbox.listed(store, mailbox.REQUESTS):
         with contextlib.suppress(MalformedError, CheckpointError):  # it is forged, or its checkpoint is long gone
             request = KeyRequest.parse(mailbox.read(store, name))

@@ -145,7 +145,8 @@ def _run(folder: KeyFolder, options: argparse.Namespace, say: Say, console: Cons
 
 def _approve(folder: KeyFolder, source: str, options: argparse.Namespace, say: Say, console: Console) -> int:
     """Show each request, and approve those that the person confirms. Return 1 if that is none."""
-    key, path = folder.key, local_path(source)
+    key = folder.key
+    path = local_path(source)
     if path is not None and not Path(path).exists():
         raise TrusteeError(f"There is no file or folder {source}.")
     file = Path(path) if path is not None and not Path(path).is_dir() else None

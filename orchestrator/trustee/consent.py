@@ -43,7 +43,8 @@ def own_keys(store: Store, manifest: Manifest) -> tuple[bytes, ...]:
             f"checkpoint {manifest.id.folder} is sealed and needs {manifest.seal.needed}: `tessera export` asks for "
             "their consent, and `tessera serve` runs the model with one stage for each participant."
         )
-    own, wanted = KeyFolder.load(OWNER).key, load_keys(store, manifest)
+    own = KeyFolder.load(OWNER).key
+    wanted = load_keys(store, manifest)
     return wanted.combine({wanted.number_of(own.public): wanted.shares_of(own)})
 
 
@@ -62,7 +63,8 @@ class PendingExport:
     """
 
     def __init__(self, store: Store, manifest: Manifest, key: KeyFolder | None = None) -> None:
-        self._store, self._manifest = store, manifest
+        self._store = store
+        self._manifest = manifest
         self._path = _exports() / f"{manifest.digest}.json"
         own = (key or KeyFolder.load_or_create(OWNER)).key
         if not self._path.exists():

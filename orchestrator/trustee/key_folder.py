@@ -25,7 +25,8 @@ from checkpoint.storage.user_folders import absolute_path
 
 OWNER = "owner"
 """Name of the user's own key, by which trustees know the runs of this user."""
-KEY_FILE, PLAYED = "trustee.key", "played"
+KEY_FILE = "trustee.key"
+PLAYED = "played"
 LOCK_S = 30.0
 
 
@@ -133,7 +134,8 @@ def played_keys() -> list[KeyFolder]:
 
 @contextlib.contextmanager
 def _locked(folder: Path) -> Iterator[None]:
-    lock, deadline = FileLock(folder / "lock"), time.monotonic() + LOCK_S
+    lock = FileLock(folder / "lock")
+    deadline = time.monotonic() + LOCK_S
     while not lock.acquire():
         if time.monotonic() > deadline:
             raise TrusteeError(f"Another process has locked {folder} for more than {LOCK_S:.0f} s.")

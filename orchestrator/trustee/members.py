@@ -90,7 +90,8 @@ def who_can_open(settings: CheckpointConfig, host: str, known: Mapping[str, str]
     """Return a line that says who can open the model, and which losses it survives."""
     *first, last = trustee_names(settings, host, known)
     people = f"{', '.join(first)} and {last}" if first else last
-    needed, spare = settings.trustees_needed, len(settings.trustees) - settings.trustees_needed
+    needed = settings.trustees_needed
+    spare = len(settings.trustees) - settings.trustees_needed
     who = f"Any {needed} of {people}" if spare else f"Only {people}"
     opens = f"{who}{' together' * (needed > 1)} can open the model"
     if not spare:

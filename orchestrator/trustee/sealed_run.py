@@ -37,7 +37,8 @@ def with_trustees(config: RunConfig, resumed: Manifest | None) -> RunConfig:
 
     A run that names no trustees keeps those of the checkpoint that it resumes.
     """
-    settings, terms = config.checkpoint, resumed.seal if resumed is not None else None
+    settings = config.checkpoint
+    terms = resumed.seal if resumed is not None else None
     if terms is not None and not settings.is_sealed:
         settings = replace(settings, trustees=list(terms.trustees), threshold=terms.threshold)
     if not settings.is_sealed:
@@ -48,7 +49,8 @@ def with_trustees(config: RunConfig, resumed: Manifest | None) -> RunConfig:
     trustees = [keys.get(entry, entry) for entry in settings.trustees]
     if len(set(map(PublicKey.parse, trustees))) < len(trustees):
         raise ConfigError("checkpoint.trustees has one key twice.")
-    training, named = terms.training if terms else config.run_id, resumed.digest if resumed is not None else ""
+    training = terms.training if terms else config.run_id
+    named = resumed.digest if resumed is not None else ""
     sealed = replace(settings, trustees=trustees, owner=keys[OWNER], training=training, resume_manifest=named)
     return replace(config, checkpoint=sealed)
 
@@ -158,7 +160,8 @@ def readers(settings: CheckpointConfig) -> str:
 
 def plain_checkpoints(url: str) -> list[str]:
     """Return the folders of a store's checkpoints that are not sealed, the newest first. Raises StoreError."""
-    store, found = Store.open(url), []
+    store = Store.open(url)
+    found = []
     for one in catalog(store):
         if one.manifest is None:  # of an unfinished one, only the writers' names tell
             is_plain = any(
@@ -202,7 +205,8 @@ def _is_own(settings: CheckpointConfig) -> bool:
 
 def _sealed_readers(settings: CheckpointConfig) -> str:
     here = _played(settings)
-    needed, names = settings.trustees_needed, ", ".join(map(key_name, settings.trustees))
+    needed = settings.trustees_needed
+    names = ", ".join(map(key_name, settings.trustees))
     if len(here) == len(settings.trustees) == 1:
         return (
             f"Checkpoints are sealed, and you are their only trustee: you can read the whole model, and nobody else. "

@@ -59,10 +59,14 @@ class Trustee:
         ask_person: Callable[[str], None] | None = None,
         confirm: Callable[[str], bool] = lambda question: False,
     ) -> None:
-        self._ask_person, self._confirm = ask_person or say, confirm
+        self._ask_person = ask_person or say
+        self._confirm = confirm
         self._confirmed: dict[tuple[str, str], bool] = {}
         """The person's answers, by run and group."""
-        self._folder, self._runs, self._policy, self._say = folder, runs, policy, say
+        self._folder = folder
+        self._runs = runs
+        self._policy = policy
+        self._say = say
         self.store = runs.store
         self._seen: set[str] = set()
         self._early: dict[str, str] = {}
@@ -193,7 +197,8 @@ class Trustee:
         if (run := next((run for run in runs if run.proves(proven)), None)) is None:
             why = "the store lacks the proof that a quorum of the run has signed the decision"
             return None if policy.config_hash and not runs else Refusal(why)
-        settings, decision = run.checkpoint, proven.decision
+        settings = run.checkpoint
+        decision = proven.decision
         if refused := run_refusal(policy, terms, settings, run.model):
             return refused
         checkpoint = (manifest.id.timeline, manifest.id.commit, bytes.fromhex(request.manifest))

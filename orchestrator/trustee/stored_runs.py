@@ -66,7 +66,8 @@ class StoredRun:
         if not self.owner.has_signed(text, mailbox.binary(fields, "endorsement")):
             raise MalformedError("its owner has not signed it")
         self._proofs = DecisionProofs(genesis.run_id, signatures, self._has_removed, genesis.config_hash)
-        self._store, self._views = store, [genesis.view]
+        self._store = store
+        self._views = [genesis.view]
 
     def _has_removed(self, message: RemoveVoters) -> bool:
         text = removal_text(self.genesis.run_id, message.view_number, message.voters)
@@ -95,7 +96,8 @@ class StoredRun:
         return 0 <= number < len(self._views) and not DecisionChain(self._proofs, self._views[number]).follow(proven)
 
     def _follow(self, last: int) -> None:
-        folder, paths = mailbox.run_folder(self.genesis.run_id), dict[str, list[str]]()
+        folder = mailbox.run_folder(self.genesis.run_id)
+        paths = dict[str, list[str]]()
         for path in mailbox.listed(self._store, folder):
             paths.setdefault(path[: len(f"{folder}/{view_prefix(0)}")], []).append(path)
         for number in range(len(self._views) - 1, last):
@@ -117,7 +119,8 @@ class StoredRuns:
     """The runs in a store. Each file is read once. All methods raise StoreError."""
 
     def __init__(self, store: Store, signatures: Signatures | None = None) -> None:
-        self.store, self.signatures = store, signatures or Checker()
+        self.store = store
+        self.signatures = signatures or Checker()
         self._runs: dict[str, StoredRun | None] = {}
         """By path."""
 
@@ -142,7 +145,9 @@ class StoredRuns:
         Raises DamagedError if a decision names another manifest for this checkpoint.
         """
         assert manifest.seal is not None
-        id, own, found = manifest.id, bytes.fromhex(manifest.digest), None
+        id = manifest.id
+        own = bytes.fromhex(manifest.digest)
+        found = None
         runs = [run for run in self.named(manifest.run) if run.checkpoint.owner == manifest.seal.owner]
         for proof in _parsed(mailbox.contents(self.store, id.folder, PROOF)):
             decision = proof.proven.decision
@@ -159,7 +164,8 @@ class StoredRuns:
 
     def _has_signed(self, run: StoredRun, proof: StoredProof, manifest: Manifest) -> bool:
         """Whether the signer was a member when the commit existed. One that has left cannot sign later ones."""
-        decision, id = proof.proven.decision, manifest.id
+        decision = proof.proven.decision
+        id = manifest.id
         timeline = timeline_of(decision.rollbacks, id.commit, run.checkpoint.first_timeline)
         if decision.view.member(proof.signer) is None or decision.step < id.commit or timeline != id.timeline:
             return False

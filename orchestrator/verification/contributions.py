@@ -31,7 +31,8 @@ class Contribution:
 
 def parameters_of(genesis: Genesis) -> list[int]:
     """Return the parameters of each stage of a run."""
-    model, layout = ModelConfig(**genesis.settings["model"]), genesis.settings["layout"]
+    model = ModelConfig(**genesis.settings["model"])
+    layout = genesis.settings["layout"]
     return [stage_parameters(model, stage) for stage in partition(model, layout["stages"], layout["layers_per_stage"])]
 
 
@@ -52,7 +53,8 @@ def contributions(
     forfeits = {one.peer_id: one.forfeits_from for one in run.convictions if earned and one.forfeits_from is not None}
     found: dict[str, Contribution] = {}
     for decision in run.commits.values():
-        record, work = decision.record, decision.work
+        record = decision.record
+        work = decision.work
         if record is None or not work or not record.tokens or (before is not None and record.commit > before):
             continue
         names = {member.peer_id: member.name for member in decision.members}
@@ -76,7 +78,8 @@ def _confirmed(
     run: ProvenRun, decision: Decision, work: Mapping[str, tuple[int, ...]], stages: Mapping[str, int]
 ) -> dict[str, set[int]]:
     """Return for each participant the microbatches for which another one has signed."""
-    members, slot = decision.members, decision.slot
+    members = decision.members
+    slot = decision.slot
     receipts = {members[number].peer_id: one for number, one in decision.receipts.items() if 0 <= number < len(members)}
     signers = set() if decision.signed_whole else run.proofs.signers(slot, work, stages, receipts)
     others = [peer for peer in work if peer in receipts and peer not in signers]

@@ -39,7 +39,8 @@ class Convictions:
 
     def follow(self, decision: Decision) -> str:
         """Take the next decision; return why it convicts wrongly, empty if it does not."""
-        before, self._before = self._before, decision
+        before = self._before
+        self._before = decision
         known = before.convicted if before is not None else ()
         if decision.convicted == known:
             return ""

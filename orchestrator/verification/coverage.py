@@ -24,7 +24,8 @@ class Coverage:
     """
 
     def __init__(self, report: Mapping[str, Any], run: ProvenRun, decisions: Iterable[ProvenDecision]) -> None:
-        self._run, self._decisions = run, decisions
+        self._run = run
+        self._decisions = decisions
         self._eras = {one["step"]: one.get("era", 0) for one in report["steps"]}
         self._shown = {*self._eras, *(one["step"] for one in report["validation"])}
         series = report.get("series", {})
@@ -41,7 +42,8 @@ class Coverage:
         newest_era = math.inf if self._is_finished else max(self._eras.values(), default=0)
         returns = self._returns(newest_era)
         for proven in islice(self._decisions, self._run.decisions):
-            slot, whole = proven.decision.slot, proven.decision.record
+            slot = proven.decision.slot
+            whole = proven.decision.record
             for record in whole.single_steps() if whole is not None else ():
                 undone = [is_known for at, step, is_known in returns if at >= slot and record.step >= step]
                 if record.step in self._eras:
@@ -55,7 +57,8 @@ class Coverage:
 
     def _returns(self, newest_era: float) -> list[tuple[int, int, bool]]:
         """Return slot and step of each rollback, and whether the report has a step that came after it."""
-        run, known_slot = self._run, 0
+        run = self._run
+        known_slot = 0
         for proven in islice(self._decisions, run.decisions if run.rollbacks else 0):
             if (record := proven.decision.record) is not None and record.era <= newest_era:
                 known_slot = proven.decision.slot

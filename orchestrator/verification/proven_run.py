@@ -30,13 +30,15 @@ class DecisionChain:
     """
 
     def __init__(self, proofs: DecisionProofs, first: CommittedView) -> None:
-        self._proofs, self.view = proofs, first
+        self._proofs = proofs
+        self.view = first
         self.slot = 0
         """Of the newest decision that was followed."""
 
     def follow(self, proven: ProvenDecision) -> str:
         """Take the next decision; return why it is none of the run, empty if it is."""
-        decision, number = proven.decision, proven.proof.view_number
+        decision = proven.decision
+        number = proven.proof.view_number
         if decision.slot <= self.slot:
             return f"decision {decision.slot} comes after decision {self.slot}"
         if number != self.view.number:
@@ -89,12 +91,15 @@ class ProvenCommits(Mapping[int, Decision]):
     """
 
     def __init__(self, decisions: Iterable[ProvenDecision], count: int, rollbacks: Sequence[tuple[int, int]]) -> None:
-        self._decisions, self._count, self._rollbacks = decisions, count, rollbacks
+        self._decisions = decisions
+        self._count = count
+        self._rollbacks = rollbacks
 
     def in_order(self) -> Iterator[tuple[int, Decision]]:
         """Yield the steps that no later rollback has given up, with their decisions."""
         for proven in islice(self._decisions, self._count):
-            decision, record = proven.decision, proven.decision.record
+            decision = proven.decision
+            record = proven.decision.record
             if record is not None and all(slot < decision.slot or record.step < step for slot, step in self._rollbacks):
                 yield record.step, decision
 
@@ -176,11 +181,15 @@ def follow(genesis: Genesis, decisions: Iterable[ProvenDecision]) -> ProvenRun:
     """Check decisions, ordered by slot, up to the first that is not proven. The result iterates them again."""
     decisions = list(decisions) if isinstance(decisions, Iterator) else decisions
     proofs = proofs_of(genesis)
-    chain, count, committed = DecisionChain(proofs, genesis.view), 0, Ranges()
+    chain = DecisionChain(proofs, genesis.view)
+    count = 0
+    committed = Ranges()
     rollbacks: list[tuple[int, int]] = []
     newest: Decision | None = None
     trusted: list[int] = []
-    problem, last, convictions = "", -1, Convictions(proofs)
+    problem = ""
+    last = -1
+    convictions = Convictions(proofs)
     has_gap = False
     for proven in decisions:
         if has_gap := genesis.is_known and chain.misses_view(proven):
@@ -192,7 +201,8 @@ def follow(genesis: Genesis, decisions: Iterable[ProvenDecision]) -> ProvenRun:
             break
         if begins:
             trusted.append(proven.decision.slot)
-        newest, count = proven.decision, count + 1
+        newest = proven.decision
+        count = count + 1
         step = newest.step if newest.record is None else newest.record.step
         if step <= last:  # a rollback gives up the steps from its own on; its decision may be missing here
             rollbacks.append((newest.slot - (newest.record is not None), step))

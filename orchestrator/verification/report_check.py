@@ -89,9 +89,11 @@ class SeriesCheck(Generic[T]):
     def __init__(
         self, what: str, shown: Sequence[Mapping[str, Any]], every: int, peaks: Sequence[Measure[T]], run: ProvenRun
     ) -> None:
-        self._what, self._rollbacks = what, run.rollbacks
+        self._what = what
+        self._rollbacks = run.rollbacks
         self._unmatched = {point["step"]: point for point in shown}
-        self._absent, self._wrong = Ranges(), list[str]()
+        self._absent = Ranges()
+        self._wrong = list[str]()
         if len(self._unmatched) < len(shown):
             self._wrong.append("The report has a step more than once.")
         if every != 1 and not can_be_thinned(every, run.span):
@@ -101,7 +103,8 @@ class SeriesCheck(Generic[T]):
             every = 1
         self._selection = ThinnedSeries(peaks, every=every) if every > 1 else None
         self._found: set[int] = set()
-        self._last, self._count = -1, 0
+        self._last = -1
+        self._count = 0
 
     def shown(self, step: int) -> Mapping[str, Any] | None:
         """Return the report's point of a step that was not taken yet."""
@@ -144,7 +147,9 @@ def _steps(report: Mapping[str, Any], run: ProvenRun, records: Iterable[CommitRe
     held_out = SeriesCheck(
         "the validation before step", report["validation"], series.get("validation_every", 1), VALIDATION_PEAKS, run
     )
-    sums, timed, validation = StepSums(), list[dict[str, Any]](), list[dict[str, Any]]()
+    sums = StepSums()
+    timed = list[dict[str, Any]]()
+    validation = list[dict[str, Any]]()
     present = Ranges()
     for record in records:
         key = (record.step, record.commit)

@@ -43,12 +43,15 @@ class Members:
 
 def members_of(genesis: Genesis, decisions: Iterable[ProvenDecision], run: ProvenRun) -> Members:
     """Return the members by the proven ones of these decisions."""
-    names, liars, view = {one.peer_id: one.name for one in genesis.members}, set[str](), -1
+    names = {one.peer_id: one.name for one in genesis.members}
+    liars = set[str]()
+    view = -1
     groups: dict[str, str] = {}
     for decision in (proven.decision for proven in islice(decisions, run.decisions)):
         liars.update(decision.liars_removed)
         if decision.view_number != view:
-            names, view = names | {one.peer_id: one.name for one in decision.members}, decision.view_number
+            names = names | {one.peer_id: one.name for one in decision.members}
+            view = decision.view_number
             groups |= decision.group_by_peer
     convicted = (one for one in run.convictions if one.peer_id not in liars)
     forfeits = {one.peer_id: one.forfeits_from for one in convicted if one.forfeits_from is not None}
@@ -93,7 +96,9 @@ class Served:
 
 def served_tokens(folders: Sequence[Path], genesis: Genesis, members: Members) -> Served:
     """Check the records of a run in the folders of its sites. Of a page that several have, the newest counts."""
-    run, book, problems = RunIdentity.of(genesis), TallyBook(), list[str]()
+    run = RunIdentity.of(genesis)
+    book = TallyBook()
+    problems = list[str]()
     for path in sorted(path for folder in folders for path in folder.glob(PATTERN)):
         try:
             records = read_serving(path)
@@ -156,7 +161,8 @@ def _credited(rows: Iterable[tuple[str, Row]], stages: int) -> tuple[dict[tuple[
             agreed[row.gateway, signer, row.stage + step, opposite] += row.tokens
     for (gateway, peer, stage, witness), both in (beside_gateway & agreed).items():
         signed[gateway, peer, stage][witness] += both
-    tokens, unconfirmed = Counter[tuple[str, int]](), 0
+    tokens = Counter[tuple[str, int]]()
+    unconfirmed = 0
     for (gateway, peer, stage), by in signed.items():
         beside = by[Witness.GATEWAY] if stages == 1 and gateway != peer else max(by[Witness.BEFORE], by[Witness.AFTER])
         tokens[peer, stage] += min(by[Witness.GATEWAY], beside)

@@ -25,10 +25,8 @@ def work_table(contributions: Sequence[Contribution], people: Mapping[str, str])
     lines: dict[str, list[Contribution]] = {}
     for one in contributions:
         lines.setdefault(people.get(one.peer_id, one.peer_id), []).append(one)
-    total, table = (
-        sum(one.work for one in contributions),
-        Table("participant", "key", "stages", box=None, pad_edge=False),
-    )
+    total = sum(one.work for one in contributions)
+    table = Table("participant", "key", "stages", box=None, pad_edge=False)
     for name in ("microbatches", "part of the work", "confirmed by others"):
         table.add_column(name, justify="right")
     for parts in sorted(lines.values(), key=lambda parts: -sum(one.work for one in parts)):
@@ -46,14 +44,17 @@ def work_table(contributions: Sequence[Contribution], people: Mapping[str, str])
 
 def served_table(served: Served, people: Mapping[str, str] | None = None) -> Table | None:
     """Return the served tokens with the lines of `work_table`; None without any."""
-    people, lines = people or {}, dict[str, list[tuple[str, int]]]()
+    people = people or {}
+    lines = dict[str, list[tuple[str, int]]]()
     for peer, stage in served.tokens:
         lines.setdefault(people.get(peer, peer), []).append((peer, stage))
     table = Table("participant", "key", "stage", box=None, pad_edge=False)
     table.add_column("served tokens", justify="right")
     for places in lines.values():
-        peer, stages = places[0][0], ", ".join(map(str, sorted({stage for _, stage in places})))
-        name, tokens = people.get(peer, served.names[peer]), sum(served.tokens[place] for place in places)
+        peer = places[0][0]
+        stages = ", ".join(map(str, sorted({stage for _, stage in places})))
+        name = people.get(peer, served.names[peer])
+        tokens = sum(served.tokens[place] for place in places)
         table.add_row(Text(visible(name)), keys_text({peer for peer, _ in places}), stages, f"{tokens:,}")
     return table if served.tokens else None
 

@@ -44,13 +44,16 @@ class AllChannelsCodec:
     """
 
     def __init__(self, format_: AllChannelsFormat, dtype: torch.dtype, calibration: Calibration | None = None) -> None:
-        self.format, self._dtype, self.calibration = format_, dtype, calibration
+        self.format = format_
+        self._dtype = dtype
+        self.calibration = calibration
 
     def encode(self, tensor: Tensor, known: Known = NOTHING) -> Arrays:
         """Return the arrays of a message. They are computed on the tensor's device."""
         specs = self.format.arrays(tuple(tensor.shape))
         encode = self._encode_activation if self.format.forward else self._encode_gradient
-        planes, figures = specs[1].shape[1], specs[3].shape[1] if specs[3:] else 0
+        planes = specs[1].shape[1]
+        figures = specs[3].shape[1] if specs[3:] else 0
         sequences = []
         for number, x_TD in enumerate(tensor.detach().float()):
             length = len(x_TD) if known.lengths is None else known.lengths[number]
@@ -87,8 +90,10 @@ class AllChannelsCodec:
         u_TD = x_TD / (from_logarithm(gains_T).unsqueeze(-1) * scale_1.float()).clamp(min=TINY)
         u_TD = u_TD.masked_fill(~rounded_T.unsqueeze(-1), 0)
         if self.calibration is not None:
-            predicted_TD, basis_DD = self._predicted(ids, x_TD), self.calibration.tables(x_TD.device)[1]
-            z_TD, predicted_TD = u_TD @ basis_DD, predicted_TD @ basis_DD
+            predicted_TD = self._predicted(ids, x_TD)
+            basis_DD = self.calibration.tables(x_TD.device)[1]
+            z_TD = u_TD @ basis_DD
+            predicted_TD = predicted_TD @ basis_DD
             weights_T = (z_TD * predicted_TD).sum(-1) / predicted_TD.square().sum(-1).clamp(min=TINY)
             others = (weights_T * STEPS).round().nan_to_num(0).clamp(0, 255).to(torch.uint8)
             z_TD = z_TD - others.unsqueeze(-1) / STEPS * predicted_TD
@@ -97,7 +102,8 @@ class AllChannelsCodec:
             z_TD, channels_D = _by_channel((u_TD - _from_mean(means_D)) * rounded_T.unsqueeze(-1))
             others = torch.cat((channels_D, means_D))
         else:
-            z_TD, others = u_TD, gains_T[:0]
+            z_TD = u_TD
+            others = gains_T[:0]
         sizes_TG, planes_PW = encode_rows(z_TD, left)
         exact_ED = pad(x_TD[exact_E], (0, -x_TD.shape[1] % ROW)).bfloat16()
         planes_PW = torch.cat((planes_PW, exact_ED.flatten().view(torch.uint8).view(-1, ROW // 8)))
@@ -106,7 +112,9 @@ class AllChannelsCodec:
     def _decode_activation(
         self, sizes_TG: Tensor, planes_PW: Tensor, scale_1: Tensor, figures: Tensor, ids: Tensor | None
     ) -> Tensor:
-        gains_T, others, width = figures[: len(sizes_TG)], figures[len(sizes_TG) :], self.format.width
+        gains_T = figures[: len(sizes_TG)]
+        others = figures[len(sizes_TG) :]
+        width = self.format.width
         exact_E, left = self._exact(gains_T, len(planes_PW))
         u_TD = decode_rows(sizes_TG, planes_PW[:left], width)
         if self.calibration is not None:
@@ -120,7 +128,8 @@ class AllChannelsCodec:
 
     def _encode_gradient(self, g_TD: Tensor, ids: Tensor | None, planes: int, figures: int) -> tuple[Tensor, ...]:
         scale_1 = root_mean_square(with_float64(g_TD).flatten().double(), 0).bfloat16().to(g_TD.device)
-        z_TD, channels_D = g_TD / scale_1.float().clamp(min=TINY), torch.empty(0, dtype=torch.uint8)
+        z_TD = g_TD / scale_1.float().clamp(min=TINY)
+        channels_D = torch.empty(0, dtype=torch.uint8)
         if self.calibration is not None:
             _, _, inverse_DD, weights_1D = self.calibration.tables(g_TD.device)
             z_TD = z_TD @ inverse_DD.T * weights_1D

@@ -29,7 +29,8 @@ class Known:
     @classmethod
     def of(cls, labels_BT: Tensor) -> Known:
         """Return what follows from the int64 labels. A negative one, `~id`, does not count in the loss."""
-        counts_BT, places_T = labels_BT >= 0, torch.arange(1, labels_BT.shape[1] + 1, device=labels_BT.device)
+        counts_BT = labels_BT >= 0
+        places_T = torch.arange(1, labels_BT.shape[1] + 1, device=labels_BT.device)
         return cls(
             labels_BT.where(counts_BT, ~labels_BT & ID_BITS)[:, :-1], tuple((counts_BT * places_T).amax(1).tolist())
         )

@@ -81,7 +81,8 @@ class Boundary:
         assert self.calibration is not None
         assert known.ids is not None
         codecs = self.using(Coding.CALIBRATION)
-        forward, backward = codecs.forward, codecs.backward
+        forward = codecs.forward
+        backward = codecs.backward
         assert isinstance(forward, QuantizedCodec)
         assert isinstance(backward, QuantizedCodec)
         # In fp32, as the sides may compute with unlike types.

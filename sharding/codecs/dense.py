@@ -20,7 +20,8 @@ class DenseCodec:
     """
 
     def __init__(self, format_: DenseFormat, dtype: torch.dtype) -> None:
-        self.format, self._dtype = format_, dtype
+        self.format = format_
+        self._dtype = dtype
         names = DTYPES[format_.dtype]
         self._sent: torch.dtype = getattr(torch, names.torch_name)
         self._bits: torch.dtype = getattr(torch, names.wire_name)

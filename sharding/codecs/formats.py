@@ -128,7 +128,9 @@ class TransformFormat:
         """Return the arrays of a tensor [..., T, D]. Their size is `bits` for each value, rounded down to a plane."""
         *batch, tokens, _ = shape
         rows, columns = (self.kept, tokens) if self.by_channel else (tokens, self.kept)
-        sizes, scale, plane = ArraySpec("uint8", (rows,)), ArraySpec("uint16", (1,)), -(-columns // 8)
+        sizes = ArraySpec("uint8", (rows,))
+        scale = ArraySpec("uint16", (1,))
+        plane = -(-columns // 8)
         others = ArraySpec("uint8", (columns,)), scale
         left = tokens * self.width * self.bits / 8 - sum(array.nbytes for array in (sizes, *others))
         planes = ArraySpec("uint8", (max(rows, int(left / max(1, plane))), plane))
@@ -167,7 +169,8 @@ class AllChannelsFormat:
         *batch, tokens, _ = shape
         of_token = 1 + self.calibrated if self.forward else 0  # its gain, and the weight of its prediction
         of_channel = 0 if self.calibrated or tokens < SHORTEST_CENTERED else 1 + self.forward  # its size, and its mean
-        sizes, scale = ArraySpec("uint8", (tokens, self.rows)), ArraySpec("uint16", (1,))
+        sizes = ArraySpec("uint8", (tokens, self.rows))
+        scale = ArraySpec("uint16", (1,))
         figures = ArraySpec("uint8", (of_token * tokens + of_channel * self.width,))
         others = (scale, figures) if figures.nbytes else (scale,)
         left = tokens * self.width * self.bits / 8 - sum(array.nbytes for array in (sizes, *others))
@@ -198,7 +201,8 @@ def message_format(codec: CodecConfig, model: ModelConfig, direction: Direction)
         bits = 2 * BF16_BITS / codec.ratio * (1 - share if forward else share)
         return AllChannelsFormat(model.boundary_width, bits, forward, calibrated)
     if codec.name == "transform":
-        width, bits = model.boundary_width, 2 * BF16_BITS / codec.ratio
+        width = model.boundary_width
+        bits = 2 * BF16_BITS / codec.ratio
         kept = min(width, 8 * math.ceil(width * FULL_WIDTH_RATIO / codec.ratio / 8))
         least = (kept + 8) * 9 / 8 / width  # a plane and a size for each token, and weights for each sequence
         backward = max(BACKWARD_SHARE * bits, min(least, bits / 2))

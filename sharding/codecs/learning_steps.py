@@ -45,7 +45,9 @@ def predicts_gradients(averaging: AveragingConfig) -> bool:
 @lru_cache(maxsize=8)
 def _spans(averaging: AveragingConfig) -> tuple[tuple[int, ...], int]:
     """Return 0 and the step after each span that is still growing, and the length of all later ones."""
-    ends, growth, longest = [0], max(GROWTH, averaging.growth), averaging.interval * rounds_between_sums(averaging)
+    ends = [0]
+    growth = max(GROWTH, averaging.growth)
+    longest = averaging.interval * rounds_between_sums(averaging)
     while (length := 1 + int(growth * ends[-1])) < longest:
         ends.append(ends[-1] + length)
     return tuple(ends), longest

@@ -38,7 +38,9 @@ class QuantizedCodec:
     """
 
     def __init__(self, format_: QuantizedFormat, dtype: torch.dtype, *, dither: bool = False) -> None:
-        self.format, self._dtype, self._dither = format_, dtype, dither
+        self.format = format_
+        self._dtype = dtype
+        self._dither = dither
         self._levels = (1 << format_.bits) - 1
 
     def encode(self, tensor: Tensor, known: Known = NOTHING) -> Arrays:

@@ -59,7 +59,8 @@ class TransformCodec:
     """
 
     def __init__(self, format_: TransformFormat, dtype: torch.dtype, vocab_size: int, predicts: bool = True) -> None:
-        self.format, self._dtype = format_, dtype
+        self.format = format_
+        self._dtype = dtype
         self.prediction = Prediction(vocab_size, format_.kept, rate=predicts * (0.5 if format_.by_channel else 0.3))
         self._unpacked: tuple[Arrays, Tensor] | None = None
         """The last message with its coefficients, which `observe` needs right after the gradient."""
@@ -106,8 +107,10 @@ class TransformCodec:
             x_BTD: the activation that was sent as `arrays`.
             g_BTD: the gradient that has come back.
         """
-        kept, device = self.format.kept, str(x_BTD.device)
-        sizes_BT1, basis_KK = self._sizes(arrays, device).clamp(min=TINY), self.prediction.basis(x_BTD.device)
+        kept = self.format.kept
+        device = str(x_BTD.device)
+        sizes_BT1 = self._sizes(arrays, device).clamp(min=TINY)
+        basis_KK = self.prediction.basis(x_BTD.device)
         x_BTK = x_BTD.detach()[..., :kept].float() / sizes_BT1
         z_BTK = self._unpredicted(x_BTK, known.ids)
         error_BTK = (self._coefficients(arrays, device, known.ids) - z_BTK) @ basis_KK.T

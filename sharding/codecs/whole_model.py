@@ -51,7 +51,8 @@ class Crossing:
     def gradient(self, x_BTD: Tensor, activations: Arrays, g_BTD: Tensor, known: Known) -> Tensor:
         """Return the gradient that the previous stage receives, and add up what both sides learn."""
         boundary = self.boundary.using(self.coding)
-        arrays, device = boundary.encode_gradient(g_BTD, activations, known), str(g_BTD.device)
+        arrays = boundary.encode_gradient(g_BTD, activations, known)
+        device = str(g_BTD.device)
         seen = boundary.observe(activations, arrays, known, device) if self.collects else {}
         for direction, sums in seen.items():
             self._sums[direction] = self._sums[direction] + sums if direction in self._sums else sums
@@ -76,7 +77,8 @@ class Crossings:
     """
 
     def __init__(self, whole: StageModule, stages: Sequence[StageSpec], boundaries: Sequence[Boundary]) -> None:
-        self._known, self._labels_BT = NOTHING, torch.empty(0)
+        self._known = NOTHING
+        self._labels_BT = torch.empty(0)
         self._crossings = [Crossing(boundary) for boundary in boundaries]
         assert whole.embedding is not None
         self._hooks = [whole.embedding.register_forward_pre_hook(self._remember)]

@@ -34,7 +34,8 @@ class Accumulator:
     """
 
     def __init__(self, slices: Mapping[str, ParameterSlice], ranks: LocalRanks, device: str) -> None:
-        self._slices, self._ranks = dict(slices), ranks
+        self._slices = dict(slices)
+        self._ranks = ranks
         sizes = {name: one.sizes for name, one in slices.items()}
         self._held = RankParts(sizes, ranks.data_parallel, ranks.data_rank, ranks.same_slices)
         self._exported = RankParts({name: one.shape for name, one in slices.items()}, ranks.world_size, ranks.rank)
@@ -103,7 +104,8 @@ class Accumulator:
 def sum_of_squares(values: Tensor) -> float:
     """Return the sum of the squares of a flat tensor, computed in float64."""
     if values.is_cpu:  # numpy's operations start faster, so that its chunks can stay in the cache
-        array, size = values.numpy(), CHUNK["cpu"]
+        array = values.numpy()
+        size = CHUNK["cpu"]
         wide = (array[begin : begin + size].astype(np.float64) for begin in range(0, len(array), size))
         return sum((float(np.dot(one, one)) for one in wide), 0.0)
     norms = (torch.linalg.vector_norm(with_float64(chunk), dtype=torch.float64) for (chunk,) in chunks(values))

@@ -18,7 +18,9 @@ class CalibrationStep:
     """Holds the sums that take the gradient's place. They have memory only while such a step runs."""
 
     def __init__(self, passes: StagePasses, ranks: LocalRanks) -> None:
-        self._passes, self._codecs, self._ranks = passes, passes.codecs, ranks
+        self._passes = passes
+        self._codecs = passes.codecs
+        self._ranks = ranks
         self._accumulator: Accumulator | None = None
 
     def backward(self, microbatch: Microbatch, g: Tensor, gradient: Arrays, *, count: bool) -> Arrays | None:
@@ -29,7 +31,8 @@ class CalibrationStep:
             with self._passes.stopwatch.during(Activity.CODEC):
                 sent = self._codecs.before.using(Coding.CALIBRATION).backward.encode(g_BTD)
         if count:
-            before, after = Messages(microbatch.received, sent), Messages(microbatch.sent, gradient)
+            before = Messages(microbatch.received, sent)
+            after = Messages(microbatch.sent, gradient)
             with self._passes.stopwatch.during(Activity.CODEC):
                 self._codecs.observe(microbatch.known, before, after, self._sums().add)
         return sent or None

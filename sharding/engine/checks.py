@@ -45,8 +45,13 @@ class StageChecks:
         named: NamedState,
         common: CommonState | None,
     ) -> None:
-        self._passes, self._codecs, self._steps, self._work = passes, passes.codecs, steps, work
-        self._trained, self._named, self._common = trained, named, common
+        self._passes = passes
+        self._codecs = passes.codecs
+        self._steps = steps
+        self._work = work
+        self._trained = trained
+        self._named = named
+        self._common = common
         self.measures, self.received_size = False, -1.0
         """Whether passes measure the root mean square of the activation or gradient that they get, and the last one."""
         self.received_turn = -1.0
@@ -87,7 +92,8 @@ class StageChecks:
             index: the number of the microbatch in its step.
         """
         coding = self._steps.coding(step)
-        before, after = self._codecs.before.using(coding), self._codecs.after.using(coding)
+        before = self._codecs.before.using(coding)
+        after = self._codecs.after.using(coding)
         scores = self._steps.scores(step)
         given = self._passes.receive(x, labels_BT, coding, PassId(step, index, trains=not scores))
         if perturb is not None and given.x.requires_grad:

@@ -31,9 +31,13 @@ class CommonState:
     """
 
     def __init__(self, own: NamedState, shapes: Mapping[str, tuple[int, ...]], parts: RankParts, device: str) -> None:
-        self._own, self._shapes, self._parts, self._device = own, dict(shapes), parts, device
+        self._own = own
+        self._shapes = dict(shapes)
+        self._parts = parts
+        self._device = device
         length = sum(here.stop - here.start for here, _ in map(parts.common, shapes))
-        self._start, self._velocity = torch.empty(length), torch.zeros(length)
+        self._start = torch.empty(length)
+        self._velocity = torch.zeros(length)
         self._updates = 0.0
         """Of the run, before this round: the optimizer's step count in a state, whoever writes it."""
         self._take_own_weights()

@@ -48,7 +48,8 @@ def check_gpu(index: int | None = None, device: str = "cuda") -> None:
                 raise RuntimeError("a product is wrong")
     except (RuntimeError, AssertionError) as error:  # a build for CPUs asserts
         if is_out_of_memory(error):
-            problem, remedy = "the GPU's memory is full", "End other programs that use it"
+            problem = "the GPU's memory is full"
+            remedy = "End other programs that use it"
             raise UnusableGpuError(problem, remedy) from error
         raise _unusable(str(error).strip().partition("\n")[0].partition(". ")[0].rstrip("."), device) from error
 

@@ -175,7 +175,8 @@ class StageEngine(FormerMembers):
         disk = keep_on_disk(self._optimizer, Path(local.offload_dir)) if local.offload == "disk" else None
         free_spare_buffers(self._optimizer, ranks.data_rank, offloads=local.offload != "none")
         spare_cores = 1 if self.device == "cpu" else min(OFFLOAD_THREADS, (os.cpu_count() or 1) // local.world_size)
-        threads, release = max(local.threads, spare_cores), disk.release if disk else lambda: None
+        threads = max(local.threads, spare_cores)
+        release = disk.release if disk else lambda: None
         self._updater = WeightUpdate(self._parameters, groups, self._optimizer, self._slices, ranks, threads, release)
         self._codecs = StageCodecs(spec.codec, spec.model, spec.stage, compute_type, self.device, spec.averaging)
         shapes = {name: one.shape for name, one in self._slices.items()}
@@ -252,10 +253,8 @@ class StageEngine(FormerMembers):
         A key's parameter gradients are added once in a step, those of weights by `finish_weight_gradients`. Raises
         KeyError without a `forward` that kept its activations.
         """
-        microbatch, after = (
-            self._work.in_flight.pop(key),
-            self._codecs.after.using(self.spec.codec_steps.coding(key[0])),
-        )
+        microbatch = self._work.in_flight.pop(key)
+        after = self._codecs.after.using(self.spec.codec_steps.coding(key[0]))
         self._passes.bring_back(microbatch)
         if not microbatch.y.requires_grad:  # an inner step has changed the weights since its forward pass
             microbatch = replace(microbatch, y=self._passes.output(microbatch, keep=True))
@@ -302,7 +301,8 @@ class StageEngine(FormerMembers):
         if count:
             for name, one in zip(self._others, gradients[len(inputs) :], strict=True):
                 self._accumulator.add(name, one)
-            before, after = Messages(microbatch.received, sent), Messages(microbatch.sent, gradient)
+            before = Messages(microbatch.received, sent)
+            after = Messages(microbatch.sent, gradient)
             if collects_sums(self.spec.averaging, key[0]):
                 self._codecs.count(microbatch.known, before, after, self._accumulator.add)
             self._work.counted.add(key)
@@ -346,7 +346,8 @@ class StageEngine(FormerMembers):
 
         None stands for the gradient of `keep_gradient`, after which nothing may have been counted or discarded.
         """
-        steps, flat = self.spec.codec_steps, self._kept if average is None else share_memory(average)
+        steps = self.spec.codec_steps
+        flat = self._kept if average is None else share_memory(average)
         assert flat is not None
         if steps.calibrates(step):
             self.calibration.apply(flat, finish=not steps.calibrates(step + 1))
@@ -414,14 +415,16 @@ class StageEngine(FormerMembers):
 
         Returns the norm of that gradient before clipping; None if it has counted nothing. A collective call.
         """
-        spec, fresh = self.spec, len(self._work.counted) - self._work.stepped
+        spec = self.spec
+        fresh = len(self._work.counted) - self._work.stepped
         assert self._common is not None
         if not fresh:
             return None
         self._weights.finish()
         with self.stopwatch.during(Activity.OPTIMIZER):
             self._work.drop_graphs()
-            flat, scale = self._accumulator.export(), spec.num_microbatches / fresh
+            flat = self._accumulator.export()
+            scale = spec.num_microbatches / fresh
             norm = self._accumulator.norm(flat) * scale
             self._named.set_step_count(spec.codec_steps.updates_before(step))
             self._update(flat, scale * stage_clip_factor(norm, spec.optimizer.max_grad_norm, spec.stage.stages), step)
@@ -437,7 +440,8 @@ class StageEngine(FormerMembers):
         """
         assert self._common is not None
         self.inner_step(step + length - 1)
-        flat, sums = host_tensor(self.gradient_length, out), self._accumulator.export()
+        flat = host_tensor(self.gradient_length, out)
+        sums = self._accumulator.export()
         for here, _ in map(self._accumulator.parts.common, self._codecs.slices):
             copy_values(flat[here], sums[here])
         self._common.write_difference(flat, len(self._work.counted) / (self.spec.num_microbatches * length))
@@ -451,7 +455,8 @@ class StageEngine(FormerMembers):
             second time, so that the two sides of a boundary may have counted different messages.
         """
         assert self._common is not None
-        flat, updates = share_memory(average), self.spec.codec_steps.updates_before(step + length)
+        flat = share_memory(average)
+        updates = self.spec.codec_steps.updates_before(step + length)
         with self.stopwatch.during(Activity.OPTIMIZER):
             self._common.step(flat, *outer_rule(self.spec.averaging, length), updates)
             if learn:

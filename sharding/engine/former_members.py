@@ -12,7 +12,8 @@ from sharding.engine.checks import StageChecks
 
 class _Moved:
     def __init__(self, part: str = "checks", kind: type = StageChecks) -> None:
-        self._part, self._kind = part, kind
+        self._part = part
+        self._kind = kind
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name

@@ -35,7 +35,8 @@ def host_blocks(values: Tensor) -> Iterator[Tensor]:
 
 def copy_values(target: Tensor, source: Tensor) -> Tensor:
     """Copy as many elements as a contiguous tensor has into it, on any devices, rounded to its type; return it."""
-    flat, values = target.view(-1), source.reshape(-1)
+    flat = target.view(-1)
+    values = source.reshape(-1)
     if flat.is_cpu == values.is_cpu:
         flat.copy_(values)
     elif flat.is_cpu:

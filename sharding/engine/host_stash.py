@@ -31,7 +31,9 @@ class HostStash:
     """
 
     def __init__(self, module: nn.Module, device: str, free: Callable[[str], float] = free_memory_share) -> None:
-        self._module, self._device, self._free = module, device, free
+        self._module = module
+        self._device = device
+        self._free = free
 
     @property
     def _always(self) -> bool:

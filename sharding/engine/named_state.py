@@ -85,7 +85,8 @@ class NamedState:
         world_size: int,
         matrices: MatrixUpdates | None = None,
     ) -> None:
-        self._parameters, self._slices = dict(parameters), dict(slices)
+        self._parameters = dict(parameters)
+        self._slices = dict(slices)
         self._inner = getattr(optimizer, "optimizer", optimizer)
         self._matrices = matrices or MatrixUpdates({}, 0.0)
         self._kinds = {name: state_kinds(config, name, one.shape) for name, one in slices.items()}
@@ -148,7 +149,8 @@ class NamedState:
 
     def _own(self, name: str, kind: str, device: torch.device | str = "cpu") -> Tensor:
         """Return a whole tensor: where it is, or, if ranks have parts, on `device` with -0.0 for what others have."""
-        fragment, held = self._fragments.get(name), self._slices[name]
+        fragment = self._fragments.get(name)
+        held = self._slices[name]
         source = None
         if fragment is not None:
             state = fragment.master if kind == MODEL else self._inner.state.get(fragment.master, {}).get(kind)
@@ -180,7 +182,8 @@ class NamedState:
             if expected is None:
                 raise ValueError(f"tensor {given.name!r} is not part of this stage's state, or is a duplicate.")
             if tuple(values.shape) != expected.sizes or given.offsets != expected.offsets:
-                found, wanted = f"{tuple(values.shape)} at {given.offsets}", f"{expected.sizes} at {expected.offsets}"
+                found = f"{tuple(values.shape)} at {given.offsets}"
+                wanted = f"{expected.sizes} at {expected.offsets}"
                 raise ValueError(f"tensor {given.name!r} has shape {found} instead of {wanted}.")
             kind, name = kinds[given.name]
             if kind == STEP:
@@ -228,7 +231,8 @@ class NamedState:
 
     def _optimizer_state(self, name: str) -> dict[str, Any]:
         """Return the inner optimizer's state of a master weight; create it where it does not exist yet."""
-        master, kinds = self._fragments[name].master, self._kinds[name]
+        master = self._fragments[name].master
+        kinds = self._kinds[name]
         state: dict[str, Any] = self._inner.state[master]
         for kind in kinds:
             if not isinstance(state.get(kind), Tensor):
@@ -248,7 +252,8 @@ class NamedState:
             return
         if kind == SECOND_MOMENT and values.signbit().any():
             self._unknown.add(name)
-        fragment, values = self._fragments.get(name), self._slices[name].of(values)
+        fragment = self._fragments.get(name)
+        values = self._slices[name].of(values)
         if fragment is not None:
             target = fragment.master if kind == MODEL else self._optimizer_state(name)[kind]
             values = moved(values, target.device) if kind == MODEL and not target.is_cpu else values  # for both copies

@@ -46,7 +46,9 @@ class ParameterHash:
     """
 
     def __init__(self, weights: Weights, names: Iterable[str], frozen: bytes, count: int, device: str) -> None:
-        self._weights, self._names, self._frozen = weights, sorted(names), frozen
+        self._weights = weights
+        self._names = sorted(names)
+        self._frozen = frozen
         self._accelerator = accelerator(device)
         self._card = self._accelerator.selected()
         """A new thread does not know it."""
@@ -56,7 +58,8 @@ class ParameterHash:
 
     def __call__(self) -> str:
         """Return the hash."""
-        total, one = blake3(self._frozen), blake3(max_threads=self._threads)
+        total = blake3(self._frozen)
+        one = blake3(max_threads=self._threads)
         with self._accelerator.side_stream(self._card):  # beside the microbatches, but after the update
             for name in self._names:
                 values = self._weights.own_weights(name).reshape(-1)

@@ -70,8 +70,12 @@ class StagePasses:
         preference: PreferenceLoss | None,
         first_row: int,
     ) -> None:
-        self._module, self._stage, self._weights = module, stage, weights
-        self.codecs, self.device, self.stopwatch = codecs, device, stopwatch
+        self._module = module
+        self._stage = stage
+        self._weights = weights
+        self.codecs = codecs
+        self.device = device
+        self.stopwatch = stopwatch
         self._dropout, self._preference, self.first_row = dropout, preference, first_row
         """Data parallel ranks divide each microbatch; this one has the rows from `first_row` on."""
         self._stash = HostStash(module, device)

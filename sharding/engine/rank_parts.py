@@ -29,7 +29,10 @@ class RankParts:
         rank: int,
         processes: dist.ProcessGroup | None = None,
     ) -> None:
-        self._shapes, self._world_size, self._rank, self._processes = dict(shapes), world_size, rank, processes
+        self._shapes = dict(shapes)
+        self._world_size = world_size
+        self._rank = rank
+        self._processes = processes
         self._begins: dict[str, int] = {}
         total = 0
         for name, shape in self._shapes.items():

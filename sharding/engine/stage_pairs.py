@@ -36,7 +36,11 @@ class StagePairs:
     def __init__(
         self, passes: StagePasses, loss: PreferenceLoss | None, plan: PairPlan, work: StepWork, ranks: LocalRanks
     ) -> None:
-        self._passes, self._loss, self._train, self._work, self._device = passes, loss, plan.train, work, passes.device
+        self._passes = passes
+        self._loss = loss
+        self._train = plan.train
+        self._work = work
+        self._device = passes.device
         length = plan.train.pairs_per_step if plan.train.has_pairs else 0
         self._sums = Accumulator({LEADS: whole_tensor([length])}, ranks, passes.device)
 
@@ -91,10 +95,8 @@ class StagePairs:
         head. The name has their first step, so that a run which scores anew does not read those of its checkpoint.
         """
         if self._loss is not None:
-            name, shape = (
-                f"optimizer.reference.head.{self._loss.plan.steps.scoring[-1].start}",
-                self._loss.reference.shape,
-            )
+            name = f"optimizer.reference.head.{self._loss.plan.steps.scoring[-1].start}"
+            shape = self._loss.reference.shape
             yield StateSlice(name, "float32", tuple(shape), (0,), tuple(shape)), self._loss.reference
 
     def load(self, tensors: Iterable[tuple[SliceAddress, Tensor]]) -> Iterator[tuple[SliceAddress, Tensor]]:

@@ -50,8 +50,13 @@ class WeightUpdate:
         threads: int,
         after: Callable[[], None] = lambda: None,
     ) -> None:
-        self._parameters, self._groups, self._slices, self._ranks = parameters, groups, slices, ranks
-        self._zero, self._threads, self._after = optimizer, threads, after
+        self._parameters = parameters
+        self._groups = groups
+        self._slices = slices
+        self._ranks = ranks
+        self._zero = optimizer
+        self._threads = threads
+        self._after = after
         self._inner: ReproducibleOptimizer = getattr(optimizer, "optimizer", optimizer)
         self._fragments = find_fragments(parameters, optimizer)
         self._factors: dict[int, tuple[float, ...]] = {}
@@ -67,10 +72,13 @@ class WeightUpdate:
     @torch.no_grad()
     def update(self, name: str, whole: Tensor, scale: float = 1.0) -> None:
         """Update this rank's elements of a parameter with `scale` times its whole gradient, which is only read."""
-        fragment, parameter, rule = self._fragments.get(name), self._parameters[name], self._groups[name]["rule"]
+        fragment = self._fragments.get(name)
+        parameter = self._parameters[name]
+        rule = self._groups[name]["rule"]
         if fragment is None:
             return
-        master, factors = fragment.of_master(fragment.master), self._factors[id(fragment.master)]
+        master = fragment.of_master(fragment.master)
+        factors = self._factors[id(fragment.master)]
         states = [fragment.of_master(self._inner.state[fragment.master][kind]) for kind in rule.kinds]
         gradient = fragment.of_parameter(self._slices[name].of(whole))
         if hasattr(parameter, "ds_tensor"):  # ZeRO 3: this rank's partition of the parameter
@@ -86,7 +94,8 @@ class WeightUpdate:
 
     def end(self) -> None:
         """Give each rank the parameters that the others have updated."""
-        zero, ranks = self._zero, self._ranks
+        zero = self._zero
+        ranks = self._ranks
         if ranks.data_parallel > 1:
             for partitions in getattr(zero, "parallel_partitioned_bit16_groups", ()):
                 for rank, partition in enumerate(partitions):

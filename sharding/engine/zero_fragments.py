@@ -72,7 +72,8 @@ def _of_group(parameter: Any, masters: list[Tensor]) -> Fragment | None:
     mapping = parameter._hp_mapping
     if mapping is None:
         return None
-    here, there = mapping.hp_fragment_address, mapping.lp_fragment_address
+    here = mapping.hp_fragment_address
+    there = mapping.lp_fragment_address
     return Fragment(masters[mapping.param_group_index], here.start, there.start, here.numel)
 
 

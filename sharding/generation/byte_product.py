@@ -30,10 +30,8 @@ class ByteProduct:
         size = next((one for one in sizes if not self._outputs // one % torch.get_num_threads()), sizes[0])
         columns = weight_OI.view(-1, size, inputs).mT.reshape(-1, size).contiguous()
         self._table = torch.ops.quantized.embedding_bag_byte_prepack(columns)
-        indices, self._x_BI = (
-            torch.arange(len(columns), dtype=torch.int32),
-            np.empty((self._outputs // size, inputs), np.float32),
-        )
+        indices = torch.arange(len(columns), dtype=torch.int32)
+        self._x_BI = np.empty((self._outputs // size, inputs), np.float32)
         factors = torch.from_numpy(self._x_BI).view(-1)
         self._arguments = self._table, indices, indices[::inputs].contiguous(), False, 0, False, factors
         self._sum = torch.ops.quantized.embedding_bag_byte_rowwise_offsets.default

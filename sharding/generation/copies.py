@@ -46,8 +46,10 @@ class CommitCopies:
     """
 
     def __init__(self, engine: StageEngine, kept: Mapping[int, int]) -> None:
-        spec, compute_type = engine.spec, engine.computes_on.compute_type
-        self._engine, self._group = engine, replace(engine.ranks.tensor, sequence_parallel=False)
+        spec = engine.spec
+        compute_type = engine.computes_on.compute_type
+        self._engine = engine
+        self._group = replace(engine.ranks.tensor, sequence_parallel=False)
         self._computed = replace(spec.model, dtype=compute_type)
         self._computes = engine.ranks.data_rank == 0
         self._decoder = StageDecoder(spec.model, spec.stage, compute_type, self._group, engine.device, kept)

@@ -54,7 +54,9 @@ def follow(sequences: dict[int, CachedSequence], batch: Batch) -> list[Span]:
         del sequences[slot]
     for new in batch.opened:
         sequences[new.slot] = CachedSequence(new, recent=[] if new.source is None else [*sequences[new.source].recent])
-    spans, row, ids = [], 0, [] if batch.ids is None else batch.ids.tolist()
+    spans = []
+    row = 0
+    ids = [] if batch.ids is None else batch.ids.tolist()
     for number, (slot, tokens) in enumerate(batch.pieces):
         sequence = sequences[slot]
         first = batch.starts[number] if batch.starts else sequence.tokens
@@ -86,7 +88,9 @@ class StageDecoder:
         device: str,
         kept: Mapping[int, int],
     ) -> None:
-        self._model, self._device, self._width = model, device, input_width(model, stage, kept)
+        self._model = model
+        self._device = device
+        self._width = input_width(model, stage, kept)
         self._dtype = getattr(torch, DTYPES[compute_type].torch_name)
         self._layers: CachedLayers
         if model.generic is None:

@@ -64,7 +64,9 @@ class Drafting:
     """
 
     def __init__(self, stage: Generator, small: ServingEngine, vocab_size: int) -> None:
-        self._stage, self._small, self._vocab_size = stage, small, min(vocab_size, small.spec.model.vocab_size)
+        self._stage = stage
+        self._small = small
+        self._vocab_size = min(vocab_size, small.spec.model.vocab_size)
         self._sequences: dict[int, CachedSequence] = {}
         self._read: dict[int, tuple[int, list[int]]] = {}
         """Slot of the stage -> the small model's slot and the ids in its cache, the most recently used one last."""
@@ -77,26 +79,31 @@ class Drafting:
                 self._read[new.slot] = self._read.pop(new.source)
         if not any(batch.drafts):
             return self._stage.generate(batch)
-        drafts, seconds, began = [], [0.0], time.perf_counter()
+        drafts = []
+        seconds = [0.0]
+        began = time.perf_counter()
         for span, count in zip(spans, batch.drafts, strict=True):
             drafts.append(self._drafts(span.slot, count, seconds) if count else ())
             span.ids.extend(drafts[-1])
         ids = np.array([token for span in spans for token in span.ids[span.first :]], np.int32)
-        longer, spent = tuple((span.slot, span.tokens) for span in spans), time.perf_counter() - began
+        longer = tuple((span.slot, span.tokens) for span in spans)
+        spent = time.perf_counter() - began
         result = BatchResult.of(self._stage.generate(replace(batch, pieces=longer, ids=ids)))
         return replace(result, drafts=tuple(drafts), drafting_s=spent, draft_s=seconds[-1])
 
     def _drafts(self, slot: int, count: int, seconds: list[float]) -> tuple[int, ...]:
         """Return up to `count` drafts. `seconds` gets the time of each one that did not have to read a prompt."""
         sequence = self._sequences[slot]
-        text, settings = [*sequence.recent], sequence.settings
+        text = [*sequence.recent]
+        settings = sequence.settings
         if max(text) >= self._vocab_size:
             return ()
         rule = replace(settings.rule, bias=())  # a bias may name ids that the small model lacks
         own, read = self._cache_for(slot)
         del read[min(common_prefix(np.array(read), np.array(text)), len(text) - 1) :]
         for _ in range(count):
-            began, piece = time.perf_counter(), text[len(read) : len(read) + CATCH_UP]
+            began = time.perf_counter()
+            piece = text[len(read) : len(read) + CATCH_UP]
             new = NewSequence(own, len(text), len(text), rule, own if read else None, len(text) - settings.answer_from)
             batch = Batch(0, (), (new,), ((own, len(piece)),), np.array(piece, np.int32), starts=(len(read),))
             token = int(BatchResult.of(self._small.generate(batch)).values[0])

@@ -49,15 +49,20 @@ class ServingEngine:
     counted: frozenset[tuple[int, int]] = frozenset()
 
     def __init__(self, spec: EngineSpec, kept: Mapping[int, int]) -> None:
-        self.spec, local, model = spec, spec.local, spec.model
-        self.device, self.stopwatch = choose_device(local.device), Stopwatch()
+        self.spec = spec
+        local = spec.local
+        model = spec.model
+        self.device = choose_device(local.device)
+        self.stopwatch = Stopwatch()
         torch.set_num_threads(local.threads)
         self.is_partitioned = local.world_size > 1
         if self.is_partitioned:
             join_group(spec.rank, local.world_size, spec.rendezvous, self.device)
         self.computes_on = prepare_device(self.device, local, model.dtype, model, Product)
-        compute_type, group = self.computes_on.compute_type, form_groups(spec.rank, 1, local.tensor_weights).tensor
-        computed, values = replace(model, dtype=compute_type), InitialValues(model, spec.seed)
+        compute_type = self.computes_on.compute_type
+        group = form_groups(spec.rank, 1, local.tensor_weights).tensor
+        computed = replace(model, dtype=compute_type)
+        values = InitialValues(model, spec.seed)
         layers = layers_to_freeze(build_stage(computed, spec.stage, 0, "meta", group), model, self.device)
         matrices = {name: load_frozen(name, one, computed, self.device, values) for name, one in layers.items()}
         self._weights = weights_class(spec.model)(computed, spec.stage, group, self.device, matrices=matrices)

@@ -42,14 +42,22 @@ class FewRows:
     """The layers of a stage for batches of exactly so many rows, without tensor parallelism."""
 
     def __init__(self, model: ModelConfig, weights: DecoderWeights, cache: PagedCache, rows: int) -> None:
-        self._cache, self._eps = cache, model.norm_eps
-        heads, kv_heads, size, inner = model.num_heads, model.num_kv_heads, model.head_size, model.intermediate_size
+        self._cache = cache
+        self._eps = model.norm_eps
+        heads = model.num_heads
+        kv_heads = model.num_kv_heads
+        size = model.head_size
+        inner = model.intermediate_size
         widths = model.hidden_size, (heads + 2 * kv_heads) * size, heads * size, 2 * inner, inner, model.hidden_size
         normed, qkv, attended, gate_up, gated, added = (torch.empty(rows, one, dtype=torch.float32) for one in widths)
-        self._normed, self._gated, self._added, self._attended = normed.numpy(), gated.numpy(), added.numpy(), attended
+        self._normed = normed.numpy()
+        self._gated = gated.numpy()
+        self._added = added.numpy()
+        self._attended = attended
         self._gate, self._up = np.split(gate_up.numpy(), 2, 1)
         qkv_RNH = qkv.view(rows, -1, size)
-        self._queries, self._keys_and_values = qkv_RNH[:, :heads], qkv_RNH[:, heads:]
+        self._queries = qkv_RNH[:, :heads]
+        self._keys_and_values = qkv_RNH[:, heads:]
         self._queries_and_keys = np.split(qkv_RNH.numpy(), (heads, heads + kv_heads), 1)[:2]
         self._rotary_qk = qkv.numpy().reshape(rows, -1, 2, size // 2)[:, : heads + kv_heads]
 
@@ -68,7 +76,8 @@ class FewRows:
 
     def forward(self, given_RD: Tensor, layers: range, plan: AttentionPlan, angles: tuple[Tensor, Tensor]) -> Tensor:
         """Return the rows after these layers of the stage. The angles are cosines and signed sines, [R, 1, H]."""
-        x_RD, rotary_qk = given_RD.numpy().copy(), self._rotary_qk
+        x_RD = given_RD.numpy().copy()
+        rotary_qk = self._rotary_qk
         cos, sin = (one.numpy().reshape(len(x_RD), 1, 2, -1) for one in angles)
         with np.errstate(all="ignore"):  # the last stage reports values that are not finite
             for index in layers:

@@ -48,7 +48,8 @@ class ModuleWeights:
         frozen: ModuleWeights | None = None,
         matrices: Mapping[str, FrozenMatrix] | None = None,
     ) -> None:
-        self._settings, self._matrices = (model, stage, group, device), matrices or {}
+        self._settings = (model, stage, group, device)
+        self._matrices = matrices or {}
         self.module = empty_stage(model, stage, device, group)
         self.slices = parameter_slices(self.module)
         self.trained = [name for name, one in self.module.named_parameters() if one.requires_grad]
@@ -98,7 +99,8 @@ class ModuleLayers:
 
     def forward(self, weights: ModuleWeights, spans: Sequence[Span], ids_R: Tensor, x_RW: Tensor | None) -> Tensor:
         """Return the rows for the next stage, or for the head."""
-        given, outputs = ids_R if x_RW is None else x_RW, []
+        given = ids_R if x_RW is None else x_RW
+        outputs = []
         with growing_attention():
             for span in spans:
                 cache = self._caches.setdefault(span.slot, KVCache())

@@ -34,7 +34,9 @@ def parser_limits(symbols: int = MAX_SYMBOLS) -> LLParserLimits:
 class _Bytes:
     """The tokenizer in which each byte is a token, as llguidance wants it described."""
 
-    eos_token_id, bos_token_id, special_token_ids = 0, None, (0,)
+    eos_token_id = 0
+    bos_token_id = None
+    special_token_ids = (0,)
     tokens = (b"<|endoftext|>", *(bytes([byte]) for byte in range(1, 256)))
 
     def __call__(self, text: bytes) -> list[int]:
@@ -87,7 +89,8 @@ class Constraint:
         if self._matcher is None or len(answer) < self._consumed:
             return []
         self._matcher.consume_tokens(answer[self._consumed :])
-        self._consumed, masks = len(answer), []
+        self._consumed = len(answer)
+        masks = []
         matcher = self._matcher.deep_copy() if drafts else self._matcher
         for draft in (*drafts, None):
             bits = np.frombuffer(matcher.compute_bitmask(), np.uint8)

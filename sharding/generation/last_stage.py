@@ -49,7 +49,9 @@ class LastStage:
     """Keeps what the choice of tokens needs to know of each sequence."""
 
     def __init__(self, layers: CachedLayers, vocab_size: int, device: str) -> None:
-        self._layers, self._vocab_size, self._device = layers, vocab_size, device
+        self._layers = layers
+        self._vocab_size = vocab_size
+        self._device = device
         self._answers: dict[int, _Answer] = {}
         self._grammars: Grammars | None = None
 
@@ -74,7 +76,8 @@ class LastStage:
             self._score_prompt(weights, piece, x_RD[piece.span.rows], alternatives)
         chosen = iter(self._tokens(weights, pieces, x_RD, alternatives))
         verified = [_verified(piece, list(islice(chosen, len(piece.positions)))) for piece in pieces]
-        tokens, agreed = np.array([one[-1] for one in verified], np.int32), tuple(tuple(one[:-1]) for one in verified)
+        tokens = np.array([one[-1] for one in verified], np.int32)
+        agreed = tuple(tuple(one[:-1]) for one in verified)
         tables = [table for piece in pieces for table in piece.tables]
         if not (tables or any(agreed)):
             return tokens
@@ -90,18 +93,21 @@ class LastStage:
         positions = range(max(answer.settings.prompt_tokens, span.first + 1), len(span.ids) + 1)
         if answer.constraint is None or not positions:
             return _Piece(span, answer, positions)
-        written, drafts = span.ids[answer.settings.answer_from : positions[0]], span.ids[positions[0] :]
+        written = span.ids[answer.settings.answer_from : positions[0]]
+        drafts = span.ids[positions[0] :]
         masks = answer.constraint.allowed(written, drafts)
         return _Piece(span, answer, positions[: len(masks)], masks)
 
     def _score_prompt(self, weights: Any, piece: _Piece, x_RD: Tensor, alternatives: int) -> None:
-        span, answer = piece.span, piece.answer
+        span = piece.span
+        answer = piece.answer
         if not answer.settings.score_from or span.first >= answer.settings.prompt_tokens:
             return
         before_RD = x_RD[:-1] if answer.last_row is None else torch.cat((answer.last_row, x_RD[:-1]))
         answer.last_row = x_RD[-1:].clone()
         if ids := span.ids[max(span.first, answer.settings.score_from) :]:
-            before_RD, tokens_R = before_RD[-len(ids) :], on_device(np.array(ids), self._device)
+            before_RD = before_RD[-len(ids) :]
+            tokens_R = on_device(np.array(ids), self._device)
             for rows in (slice(first, first + SCORED_ROWS) for first in range(0, len(ids), SCORED_ROWS)):
                 logits_RV = self._layers.logits(weights, before_RD[rows])
                 piece.tables.append(score_table(logits_RV, tokens_R[rows], alternatives))
@@ -114,7 +120,8 @@ class LastStage:
         if len(due) < len(x_RD):
             rows = [piece.span.rows.start + at - 1 - piece.span.first for piece, at in due]
             x_RD = x_RD.index_select(0, on_device(np.array(rows), self._device))
-        logits_RV, settings = self._layers.logits(weights, x_RD), [piece.answer.settings for piece, _ in due]
+        logits_RV = self._layers.logits(weights, x_RD)
+        settings = [piece.answer.settings for piece, _ in due]
         unchanged = {row: logits_RV[row : row + 1].clone() for row, one in enumerate(settings) if one.score_from}
         penalized = [
             (row, one.rule, piece.span.ids[:at], one.answer_from)

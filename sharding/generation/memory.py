@@ -36,13 +36,13 @@ def serving_memory(
         training: what it needs to train; None if it only answers requests.
         copies: of the trained weights, if it trains.
     """
-    model, local = run.model, run.local
-    is_bf16, share = (
-        local.compute_type(model.dtype, has_bf16=on_gpu) == "bf16",
-        max(local.tensor_weights) / sum(local.tensor_weights),
-    )
+    model = run.model
+    local = run.local
+    is_bf16 = local.compute_type(model.dtype, has_bf16=on_gpu) == "bf16"
+    share = max(local.tensor_weights) / sum(local.tensor_weights)
     trained = trained_parameters(model, stage)
-    size, caches = 2 if is_bf16 else FP32, round(cache_bytes * share)
+    size = 2 if is_bf16 else FP32
+    caches = round(cache_bytes * share)
     held = weight_bytes(model, stage, size, on_gpu=on_gpu)
     # A shard that trains lends its frozen matrices and its embedding to the copies.
     more = held.frozen + tile_bytes(model, size, on_gpu=on_gpu) if training is None else size * (copies - 1) * trained

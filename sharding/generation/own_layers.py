@@ -44,10 +44,15 @@ class OwnLayers:
         device: str,
         kept: Mapping[int, int],
     ) -> None:
-        self._model, self._stage, self._group, self._device, self._kept = model, stage, group, device, kept
+        self._model = model
+        self._stage = stage
+        self._group = group
+        self._device = device
+        self._kept = kept
         heads = group.share(model.num_heads)
         kv_heads = kv_heads_of(heads, model)
-        self._heads, self._kv_heads = len(heads), len(kv_heads)
+        self._heads = len(heads)
+        self._kv_heads = len(kv_heads)
         read = [head * model.num_kv_heads // model.num_heads - kv_heads.start for head in heads]
         is_even = len({read.count(head) for head in read}) == 1
         self._repeated = None if is_even else torch.tensor(read + [one + len(kv_heads) for one in read]).to(device)
@@ -63,7 +68,8 @@ class OwnLayers:
 
     def forward(self, weights: DecoderWeights, spans: Sequence[Span], ids_R: Tensor, x_RW: Tensor | None) -> Tensor:
         """See `CachedLayers`."""
-        plan, angles = self.cache.plan(spans), self._angles(spans)
+        plan = self.cache.plan(spans)
+        angles = self._angles(spans)
         x_RW = self._embed(weights, ids_R) if x_RW is None else x_RW
         for run in self._runs:
             x_RD = self._layers(self._filled(x_RW, spans), weights, run, plan, angles)
@@ -77,7 +83,8 @@ class OwnLayers:
         logits_RV = weights.logits(self._norm(x_RD, weights.norm)).float()
         if self._group.size == 1:
             return logits_RV
-        held, size = self._group.share(self._model.vocab_size), self._model.vocab_size
+        held = self._group.share(self._model.vocab_size)
+        size = self._model.vocab_size
         return self._summed(functional.pad(logits_RV, (held.start, size - held.stop)))
 
     def copy(self, source: int, slot: int, tokens: int) -> None:
@@ -90,8 +97,10 @@ class OwnLayers:
 
     def _angles(self, spans: Sequence[Span]) -> tuple[Tensor, Tensor]:
         """Return cosines and signed sines [R, 1, H]."""
-        model, positions = self._model, [at for span in spans for at in range(span.first, len(span.ids))]
-        size, positions_R = capacity_for(max(positions) + 1), on_device(np.array(positions), self._device)
+        model = self._model
+        positions = [at for span in spans for at in range(span.first, len(span.ids))]
+        size = capacity_for(max(positions) + 1)
+        positions_R = on_device(np.array(positions), self._device)
         cos, sin = rotary_tables(size, model.head_size, model.rope_theta, positions_R.device, Scaling.of(model))
         return cos.index_select(0, positions_R)[:, None], (sin.index_select(0, positions_R) * self._signs_H)[:, None]
 
@@ -129,7 +138,8 @@ class OwnLayers:
     def _layer(
         self, x_RD: Tensor, weights: LayerWeights, index: int, plan: AttentionPlan, angles: tuple[Tensor, Tensor]
     ) -> Tensor:
-        heads, size = self._heads, self._model.head_size
+        heads = self._heads
+        size = self._model.head_size
         all_heads = weights.qkv(self._norm(x_RD, weights.attention_norm)).view(x_RD.shape[0], -1, size)
         rotary_qk = all_heads.narrow(1, 0, heads + self._kv_heads)  # queries and keys
         if weights.q_norm is not None and weights.k_norm is not None:

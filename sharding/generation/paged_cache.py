@@ -53,7 +53,8 @@ class PagedCache:
 
     def __init__(self, layers: int, kv_heads: int, head_size: int, dtype: torch.dtype, device: str) -> None:
         self._pools = [torch.empty(0, 2 * kv_heads, head_size, dtype=dtype, device=device) for _ in range(layers)]
-        self._dtype, self._device = dtype, device
+        self._dtype = dtype
+        self._device = device
         self._tables: dict[int, list[int]] = {}
         self._unused: set[int] = set()
         self.blocks = self.limit = 0
@@ -68,7 +69,8 @@ class PagedCache:
         self._copy_blocks(self._tables[source][: len(new)], new)
 
     def _copy_blocks(self, old: Sequence[int], new: Sequence[int]) -> None:
-        sources, targets = self._indices(old), self._indices(new)
+        sources = self._indices(old)
+        targets = self._indices(new)
         for blocks in self._by_block():
             blocks.index_copy_(0, targets, blocks.index_select(0, sources))
 
@@ -100,10 +102,13 @@ class PagedCache:
     def _attend(self, pool: Tensor, call: AttentionCall, q_RNH: Tensor) -> Tensor:
         (rows, _, size), heads = q_RNH.shape, pool.shape[1] // 2
         if isinstance(call.stored, slice):
-            stored, first, length = pool, call.stored.start, call.stored.stop - call.stored.start
+            stored = pool
+            first = call.stored.start
+            length = call.stored.stop - call.stored.start
         else:
             stored = pool.view(self.blocks, -1).index_select(0, call.stored)
-            first, length = 0, call.stored.shape[0] * BLOCK // call.sequences
+            first = 0
+            length = call.stored.shape[0] * BLOCK // call.sequences
         token = 2 * heads * size
         layout = (call.sequences, heads, length, size), (length * token, size, token, 1)
         k_BKSH, v_BKSH = (stored.as_strided(*layout, first * token + half) for half in (0, token // 2))
@@ -117,7 +122,8 @@ class PagedCache:
 
     def _call(self, spans: Sequence[Span]) -> AttentionCall:
         tables = [self._tables[span.slot] for span in spans]
-        longest, begin = max(map(len, tables)), tables[0][0]
+        longest = max(map(len, tables))
+        begin = tables[0][0]
         rows = spans[0].rows if len(spans) == 1 else self._indices([span.rows.start for span in spans])
         stored: slice | Tensor
         if tables == [list(range(begin, begin + longest))]:
@@ -127,7 +133,8 @@ class PagedCache:
                 return AttentionCall(rows, 1, stored, None)
         else:
             padded = [block for table in tables for block in table + table[:1] * (longest - len(table))]
-            length, stored = longest * BLOCK, self._indices(padded)
+            length = longest * BLOCK
+            stored = self._indices(padded)
         positions = self._indices([at for span in spans for at in range(span.first, len(span.ids))])
         is_hidden = torch.arange(length, device=self._device) > positions.view(len(spans), 1, -1, 1)
         mask = torch.zeros(is_hidden.shape, dtype=self._dtype, device=self._device).masked_fill_(is_hidden, -torch.inf)
@@ -135,7 +142,8 @@ class PagedCache:
 
     def _resize(self, slot: int, tokens: int) -> list[int]:
         """Give a sequence exactly the blocks for so many tokens; return those that are new."""
-        table, wanted = self._tables.setdefault(slot, []), blocks_for(tokens)
+        table = self._tables.setdefault(slot, [])
+        wanted = blocks_for(tokens)
         self._unused.update(table[wanted:])
         del table[wanted:]
         had = len(table)

@@ -29,7 +29,8 @@ class Product:
     """Multiplies by one matrix. Its views are prepared once, since each call of torch counts."""
 
     def __init__(self, weight_OI: Tensor) -> None:
-        self._weight, (outputs, inputs) = weight_OI, weight_OI.shape
+        self._weight = weight_OI
+        (outputs, inputs) = weight_OI.shape
         self._is_special = _HAS_MKL and weight_OI.is_cpu and weight_OI.dtype is torch.float32
         self._blocks = outputs // SMALL_BLOCK if self._is_special and not outputs % SMALL_BLOCK else 0
         self._by_block = weight_OI.view(self._blocks, SMALL_BLOCK, inputs).mT if self._blocks else weight_OI
@@ -57,7 +58,8 @@ class Product:
             return partial(torch.bmm, x_RI.expand(self._threads, -1, -1), self._by_thread, out=y_B1O)
         if not self._blocks or rows > SMALL_BLOCK_ROWS:
             return lambda: y_RO.copy_(self(x_RI))
-        x_BRI, y_BRO = x_RI.expand(self._blocks, -1, -1), y_RO.view(self._blocks, rows, SMALL_BLOCK)
+        x_BRI = x_RI.expand(self._blocks, -1, -1)
+        y_BRO = y_RO.view(self._blocks, rows, SMALL_BLOCK)
         blocks = y_RO.numpy().view(f"V{4 * SMALL_BLOCK}")  # numpy moves each block of outputs as one item
         written = blocks.reshape(-1, rows).T
 

@@ -43,7 +43,8 @@ def chosen_on_device(logits_RV: Tensor, rules: Sequence[SamplingRule], positions
     """Do the same without waiting for the device. Penalties must have been applied by `penalize`."""
     if not logits_RV.is_cpu and accelerator(logits_RV.device).has_float64:
         return chosen_together(logits_RV.float(), rules, positions)
-    size, given = logits_RV.shape[1], zip(rules, positions, strict=True)
+    size = logits_RV.shape[1]
+    given = zip(rules, positions, strict=True)
     # All noise is made first, because the passes over a row push the generator's code out of the processor's cache.
     noises = [None if _is_greedy(rule) else _noise(rule.seed, position, size) for rule, position in given]
     rows = zip(logits_RV.detach().float().cpu().numpy(), rules, noises, strict=True)
@@ -67,7 +68,8 @@ def chosen_together(logits_RV: Tensor, rules: Sequence[SamplingRule], positions:
     (highest_R, tokens_R), size, device = logits_RV.max(1), logits_RV.shape[1], str(logits_RV.device)
     if drawn := [row for row, rule in enumerate(rules) if not _is_greedy(rule)]:
         noise = on_device(np.stack([_noise(rules[row].seed, positions[row], size) for row in drawn], 1), device)
-        rows, rules = on_device(np.array(drawn), device), [rules[row] for row in drawn]
+        rows = on_device(np.array(drawn), device)
+        rules = [rules[row] for row in drawn]
         figures = [(1 / min(one.temperature, 1e30), one.min_p, one.top_p, 0 < one.top_k < size) for one in rules]
         factor_R1, least_R1, top_p_R1, has_top_k_R1 = on_device(np.array(figures, np.float32), device).chunk(4, 1)
         odds_RV = logits_RV[rows].sub_(highest_R[rows, None]).mul_(factor_R1).exp_()
@@ -78,7 +80,8 @@ def chosen_together(logits_RV: Tensor, rules: Sequence[SamplingRule], positions:
             sums_RC = sorted_RC.cumsum(1, dtype=torch.float64)
             last_R1 = torch.searchsorted(sums_RC, sums_RC.gather(1, on_device(counts - 1, device)) * top_p_R1)
             least_R1 = least_R1.maximum(sorted_RC.gather(1, last_R1.clamp_(max=sorted_RC.shape[1] - 1)))
-        first_R1, second_R1 = _draw_rows(odds_RV, noise[0]), _draw_rows(odds_RV * (odds_RV >= least_R1), noise[1])
+        first_R1 = _draw_rows(odds_RV, noise[0])
+        second_R1 = _draw_rows(odds_RV * (odds_RV >= least_R1), noise[1])
         stands_R1 = (odds_RV.gather(1, first_R1) >= least_R1) & (has_top_k_R1 == 0)
         tokens_R[rows] = first_R1.where(stands_R1, second_R1)[:, 0]
     return tokens_R.masked_fill_(~highest_R.isfinite(), NOT_FINITE)
@@ -92,7 +95,8 @@ def _draw_rows(odds_RV: Tensor, noise: Tensor) -> Tensor:
 
 def _chosen_alone(logits_V: Array, rule: SamplingRule, noise: Array | None, odds: Tensor) -> int:
     """Choose the same on a CPU, with as few passes over the row as its values allow. `odds` is memory to work in."""
-    token, size = int(logits_V.argmax()), len(logits_V)
+    token = int(logits_V.argmax())
+    size = len(logits_V)
     if not math.isfinite(highest := float(logits_V[token])):
         return NOT_FINITE
     if noise is None:
@@ -138,9 +142,11 @@ def _least_odds(odds_C: Array, rule: SamplingRule, total: float = 0.0) -> float:
 
 def penalize(logits_RV: Tensor, rows: Sequence[tuple[int, SamplingRule, Sequence[int], int]]) -> None:
     """Apply penalties and biases in place. `rows` has (row, its rule, the ids before it, where its answer begins)."""
-    places, changes = [], []
+    places = []
+    changes = []
     for row, rule, ids, answer_from in rows:
-        text, biased = np.array(ids, np.int64), np.array([token for token, _ in rule.bias], np.int64)
+        text = np.array(ids, np.int64)
+        biased = np.array([token for token, _ in rule.bias], np.int64)
         tokens = np.union1d(text, biased)
         counts = np.bincount(tokens.searchsorted(text[answer_from:]), minlength=len(tokens))
         added = -float(rule.frequency_penalty) * counts - rule.presence_penalty * (counts > 0)
@@ -149,7 +155,8 @@ def penalize(logits_RV: Tensor, rows: Sequence[tuple[int, SamplingRule, Sequence
         places.append(row * logits_RV.shape[1] + tokens)
         changes.append(np.array([factors, added], np.float32))
     if rows:
-        flat, device = logits_RV.view(-1), str(logits_RV.device)
+        flat = logits_RV.view(-1)
+        device = str(logits_RV.device)
         places_C = on_device(np.concatenate(places), device)
         (factor_C, added_C), old_C = on_device(np.concatenate(changes, 1), device).unbind(), flat[places_C]
         flat[places_C] = torch.where(old_C > 0, old_C / factor_C, old_C * factor_C).add_(added_C)

@@ -124,7 +124,8 @@ class DecoderWeights:
         frozen: DecoderWeights | None = None,
         matrices: Mapping[str, FrozenMatrix] | None = None,
     ) -> None:
-        self._matrices, self._dtype = matrices or {}, getattr(torch, DTYPES[model.dtype].torch_name)
+        self._matrices = matrices or {}
+        self._dtype = getattr(torch, DTYPES[model.dtype].torch_name)
         self.slices = parameter_slices(build_stage(model, stage, 0, "meta", group))
         self.trained = [name for name in self.slices if is_adapter(name) or not model.lora_rank]
         """Names of the parameters that training changes, in the model's order."""
@@ -133,7 +134,8 @@ class DecoderWeights:
         self._blocks: dict[str, Tensor] = {}
         """The memory, by the first parameter in it."""
         self._frozen: dict[str, Tensor] = {} if frozen is None else frozen._blocks
-        self._model, self._device = model, device
+        self._model = model
+        self._device = device
         self.embedding = self._place("embedding.weight")
         self.layers = [self._layer(f"layers.{layer}") for layer in stage.layers]
         self.norm = self._place("norm.weight")
@@ -155,7 +157,8 @@ class DecoderWeights:
 
     def quantize(self) -> None:
         """Round the matrices to 8 bits where that is faster. Afterwards, no parameter can be loaded or read."""
-        self.tensors, self._blocks = {}, {}
+        self.tensors = {}
+        self._blocks = {}
         for index, layer in enumerate(self.layers):  # one at a time, so that little exists twice
             self.layers[index] = layer.changed(Projection.quantized)
         self.head = self.head and self.head.quantized()
@@ -210,7 +213,8 @@ class DecoderWeights:
         names = [f"{one}.weight" for one in modules]
         weight = tuple(self._matrices[name] for name in names if name in self._matrices) or self._required(*names)
         bias = self._place(*(f"{one}.bias" for one in modules))
-        adapters, first = [], 0
+        adapters = []
+        first = 0
         for module in modules:
             outputs = slice(first, first + self.slices[f"{module}.weight"].sizes[0])
             if (a := self._place(f"{module}.lora_A.weight")) is not None:
@@ -220,7 +224,8 @@ class DecoderWeights:
         return Projection(weight, bias, tuple(adapters), scale)
 
     def _layer(self, layer: str) -> LayerWeights:
-        attention, ffn = f"{layer}.attention", f"{layer}.ffn"
+        attention = f"{layer}.attention"
+        ffn = f"{layer}.ffn"
         return LayerWeights(
             self._required(f"{attention}_norm.weight"),
             self._projection(f"{attention}.q", f"{attention}.k", f"{attention}.v"),

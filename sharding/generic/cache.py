@@ -44,7 +44,8 @@ class StageCache:
     def __init__(self, config: Any, layers: range, *, keeps_all: bool) -> None:
         import transformers
 
-        self.inner, self._layers = transformers.DynamicCache(config=config), layers
+        self.inner = transformers.DynamicCache(config=config)
+        self._layers = layers
         held = [self._whole_layer() if keeps_all else one for one in self.inner.layers]
         # Models ask the first layer of each kind for the sizes of their masks. On a later stage it would stay empty.
         own = {type(held[layer]): held[layer] for layer in layers}

@@ -23,8 +23,10 @@ def convert_layer(layer: nn.Module, tensors: Sequence[TensorSpec], in_fp32: Coll
     types = {name: one.dtype for name, one in layer.state_dict().items()}
     is_narrow = torch.bfloat16 in types.values()
     for one in tensors:
-        module, attribute = layer.get_submodule(one.module), one.path.rpartition(".")[2]
-        held, dtype = one.name().rpartition(".")[2], read_type(one, types[one.path], in_fp32)
+        module = layer.get_submodule(one.module)
+        attribute = one.path.rpartition(".")[2]
+        held = one.name().rpartition(".")[2]
+        dtype = read_type(one, types[one.path], in_fp32)
         if one.role is Role.LINEAR:
             layer.set_submodule(one.module, _linear(one, bias=f"{one.module}.bias" in types))
         elif one.role is Role.EXPERTS:

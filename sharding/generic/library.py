@@ -64,7 +64,8 @@ def plain_config(content: Any) -> Any:
 
 def read_config(content: Mapping[str, Any]) -> Any:
     """Return transformers' object for the content of a config.json. Raises UnfitModelError for an unknown type."""
-    known, kind = library().CONFIG_MAPPING, content.get("model_type")
+    known = library().CONFIG_MAPPING
+    kind = content.get("model_type")
     if not isinstance(kind, str) or kind not in known:
         advice = "Tessera never runs a model's own code" if content.get("auto_map") else "a later version may"
         raise UnfitModelError(f"transformers {installed_version()} does not know its type {kind!r:.60}, and {advice}")

@@ -78,7 +78,9 @@ class Shell:
 
     def __init__(self, model: Any, path: str, returns: int, device: str) -> None:
         compute_buffers(model, device)
-        self.model, self._returns, self._cache_argument = model, returns, cache_argument(model)
+        self.model = model
+        self._returns = returns
+        self._cache_argument = cache_argument(model)
         self.in_fp32: tuple[str, ...] = tuple(model._keep_in_fp32_modules_strict or ())
         """Patterns of the names of the tensors that the model reads in fp32, whatever its type is."""
         listed = model.get_submodule(path)
@@ -90,7 +92,8 @@ class Shell:
             for held in (module._parameters, module._buffers):
                 empty = {name: one for name, one in held.items() if one is not None and one.is_meta}
                 held.update({name: zeros_without_memory(one, device) for name, one in empty.items()})
-        self._embedding, self._head = model.get_input_embeddings(), model.get_output_embeddings()
+        self._embedding = model.get_input_embeddings()
+        self._head = model.get_output_embeddings()
         if not isinstance(self._embedding, nn.Embedding) or not isinstance(self._head, nn.Linear):
             raise UnfitModelError("it does not have one table of token embeddings and one linear head")
         self._embedding.padding_idx = None
@@ -114,7 +117,9 @@ class Shell:
         `compute` returns the output of each layer, and `look_up` the vectors of token ids; without it they are zero.
         `visible_BS` is false for the padding among the cached and the new tokens.
         """
-        self._compute, self._look_up, vars(self._head)["forward"] = compute, look_up, head
+        self._compute = compute
+        self._look_up = look_up
+        vars(self._head)["forward"] = head
         given = {self._cache_argument: cache} | ({} if positions_BT is None else {"position_ids": positions_BT})
         if visible_BS is not None:
             given["attention_mask"] = visible_BS
@@ -133,7 +138,8 @@ class Shell:
 
     def _embed(self, ids_BT: Tensor) -> Any:
         """Let the model's embedding read a table of just these tokens' vectors, since it may scale them."""
-        embedding, table = self._embedding, self._embedding.weight
+        embedding = self._embedding
+        table = self._embedding.weight
         if self._look_up is None:
             return table.new_zeros(*ids_BT.shape, table.shape[1])
         embedding._parameters["weight"] = self._look_up(ids_BT).flatten(0, -2)

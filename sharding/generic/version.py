@@ -36,7 +36,8 @@ def check_transformers(version: str = "") -> None:
 
     Another version may compute a layer differently, and then the replicas of a stage would not do the same work.
     """
-    found, needed = installed_version(), requirement(version)
+    found = installed_version()
+    needed = requirement(version)
     if _is_recent(found) and version in ("", found):
         return
     what = f"This run computes with transformers {version}" if version else "This model needs transformers"

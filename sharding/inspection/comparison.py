@@ -31,7 +31,8 @@ from sharding.parallel.weight_gradients import WeightGradients
 from sharding.plan.partition import partition
 from sharding.pretrained.weights import held_value
 
-TOKENS, PROMPT = 9, 5
+TOKENS = 9
+PROMPT = 5
 TOLERANCE = 1e-4
 """The largest error of logits, relative to the largest logit. Gradients may have ten times as much."""
 
@@ -40,7 +41,8 @@ class Comparison:
     """The tiny copy as a whole, and as a chain of single layers."""
 
     def __init__(self, copy: TinyCopy) -> None:
-        self._whole, files = copy.model, saved_tensors(copy.model)
+        self._whole = copy.model
+        files = saved_tensors(copy.model)
         inspected = Inspected(copy.config, files, copy.returns)
         self._architecture = replace(inspected.architecture, can_roll_back=has_only_attention(copy.model.config))
         model = ModelConfig(**inspected.sizes(), architecture=self._architecture.text())
@@ -110,7 +112,8 @@ class Comparison:
         return held_value(files[place.name] if place.expert is None else files[place.name][place.expert], place)
 
     def _logits(self, ids_BT: Tensor, caches: Sequence[StageCache] = (), context: PassContext | None = None) -> Tensor:
-        x, context = ids_BT, replace(context or PassContext(), ids=ids_BT)
+        x = ids_BT
+        context = replace(context or PassContext(), ids=ids_BT)
         for stage, layers in self._chain:
             x = stage.through(layers, x, caches[layers.start] if caches else None, context)
         return self._head(x)
@@ -176,9 +179,11 @@ class Comparison:
 
     def _id_layers(self) -> int:
         """Return the number of layers up to the last one that computes something else without the token ids."""
-        x, count = self._ids_BT, 0
+        x = self._ids_BT
+        count = 0
         for stage, layers in self._chain:
-            without, x = stage.through(layers, x), stage.through(layers, x, None, PassContext(ids=self._ids_BT))
+            without = stage.through(layers, x)
+            x = stage.through(layers, x, None, PassContext(ids=self._ids_BT))
             count = count if torch.equal(without, x) else layers.stop
         return count
 

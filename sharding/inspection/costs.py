@@ -31,7 +31,8 @@ class _FusedAttention(TorchFunctionMode):
 
     def __init__(self) -> None:
         super().__init__()
-        self.flops, self.matrix_flops = 0, 0
+        self.flops = 0
+        self.matrix_flops = 0
         self.kept: list[Tensor] = []
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -76,14 +77,17 @@ def _costs(shell: Shell, architecture: Architecture, layer: int, tokens: int, de
         pair = max(0, round((twice - 2 * once) / (2 * tokens**2)))
         return max(0, twice // (2 * tokens) - pair * 2 * tokens), pair
 
-    flops, kept = of_token_and_pair(short[0], long[0]), of_token_and_pair(short[2], long[2])
+    flops = of_token_and_pair(short[0], long[0])
+    kept = of_token_and_pair(short[2], long[2])
     cache = max(0, long[3] - short[3]) // tokens
     return LayerCosts(*flops, min(flops[0], short[1] // tokens), *kept, cache, max(0, short[3] - cache * tokens))
 
 
 def _measure(shell: Shell, architecture: Architecture, layer: int, tokens: int, device: str) -> tuple[int, ...]:
     """Return the FLOPs, those with weights, the bytes for the backward pass, and those of the cache."""
-    module, attention, counter = shell.layers[layer], _FusedAttention(), FlopCounterMode(display=False)
+    module = shell.layers[layer]
+    attention = _FusedAttention()
+    counter = FlopCounterMode(display=False)
     cache = StageCache(shell.model.config, range(layer, layer + 1), keeps_all=architecture.can_roll_back)
 
     def compute(call: LayerCall) -> Tensor:

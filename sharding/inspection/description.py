@@ -16,7 +16,8 @@ from sharding.generic.library import UnfitModelError, empty_model, layers_path, 
 from sharding.generic.shell import LayerCall, Shell
 from sharding.inspection.tensors import FileNames, layer_tensors, saved_tensors
 
-BATCH, TOKENS = 2, 3
+BATCH = 2
+TOKENS = 3
 SHOWN = {
     "num_heads": "num_attention_heads",
     "num_kv_heads": "num_key_value_heads",
@@ -63,12 +64,14 @@ class Inspected:
 
     def __init__(self, config: Mapping[str, Any], names: Collection[str] | None, returns: int) -> None:
         model = empty_model(config)
-        self._path, self._files = layers_path(model), FileNames(model, names or saved_tensors(model))
+        self._path = layers_path(model)
+        self._files = FileNames(model, names or saved_tensors(model))
         tied = set(model.all_tied_weights_keys.items())
         self._pad = getattr(model.get_input_embeddings(), "padding_idx", None)
         self._shell = Shell(model, self._path, returns, "cpu")
         paths = {module: name for name, module in model.named_modules()}
-        self._embedding, self._head = paths[model.get_input_embeddings()], paths[model.get_output_embeddings()]
+        self._embedding = paths[model.get_input_embeddings()]
+        self._head = paths[model.get_output_embeddings()]
         tables = (f"{self._embedding}.weight", f"{self._head}.weight")
         self.is_tied = bool(tied & {tables, tables[::-1]})
         if shared := sorted(name for name, _ in tied if name.startswith(f"{self._path}.")):
@@ -106,7 +109,8 @@ class Inspected:
         }
 
     def _watched_pass(self) -> tuple[_Watch, Tensor]:
-        table, head = self._outside[f"{self._embedding}.weight"], self._outside[f"{self._head}.weight"]
+        table = self._outside[f"{self._embedding}.weight"]
+        head = self._outside[f"{self._head}.weight"]
         if table.shape != head.shape:
             raise UnfitModelError("its embedding and its head have different shapes")
         for one in self._shell.model.parameters():
@@ -130,7 +134,8 @@ class Inspected:
         return watch, logits.detach().flatten(0, 1)
 
     def _ends(self, uses: Mapping[str, set[int]]) -> tuple[tuple[TensorSpec, ...], tuple[TensorSpec, ...]]:
-        first, last = [self._end(f"{self._embedding}.weight", "embedding.weight")], []
+        first = [self._end(f"{self._embedding}.weight", "embedding.weight")]
+        last = []
         of_head = {f"{self._head}.{kind}": f"head.{kind}" for kind in ("weight", "bias")}
         for name, places in uses.items():
             if name == first[0].path or name in of_head:
@@ -156,7 +161,8 @@ class Inspected:
 
     def _kinds(self) -> tuple[tuple[LayerKind, ...], tuple[int, ...]]:
         found = list(self._layers())
-        distinct, kinds = list(dict.fromkeys(found)), []
+        distinct = list(dict.fromkeys(found))
+        kinds = []
         for kind in distinct:
             converted = convert_layer(self._shell.layers[found.index(kind)], kind.tensors)
             ordered = dict.fromkeys(kind.by_name[name][0] for name, _ in converted.named_parameters())
@@ -179,7 +185,8 @@ def _width(calls: list[LayerCall]) -> int:
 
 def _logit_rule(logits: Tensor) -> tuple[float, float]:
     """Return the scale and the cap with which a model has made these logits of TRIED_LOGITS."""
-    scale, largest = float(f"{float(logits[0, 0]) / TRIED_LOGITS[0]:.7g}"), float(logits[1, 0])
+    scale = float(f"{float(logits[0, 0]) / TRIED_LOGITS[0]:.7g}")
+    largest = float(logits[1, 0])
     cap = largest if largest < scale * TRIED_LOGITS[1] / 2 else 0.0
     scaled = torch.tensor(TRIED_LOGITS)[:, None] * scale
     if scale <= 0 or not torch.allclose(logits.float(), cap * torch.tanh(scaled / cap) if cap else scaled):

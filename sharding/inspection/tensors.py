@@ -38,7 +38,8 @@ class FileNames:
         from transformers import conversion_mapping
         from transformers import core_model_loading as loading
 
-        rules, own = conversion_mapping.get_model_conversion_mapping(model), model.state_dict()
+        rules = conversion_mapping.get_model_conversion_mapping(model)
+        own = model.state_dict()
         renamings = [one for one in rules if isinstance(one, loading.WeightRenaming)]
         converters = [one for one in rules if isinstance(one, loading.WeightConverter)]
         self._converters = {pattern: one for one in converters for pattern in one.source_patterns}
@@ -68,10 +69,12 @@ class FileNames:
 
 def layer_tensors(layer: nn.Module, path: str, number: int, files: FileNames) -> Iterator[TensorSpec]:
     """Yield the tensors of layer `number` of the list with this path. Raises UnfitModelError."""
-    routers, buffers = tuple(_routers(layer)), dict(layer.named_buffers())
+    routers = tuple(_routers(layer))
+    buffers = dict(layer.named_buffers())
     for name, value in layer.state_dict().items():
         place, _, attribute = name.rpartition(".")
-        module, shape = layer.get_submodule(place), tuple(value.shape)
+        module = layer.get_submodule(place)
+        shape = tuple(value.shape)
         of_experts = is_fused(module) and attribute in MATRICES
         parts = files.parts(f"{path}.{number}.{name}", of_experts=of_experts)
         parts = [[re.sub(rf"(?<![^.]){number}(?=\.)", LAYER, one, count=1) for one in part] for part in parts]

@@ -60,7 +60,8 @@ def first_line(error: Exception) -> str:
 
 def _candidates(content: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     config = read_config(content)
-    text, whole = config.get_text_config(), json.loads(config.to_json_string(use_diff=False))
+    text = config.get_text_config()
+    whole = json.loads(config.to_json_string(use_diff=False))
     section = next((name for name in config.sub_configs if getattr(config, name, None) is text), None)
     heads = getattr(text, "num_attention_heads", None) or getattr(text, "num_heads", None) or 32
     common = math.gcd(text.hidden_size, heads)
@@ -84,7 +85,8 @@ def _shrunk(name: str, value: Any, divisor: int) -> Any:
 
 
 def _built(config: dict[str, Any], seed: int) -> TinyCopy:
-    model, generator = empty_model(config), torch.Generator().manual_seed(seed)
+    model = empty_model(config)
+    generator = torch.Generator().manual_seed(seed)
     path = layers_path(model)
     is_text_only = model.config.get_text_config() is model.config
     text = [model] if is_text_only else [model.get_submodule(path.rpartition(".")[0]), model.get_output_embeddings()]

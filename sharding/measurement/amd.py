@@ -35,7 +35,8 @@ def amd_cards() -> list[AmdCard]:
     """Return the cards. That takes seconds with torch's ROCm build, and no time with any other."""
     if not has_rocm_torch():
         return []
-    command, root = [sys.executable, "-m", __name__], Path(__file__).parents[2]
+    command = [sys.executable, "-m", __name__]
+    root = Path(__file__).parents[2]
     try:
         output = subprocess.check_output(command, cwd=root, text=True, timeout=TIMEOUT_S)
         return [AmdCard(*one) for one in json.loads(output.strip().rpartition("\n")[2])]

@@ -43,10 +43,12 @@ def _measured_flops(device: str, dtype: torch.dtype) -> float:
     fastest = float("inf")
     for other in (matrix, matrix.T) * REPEATS:  # without bf16 instructions, one order is many times as fast
         synchronize(device)
-        began, used = time.perf_counter(), time.thread_time()
+        began = time.perf_counter()
+        used = time.thread_time()
         torch.mm(matrix, other)
         synchronize(device)
-        seconds, used = time.perf_counter() - began, time.thread_time() - used
+        seconds = time.perf_counter() - began
+        used = time.thread_time() - used
         if device == "cpu" and torch.get_num_threads() == 1 and used > 0:  # without the waits for a processor
             seconds = min(seconds, used)
         fastest = min(fastest, seconds)

@@ -34,7 +34,8 @@ class Stopwatch:
     ) -> None:
         self.seconds = dict.fromkeys(Activity, 0.0)
         """Since the start."""
-        self._synchronize, self._clock = synchronize, clock
+        self._synchronize = synchronize
+        self._clock = clock
         self._activity: Activity | None = None
         self._since = 0.0
 
@@ -50,8 +51,10 @@ class Stopwatch:
     def _switch(self, activity: Activity | None) -> Activity | None:
         """Begin another activity; return the one before."""
         self._synchronize()
-        now, before = self._clock(), self._activity
+        now = self._clock()
+        before = self._activity
         if before is not None:
             self.seconds[before] += now - self._since
-        self._activity, self._since = activity, now
+        self._activity = activity
+        self._since = now
         return before

@@ -57,9 +57,11 @@ class Attention(nn.Module):
         super().__init__()
         heads = group.share(model.num_heads)
         kv_heads = kv_heads_of(heads, model)
-        self.num_heads, self.num_kv_heads = len(heads), len(kv_heads)
+        self.num_heads = len(heads)
+        self.num_kv_heads = len(kv_heads)
         self.head_size = model.head_size
-        self.theta, self._scaling = model.rope_theta, Scaling.of(model)
+        self.theta = model.rope_theta
+        self._scaling = Scaling.of(model)
         self._group = group
         kv_head_of = [head * model.num_kv_heads // model.num_heads - kv_heads.start for head in heads]
         is_even = len({kv_head_of.count(kv_head) for kv_head in kv_head_of}) == 1
@@ -90,13 +92,18 @@ class Attention(nn.Module):
         first = 0 if cache is None else cache.tokens
         positions = capacity_for(first + tokens)  # so that few tables are made
         cos_TH, sin_TH = rotary_tables(positions, self.head_size, self.theta, x_BTD.device, self._scaling)
-        cos_TH, sin_TH = cos_TH[first : first + tokens], sin_TH[first : first + tokens]
-        q, k, v, texts = self.q(x_BTD), self.k(x_BTD), self.v(x_BTD), list[int]()
+        cos_TH = cos_TH[first : first + tokens]
+        sin_TH = sin_TH[first : first + tokens]
+        q = self.q(x_BTD)
+        k = self.k(x_BTD)
+        v = self.v(x_BTD)
+        texts = list[int]()
         if context.positions is not None:  # all rows become one, which is then split into its texts
             spare = tokens - context.positions.shape[1]  # sequence parallelism pads the rows
             texts = [length for row in context.lengths for length in (*row, spare) if length]
             places = functional.pad(context.positions, (0, spare)).flatten()
-            cos_TH, sin_TH = cos_TH[places], sin_TH[places]
+            cos_TH = cos_TH[places]
+            sin_TH = sin_TH[places]
             q, k, v = (one.reshape(1, batch * tokens, -1) for one in (q, k, v))
         q_BNTH = rotate(self._split(q, self.num_heads, self.q_norm), cos_TH, sin_TH)
         k_BKTH = rotate(self._split(k, self.num_kv_heads, self.k_norm), cos_TH, sin_TH)
@@ -171,7 +178,8 @@ class Block(nn.Module):
         self.attention = Attention(model, group)
         self.ffn_norm = RMSNorm(model.hidden_size, model.norm_eps)
         self.ffn = FeedForward(model, group)
-        attention, ffn = self.attention, self.ffn
+        attention = self.attention
+        ffn = self.ffn
         layers = {"q_proj": attention.q, "k_proj": attention.k, "v_proj": attention.v, "o_proj": attention.out}
         layers |= {"gate_proj": ffn.gate, "up_proj": ffn.up, "down_proj": ffn.down}
         for name in adapted_matrices(model):

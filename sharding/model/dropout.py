@@ -28,7 +28,9 @@ class AdapterDropout:
     """Drops values before every adapter of a stage, with the probability `rate`, in the passes that `run` makes."""
 
     def __init__(self, stage: nn.Module, rate: float, seed: int, device: str = "cpu") -> None:
-        self._rate, self._seed, self._device = rate, seed, device
+        self._rate = rate
+        self._seed = seed
+        self._device = device
         self._keys_BT: Tensor | None = None
         for name, layer in stage.named_modules() if rate else ():
             if isinstance(layer, SlicedLinear) and layer.lora_scale:
@@ -56,7 +58,8 @@ class AdapterDropout:
         (x,), keys_BT = inputs, self._keys_BT
         if keys_BT is None:
             return x
-        rows, tokens = len(keys_BT), x.shape[:-1].numel()
+        rows = len(keys_BT)
+        tokens = x.shape[:-1].numel()
         if tokens % rows == 0 and tokens <= keys_BT.numel():
             keys = keys_BT[:, : tokens // rows]
         else:  # an expert gets only some of the tokens

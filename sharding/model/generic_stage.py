@@ -44,13 +44,15 @@ class GenericStage(StageModule):
         super().__init__()
         assert model.generic is not None
         self._architecture = architecture = model.generic
-        self._own, self._dtype = spec.layers, getattr(torch, DTYPES[model.dtype].torch_name)
+        self._own = spec.layers
+        self._dtype = getattr(torch, DTYPES[model.dtype].torch_name)
         if device not in ("cpu", "meta"):
             keep_attention_fused()
         whole = empty_model(architecture.config, self._dtype)
         self._shell = Shell(whole, architecture.layers_path, architecture.returns, device)
         with torch.device("meta"):
-            rows, width = model.vocab_size, architecture.first[0].shape[1]
+            rows = model.vocab_size
+            width = architecture.first[0].shape[1]
             self.embedding = VocabParallelEmbedding(rows, width, ALONE, model.pad_token_id) if spec.embedding else None
             self.layers = nn.ModuleDict({str(layer): self._converted(model, layer) for layer in spec.layers})
             self.norm = nn.Module() if spec.head else None
@@ -64,7 +66,8 @@ class GenericStage(StageModule):
             parameter.requires_grad_(is_adapter(name) or not model.lora_rank)
 
     def _converted(self, model: ModelConfig, number: int) -> nn.Module:
-        layer, tensors = self._shell.layers[number], self._architecture.kind(number).tensors
+        layer = self._shell.layers[number]
+        tensors = self._architecture.kind(number).tensors
         if set(layer.state_dict()) != {one.path for one in tensors}:
             raise ValueError(
                 f"This machine's transformers builds layer {number} with other tensors than the run has: run "
@@ -81,7 +84,8 @@ class GenericStage(StageModule):
     def _hold(self, holder: nn.Module, tensors: Sequence[TensorSpec]) -> None:
         """Keep tensors from outside the layers in one of the stage's modules, and let the model read them there."""
         for one in tensors:
-            name, attribute = one.alias.partition(".")[2], one.path.rpartition(".")[2]
+            name = one.alias.partition(".")[2]
+            attribute = one.path.rpartition(".")[2]
             holder.register_parameter(name, empty_parameter(one))
             module = self._shell.model.get_submodule(one.module)
             dtype = read_type(one, getattr(module, attribute).dtype, self._shell.in_fp32)

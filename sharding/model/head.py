@@ -32,7 +32,9 @@ class Head(ColumnParallelLinear):
     may_quantize = False
 
     def __init__(self, model: ModelConfig, group: TensorParallelGroup) -> None:
-        self._ids, self._vocab_size, self._group = group.share(model.vocab_size), model.vocab_size, group
+        self._ids = group.share(model.vocab_size)
+        self._vocab_size = model.vocab_size
+        self._group = group
         super().__init__(model.hidden_size, model.vocab_size, self._ids)
         self.train_rows(model.trained_tokens)
 
@@ -55,7 +57,8 @@ class Head(ColumnParallelLinear):
         A frozen head keeps a gradient for each sequence until then. A trained one would need as many copies of its
         weight, so it computes the logits a second time.
         """
-        tokens, is_twice = labels_BT.shape[1], torch.is_grad_enabled() and self.weight.requires_grad
+        tokens = labels_BT.shape[1]
+        is_twice = torch.is_grad_enabled() and self.weight.requires_grad
         with torch.no_grad() if is_twice else nullcontext():
             rows = zip(x_BTD[:, None], labels_BT[:, None], strict=True)
             scores_B = torch.stack([self._mean_loss(*row) for row in rows]) * -tokens
@@ -82,11 +85,14 @@ class Head(ColumnParallelLinear):
         With trained rows, `g_VD` is their gradient. `weights_N` multiply the gradients of the tokens.
         """
         size = loss_chunks.chunk_tokens(len(x_ND), self._vocab_size, self.in_features)
-        counts_N1, index_N1 = labels_N[:, None] >= 0, labels_N[:, None] - self._ids.start
+        counts_N1 = labels_N[:, None] >= 0
+        index_N1 = labels_N[:, None] - self._ids.start
         is_held_N1 = (index_N1 >= 0) & (index_N1 < len(self._ids)) if self._group.size > 1 else counts_N1
-        index_N1, ones_N1 = index_N1.where(is_held_N1, 0), is_held_N1.float()
+        index_N1 = index_N1.where(is_held_N1, 0)
+        ones_N1 = is_held_N1.float()
         x_ND = x_ND if g_VD is None else x_ND * counts_N1.to(x_ND.dtype)
-        chosen_N1, needs_gradient = torch.empty_like(ones_N1), g_ND is not None or g_VD is not None
+        chosen_N1 = torch.empty_like(ones_N1)
+        needs_gradient = g_ND is not None or g_VD is not None
         for begin in range(0, len(x_ND), size):
             chunk = slice(begin, begin + size)
             chosen_N1[chunk], p_nV = self._softmax(x_ND[chunk], index_N1[chunk], is_held_N1[chunk], needs_gradient)

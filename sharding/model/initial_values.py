@@ -32,7 +32,8 @@ class InitialValues:
     def __init__(self, model: ModelConfig, seed: int) -> None:
         if model.lora_rank and model.is_pretrained and not model.pretrained:
             raise PretrainedError("LoRA needs the frozen weights: set model.pretrained to the model's name or folder.")
-        self._model, self._seed = model, seed
+        self._model = model
+        self._seed = seed
         self._pretrained = PretrainedWeights(model) if model.pretrained else None
         self._frozen: dict[str, bytes] = {}
         self._own: tuple[str, dict[str, Tensor]] = "", {}

@@ -45,7 +45,9 @@ class _RMSNorm(torch.autograd.Function):
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, Tensor | None, None]:
         """LayerNorm's fused kernel with a mean of 0 gives the same, but for the mean that it takes from the result."""
         x, weight_D, scale = ctx.saved_tensors
-        g, fp32_D, wanted = gradients[0].float().contiguous(), weight_D.float(), [*ctx.needs_input_grad[:2], False]
+        g = gradients[0].float().contiguous()
+        fp32_D = weight_D.float()
+        wanted = [*ctx.needs_input_grad[:2], False]
         scale = scale.contiguous()
         g_x, g_D, _ = torch.ops.aten.native_layer_norm_backward(
             g, x.float(), fp32_D.shape, torch.zeros_like(scale), scale, fp32_D, None, wanted
@@ -66,7 +68,8 @@ def rotated(x: Tensor, cos_H: Tensor, sin_H: Tensor) -> Tensor:
 
 def _turn(x: Tensor, cos_H: Tensor, sin_H: Tensor, direction: int) -> Tensor:
     """The result has the layout of x, so that neither attention nor a projection has to copy it."""
-    fp32, sines = x.float(), sin_H[..., : x.shape[-1] // 2]
+    fp32 = x.float()
+    sines = sin_H[..., : x.shape[-1] // 2]
     y = fp32 * cos_H
     (first, second), (y_first, y_second) = fp32.chunk(2, dim=-1), y.chunk(2, dim=-1)
     y_first.addcmul_(second, sines, value=-direction)
@@ -89,7 +92,8 @@ class _Rotation(torch.autograd.Function):
 
 def causal_attention(q_BNTH: Tensor, k_BKTH: Tensor, v_BKTH: Tensor) -> Tensor:
     """Return [B, N, T, H]. On a CPU, each block of queries gets only the keys up to its end: a quarter less time."""
-    tokens, grouped = q_BNTH.shape[2], k_BKTH.shape[1] != q_BNTH.shape[1]
+    tokens = q_BNTH.shape[2]
+    grouped = k_BKTH.shape[1] != q_BNTH.shape[1]
     gains = _HAS_GROUPED_KERNEL and q_BNTH.is_cpu and 2 * QUERY_BLOCK <= tokens <= MAX_BLOCKED_TOKENS
     if not gains or torch.compiler.is_compiling() or torch.overrides.has_torch_function((q_BNTH,)):  # is traced
         return scaled_dot_product_attention(q_BNTH, k_BKTH, v_BKTH, is_causal=True, enable_gqa=grouped)
@@ -102,7 +106,8 @@ def _blocks(q_BNTH: Tensor) -> Iterator[tuple[slice, slice, Tensor]]:
     tokens = q_BNTH.shape[2]
     mask_TT = q_BNTH.new_full((tokens, tokens), -torch.inf).triu_(1)
     for first in range(0, tokens, QUERY_BLOCK):
-        queries, keys = slice(first, first + QUERY_BLOCK), slice(first + QUERY_BLOCK)
+        queries = slice(first, first + QUERY_BLOCK)
+        keys = slice(first + QUERY_BLOCK)
         yield queries, keys, mask_TT[queries, keys]
 
 
@@ -111,7 +116,8 @@ class _BlockedAttention(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-        y, sums = torch.empty_like(q), []
+        y = torch.empty_like(q)
+        sums = []
         for queries, keys, mask in _blocks(q):
             y[:, :, queries], log_sums = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu(
                 q[:, :, queries], k[:, :, keys], v[:, :, keys], attn_mask=mask

@@ -39,7 +39,8 @@ class LayerCache:
     def extend(self, k_BKTH: Tensor, v_BKTH: Tensor) -> tuple[Tensor, Tensor]:
         """Add the rotated keys and the values of new tokens; return those of all tokens, [B, K, S, H]."""
         batch, heads, new, size = k_BKTH.shape
-        first, stop = self.tokens, self.tokens + new
+        first = self.tokens
+        stop = self.tokens + new
         if self._both is None or self._both.shape[3] < stop:
             larger = k_BKTH.new_empty(2, batch, heads, capacity_for(stop), size)
             if self._both is not None:

@@ -77,11 +77,14 @@ def load_slice(target: Tensor, name: str, held: ParameterSlice, values: Values) 
 
 def load_frozen(name: str, layer: Freezable, model: ModelConfig, device: str, values: Values) -> FrozenMatrix:
     """Return the frozen weight of a layer. An embedding is only looked up, so it stays on the host."""
-    held, is_linear = layer.weight_slice, isinstance(layer, SlicedLinear)
+    held = layer.weight_slice
+    is_linear = isinstance(layer, SlicedLinear)
     quantizes = isinstance(layer, SlicedLinear) and layer.may_quantize
-    source, rounded = None, "bf16" in (model.dtype, model.frozen)
+    source = None
+    rounded = "bf16" in (model.dtype, model.frozen)
     if isinstance(values, InitialValues):
-        source, rounded = values.source(name, held.shape, quantizes=quantizes), rounded or values.rounds_to_bf16
+        source = values.source(name, held.shape, quantizes=quantizes)
+        rounded = rounded or values.rounds_to_bf16
     if source is None:  # these may be trained weights, which must not stay behind in the cache
         source = in_memory(values(name, held.shape))
         if quantizes and (kind := quantized_type(model)):
@@ -95,9 +98,11 @@ def load_frozen(name: str, layer: Freezable, model: ModelConfig, device: str, va
 
 
 def _copy_rows(target: Tensor, source: TensorSource, held: ParameterSlice, *, rounded: bool) -> None:
-    first, count = held.offsets[0], held.sizes[0]
+    first = held.offsets[0]
+    count = held.sizes[0]
     for rows, values in tensor_rows(source):
-        start, stop = max(rows.start, first), min(rows.stop, first + count)
+        start = max(rows.start, first)
+        stop = min(rows.stop, first + count)
         if start < stop:
             box = ParameterSlice(held.shape, (start - rows.start, *held.offsets[1:]), (stop - start, *held.sizes[1:]))
             target[start - first : stop - first].copy_(box.of(values.bfloat16() if rounded else values))

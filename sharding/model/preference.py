@@ -32,7 +32,8 @@ class PreferenceLoss:
 
     def __call__(self, id: PassId, first_row: int, scores_B: Tensor) -> Tensor:
         """Return the mean loss of the sequences of a microbatch from `first_row` on, which have these scores."""
-        plan, lead_P = self.plan, leads(scores_B)
+        plan = self.plan
+        lead_P = leads(scores_B)
         pairs_P = torch.tensor(plan.pairs_of(id)[first_row // 2 :][: len(lead_P)])
         if id.step < plan.steps.scoring[-1].stop:  # no update has been made, so the model is its own reference
             self.tally = NO_TALLY

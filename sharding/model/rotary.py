@@ -55,7 +55,8 @@ class Scaling:
             fast, slow = (
                 len(plain) * math.log(self.original_positions / (2 * math.pi * turns), theta) for turns in YARN_TURNS
             )
-            first, last = max(math.floor(fast), 0), min(math.ceil(slow), 2 * len(plain) - 1)
+            first = max(math.floor(fast), 0)
+            last = min(math.ceil(slow), 2 * len(plain) - 1)
             return 1 - ((torch.arange(len(plain)) - first) / (last - first or 1e-3)).clamp(0, 1)
         return torch.zeros_like(plain)
 
@@ -80,7 +81,8 @@ def rotary_tables(
     else:
         frequencies = scaling.frequencies(head_size, theta)
     angles = torch.outer(torch.arange(tokens, dtype=frequencies.dtype), frequencies).double()
-    angles_TH, gain = torch.cat((angles, angles), dim=-1), 1.0 if scaling is None else scaling.gain
+    angles_TH = torch.cat((angles, angles), dim=-1)
+    gain = 1.0 if scaling is None else scaling.gain
     return (gain * angles_TH.cos()).float().to(device), (gain * angles_TH.sin()).float().to(device)
 
 

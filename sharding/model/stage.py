@@ -39,7 +39,8 @@ class Stage(StageModule):
 
     def __init__(self, model: ModelConfig, spec: StageSpec, group: TensorParallelGroup = ALONE) -> None:
         super().__init__()
-        self._group, self._tokens = group, group.share(model.vocab_size)
+        self._group = group
+        self._tokens = group.share(model.vocab_size)
         self.embedding = (
             VocabParallelEmbedding(model.vocab_size, model.hidden_size, group, model.pad_token_id)
             if spec.embedding
@@ -57,7 +58,8 @@ class Stage(StageModule):
 
     def hidden(self, x: Tensor, cache: KVCache | None = None, context: PassContext = NO_CONTEXT) -> Tensor:
         """Compute all but the head: return x_BTD for the next stage, or the head's input on the last stage."""
-        tokens, x_BTD = x.shape[1], x if self.embedding is None else self.embedding(x)
+        tokens = x.shape[1]
+        x_BTD = x if self.embedding is None else self.embedding(x)
         x_BTD = own_tokens(x_BTD, self._group)
         for layer, module in self.layers.items():
             block = partial(own_forward, module) if self._has_own_blocks else partial(module, context=context)

@@ -32,8 +32,10 @@ def build_optimizer(
     """
     groups: dict[tuple[bool, bool], dict[str, Any]] = {}
     for name, parameter in named_parameters:
-        is_matrix, by_muon = _is_matrix(name, parameter.shape), uses_muon(config, name, parameter.shape)
-        decay, rule = config.weight_decay if is_matrix else 0.0, Muon() if by_muon else _rule(config)
+        is_matrix = _is_matrix(name, parameter.shape)
+        by_muon = uses_muon(config, name, parameter.shape)
+        decay = config.weight_decay if is_matrix else 0.0
+        rule = Muon() if by_muon else _rule(config)
         group = groups.setdefault((is_matrix, by_muon), {"params": [], "rule": rule, "weight_decay": decay})
         group["params"].append(parameter)
     others = {"betas": (config.beta1, config.beta2), "eps": config.eps, "momentum": config.momentum}

@@ -106,7 +106,8 @@ def _product_of_rows(a: Tensor, b: Tensor) -> Tensor:
 def precise_product(a: Tensor, b: Tensor) -> Tensor:
     """Return the same with twice as many digits, from three exact products."""
     digits = _digits(a)
-    high_a, high_b = _rounded(a, digits, 1), _rounded(b, digits, 0)
+    high_a = _rounded(a, digits, 1)
+    high_b = _rounded(b, digits, 0)
     return high_a @ high_b + (high_a @ _rounded(b - high_b, digits, 0) + _rounded(a - high_a, digits, 1) @ high_b)
 
 
@@ -124,7 +125,8 @@ def cholesky(matrix: Tensor) -> tuple[Tensor, Tensor]:
     if len(matrix) == 1:
         return matrix.sqrt(), 1 / matrix.sqrt()
     half = len(matrix) // 2
-    lower, inverse = torch.zeros_like(matrix), torch.zeros_like(matrix)
+    lower = torch.zeros_like(matrix)
+    inverse = torch.zeros_like(matrix)
     lower[:half, :half], inverse[:half, :half] = cholesky(matrix[:half, :half])
     lower[half:, :half] = below = precise_product(matrix[half:, :half], inverse[:half, :half].T)
     lower[half:, half:], inverse[half:, half:] = cholesky(matrix[half:, half:] - precise_product(below, below.T))

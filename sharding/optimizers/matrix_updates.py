@@ -33,7 +33,9 @@ class MatrixUpdates:
     def __init__(
         self, shapes: Mapping[str, Sequence[int]], momentum: float, ranks: LocalRanks | None = None, device: str = "cpu"
     ) -> None:
-        self._shapes, self._decay, self._device = dict(shapes), momentum, device
+        self._shapes = dict(shapes)
+        self._decay = momentum
+        self._device = device
         self._ranks = ranks or LocalRanks()
         self._rank_of = share_matrices(shapes, self._ranks.world_size)
         self._gradients: dict[str, Tensor] = {}
@@ -63,7 +65,8 @@ class MatrixUpdates:
 
     def _update(self, name: str, gradient: Tensor) -> Tensor:
         """Add the gradient to the momentum, and return the update. Each operation rounds once, see `reproducible`."""
-        decay, momentum = self._decay, self._momenta[name]
+        decay = self._decay
+        momentum = self._momenta[name]
         momentum *= decay
         momentum += gradient * (1.0 - decay)
         ahead = gradient * (1.0 - decay) + momentum * decay  # Nesterov's
@@ -94,7 +97,8 @@ class MatrixUpdates:
 
 def share_matrices(shapes: Mapping[str, Sequence[int]], ranks: int) -> dict[str, int]:
     """Return the rank that computes each matrix: the largest come first, each to the rank with the least work."""
-    work, rank_of = [0] * ranks, dict[str, int]()
+    work = [0] * ranks
+    rank_of = dict[str, int]()
     for name in sorted(shapes, key=lambda name: (-_operations(shapes[name]), name)):
         rank_of[name] = rank = work.index(min(work))
         work[rank] += _operations(shapes[name])

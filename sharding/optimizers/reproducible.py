@@ -65,7 +65,8 @@ class ReproducibleOptimizer(torch.optim.Optimizer):
         for group in self.param_groups:
             for parameter in group["params"]:
                 if parameter.grad is not None:
-                    rule, factors = group["rule"], self.begin_step(parameter, group)
+                    rule = group["rule"]
+                    factors = self.begin_step(parameter, group)
                     state = [self.state[parameter][kind] for kind in rule.kinds]
                     update_elements(rule, factors, parameter, parameter.grad, state, threads=torch.get_num_threads())
 
@@ -105,7 +106,8 @@ def update_elements(
         with np.errstate(all="ignore"):  # as torch
             _update_chunks(rule, factors, scale, arrays, CHUNK["cpu"])
 
-    whole, parts = [one.numpy() for one in flat], min(threads, parameter.numel() // PER_THREAD)
+    whole = [one.numpy() for one in flat]
+    parts = min(threads, parameter.numel() // PER_THREAD)
     if parts <= 1:
         update(whole)
         return

@@ -40,7 +40,8 @@ def bitsandbytes_operators() -> Any:
     if not has_bitsandbytes():
         raise PretrainedError(NO_BITSANDBYTES)
     modules: dict[str, Any] = sys.modules
-    hidden, modules["kernels"] = modules.get("kernels"), None
+    hidden = modules.get("kernels")
+    modules["kernels"] = None
     try:
         importlib.import_module("bitsandbytes")
     finally:
@@ -72,7 +73,8 @@ class FrozenMatrix(ABC):
     def product(self, x: Tensor) -> Tensor:
         """Return x W', without a backward pass."""
         y = x.new_empty(*x.shape[:-1], self.shape[0])
-        x_RI, y_RO = x.reshape(-1, self.shape[1]), y.view(-1, self.shape[0])
+        x_RI = x.reshape(-1, self.shape[1])
+        y_RO = y.view(-1, self.shape[0])
         for tile in self._tiles(x):
             y_RO[:, tile].addmm_(x_RI, self.rows(tile, x).T, beta=0)
         return y
@@ -110,7 +112,9 @@ class DenseMatrix(FrozenMatrix):
     """A frozen matrix that is not quantised."""
 
     def __init__(self, values_OI: Tensor) -> None:
-        self._values, self.shape, self.nbytes = values_OI, tuple(values_OI.shape), values_OI.nbytes
+        self._values = values_OI
+        self.shape = tuple(values_OI.shape)
+        self.nbytes = values_OI.nbytes
 
     def rows(self, rows: slice, like: Tensor) -> Tensor:
         """Return some rows, with the type and device of another tensor."""
@@ -143,7 +147,8 @@ class QuantizedMatrix(FrozenMatrix):
     """
 
     def __init__(self, dtype: str, pieces: Iterable[tuple[range, Items]], held: ParameterSlice, device: str) -> None:
-        self.shape, self._kind = held.sizes, dtype.lower()
+        self.shape = held.sizes
+        self._kind = dtype.lower()
         self._operators = None if dtype == "INT8" else bitsandbytes_operators()
         width, (row, column), (rows, columns) = held.shape[1], held.offsets, held.sizes
         # Where blocks run on from one row into the next, whole rows are kept.
@@ -213,7 +218,8 @@ def _kept_blocks(
     first = 0
     for rows, items in pieces:
         blocks = items if columns is None else items.reshape(len(rows), -1)[:, columns].ravel()
-        start, stop = max(first, wanted.start), min(first + len(blocks), wanted.stop)
+        start = max(first, wanted.start)
+        stop = min(first + len(blocks), wanted.stop)
         if start < stop:
             yield slice(start - wanted.start, stop - wanted.start), blocks[start - first : stop - first]
         first += len(blocks)

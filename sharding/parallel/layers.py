@@ -101,7 +101,8 @@ class VocabParallelEmbedding(SlicedWeight, nn.Embedding):
         tokens = group.share(vocab_size)
         super().__init__(len(tokens), hidden_size, pad_token_id - tokens.start if pad_token_id in tokens else None)
         self.weight_slice = ParameterSlice((vocab_size, hidden_size), (tokens.start, 0), (len(tokens), hidden_size))
-        self._tokens, self._group = tokens, group
+        self._tokens = tokens
+        self._group = group
 
     def lookup(self, rows: Tensor) -> Tensor:
         """Return rows of this rank's slice."""

@@ -74,7 +74,8 @@ def form_groups(
     size = len(tensor_weights)
     if size == 1:
         return LocalRanks(rank, data_parallel)
-    world_size, groups = data_parallel * size, dict[str, Any]()
+    world_size = data_parallel * size
+    groups = dict[str, Any]()
     for first in range(0, world_size, size):
         members = range(first, first + size)
         group = dist.new_group(members)

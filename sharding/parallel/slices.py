@@ -48,7 +48,8 @@ class SlicedWeight:
     def train_rows(self, tokens: Sequence[int]) -> None:
         """Add a parameter with changes of these rows of the weight. Only the embedding and the head use it."""
         if tokens:
-            first, (rows, width) = self.weight_slice.offsets[0], self.weight_slice.sizes
+            first = self.weight_slice.offsets[0]
+            (rows, width) = self.weight_slice.sizes
             self.trained_rows = TokenRows(tokens, range(first, first + rows))
             self.token_rows = nn.Parameter(torch.zeros(len(tokens), width))
 

@@ -102,7 +102,9 @@ class WeightGradients:
         self._layers = {
             f"{name}.weight": one for name, one in parts if isinstance(one, RecordingLinear) and one.may_record
         }
-        self._add, self._add_product, self._at_once = add, add_product, at_once
+        self._add = add
+        self._add_product = add_product
+        self._at_once = at_once
         self._key: Key | None = None
         """Of the microbatch whose backward pass runs."""
         self._records: dict[Key, list[tuple[str, Tensor, Tensor]]] = {}

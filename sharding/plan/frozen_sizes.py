@@ -33,7 +33,8 @@ class WeightBytes:
 
 def weight_bytes(model: ModelConfig, stage: StageSpec, size: int, *, on_gpu: bool) -> WeightBytes:
     """Return what the weights of a stage take if it computes with values of `size` bytes."""
-    count, table = stage_parameters(model, stage), model.vocab_size * table_width(model)
+    count = stage_parameters(model, stage)
+    table = model.vocab_size * table_width(model)
     if model.frozen == "model":
         on_host = table if model.lora_rank and stage.embedding and on_gpu else 0
         return WeightBytes(size * (count - on_host), embedding=size * on_host)

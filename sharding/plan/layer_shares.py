@@ -35,7 +35,8 @@ class LayerShares:
     def of(model: ModelConfig, layout: LayoutConfig) -> LayerShares:
         """Return those of a run. Raises ValueError like `partition`."""
         sizes = (embedding_parameters(model), *layer_parameters(model), head_parameters(model))
-        stages, total = partition(model, layout.stages, layout.layers_per_stage), parameter_count(model)
+        stages = partition(model, layout.stages, layout.layers_per_stage)
+        total = parameter_count(model)
         shares = tuple(size / total for size in sizes)
         return LayerShares(shares, tuple(map(stage_layers, stages)), layout.max_model_share)
 

@@ -138,12 +138,15 @@ def estimate_memory(
     What offload=disk keeps in files is left out.
     """
     local = local.for_device()
-    is_bf16, ranks = local.compute_type(model.dtype, has_bf16=on_gpu) == "bf16", local.data_parallel
+    is_bf16 = local.compute_type(model.dtype, has_bf16=on_gpu) == "bf16"
+    ranks = local.data_parallel
     size, zero = (2, max(2, local.zero_stage)) if is_bf16 else (FP32, local.zero_stage)
-    share, offloads = max(local.tensor_weights) / sum(local.tensor_weights), local.offload != "none"
+    share = max(local.tensor_weights) / sum(local.tensor_weights)
+    offloads = local.offload != "none"
     trained = trained_parameters(model, stage)
     weights = weight_bytes(model, stage, size, on_gpu=on_gpu)
-    values, held = round(trained * share), round(weights.parameters / size * share)
+    values = round(trained * share)
+    held = round(weights.parameters / size * share)
     frozen = round(weights.frozen * share)
     part = FP32 * values // ranks
     # Muon's matrices have one momentum, which stays on the device.
@@ -191,7 +194,8 @@ def estimate_memory(
     else:
         gaps = round(GATHER_GAPS * size * min(held, MAX_GATHERED)) if zero == 3 and ranks > 1 else 0
         libraries = MemoryParts(working=CPU_KERNELS + GLOO_BUFFERS * (local.world_size > 1) + gaps)
-        machine, computing = _sum(machine, computing, libraries), MemoryParts()
+        machine = _sum(machine, computing, libraries)
+        computing = MemoryParts()
     if offloads:  # DeepSpeed builds master weights and two buffers in memory, before files or moments exist
         building = machine.imports + machine.parameters + 2 * part + size * values // ranks
         machine = _sum(machine, MemoryParts(working=max(0, building - machine.total)))
@@ -200,7 +204,8 @@ def estimate_memory(
 
 def _outside_the_engine(weights: int, moments: int, local: LocalConfig, duties: Duties) -> MemoryParts:
     """Return a shard's share of it. `weights` and `moments`: bytes of the whole stage in fp32."""
-    local_steps, bits = duties.averaging.has_local_steps, duties.averaging.bits
+    local_steps = duties.averaging.has_local_steps
+    bits = duties.averaging.bits
     # The average takes the gradient's place. Rounded ones are also kept as they were sent.
     vectors = float(local_steps) if duties.replicas == 1 else 1 + (bits < 32) * bits / 32
     common = 2 * weights if local_steps else 0
@@ -294,7 +299,9 @@ def _activations(
     others may wait for their weight gradients there."""
     tokens = -(-work.sequences // local.data_parallel) * work.tokens
     flying = 1 if stage.head else work.in_flight
-    size, layers, columns = 2 if is_bf16 else FP32, len(stage.layers), round(model.intermediate_size * share)
+    size = 2 if is_bf16 else FP32
+    layers = len(stage.layers)
+    columns = round(model.intermediate_size * share)
     blocks = _blocks_bytes(model, stage, local, work, share, size, on_gpu=on_gpu)
     block = max(blocks, default=0)
     if local.activation_checkpointing and on_gpu:  # the inputs of the blocks wait on the host

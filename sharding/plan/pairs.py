@@ -93,7 +93,9 @@ class PairPlan:
 
     def pairs_of(self, id: PassId) -> list[int]:
         """Return the number of each pair of a microbatch."""
-        train, steps, size = self.train, self.steps, self.train.microbatch_size // 2
+        train = self.train
+        steps = self.steps
+        size = self.train.microbatch_size // 2
         if not id.trains:
             return [held_out_pair(train, id.index % train.validation_microbatches * size + row) for row in range(size)]
         if steps.scores(id.step):

@@ -96,7 +96,9 @@ def partition(model: ModelConfig, stages: int, layers_per_stage: Sequence[int] =
         return _stages(layers_per_stage)
     if model.generic:
         return _stages(_unlike_layers(model, stages))
-    embedding, block, head = embedding_parameters(model), block_parameters(model), head_parameters(model)
+    embedding = embedding_parameters(model)
+    block = block_parameters(model)
+    head = head_parameters(model)
 
     def cost(blocks: list[int]) -> tuple[int, int, list[int]]:
         """Parameters of the largest stage, sum of squares of compute, and the blocks, as a tie-breaker."""
@@ -119,7 +121,8 @@ def layer_kinds(model: ModelConfig, spec: StageSpec) -> tuple[int, ...]:
 
 
 def _unlike_layers(model: ModelConfig, stages: int) -> tuple[int, ...]:
-    sizes, least = layer_parameters(model), first_stage_layers(model)
+    sizes = layer_parameters(model)
+    least = first_stage_layers(model)
     sizes[0] += embedding_parameters(model)
     sizes[-1] += head_parameters(model)
     first, *others = _even_ranges((sum(sizes[:least]), *sizes[least:]), stages)

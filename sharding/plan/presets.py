@@ -119,8 +119,10 @@ def embedding_parameters(model: ModelConfig) -> int:
 
 def block_matrices(model: ModelConfig) -> dict[str, tuple[int, int]]:
     """Return outputs and inputs of the linear layers of a block, by the names that peft has for them."""
-    width, columns = model.hidden_size, model.intermediate_size
-    queries, keys = model.num_heads * model.head_size, model.num_kv_heads * model.head_size
+    width = model.hidden_size
+    columns = model.intermediate_size
+    queries = model.num_heads * model.head_size
+    keys = model.num_kv_heads * model.head_size
     return {
         "q_proj": (queries, width),
         "k_proj": (keys, width),

@@ -34,7 +34,8 @@ class Rounds:
         """
         if self.codec_steps.scores(step):
             return 1
-        averaging, calibrating = self.averaging, self.codec_steps.calibrating
+        averaging = self.averaging
+        calibrating = self.codec_steps.calibrating
         later = calibrating[bisect_left(calibrating, step) :]
         length = min(averaging.interval, min(later[:1], default=self.steps) - step, self.steps - step)
         if averaging.growth:

@@ -15,7 +15,8 @@ def proportional_ranges(count: int, weights: Sequence[float]) -> tuple[range, ..
     """
     if count < len(weights):
         raise ValueError(f"{count} elements cannot be split over {len(weights)} ranks.")
-    total, ends = sum(weights), [0]
+    total = sum(weights)
+    ends = [0]
     for rank, reached in enumerate(accumulate(weights), start=1):
         after = len(weights) - rank
         ends.append(min(max(round(count * reached / total), ends[-1] + 1), count - after))

@@ -60,12 +60,16 @@ class Adapter:
     """The files of a LoRA adapter. All methods raise PretrainedError."""
 
     def __init__(self, source: str) -> None:
-        self._source, config, weights = source, model_file(source, "", ADAPTER_CONFIG), model_file(source, "", WEIGHTS)
+        self._source = source
+        config = model_file(source, "", ADAPTER_CONFIG)
+        weights = model_file(source, "", WEIGHTS)
         if config is None or weights is None:
             raise PretrainedError(
                 f"The adapter {source} has no {WEIGHTS if config else ADAPTER_CONFIG}: save it again with peft."
             )
-        self._config, self._tensors, self.hash = read_json(config, source), stored_tensors(weights), file_hash(weights)
+        self._config = read_json(config, source)
+        self._tensors = stored_tensors(weights)
+        self.hash = file_hash(weights)
         self._places: dict[str, str] | None = None
         # An export with `model.trained_tokens` has their rows as adapters of the embedding and of the head.
         self._embedding = next((name[:-1] for name in self._tensors if name.endswith(".lora_embedding_A")), "")
@@ -97,7 +101,8 @@ class Adapter:
     def settings(self) -> dict[str, Any]:
         """Return the values of `ModelConfig` that it decides."""
         config = self._config
-        rank, alpha = config.get("r"), config.get("lora_alpha", 8)
+        rank = config.get("r")
+        alpha = config.get("lora_alpha", 8)
         if config.get("peft_type") != "LORA" or not (
             isinstance(rank, int) and rank > 0 and isinstance(alpha, int | float)
         ):

@@ -49,7 +49,8 @@ def config_of(model: ModelConfig, dtype: str, original: Mapping[str, Any]) -> di
 def _described_config(model: ModelConfig, architecture: Architecture, dtype: str) -> dict[str, Any]:
     """Return the model's own config.json, with what a training may have changed."""
     changed: dict[str, Any] = {"tie_word_embeddings": model.tie_embeddings, "dtype": dtype, "torch_dtype": dtype}
-    config, of_text = architecture.config | changed, changed | {"vocab_size": model.vocab_size}
+    config = architecture.config | changed
+    of_text = changed | {"vocab_size": model.vocab_size}
     return config | ({"text_config": config["text_config"] | of_text} if config.get("text_config") else of_text)
 
 

@@ -38,7 +38,8 @@ class ModelTensors:
     """
 
     def __init__(self, model: ModelConfig) -> None:
-        self._model, self._files = model, WeightFiles.of(model.pretrained, model.revision)
+        self._model = model
+        self._files = WeightFiles.of(model.pretrained, model.revision)
         self._headers: dict[str, dict[str, StoredTensor]] = {}
         self._remote: dict[str, HubFile] = {}
         """These files were not on this machine as a whole when they were opened."""

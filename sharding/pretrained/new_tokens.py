@@ -35,7 +35,8 @@ def untrained_rows(table: TensorSource, tokens: Collection[int], special: Collec
     rows |= {one: table.floats(range(one, one + 1))[0] for one in {*tokens, *others} - rows.keys() if one < count}
     values = np.array(list(rows.values()), np.float64)
     lengths = np.linalg.norm(values, axis=1)
-    units, least = values / np.maximum(lengths, 1e-30)[:, None], SMALL * np.median(lengths[: len(ends[0])])
+    units = values / np.maximum(lengths, 1e-30)[:, None]
+    least = SMALL * np.median(lengths[: len(ends[0])])
     return sorted(
         token
         for token, unit, length in zip(rows, units, lengths, strict=True)

@@ -34,7 +34,8 @@ def quantization_settings(config: Mapping[str, Any]) -> dict[str, Any]:
     if not (given := config.get("quantization_config") or config.get("quantization")):
         return {}
     given = given if isinstance(given, dict) else {}
-    is_4bit, kind = given.get("load_in_4bit"), given.get("bnb_4bit_quant_type", "fp4")
+    is_4bit = given.get("load_in_4bit")
+    kind = given.get("bnb_4bit_quant_type", "fp4")
     unnamed = "MLX" if config.get("quantization") else "a method that it does not name"
     method = given.get("quant_method") or ("bitsandbytes" if is_4bit or given.get("load_in_8bit") else unnamed)
     if method == "bitsandbytes":
@@ -68,7 +69,8 @@ class PublishedMatrix(TensorSource):
 
     def items(self, first: int, stop: int) -> Items:
         """Return a range of its blocks."""
-        blocks, half = np.empty(stop - first, QUANTIZED[self.dtype]), BLOCK // 2
+        blocks = np.empty(stop - first, QUANTIZED[self.dtype])
+        half = BLOCK // 2
         codes = self.codes.items(first * half, min(stop * half, self.codes.nbytes))
         blocks["codes"] = np.pad(codes, (0, -len(codes) % half)).reshape(-1, half)
         numbers = np.arange(first, stop) // self.blocks_per_scale
@@ -99,12 +101,14 @@ def _matrix(dtype: str, codes: StoredTensor, state: StoredTensor, find_part: Fin
         return found
 
     said = json.loads(state.items(0, min(state.nbytes, MAX_STATE_BYTES)).tobytes())
-    shape, block = tuple(map(int, said["shape"])), int(said["blocksize"])
+    shape = tuple(map(int, said["shape"]))
+    block = int(said["blocksize"])
     if block % BLOCK:
         raise ValueError(f"its blocks have {block} values, which is no multiple of {BLOCK}")
     if codes.nbytes != -(-math.prod(shape) // 2):
         raise ValueError(f"its codes do not fit the shape {shape}")
-    count, nested = -(-math.prod(shape) // block), None
+    count = -(-math.prod(shape) // block)
+    nested = None
     if group := int(said.get("nested_blocksize", 0)):
         tables = part("nested_quant_map", "F32", 256), part("nested_absmax", "F32", -(-count // group))
         levels, scales = (one.items(0, one.shape[0]) for one in tables)

@@ -70,7 +70,8 @@ class HubFile:
     def __init__(self, source: str, commit: str, name: str) -> None:
         from huggingface_hub import hf_hub_url
 
-        self._title, self._url = f"{name} of the model {source}", hf_hub_url(source, name, revision=commit)
+        self._title = f"{name} of the model {source}"
+        self._url = hf_hub_url(source, name, revision=commit)
         self._repository = repository_folder(source)
         self.path, self._cached = (self._repository / part / commit / name for part in ("ranges", "snapshots"))
         self._journal = Path(f"{self.path}.journal")
@@ -94,10 +95,12 @@ class HubFile:
 
     def missing(self, spans: Iterable[Span]) -> list[Span]:
         """Return the parts of these ranges that are not here, or are damaged."""
-        wanted, present = gaps(spans), []
+        wanted = gaps(spans)
+        present = []
         for line in self._lines()[1:]:
             if piece := re.fullmatch(r"(\d+) (\d+) (\w{64})", line):
-                start, stop = int(piece[1]), int(piece[2])
+                start = int(piece[1])
+                stop = int(piece[2])
                 if line not in self._checked and any(start < end and first < stop for first, end in wanted):
                     self._checked[line] = self._hash(start, stop) == piece[3]
                 if self._checked.get(line):
@@ -173,7 +176,8 @@ class HubFile:
     def _request(self, start: int, stop: int, advance: Advance) -> None:
         from huggingface_hub import constants, utils
 
-        size, asked = self.stated.size, f"{start}-{stop - 1}"
+        size = self.stated.size
+        asked = f"{start}-{stop - 1}"
         headers = utils.build_hf_headers() | {"Range": f"bytes={asked}", "Accept-Encoding": "identity"}
         options = {"headers": headers, "follow_redirects": True, "timeout": constants.HF_HUB_DOWNLOAD_TIMEOUT}
         with utils.get_session().stream("GET", self._url, **options) as response:
@@ -191,7 +195,8 @@ class HubFile:
 
     def _receive(self, body: Iterable[bytes], start: int, stop: int, advance: Advance) -> None:
         """Write the body of a response, and enter as much of it into the journal as has arrived."""
-        digest, end = blake3(), start
+        digest = blake3()
+        end = start
         with self.path.open("r+b") as file:
             file.seek(start)
             try:

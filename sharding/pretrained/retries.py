@@ -15,7 +15,8 @@ PATIENCE_S = {RATE_LIMITED: 330.0} | dict.fromkeys((408, 500, 502, 503, 504), 30
 BROKEN_PATIENCE_S = 30.0
 REFUSED_PATIENCE_S = 60.0
 """The Hub's download servers sometimes answer a valid request with the status 403."""
-FIRST_DELAY_S, MAX_DELAY_S = 0.5, 30.0
+FIRST_DELAY_S = 0.5
+MAX_DELAY_S = 30.0
 log = logging.getLogger(__name__)
 
 
@@ -34,16 +35,20 @@ def refusing_server(response: Any) -> str:
 
 def retried(request: Callable[[], Result], *, reconnects: bool = False) -> Result:
     """Return the result of a request, or raise its last error. With `reconnects`, also retry connection errors."""
-    failed_at, delay = None, FIRST_DELAY_S
+    failed_at = None
+    delay = FIRST_DELAY_S
     while True:
         try:
             return request()
         except Exception as error:  # the client passes on the errors of several libraries, without a common one
-            response, failed_at = response_of(error), monotonic() if failed_at is None else failed_at
+            response = response_of(error)
+            failed_at = monotonic() if failed_at is None else failed_at
             if response is None:
-                patience, wait = BROKEN_PATIENCE_S * (reconnects and is_broken_connection(error)), delay
+                patience = BROKEN_PATIENCE_S * (reconnects and is_broken_connection(error))
+                wait = delay
             else:
-                patience, wait = PATIENCE_S.get(response.status_code, 0.0), max(delay, _asked_wait(response))
+                patience = PATIENCE_S.get(response.status_code, 0.0)
+                wait = max(delay, _asked_wait(response))
             if refusing_server(response):
                 patience = REFUSED_PATIENCE_S
             if monotonic() + wait > failed_at + patience:

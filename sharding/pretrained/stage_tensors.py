@@ -32,7 +32,8 @@ def parameter_shapes(model: ModelConfig, stage: StageSpec) -> dict[str, tuple[in
     """Return the parameters of a stage, by our names."""
     if model.generic:
         return _described_shapes(model, model.generic, stage)
-    width, matrices = model.hidden_size, block_matrices(model)
+    width = model.hidden_size
+    matrices = block_matrices(model)
     block: dict[str, tuple[int, ...]] = {}
     for ours, theirs in IN_BLOCK.items():
         kind = theirs.rpartition(".")[2]
@@ -114,9 +115,11 @@ def file_header(shapes: Shapes, types: Sequence[str]) -> bytes:
 
     With quantised types, only Tessera reads that file.
     """
-    header, end = {}, 0
+    header = {}
+    end = 0
     for (name, shape), dtype in zip(shapes.items(), types, strict=True):
-        start, end = end, end + stored_bytes(dtype, math.prod(shape))
+        start = end
+        end = end + stored_bytes(dtype, math.prod(shape))
         header[name] = {"dtype": dtype, "shape": shape, "data_offsets": (start, end)}
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
@@ -188,11 +191,14 @@ class StageBytes:
         """Fill a buffer with the bytes from `start` on, as far as there are any. Raises OSError."""
         while buffer and start < self.nbytes:
             number = bisect.bisect_right(self._starts, start) - 1
-            tensor, count = self._tensors[number], min(len(buffer), self._starts[number + 1] - start)
-            offset, size = start - self._starts[number], ITEM_TYPES[tensor.dtype].itemsize
+            tensor = self._tensors[number]
+            count = min(len(buffer), self._starts[number + 1] - start)
+            offset = start - self._starts[number]
+            size = ITEM_TYPES[tensor.dtype].itemsize
             try:
                 items = tensor.items(offset // size, -(-(offset + count) // size))
             except PretrainedError as error:
                 raise OSError(str(error)) from None
             buffer[:count] = items.view("u1")[offset % size :][:count].data
-            start, buffer = start + count, buffer[count:]
+            start = start + count
+            buffer = buffer[count:]

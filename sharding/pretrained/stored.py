@@ -46,7 +46,8 @@ class TensorSource(ABC):
 
     def pieces(self) -> Iterator[tuple[range, Items]]:
         """Yield all rows in order, some at a time, with their items. Each piece begins where a block would begin."""
-        rows, width = (self.shape or (1,))[0], math.prod(self.shape[1:])
+        rows = (self.shape or (1,))[0]
+        width = math.prod(self.shape[1:])
         unit = BLOCK // math.gcd(BLOCK, width)
         step = unit * max(1, PIECE_VALUES // max(1, unit * width))
         for first in range(0, rows, step):

@@ -52,7 +52,8 @@ def quantize(values: Floats, dtype: str) -> Items:
     rows = (np.pad(values, (0, -len(values) % BLOCK)) if len(values) % BLOCK else values).reshape(-1, BLOCK)
     blocks = np.empty(len(rows), QUANTIZED[dtype])
     for first in range(0, len(rows), ROUNDED_AT_ONCE):
-        some, out = rows[first : first + ROUNDED_AT_ONCE], blocks[first : first + ROUNDED_AT_ONCE]
+        some = rows[first : first + ROUNDED_AT_ONCE]
+        out = blocks[first : first + ROUNDED_AT_ONCE]
         largest = np.abs(some).view(np.int32).max(1).view(np.float32)  # their bits have the same order, and are faster
         with np.errstate(invalid="ignore"):  # a value that is not finite lives on in the scale
             shares = some * (np.float32(1) / np.maximum(largest, np.float32(1e-38)))[:, None]
@@ -65,7 +66,8 @@ def quantize(values: Floats, dtype: str) -> Items:
 
 def _nf4_codes(shares: Floats) -> Items:
     """Return the numbers of the nearest levels, two in each byte."""
-    levels, codes = LEVELS["NF4"], np.zeros(shares.shape, np.uint8)
+    levels = LEVELS["NF4"]
+    codes = np.zeros(shares.shape, np.uint8)
     for bound in (levels[:-1] + levels[1:]) / np.float32(2):
         codes += (shares > bound).view(np.uint8)
     pairs = codes.view("<u2")

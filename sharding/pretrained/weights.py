@@ -40,7 +40,8 @@ def held_value(stored: Tensor, place: Stored) -> Tensor:
     """Return the parameter for a tensor of the files. Of one with all experts, `stored` is a single matrix."""
     if not place.terms:
         return stored.T.contiguous() if place.transposed else stored
-    rest, terms = stored.flatten().float(), []
+    rest = stored.flatten().float()
+    terms = []
     for _ in range(place.terms - 1):
         terms.append(rest.bfloat16().float())
         rest = rest - terms[-1]

@@ -107,7 +107,8 @@ class MembershipContext:
 
     def random_members(self, count: int, but: str = "") -> list[str]:
         """Up to `count` random other members of the view, without `but`."""
-        live, random = self.table.live, self.rng.random
+        live = self.table.live
+        random = self.rng.random
         total = len(live)
         if total <= 4 * count:
             chosen = [peer for peer in live if peer != but]

@@ -26,7 +26,10 @@ MAX_ADDRESS = 256
 MAX_NUMBER = 1 << 62
 """All numbers of a statement are below it."""
 _MAX_CACHED = 4096
-_RECORD, _FAILURE, _ANSWER, _REVOCATION = 1, 2, 3, 4
+_RECORD = 1
+_FAILURE = 2
+_ANSWER = 3
+_REVOCATION = 4
 
 
 class RefusedError(ValueError):
@@ -265,7 +268,8 @@ class StatementSigner:
             if self._crypto.certified_name(credential) not in (None, record.name):
                 raise RefusedError("wrong-name", f"{record.peer_id[:8]} calls itself {record.name!r}")
             self._check(record.peer_id, body, signature)
-            ticket, group = self._crypto.ticket(credential), self._crypto.group(credential)
+            ticket = self._crypto.ticket(credential)
+            group = self._crypto.group(credential)
             return replace(record, ticket=ticket, group=group) if ticket or group else record
         if len(parts) == 3 and parts[0] == _FAILURE:
             body, signature = _typed(parts[1:], bytes, bytes)

@@ -68,7 +68,8 @@ class Voices:
     def refuted(self, verdict: FailureStatement, now: float) -> str | None:
         """The subject of a verdict published a higher incarnation. Returns the accuser if that disproves it."""
         case = self._case(verdict.subject, verdict.incarnation)
-        case.accuser, case.refuted = verdict.reporter, True
+        case.accuser = verdict.reporter
+        case.refuted = True
         return self._judge(case, now)
 
     def _case(self, subject: str, incarnation: int) -> _Case:

@@ -89,7 +89,8 @@ class AcceptorFile:
         self.is_copy = False
         """Whether the state that was read last is from a copied or restored file, so that it may be an old one."""
         self._newest_level = newest_level
-        self._path, self._run_id = path, run_id
+        self._path = path
+        self._run_id = run_id
         self._views = path.with_name(f"{path.name}.views")
         self._written: set[str] | None = None
         """Names of the changes of view that this object has written or read; None before it has done either."""
@@ -101,7 +102,8 @@ class AcceptorFile:
     def write(self, state: AcceptorState) -> None:
         """Replace the state; it is on disk when this returns. Raises AcceptorStaleError, and keeps the older one."""
         changes = {str(one.decision.slot): one for one in state.view_changes}
-        before, written = (self._written, set(self._chains)), set(self._written or ())
+        before = (self._written, set(self._chains))
+        written = set(self._written or ())
         for name in [name for name in changes if name not in written]:
             with contextlib.suppress(OSError, WireError):  # then it goes into the vote's own file
                 self._views.mkdir(mode=0o700, exist_ok=True)
@@ -128,13 +130,15 @@ class AcceptorFile:
         """Return what is written in place of a decision, once its roster is on disk."""
         if decision.travels_whole():
             return decision
-        roster, base = decision.roster, self._last
+        roster = decision.roster
+        base = self._last
         if roster.digest not in self._chains:
             chain = self._chains.get(base.digest, ()) if base is not None else ()
             if base is not None and 0 < len(chain) <= MAX_CHAIN:
                 stored = StoredRoster(change=roster.change_from(base))
             else:
-                stored, chain = StoredRoster(roster.data()), ()
+                stored = StoredRoster(roster.data())
+                chain = ()
             self._views.mkdir(mode=0o700, exist_ok=True)
             self._write(self._views / _name(roster.digest), _ROSTER, stored)
             self._chains[roster.digest], self._last = (*chain, roster.digest), roster
@@ -177,7 +181,8 @@ class AcceptorFile:
             if stored is None:
                 raise AcceptorLostError(f"{self._views / _name(digest)} is missing")
             if stored.change is None:
-                roster, chain = NO_ROSTER.read(stored.data), tuple[bytes, ...]()
+                roster = NO_ROSTER.read(stored.data)
+                chain = tuple[bytes, ...]()
             else:
                 roster = self._roster(stored.change.base, rosters).changed(stored.change)
                 chain = self._chains[stored.change.base]
@@ -191,7 +196,8 @@ class AcceptorFile:
             return None
         except OSError as error:
             raise AcceptorLostError(f"{path} cannot be read: {error}") from None
-        digest, data = content[:_HASH_BYTES], content[_HASH_BYTES:]
+        digest = content[:_HASH_BYTES]
+        data = content[_HASH_BYTES:]
         if _digest(data) != digest:
             raise AcceptorLostError(f"{path} is {'damaged' if content else 'empty'}")
         try:
@@ -221,7 +227,8 @@ class AcceptorFile:
         VoteStamp(self._path).delete()
         fsync_folder(self._path.parent)
         shutil.rmtree(self._views, ignore_errors=True)
-        self._written, self._chains = None, {}
+        self._written = None
+        self._chains = {}
 
 
 def _name(roster: bytes) -> str:
@@ -239,7 +246,8 @@ def _with_decisions(value: Any, convert: Callable[[Decision], Decision]) -> Any:
         return replace(value, decision=convert(value.decision))
     if isinstance(value, AcceptorState):
         changes = tuple(_with_decisions(one, convert) for one in value.view_changes)
-        decision, accepted = convert(value.decision), _with_decisions(value.accepted, convert)
+        decision = convert(value.decision)
+        accepted = _with_decisions(value.accepted, convert)
         return replace(value, view_changes=changes, decision=decision, accepted=accepted)
     return value
 

@@ -51,7 +51,9 @@ class KeptFolder:
     """
 
     def __init__(self, url: str, quota: int) -> None:
-        self.store, self.path, self._quota = Store.open(url), Path(url), quota
+        self.store = Store.open(url)
+        self.path = Path(url)
+        self._quota = quota
         self.files: dict[str, Blob] = {}
         """Those that this process has verified."""
         self.damaged: list[str] = []
@@ -131,7 +133,8 @@ class KeptFolder:
 
     def _paths(self) -> Iterator[str]:
         """Yield what `os.walk` would find, without its further system call for each folder."""
-        root, folders = str(self.path), [""]
+        root = str(self.path)
+        folders = [""]
         while folders:
             below = folders.pop()
             with contextlib.suppress(OSError), os.scandir(f"{root}/{below}") as entries:  # it may have been deleted
@@ -163,7 +166,8 @@ class KeptFolder:
         name = f"{place.part}.index.json"
         if self._index is None or self._index[0] != self.files[name]:
             self._index = self.files[name], parse_index((self.path / name).read_bytes())
-        index, number = self._index[1], int(path.removesuffix(".distcp").rpartition("-")[2])
+        index = self._index[1]
+        number = int(path.removesuffix(".distcp").rpartition("-")[2])
         if block_digests(data, index.block_bytes) != tuple(index.files[number].blocks):
             raise ValueError("it does not have the hashes of its index")
 
@@ -193,7 +197,8 @@ class KeptFolder:
 
     def room(self) -> int:
         """Return how many more bytes the folder may take."""
-        used, free = sum(blob.size for blob in self.files.values()), self.store.free_bytes()
+        used = sum(blob.size for blob in self.files.values())
+        free = self.store.free_bytes()
         free = 1 << 60 if free is None else free
         return min(free, (self._quota or (free + used) // 2) - used)
 

@@ -30,7 +30,8 @@ class ParticipantFolder:
     """
 
     def __init__(self, spec: ParticipantSpec) -> None:
-        self._name, self._temporary = spec.name, not spec.folder
+        self._name = spec.name
+        self._temporary = not spec.folder
         self.path = folder_of(spec)
         self.scratch = self.path / SCRATCH
         """Files of this process only."""

@@ -72,7 +72,8 @@ class StableStorage:
         *,
         notices_copies: bool = False,
     ) -> None:
-        self._name, self._report = name, report
+        self._name = name
+        self._report = report
         self._acceptor = None
         if folder is not None:
             self._acceptor = AcceptorFile(folder / ACCEPTOR, run_id, newest_level, stamps=notices_copies)
@@ -135,7 +136,8 @@ class StableStorage:
         """Save the state before it is sent. On a full disk the older one stays, and `may_send` holds votes back."""
         if self._acceptor is None:
             return
-        was_stale, self._unsaved = self.stale, state
+        was_stale = self.stale
+        self._unsaved = state
         try:
             self._acceptor.write(state)
         except AcceptorStaleError as error:

@@ -33,7 +33,10 @@ class ChunkWriter:
         tell: Callable[[events.Event], None],
         add_event: Callable[[RunEvent], None],
     ) -> None:
-        self._spec, self._inventory, self._tell, self._add_event = spec, inventory, tell, add_event
+        self._spec = spec
+        self._inventory = inventory
+        self._tell = tell
+        self._add_event = add_event
         self._path = states_folder(spec) / "arriving.state"
         self._state: ReceivedState | None = None
         self._commit = self._failed = -1

@@ -46,7 +46,8 @@ class KeptWeights:
     """
 
     def __init__(self, spec: ParticipantSpec) -> None:
-        self._spec, self._shapes = spec, stage_shapes(spec.model, spec.stage)
+        self._spec = spec
+        self._shapes = stage_shapes(spec.model, spec.stage)
         self._folder = states_folder(spec) / "frozen"
         model = spec.model.pretrained_hash + quantized_type(spec.model)
         self._wanted = average_digest((model.encode(), repr(self._shapes).encode()))[:16]

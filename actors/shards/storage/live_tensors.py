@@ -24,7 +24,9 @@ class LiveTensors:
     """
 
     def __init__(self, live: Iterator[tuple[Any, Any]], lock: threading.Lock, nbytes: int = 0) -> None:
-        self._live, self._lock, self._unread = live, threading.Condition(lock), nbytes
+        self._live = live
+        self._lock = threading.Condition(lock)
+        self._unread = nbytes
         self._copies: deque[tuple[Any, Any]] | None = None
 
     def __iter__(self) -> LiveTensors:

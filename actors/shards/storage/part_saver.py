@@ -70,7 +70,9 @@ class PartSaver:
         self, engine: Any, lock: threading.Lock, seal: SealTerms | None = None, meter: UploadMeter | None = None
     ) -> None:
         self._meter = meter
-        self._engine, self._lock, self._seal = checkpoint_state(engine), lock, seal
+        self._engine = checkpoint_state(engine)
+        self._lock = lock
+        self._seal = seal
         self._tensors: dict[Key, LiveTensors] = {}
         """Parts that are being written."""
         self._results: dict[Key, bytes | CheckpointError] = {}
@@ -87,7 +89,8 @@ class PartSaver:
                 self._finish(key, old, CheckpointError("the next checkpoint is due"))
         inventory = self._engine.state_inventory()
         names = {piece.name for piece in part_of(inventory, part, parts)}
-        key, tensors = (timeline, commit, part), LiveTensors(self._engine.named_state(names), self._lock)
+        key = (timeline, commit, part)
+        tensors = LiveTensors(self._engine.named_state(names), self._lock)
         self._tensors[key] = tensors
         if copy:
             tensors.detach()
@@ -152,7 +155,8 @@ def finalize_parts(
     url, timeline, commit = place
     parts = [PartReceipt.from_json(json.loads(one)) for one in receipts]
     inventory = checkpoint_state(engine).state_inventory()
-    store, id = Store.open(url, PATIENT), CheckpointId(timeline, commit)
+    store = Store.open(url, PATIENT)
+    id = CheckpointId(timeline, commit)
     return encode(finalize_stage(store, id, stage, parts, inventory, seal))
 
 
@@ -175,7 +179,8 @@ def load_checkpoint(
 
     def tensors() -> Iterator[tuple[Any, Any]]:
         """Fail inside the iterator, where the engine passes an error on to the other ranks."""
-        store, id = Store.open(url), CheckpointId(timeline, commit)
+        store = Store.open(url)
+        id = CheckpointId(timeline, commit)
         if problems := inspect(store, id).problems:
             raise CheckpointError(problems[0])
         manifest = load_named_manifest(store, id, named) if named else load_manifest(store, id)
@@ -209,7 +214,8 @@ def _with_empty_averages(reader: Reader, inventory: Iterable[SliceLike]) -> Iter
 
     Averages that only this run's optimizer has are zero, as at the beginning of a training.
     """
-    slices, saved = [TensorSlice.of(one) for one in inventory], reader.names()
+    slices = [TensorSlice.of(one) for one in inventory]
+    saved = reader.names()
     missing = {one.name for one in slices if one.name.startswith(OPTIMIZER_STATE)} - saved
     with contextlib.closing(reader.read([one for one in slices if one.name not in missing])) as read:
         for one in slices:

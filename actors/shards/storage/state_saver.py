@@ -49,7 +49,10 @@ class StateSaver:
     """
 
     def __init__(self, spec: ParticipantSpec, engine: Any, lock: threading.Lock, rank: int) -> None:
-        self._spec, self._engine, self._lock, self._rank = spec, engine, lock, rank
+        self._spec = spec
+        self._engine = engine
+        self._lock = lock
+        self._rank = rank
         self._tensors: dict[ExportState | SaveSnapshot, LiveTensors] = {}
         """Of the files that are being written."""
 

@@ -85,11 +85,14 @@ class AllReduce:
         signed: bool = False,
         grid: Grid | None = None,
     ) -> None:
-        self._group, self._grid, self._place = tuple(group), grid, group.index(me)
+        self._group = tuple(group)
+        self._grid = grid
+        self._place = group.index(me)
         self._me = me
         self._values = values
         self._format = format_ or ExactFormat(len(values), len(self._group))
-        self._key, self._weights = (key, self._place), weights
+        self._key = (key, self._place)
+        self._weights = weights
         self._swaps = self._format.rounds and len(self._group) == 2 and not signed
         self.chunks = self._format.count
         """Number of chunks."""
@@ -125,7 +128,8 @@ class AllReduce:
         stop = self.chunks if stop is None else min(stop, self.chunks)
         self.begun = max(self.begun, stop)
         for chunk in range(first, stop):
-            own, role = self._values[self._format.span(chunk)], self._role(chunk)
+            own = self._values[self._format.span(chunk)]
+            role = self._role(chunk)
             if self._swaps or not role.terms:
                 own = self._format.encode(chunk, own, self._key)
                 out.append(SliceOut(role.parent or self._group[1 - self._place], AllReducePhase.SCATTER, chunk, own))
@@ -196,7 +200,8 @@ class AllReduce:
 
         There, only the oldest chunks count: others may not have begun the newest, as their windows are stuck, too.
         """
-        grid, found = self._grid, dict[int, set[str]]()
+        grid = self._grid
+        found = dict[int, set[str]]()
         chunks = [chunk for chunk in range(self.begun) if chunk not in self._digests]
         for chunk in chunks:
             role = self._role(chunk)
@@ -219,11 +224,13 @@ class AllReduce:
         return owner_of(chunk, self._group, self._weights, self._grid)
 
     def _role(self, chunk: int) -> _Role:
-        group, grid = self._group, self._grid
+        group = self._group
+        grid = self._grid
         if grid is None:
             owner = self.owner(chunk)
             return _Role("", group) if self._swaps or owner == self._me else _Role(owner, ())
-        parent, children = grid.parent(self._place, chunk), grid.children(self._place, chunk)
+        parent = grid.parent(self._place, chunk)
+        children = grid.children(self._place, chunk)
         terms = tuple(group[place] for place in sorted([self._place, *children])) if children else ()
         return _Role(group[parent[1]] if parent else "", terms)
 

@@ -52,7 +52,8 @@ class ExactFormat:
     rounds = False
 
     def __init__(self, length: int, replicas: int) -> None:
-        self.length, self._size = length, chunk_size(length, replicas)
+        self.length = length
+        self._size = chunk_size(length, replicas)
         self.count = -(-length // self._size)
 
     def span(self, chunk: int) -> slice:
@@ -90,7 +91,9 @@ class RoundedFormat:
     rounds = True
 
     def __init__(self, layout: GradientLayout, bits: int, replicas: int) -> None:
-        self.length, self._bits, self._tensors = layout.length, bits, layout.tensors
+        self.length = layout.length
+        self._bits = bits
+        self._tensors = layout.tensors
         self._first_blocks = list(accumulate((rows * _blocks(width) for rows, width in layout.tensors), initial=0))
         self._first_values = list(accumulate((rows * width for rows, width in layout.tensors), initial=0))
         padded = BLOCK * self._first_blocks[-1]
@@ -165,7 +168,8 @@ class RoundedFormat:
         blocks = self._blocks_of(chunk)
         if _length(self.span(chunk)) == BLOCK * len(blocks):
             return None
-        numbers, first_blocks = np.arange(blocks.start, blocks.stop), np.array(self._first_blocks)
+        numbers = np.arange(blocks.start, blocks.stop)
+        first_blocks = np.array(self._first_blocks)
         tensors = np.searchsorted(first_blocks, numbers, side="right") - 1
         widths = np.array(self._tensors)[tensors, 1]
         left = widths - (numbers - first_blocks[tensors]) % -(-widths // BLOCK) * BLOCK

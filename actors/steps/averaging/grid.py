@@ -50,7 +50,8 @@ class Grid:
 
     def parent(self, place: int, chunk: int) -> tuple[int, int] | None:
         """Return the level on which a replica passes a chunk on, and to whom; None for the owner."""
-        owner, row = self.owner(chunk), self.sides[0]
+        owner = self.owner(chunk)
+        row = self.sides[0]
         if place >= self.cells:
             return 0, (place - self.cells) * row + owner % row
         for level, (side, stride) in enumerate(zip(self.sides, self._strides, strict=True)):
@@ -63,7 +64,8 @@ class Grid:
         parent = self.parent(place, chunk)
         found: dict[int, int] = {}
         for level in range(len(self.sides) if parent is None else parent[0]):
-            side, stride = self.sides[level], self._strides[level]
+            side = self.sides[level]
+            stride = self._strides[level]
             first = place - place // stride % side * stride
             found |= {other: level for other in range(first, first + side * stride, stride) if other != place}
             if level == 0 and (left_over := self.cells + place // side) < self.replicas:

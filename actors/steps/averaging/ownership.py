@@ -27,7 +27,8 @@ def owned_shares(rates: Sequence[float]) -> tuple[float, ...]:
     Args:
         rates: of the replicas' uplinks, above 0, in any unit.
     """
-    replicas, owners = len(rates), sorted(rates)
+    replicas = len(rates)
+    owners = sorted(rates)
     if replicas < 3:  # two replicas send their vector once, whatever they own
         return (1 / replicas,) * replicas
     # All owners finish together. A replica that needs longer for its own values alone owns nothing.
@@ -40,7 +41,8 @@ def weights_for(rates: Sequence[float]) -> tuple[int, ...]:
     """Return the weights for a leader's order; none if equal shares are about as good."""
     if len(rates) < 3:
         return ()
-    shares, replicas = owned_shares(rates), len(rates)
+    shares = owned_shares(rates)
+    replicas = len(rates)
     time = max(sent_vectors(share, replicas) / rate for share, rate in zip(shares, rates, strict=True))
     if time >= WORTHWHILE * sent_vectors(1 / replicas, replicas) / min(rates):
         return ()

@@ -67,7 +67,9 @@ class PartSizes:
     """
 
     def __init__(self, context: StepContext, accuse: Callable[[str], None], dispute: Callable[[str], None]) -> None:
-        self._context, self._accuse, self._dispute = context, accuse, dispute
+        self._context = context
+        self._accuse = accuse
+        self._dispute = dispute
         self._history: deque[PartSize] = deque(maxlen=HISTORY)
         self._measured_until = -1
         self._group: tuple[str, ...] = ()
@@ -76,7 +78,8 @@ class PartSizes:
         """Of the group's microbatches, if the leader's order has all."""
         self._steps: dict[str, int] = {}
         """In how many steps each of these replicas has worked."""
-        self._total, self._length = 0, 1
+        self._total = 0
+        self._length = 1
         self._parts: dict[str, PartSize] = {}
         """Of the round under way, the own one included."""
         self._measured: dict[tuple[str, bool], float] = defaultdict(float)
@@ -102,12 +105,15 @@ class PartSizes:
         """The own part is exported, for a round with `total` microbatches. `work` may leave other replicas out."""
         me = self._context.me.peer_id
         counts = {peer: len(work[peer]) for peer in group if peer in work}
-        self._counts, self._total = counts if sum(counts.values()) == total else {}, total
+        self._counts = counts if sum(counts.values()) == total else {}
+        self._total = total
         self._steps = {peer: steps_of(work[peer], self._context.setup.num_microbatches) for peer in self._counts}
         self._length = own.length
         self._group_sizes.add(len(group))
         self._on_grid = on_grid
-        self._group, self._parts, self._declared[me] = group, {me: own}, own
+        self._group = group
+        self._parts = {me: own}
+        self._declared[me] = own
         self._measured.clear()
         self._chunks.clear()
 
@@ -208,7 +214,8 @@ class PartSizes:
     def _stands_out(self, peer: str) -> bool:
         part = self._parts[peer]
         others = [one for other, one in self._parts.items() if other != peer and one.count]
-        known, repeated = [*others, *self._history], [norm for other, norm in self._refused.items() if other != peer]
+        known = [*others, *self._history]
+        repeated = [norm for other, norm in self._refused.items() if other != peer]
         if not known or self._is_repeated:
             return False
         largest = max(largest_like(one, part.count, part.steps, part.length) for one in known)
@@ -220,7 +227,8 @@ class PartSizes:
 
     def _exceeding(self, norm: float) -> tuple[str, ...] | None:
         """An average is at most as large as its parts together. If it is larger, measure the slices to see why."""
-        context, parts = self._context, self._parts.values()
+        context = self._context
+        parts = self._parts.values()
         unknown = self._total - sum(one.count for one in parts) if len(parts) < len(self._group) else 0
         allowed = max(
             (largest_like(one, max(0, unknown), self._length, self._length) for one in parts if one.count),

@@ -126,7 +126,9 @@ class ReplicaRound(Part):
         self._context.timeouts.cancel(("export",))
         self._context.timeouts.cancel(("reduce",))
         self._context.timeouts.cancel(("reduce_later",))
-        self.order, self._reduce, self._kept = None, None, False
+        self.order = None
+        self._reduce = None
+        self._kept = False
         self._early.clear()
         self._sums.clear()
 
@@ -160,7 +162,8 @@ class ReplicaRound(Part):
 
     def exported(self, values: Float32 | KeptGradient, squares: float = 0.0) -> None:
         """The gradient is here: send its slices. `squares`: see `GradientExported`."""
-        context, order = self._context, self.order
+        context = self._context
+        order = self.order
         assert order is not None
         context.timeouts.done(context.now, ("export",))
         if isinstance(values, KeptGradient):  # its values are not hashed: the digest only tells it from others
@@ -191,7 +194,8 @@ class ReplicaRound(Part):
         text = f"step {context.step}: averaging of stage {context.me.stage} got stuck at {context.me.name}"
         context.timeouts.start(context.now, ("reduce",), "reduce", text)
         self._slices, self._exported_at, self._reported_at = 0, context.now, context.now
-        waiting, self._reorder_buffer = self._reorder_buffer, []
+        waiting = self._reorder_buffer
+        self._reorder_buffer = []
         for one in waiting:
             if _order(one[1]) == (order.slot, order.ballot, order.number):
                 self._early.append(one)
@@ -206,7 +210,8 @@ class ReplicaRound(Part):
 
     def _sum_more(self) -> None:
         """Begin with some chunks, and add some slices that came early. The rest follows in a later event."""
-        reduce, context = self._reduce, self._context
+        reduce = self._reduce
+        context = self._context
         assert reduce is not None
         at_once = MAX_AT_ONCE if context.setup.averaging.bits > 8 else MAX_ROUNDED_AT_ONCE
         self._send(reduce.start(reduce.begun, reduce.begun + min(at_once, reduce.may_begin)))
@@ -228,17 +233,20 @@ class ReplicaRound(Part):
 
     def reports_progress(self) -> bool:
         """Whether it is time to tell the leader that a long round advances; then the next time begins."""
-        context, reduce = self._context, self._reduce
+        context = self._context
+        reduce = self._reduce
         if reduce is None or reduce.complete or context.now < self._reported_at + context.setup.min_timeout_s:
             return False
         self._reported_at = context.now
-        is_long, length = reduce.chunks > len(context.view.replicas(context.me.stage)), len(reduce.average)
+        is_long = reduce.chunks > len(context.view.replicas(context.me.stage))
+        length = len(reduce.average)
         arrived = length / largest_chunk(length) * min(self._slices / max(1, reduce.chunks), 2)
         return is_long and context.now - self._exported_at <= MAX_SLICE_S * arrived
 
     def _take(self, peer: str, message: GradientSlice, array: Any) -> None:
         """Add a slice; keep it if its round has not begun here."""
-        order, theirs = self.order, _order(message)
+        order = self.order
+        theirs = _order(message)
         ours = (order.slot, order.ballot, order.number) if order is not None else (0, 0, 0)
         if theirs < ours or message.step_id < self._context.step_id:
             self._context.ignore("a slice of an earlier round")
@@ -275,7 +283,8 @@ class ReplicaRound(Part):
 
     def _refuses(self, culprits: tuple[str, ...] | None) -> bool:
         """End the round unless `culprits` is None, and tell the leader; return whether it has ended."""
-        context, order = self._context, self.order
+        context = self._context
+        order = self.order
         if culprits is not None and order is not None:
             context.send(context.leader.peer_id, AveragingStalled(order.slot, order.ballot, order.number, culprits))
             self.stop()
@@ -283,12 +292,14 @@ class ReplicaRound(Part):
 
     @property
     def _signs(self) -> bool:
-        order, reduce = self.order, self._reduce
+        order = self.order
+        reduce = self._reduce
         return order is not None and order.signed and reduce is not None and reduce.chunks <= MAX_SIGNED_CHUNKS
 
     def _check_sum(self, reduce: AllReduce, peer: str, message: GradientSlice) -> None:
         """If a slice has brought a sum, keep its signature. Without a valid one, the round is of no use."""
-        found, signed = reduce.result(message.chunk), message.signed
+        found = reduce.result(message.chunk)
+        signed = message.signed
         if found is None or reduce.spoilt_by:
             return
         if (
@@ -323,14 +334,16 @@ class ReplicaRound(Part):
     def stalled(self) -> AveragingStalled | None:
         """Return the replicas whose slices are missing, and wait again; None if the round is complete, or there is
         none."""
-        order, reduce = self.order, self._reduce
+        order = self.order
+        reduce = self._reduce
         if order is None or reduce is None or reduce.complete:
             return None
         self._context.timeouts.start(self._context.now, ("reduce",), "reduce", f"step {order.step}: averaging is stuck")
         return AveragingStalled(order.slot, order.ballot, order.number, tuple(reduce.missing()))
 
     def _send(self, slices: list[SliceOut]) -> None:
-        context, order = self._context, self.order
+        context = self._context
+        order = self.order
         assert order is not None and self._reduce is not None
         for out in slices:
             if not context.setup.admits(out.to, context.me.stage):  # all updates together are the trained weights
@@ -346,7 +359,8 @@ class ReplicaRound(Part):
             context.send(out.to, message, (out.values,))
 
     def _complete(self) -> None:
-        reduce, order = self._reduce, self.order
+        reduce = self._reduce
+        order = self.order
         if reduce is not None and reduce.spoilt_by:
             self.overdue("reduce", "")
             self.stop()
@@ -357,7 +371,8 @@ class ReplicaRound(Part):
             if self._refuses(self._judged[0].refused(reduce.sum_of_squares)):
                 return
             self._judged[0].accept(reduce.digest, reduce.sum_of_squares)
-        digest, replicas = reduce.digest, len(order.groups[self._context.me.stage])
+        digest = reduce.digest
+        replicas = len(order.groups[self._context.me.stage])
         sums = tuple(self._sums[chunk] for chunk in sorted(self._sums))
         found = (digest, reduce.sum_of_squares, reduce.average, reduce.hashes)
         self._remember(CompletedAverage(order.step, *found, replicas, sums, codes=reduce.codes))

@@ -69,7 +69,8 @@ def decode(data: Bytes, bits: int, out_BM: Float32) -> None:
         return
     with np.errstate(all="ignore"):  # the caller finds what is not finite
         for blocks, signs_MB, scales, codes in _groups(data, len(out_BM), bits):
-            y_MB, levels = np.empty(signs_MB.shape, np.float32), _levels_of_bytes(bits)
+            y_MB = np.empty(signs_MB.shape, np.float32)
+            levels = _levels_of_bytes(bits)
             for part, rows in zip(codes.reshape(PARTS, -1), y_MB.reshape(PARTS, -1), strict=True):
                 levels.take(part, mode="wrap", out=rows.view(levels.dtype))
             _rotate(y_MB)
@@ -84,7 +85,8 @@ def _round(y_MB: Float32, bits: int, codes: Bytes) -> Float32:
     """Write the codes of rotated blocks. Return the factors with which their levels have no bias."""
     code_of, level_of = _grid(bits)
     squares_B = np.einsum("mb,mb->b", y_MB, y_MB)
-    steps_B, products_B = GRID / np.sqrt(squares_B / BLOCK), np.zeros_like(squares_B)
+    steps_B = GRID / np.sqrt(squares_B / BLOCK)
+    products_B = np.zeros_like(squares_B)
     for part, rows in zip(codes.reshape(PARTS, -1), y_MB.reshape(PARTS, -1, len(squares_B)), strict=True):
         places = (rows * steps_B + GRID * REACH).astype(np.intp)
         products_B += np.einsum("mb,mb->b", rows, level_of.take(places, mode="clip"))
@@ -96,8 +98,10 @@ def _round(y_MB: Float32, bits: int, codes: Bytes) -> Float32:
 
 def _groups(data: Bytes, blocks: int, bits: int) -> Iterator[tuple[slice, Signs, Bytes, Bytes]]:
     """Yield for each group its blocks, its signs [M, B], and the parts of `data` with its scales and its codes."""
-    stream, width = blake3(data[:SEED_BYTES].tobytes()), BLOCK * bits // 8
-    scales, codes = data[SEED_BYTES:], data[SEED_BYTES + 2 * blocks :]
+    stream = blake3(data[:SEED_BYTES].tobytes())
+    width = BLOCK * bits // 8
+    scales = data[SEED_BYTES:]
+    codes = data[SEED_BYTES + 2 * blocks :]
     for first in range(0, blocks, GROUP):
         stop = min(blocks, first + GROUP)
         random = np.frombuffer(stream.digest(length=(stop - first) * BLOCK // 8, seek=first * BLOCK // 8), np.uint8)
@@ -107,9 +111,11 @@ def _groups(data: Bytes, blocks: int, bits: int) -> Iterator[tuple[slice, Signs,
 
 def _rotate(x_MB: Float32) -> None:
     """Multiply each column by the Hadamard matrix of 1 and -1. After six passes, the result is back in its place."""
-    other_MB, half = np.empty_like(x_MB), x_MB.size // 2
+    other_MB = np.empty_like(x_MB)
+    half = x_MB.size // 2
     while half >= x_MB.shape[1]:
-        pairs, results = x_MB.reshape(-1, 2, half), other_MB.reshape(-1, 2, half)
+        pairs = x_MB.reshape(-1, 2, half)
+        results = other_MB.reshape(-1, 2, half)
         np.add(pairs[:, 0], pairs[:, 1], out=results[:, 0])
         np.subtract(pairs[:, 0], pairs[:, 1], out=results[:, 1])
         x_MB, other_MB, half = other_MB, x_MB, half // 2
@@ -150,5 +156,6 @@ def _grid(bits: int) -> tuple[Bytes, Float32]:
 @cache
 def _levels_of_bytes(bits: int) -> np.ndarray[Any, Any]:
     """Return the levels of the one or two codes in each byte, as one item."""
-    levels, each = _levels(bits), np.arange(256)
+    levels = _levels(bits)
+    each = np.arange(256)
     return levels if bits == 8 else np.stack((levels[each & 15], levels[each >> 4]), -1).view(np.uint64).reshape(-1)

@@ -26,7 +26,8 @@ class Convictions(Part):
 
     def __init__(self, context: StepContext, leader: Leader, election: LeaderElection) -> None:
         super().__init__(context)
-        self._leader, self._election = leader, election
+        self._leader = leader
+        self._election = election
         self._own: set[str] = set()
         """Members against which this one has collected the evidence."""
 
@@ -39,7 +40,8 @@ class Convictions(Part):
     @on_message(Accusation)
     def accused(self, peer: str, message: Accusation) -> None:
         """Take evidence if it convicts."""
-        context, evidence = self._context, message.evidence
+        context = self._context
+        evidence = message.evidence
         if evidence.peer in context.evidence:
             return
         if not proves(context.proofs, context.decision, evidence):
@@ -51,7 +53,8 @@ class Convictions(Part):
     @on_timer("evidence")
     def press(self, timer: str = "", text: str = "") -> None:
         """Tell those who decide, again after each heartbeat, and see to it that the leader can act."""
-        context, me = self._context, self._context.me.peer_id
+        context = self._context
+        me = self._context.me.peer_id
         if not context.evidence:
             return
         context.timeouts.after(context.now, ("evidence",), context.setup.heartbeat_s, "")
@@ -81,7 +84,8 @@ class Convictions(Part):
 
     def decided(self, change: DecisionChange) -> None:
         """Report a conviction, and leave if it is this participant's."""
-        context, decision = self._context, change.decision
+        context = self._context
+        decision = change.decision
         for peer in sorted({*change.before.convicted} - {*decision.convicted}):
             context.notify(MemberPardoned(context.name(peer), peer))
         if context.pardon is not None and not is_valid(context, context.pardon):

@@ -38,7 +38,8 @@ class Disputes(Part):
     @on_message(Dispute)
     def disputed(self, sender: str, message: Dispute) -> None:
         """Nothing proves what the sender says, so the event names it."""
-        context, others = self._context, message.others[:MAX_NAMED]
+        context = self._context
+        others = message.others[:MAX_NAMED]
         if all(context.view.member(one) for one in (message.peer, *others)) and self._is_news(message.peer):
             context.disputes[message.peer] = (context.step, others)
             kind = PartDisputed if message.of_parts else RoundDisputed if message.in_round else WorkDisputed

@@ -36,7 +36,9 @@ class PartAccusations(Part):
 
     def __init__(self, context: StepContext, convictions: Convictions, disputes: Disputes) -> None:
         super().__init__(context)
-        self._convictions, self._disputes, me = convictions, disputes, context.me.peer_id
+        self._convictions = convictions
+        self._disputes = disputes
+        me = context.me.peer_id
         self.sizes = PartSizes(context, self._accuse, lambda peer: disputes.report(peer, (me,), of_parts=True))
         self._refuted: Counter[str] = Counter()
         self._findings: dict[str, dict[str, PartFinding]] = {}
@@ -47,7 +49,8 @@ class PartAccusations(Part):
 
     def decided(self, change: DecisionChange) -> None:
         """Compare the parts that were left out with what others have computed in their place."""
-        context, decision = self._context, change.decision
+        context = self._context
+        decision = change.decision
         if change.next_step:
             for peer in [peer for peer in self._refuted if peer in decision.holders and self.sizes.has_worked(peer)]:
                 del self._refuted[peer]
@@ -81,7 +84,8 @@ class PartAccusations(Part):
             self._disputes.report(peer, (self._context.me.peer_id,), of_parts=True)
 
     def _accuse(self, peer: str) -> None:
-        context, me = self._context, self._context.me
+        context = self._context
+        me = self._context.me
         finding = signed(context.proofs, PartFinding(me.peer_id, peer, me.stage, context.step_id))
         self._tell_stage(PartAccusation(finding))
 
@@ -94,7 +98,8 @@ class PartAccusations(Part):
     @on_message(PartAccusation)
     def accused(self, peer: str, message: PartAccusation) -> None:
         """Collect the findings of this stage's replicas until they suffice."""
-        context, finding = self._context, message.finding
+        context = self._context
+        finding = message.finding
         stages = {one.stage if one else -1 for one in map(context.view.member, (peer, finding.peer))}
         fits = stages == {finding.stage} == {context.me.stage} and finding.witness == peer != finding.peer
         if not (fits and is_signed(context.proofs, peer, finding)):

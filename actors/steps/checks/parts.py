@@ -22,7 +22,9 @@ def checking_parts(
     """Return the parts, and let them watch passes and averages. A run that checks nothing has none."""
     if not context.setup.consensus.check_share:
         return ()
-    records, convictions, disputes = Records(context), Convictions(context, leader, election), Disputes(context)
+    records = Records(context)
+    convictions = Convictions(context, leader, election)
+    disputes = Disputes(context)
     parts = PartAccusations(context, convictions, disputes)
     witness = Witness(context, records, convictions, disputes, parts)
     worker.watch, averaging.sizes = witness, parts.sizes

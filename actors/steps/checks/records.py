@@ -88,7 +88,10 @@ class Records(Part):
     def decided(self, change: DecisionChange) -> None:
         """Forget work that is over."""
         if change.ends_work or change.stage_changed:
-            self._open, self._done, self._nbytes, self._unread = {}, {}, 0, []
+            self._open = {}
+            self._done = {}
+            self._nbytes = 0
+            self._unread = []
 
     # What arrives, and what leaves
 
@@ -108,7 +111,8 @@ class Records(Part):
 
     def take_gradient(self, message: Backward, tensors: Tensors) -> bool:
         """Keep the gradient of what was sent; return False if its sender has not signed it."""
-        record, digest = self._open.get(message.index), tensors_digest(tensors)
+        record = self._open.get(message.index)
+        digest = tensors_digest(tensors)
         answer = self._answer(message, message.stage + 1, 1, digest)
         if record is None or answer is None or answer.inputs[0] != record.sent.digest:
             return False
@@ -121,7 +125,8 @@ class Records(Part):
     def _answer(self, message: Forward | Backward, stage: int, way: int, output: bytes) -> SignedAnswer | None:
         """Return the valid answer of the neighbour in `stage`. Its input has to be what its own neighbour has signed,
         which lies further in direction `way`: else it could sign inputs that no twin will ever get."""
-        context, route = self._context, message.route
+        context = self._context
+        route = message.route
         stages = [one for one in (stage, stage + way) if 0 <= one <= context.last_stage]
         if len(message.signed) != len(stages):
             return None
@@ -149,7 +154,8 @@ class Records(Part):
 
     def sign(self, index: int, tensors: Tensors, inner_steps: int, *, backward: bool) -> tuple[SignedAnswer, ...]:
         """Keep what leaves for a neighbour; return what travels with it."""
-        context, record = self._context, self._open[index]
+        context = self._context
+        record = self._open[index]
         left = Crossing(tensors, tensors_digest(tensors))
         inputs: tuple[bytes, ...]
         if backward:
@@ -195,9 +201,13 @@ class Records(Part):
         if record is None or record.route != order.route:
             return False
         if order.stage < context.me.stage:
-            activation, gradient, boundary = record.given, record.returned, order.stage
+            activation = record.given
+            gradient = record.returned
+            boundary = order.stage
         else:
-            activation, gradient, boundary = record.sent, record.gradient, order.stage - 1
+            activation = record.sent
+            gradient = record.gradient
+            boundary = order.stage - 1
         may_wait = order.stage > context.me.stage and len(record.waiting) < MAX_WAITING
         if not activation.digest or not (gradient.digest or may_wait):
             return False

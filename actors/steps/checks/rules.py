@@ -18,7 +18,9 @@ def order_error(
     context: StepContext, sender: str, message: CheckRequest | RecordRequest | Recorded | RecordMissing
 ) -> str:
     """Return what is wrong with a message that has a witness's order; empty if nothing is."""
-    order, me, stages = message.order, context.me.peer_id, context.setup.stages
+    order = message.order
+    me = context.me.peer_id
+    stages = context.setup.stages
     if wrong := check_error(context, sender, message):
         return wrong
     exists = (

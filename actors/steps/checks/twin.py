@@ -91,7 +91,8 @@ class Twin(Part):
 
     def _task(self, order: CheckOrder) -> _Task | None:
         """Return the open check of an order, which begins with its first message; None if it has ended."""
-        context, key = self._context, order.signature
+        context = self._context
+        key = order.signature
         if key in self._tasks or key in self._ended:
             return self._tasks.get(key)
         tasks = list(self._tasks.values())
@@ -129,7 +130,8 @@ class Twin(Part):
     @on_message(Recorded)
     def recorded(self, peer: str, message: Recorded, tensors: Tensors) -> None:
         """Take one of the four messages."""
-        task, kind = self._task(message.order), (message.boundary - message.order.stage, message.is_gradient)
+        task = self._task(message.order)
+        kind = (message.boundary - message.order.stage, message.is_gradient)
         if task is None or task.request is not None or kind in task.payloads:
             self._context.ignore("a late record")
             return
@@ -147,7 +149,8 @@ class Twin(Part):
     @on_timer("twin")
     def overdue(self, timer: str, key: bytes, text: str) -> None:
         """Check the activation alone: a member must not escape by keeping its gradient back. Later, give up."""
-        context, task = self._context, self._tasks[key]
+        context = self._context
+        task = self._tasks[key]
         if task.is_overdue:
             self._answer(task)
             return
@@ -158,7 +161,9 @@ class Twin(Part):
     # Computing
 
     def _compute_if_complete(self, task: _Task) -> None:
-        context, order, here = self._context, task.order, task.payloads.keys()
+        context = self._context
+        order = task.order
+        here = task.payloads.keys()
         is_last = order.stage == context.last_stage
         forward = not is_last and {GIVEN, SENT} <= here
         backward = order.stage > 0 and ({GIVEN, RETURNED} if is_last else {GIVEN, SENT, GRADIENT, RETURNED}) <= here
@@ -171,7 +176,8 @@ class Twin(Part):
         common = not any(one.inner_steps for one in task.answers.values())
         task.inner_steps = 0 if common else self._inner_steps()
         gradients = (task.tensors(GRADIENT), task.tensors(RETURNED)) if backward else ((), ())
-        place, given = context.place(order.index), task.payloads[GIVEN]
+        place = context.place(order.index)
+        given = task.payloads[GIVEN]
         request = Recompute(0, *place, given, task.tensors(SENT), *gradients, order.seed, common)
         self._request(
             task, replace(request, given_digest=task.answers[False].inputs[0]) if order.stage == 0 else request
@@ -179,7 +185,8 @@ class Twin(Part):
 
     def _fits(self, task: _Task, is_gradient: bool, answer: SignedAnswer) -> bool:
         """Whether the member has signed that it has made just this answer of just these inputs."""
-        order, given = task.order, task.digest(GIVEN)
+        order = task.order
+        given = task.digest(GIVEN)
         if order.stage == 0 and order.route.origin == order.twin:  # only the shards see these token ids
             given = answer.inputs[0] if answer.inputs else b""
         inputs = (given, task.digest(GRADIENT)) if is_gradient else (given,)
@@ -204,7 +211,8 @@ class Twin(Part):
             spreads = [distance(finding.own, own[answer.is_gradient]) for answer, finding in task.findings]
             self._answer(task, spreads)
             return
-        me, seed = self._context.me.peer_id, task.order.seed
+        me = self._context.me.peer_id
+        seed = task.order.seed
         for way, answer in sorted(task.answers.items()):
             claimed = event.claimed[int(way)].astype("<f4").tobytes()
             task.findings.append(
@@ -217,7 +225,8 @@ class Twin(Part):
 
     def _answer(self, task: _Task, spreads: list[float] | None = None, *, other_inputs: bool = False) -> None:
         """End a check. A result without a finite spread, as in a run that diverges, says nothing."""
-        context, order = self._context, task.order
+        context = self._context
+        order = task.order
         findings = tuple(
             (answer, signed(context.proofs, replace(finding, spread=spread)))
             for (answer, finding), spread in zip(task.findings, spreads or (), strict=False)

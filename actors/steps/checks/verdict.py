@@ -62,7 +62,8 @@ def distance(one: bytes, other: bytes, *, of_directions: bool = False) -> float:
     if not (size_a and size_b):
         return math.inf if size_a or size_b else 0.0
     if of_directions and 1 / LOCAL_FACTOR <= size_a / size_b <= LOCAL_FACTOR:
-        b, size_b = b * (size_a / size_b), size_a
+        b = b * (size_a / size_b)
+        size_b = size_a
     return math.sqrt(math.fsum((a - b) * (a - b)) / size_a / size_b)
 
 
@@ -130,13 +131,16 @@ def proves(proofs: DecisionProofs, known: Decision, evidence: Evidence, *, recor
     Only results of equal weights convict. Up to version 0.4, those of later local steps did too, so they are accepted
     in a decision that is `recorded` with the signatures of a quorum.
     """
-    peer, answer = evidence.peer, evidence.answer
+    peer = evidence.peer
+    answer = evidence.answer
     if evidence.step_id <= known.pardoned_until(peer):
         return False
     if answer is not None:
-        accusers, stages = [one.twin for one in evidence.twins], {answer.stage}
+        accusers = [one.twin for one in evidence.twins]
+        stages = {answer.stage}
     else:
-        accusers, stages = [one.witness for one in evidence.parts], {one.stage for one in evidence.parts}
+        accusers = [one.witness for one in evidence.parts]
+        stages = {one.stage for one in evidence.parts}
     if not len({*accusers} - {peer}) == len(evidence.twins) + len(evidence.parts) == accusers_needed(known):
         return False
     if len(stages) > 1 or any(

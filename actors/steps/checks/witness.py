@@ -79,9 +79,15 @@ class Witness(Part, PassWatch):
         parts: PartAccusations,
     ) -> None:
         super().__init__(context)
-        self._records, self._convictions, self._disputes, self._parts = records, convictions, disputes, parts
-        self._activations, self._gradients, self._losses = Sizes(), Sizes(), Losses()
-        self._turns, self._repeats = Turns(), Repeats()
+        self._records = records
+        self._convictions = convictions
+        self._disputes = disputes
+        self._parts = parts
+        self._activations = Sizes()
+        self._gradients = Sizes()
+        self._losses = Losses()
+        self._turns = Turns()
+        self._repeats = Repeats()
         self._checks: dict[bytes, _Check] = {}
         """Open ones, by their seed."""
         self._watched: dict[str, int] = {}
@@ -98,7 +104,8 @@ class Witness(Part, PassWatch):
 
     def decided(self, change: DecisionChange) -> None:
         """End the checks of work that is over, and watch newcomers."""
-        context, view = self._context, self._context.view
+        context = self._context
+        view = self._context.view
         self._drop_held()
         if change.ends_work or change.stage_changed:
             for seed in self._checks:
@@ -150,12 +157,14 @@ class Witness(Part, PassWatch):
         """Sign a result. After a microbatch's last pass here, choose whether its neighbours are checked."""
         if message.purpose is not Purpose.TRAIN:
             return ()
-        record, kind = self._records.under_way(message.index), event.job.kind
+        record = self._records.under_way(message.index)
+        kind = event.job.kind
         if kind is not JobKind.BACKWARD:
             record.size, record.turn = event.size, event.turn
         answers = self._records.sign(message.index, event.tensors, inner_steps, backward=kind is not JobKind.FORWARD)
         if kind is not JobKind.FORWARD:
-            stage, last = message.stage, self._context.last_stage
+            stage = message.stage
+            last = self._context.last_stage
             if stage > 0:
                 seen = [(self._activations, record.size), (self._turns, record.turn), (self._losses, loss)]
                 self._choose(message.index, record, stage - 1, seen, at_random=True)
@@ -173,7 +182,8 @@ class Witness(Part, PassWatch):
     def _choose(
         self, index: int, record: Record, stage: int, seen: list[tuple[Sizes, float]], *, at_random: bool
     ) -> None:
-        context, route = self._context, record.route
+        context = self._context
+        route = record.route
         unusual = []
         for history, value in seen:
             if value < 0:  # not measured
@@ -183,7 +193,8 @@ class Witness(Part, PassWatch):
             else:
                 history.add(value)
         drawn = hashlib.blake2b(repr((context.step_id, index, route.plan, stage)).encode(), key=self._secret).digest()
-        chance, seed = int.from_bytes(drawn[:6]) / 2**48, drawn[-SEED_BYTES:]
+        chance = int.from_bytes(drawn[:6]) / 2**48
+        seed = drawn[-SEED_BYTES:]
         chosen = at_random and chance < self._share(route.replicas[stage], index)
         result = record.given if stage < context.me.stage else record.gradient
         has_common_weights = result.answer is not None and not result.answer.inner_steps
@@ -199,7 +210,8 @@ class Witness(Part, PassWatch):
 
     def _share(self, peer: str, index: int) -> float:
         """Return the probability with which a pass is checked."""
-        context, setup = self._context, self._context.setup
+        context = self._context
+        setup = self._context.setup
         share = setup.consensus.check_share
         if context.is_local(context.step) and share < MAX_FIRST_SHARE:
             length = setup.rounds.length(context.step)
@@ -212,7 +224,8 @@ class Witness(Part, PassWatch):
 
     def _ask(self, check: _Check) -> None:
         """Ask the next twin; without one, the check ends."""
-        context, peers = self._context, self._context.peers
+        context = self._context
+        peers = self._context.peers
         left_out = {check.route.replicas[check.stage], *check.asked}
         able = [one.peer_id for one in context.view.replicas(check.stage) if one.peer_id in peers.reachable]
 
@@ -239,7 +252,8 @@ class Witness(Part, PassWatch):
     @on_message(CheckResult)
     def result(self, peer: str, message: CheckResult) -> None:
         """A twin agrees, which ends the check; or it does not, and another one decides."""
-        context, check = self._context, self._checks.get(message.seed)
+        context = self._context
+        check = self._checks.get(message.seed)
         if check is None or check.asked[-1] != peer:
             context.ignore("a late result of a check")
             return
@@ -273,7 +287,8 @@ class Witness(Part, PassWatch):
 
     def _compare_local(self, check: _Check, findings: list[tuple[SignedAnswer, TwinFinding]]) -> None:
         """End a check with unequal weights. A difference proves nothing, so it only leads to further checks."""
-        context, checked = self._context, check.route.replicas[check.stage]
+        context = self._context
+        checked = check.route.replicas[check.stage]
         differing = [finding for answer, finding in findings if differs(answer, finding)]
         if differing:
             self._doubted[checked] = context.step + context.setup.rounds.length(context.step) + 1
@@ -296,7 +311,8 @@ class Witness(Part, PassWatch):
 
     def _end(self, check: _Check, *, is_disputed: bool) -> None:
         """End a check without a conviction."""
-        context, checked = self._context, check.route.replicas[check.stage]
+        context = self._context
+        checked = check.route.replicas[check.stage]
         if is_disputed:
             self._parts.inputs_disputed()
             if len(context.view.replicas(check.stage)) > accusers_needed(context.decision):  # the next may convict

@@ -132,7 +132,8 @@ def add_profiles(profiles: Iterable[StepProfile]) -> StepProfile:
     """Return the profile of several steps of one participant together."""
     sums: dict[str, float] = dict.fromkeys(SUMMED, 0.0)
     arriving: dict[str, float] = {}
-    peak_flops, peak_memory = 0.0, 0
+    peak_flops = 0.0
+    peak_memory = 0
     for profile in profiles:
         for name in SUMMED:
             sums[name] += getattr(profile, name)

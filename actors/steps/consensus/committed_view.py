@@ -92,7 +92,9 @@ class CommittedView:
 
     def follow(self, before: CommittedView, gone: Sequence[Voter], come: Sequence[Voter]) -> None:
         """Get what is computed from all members by changing that of an earlier view, which differs by these."""
-        by_id, by_stage, listed = before._by_id.copy(), before._by_stage.copy(), before._canonical.copy()
+        by_id = before._by_id.copy()
+        by_stage = before._by_stage.copy()
+        listed = before._canonical.copy()
         for member in reversed(gone):
             del by_id[member.peer_id], listed[_place(before.members, member.peer_id)]
             replicas = by_stage[member.stage]
@@ -112,7 +114,8 @@ class CommittedView:
         if not self.committee:
             return self.members
         seated = [self._by_id[peer] for peer in self.committee if peer in self._by_id]
-        left, needed = sum(voter.peer_id not in self.removed for voter in seated), 3 * self.liars + 1
+        left = sum(voter.peer_id not in self.removed for voter in seated)
+        needed = 3 * self.liars + 1
         if not self.removed or left >= needed:
             return tuple(seated)
         return tuple(sorted(seated + self._substitutes()[: max(needed, FEWEST_VOTERS) - left]))
@@ -122,8 +125,10 @@ class CommittedView:
 
         A further removal moves nobody back, so a substitute that has voted stays one.
         """
-        out, before = self.removed.union(self.committee), Counter[str]()
-        ranked, groups = [], self.groups()
+        out = self.removed.union(self.committee)
+        before = Counter[str]()
+        ranked = []
+        groups = self.groups()
         for member in sorted((one for one in self.members if one.peer_id not in out), key=lambda one: one.since):
             group = groups.get(member.peer_id, member.peer_id)
             ranked.append((before[group], member.since, member))

@@ -59,15 +59,20 @@ def choose_committee(
     group_of = {member.peer_id: groups.get(member.peer_id, member.peer_id) for member in members}
     sizes = Counter(group_of.values())
     invited = sizes.keys() - {group for peer, group in group_of.items() if peer in guests}
-    count, limit, unlimited = most, most, set[str]()
+    count = most
+    limit = most
+    unlimited = set[str]()
     for option in _limits(most, liars, invited):
         if sum(keys if group in option[2] else min(keys, option[1]) for group, keys in sizes.items()) >= option[0]:
             count, limit, unlimited = option
             break
     else:  # some group decides alone whatever is chosen: the seats are shared evenly
-        limit, unlimited = 1, set(sizes)
+        limit = 1
+        unlimited = set(sizes)
 
-    by_group, by_stage, left = Counter[str](), Counter[int](), list(members)
+    by_group = Counter[str]()
+    by_stage = Counter[int]()
+    left = list(members)
 
     def rank(member: Voter) -> tuple[int, bool, int, int, int, str]:
         peer = member.peer_id

@@ -243,11 +243,16 @@ class Decision:
         """What all members get, and voters sign. It grows by two bits for each member."""
         if self.thin is not None:
             return replace(self, thin=replace(self.thin, change=None, details=b""))
-        short, holders, held = self.without_details(), self.holders, b""
+        short = self.without_details()
+        holders = self.holders
+        held = b""
         if all(map(lt, holders, holders[1:])):  # else bits would not restore their order
-            peers, holding = self.roster.each("members", "peer_id"), set(holders)
-            held, holders = to_marks([peer in holding for peer in peers]), tuple(sorted(holding.difference(peers)))
-        record, reading = short.record, set(short.record.sources if short.record is not None else ())
+            peers = self.roster.each("members", "peer_id")
+            holding = set(holders)
+            held = to_marks([peer in holding for peer in peers])
+            holders = tuple(sorted(holding.difference(peers)))
+        record = short.record
+        reading = set(short.record.sources if short.record is not None else ())
         sources = to_marks([member.name in reading for member in self.members]) if reading else b""
         thin = Thin(self.roster.digest, self.roster.nbytes, held, sources)
         return replace(
@@ -257,7 +262,9 @@ class Decision:
     def with_roster(self, roster: Roster) -> Decision:
         """Return the decision of which this is the head, without its details."""
         assert self.thin is not None
-        values, holders, record = roster.values, self.holders, self.record
+        values = roster.values
+        holders = self.holders
+        record = self.record
         if self.thin.holders:
             held = compress(roster.each("members", "peer_id"), from_marks(self.thin.holders))
             holders = tuple(sorted((*held, *holders)) if holders else held)

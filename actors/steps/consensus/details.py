@@ -47,7 +47,8 @@ class DetailsReader:
     """Reads the `packed` details of one message, which inflate to no more than a message may have."""
 
     def __init__(self) -> None:
-        self._bytes_left, self._entries = MAX_BYTES, Budget()
+        self._bytes_left = MAX_BYTES
+        self._entries = Budget()
 
     def read(self, packed: bytes) -> Details:
         """Return the details. Raises DetailsError."""

@@ -25,7 +25,8 @@ def holdings_of(decision: Decision, model: LayerShares) -> Holdings:
 
 def layers_held(decision: Decision, model: LayerShares, *holders: str) -> frozenset[int]:
     """Return what `holdings_of` has for these keys and groups, without the work for all others."""
-    by_key, by_group = decision.assignments, decision.stages_by_group
+    by_key = decision.assignments
+    by_group = decision.stages_by_group
     stages = {stage for holder in holders for stage in (*by_key.get(holder, ()), *by_group.get(holder, ()))}
     return model.layers(stages) | decision.holdings_before.of(*holders)
 
@@ -48,7 +49,8 @@ def refusal(decision: Decision, model: LayerShares, known: Holdings, peer: str, 
         peer: who wants the layers.
         layers: that it wants.
     """
-    wanted, group = frozenset(layers), group_of(decision, peer)
+    wanted = frozenset(layers)
+    group = group_of(decision, peer)
     if decision.is_barred(peer):
         return "the run has removed this participant, as it has lied or cheated"
     if not wanted <= model.layers(decision.assignments.get(peer, ())[-1:]):

@@ -53,7 +53,8 @@ class PaxosInstance:
     """
 
     def __init__(self, me: str, generation: int, decision: Decision) -> None:
-        self._me, self._generation = me, generation
+        self._me = me
+        self._generation = generation
         self.decision = decision
         self.view = decision.view
         self.unsaved = False
@@ -201,7 +202,8 @@ class PaxosInstance:
 
     def _endorse(self, message: Accept) -> Endorsed | None:
         """Endorse a proposal, unless this acceptor is bound to another one."""
-        accepted, digest = self._accepted, message.decision.digest
+        accepted = self._accepted
+        digest = message.decision.digest
         if self._endorsed[0] == message.ballot and self._endorsed[1] != digest:
             return None
         if accepted is not None and accepted.decision.digest != digest:

@@ -97,7 +97,9 @@ class DecisionProofs:
     def __init__(
         self, run_id: str, signatures: Signatures, owner_signed: Callable[[RemoveVoters], bool], config_hash: str = ""
     ) -> None:
-        self._run, self._signatures, self.owner_signed = f"{run_id}\n{config_hash}", signatures, owner_signed
+        self._run = f"{run_id}\n{config_hash}"
+        self._signatures = signatures
+        self.owner_signed = owner_signed
         self.newest = Proof()
         """Of the newest decision that is known."""
         self.view_changes: tuple[ProvenDecision, ...] = ()
@@ -163,7 +165,8 @@ class DecisionProofs:
 
         In slot 1 a process may have forgotten what an earlier one has proposed.
         """
-        one, other = proof.first, proof.second
+        one = proof.first
+        other = proof.second
         same = (one.slot, one.ballot) == (other.slot, other.ballot) and one.slot > 1 and one.digest != other.digest
         return same and self.has_proposed(leader, one) and self.has_proposed(leader, other)
 

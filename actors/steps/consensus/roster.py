@@ -58,7 +58,8 @@ class _Entries:
     """Encodes the entries of a field: the items of a tuple in their order, or those of a dictionary, sorted."""
 
     def __init__(self, annotation: Any) -> None:
-        self.is_dict, args = get_origin(annotation) is dict, get_args(annotation)
+        self.is_dict = get_origin(annotation) is dict
+        args = get_args(annotation)
         self._converter = converter_for(tuple[args[0], args[1]] if self.is_dict else args[0])  # type: ignore[valid-type]
 
     def of(self, value: Any) -> tuple[bytes, ...]:
@@ -80,17 +81,22 @@ class _Column:
     """One field of a roster."""
 
     def __init__(self, name: str, form: _Entries, value: Any, entries: tuple[bytes, ...]) -> None:
-        self.name, self.form, self.value, self.entries = name, form, value, entries
+        self.name = name
+        self.form = form
+        self.value = value
+        self.entries = entries
         self.attributes: dict[str, tuple[Any, ...]] = {}
         data = self.data()
-        self.nbytes, self.digest = len(data), blake3(data).digest() if data else b""
+        self.nbytes = len(data)
+        self.digest = blake3(data).digest() if data else b""
 
     def data(self) -> bytes:
         """An empty field is left out, so that a later release can add fields."""
         return msgpack.packb((self.name, len(self.entries))) + b"".join(self.entries) if self.entries else b""
 
     def edit_from(self, before: _Column) -> Edit:
-        old, new = set(before.entries), set(self.entries)
+        old = set(before.entries)
+        new = set(self.entries)
         stay = [entry for entry in before.entries if entry in new]
         if stay != [entry for entry in self.entries if entry in old]:  # their order has changed
             old = new = set()
@@ -98,7 +104,8 @@ class _Column:
         return Edit(dropped, {place: entry for place, entry in enumerate(self.entries) if entry not in old})
 
     def edited(self, edit: Edit) -> _Column:
-        form, entries = self.form, list(self.entries)
+        form = self.form
+        entries = list(self.entries)
         value: Any = dict(self.value) if form.is_dict else list(self.value)
         if min((*edit.dropped, *edit.added), default=0) < 0:
             raise ValueError("a place is negative")
@@ -186,7 +193,8 @@ class Roster:
 
     def exchanged(self, base: Roster, name: str) -> tuple[list[Any], list[Any]]:
         """Return the items of a tuple that only another roster has, and those that only this one has."""
-        old, new = base._columns[name], self._columns[name]
+        old = base._columns[name]
+        new = self._columns[name]
         if old.digest == new.digest:
             return [], []
         edit = self.change_from(base).edits[name]
@@ -213,7 +221,8 @@ class Roster:
 
     def read(self, data: bytes) -> Roster:
         """Return the roster that has returned this `data`. Called on the empty one. Raises RosterError."""
-        edits, unpacker = {}, msgpack.Unpacker(max_buffer_size=max(1, len(data)))
+        edits = {}
+        unpacker = msgpack.Unpacker(max_buffer_size=max(1, len(data)))
         try:
             unpacker.feed(data)
             while unpacker.tell() < len(data):

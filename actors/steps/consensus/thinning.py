@@ -16,7 +16,8 @@ class RosterUnknownError(LookupError):
 
     def __init__(self, digest: bytes, nbytes: int) -> None:
         super().__init__(f"roster {digest.hex()[:16]} is not known")
-        self.digest, self.nbytes = digest, nbytes
+        self.digest = digest
+        self.nbytes = nbytes
 
 
 def thinned(decision: Decision, change: RosterChange | None = None, *, details: bool) -> Decision:

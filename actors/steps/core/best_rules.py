@@ -16,7 +16,8 @@ from checkpoint.format.best_step import MAX_LOSS, BestStep
 
 def may_become_best(context: StepContext) -> bool:
     """Whether the step under way validates the newest commit in a run that keeps its best checkpoint."""
-    setup, step = context.setup, context.step
+    setup = context.setup
+    step = context.step
     if not setup.train.tracks_best or setup.codec_steps.prepares(step):
         return False
     return is_due(setup.validate_every, setup.codec_steps.updates_before(step), planned_length(setup, step, saves=True))
@@ -39,7 +40,9 @@ def best_after(context: StepContext, loss: float | None, next_commit: int, *, is
         next_commit: the commit that the step leads to.
         is_saved: whether the run has written a checkpoint of the newest commit.
     """
-    setup, commit, best = context.setup, context.step, context.best
+    setup = context.setup
+    commit = context.step
+    best = context.best
     if loss is None or not setup.train.tracks_best:
         return best
     if abs(loss) <= MAX_LOSS and (best is None or loss < best.loss):

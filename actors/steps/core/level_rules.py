@@ -23,7 +23,8 @@ def member_levels(context: StepContext) -> dict[str, int | None]:
 
     In a hosted run, everybody who has had a stage is expected back, and may be a trustee or keep a checkpoint.
     """
-    decision, here = context.decision, context.peers.reachable
+    decision = context.decision
+    here = context.peers.reachable
     assigned = (peer for peer in decision.assignments if not decision.is_barred(peer))
     expected = (peer for peer in assigned if context.setup.members_return or peer in here or peer in context.view.peers)
     return {peer: newest_level(context, peer) if peer in here else None for peer in expected}
@@ -51,7 +52,8 @@ def next_level(context: StepContext, *, between_rounds: bool) -> tuple[int, Leve
 
 def level_error(context: StepContext, decision: Decision) -> str:
     """Return why a voter refuses the level of a proposal; empty if it does not."""
-    order, known = decision.level_order, context.decision
+    order = decision.level_order
+    known = context.decision
     if not speaks(context.setup.newest_level, decision.level):
         return f"this release does not speak level {decision.level}"
     if order is None and (context.view.number == 0 or decision.level == known.level):

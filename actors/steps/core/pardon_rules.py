@@ -26,7 +26,8 @@ def pardons_with(known: Decision, pardon: Pardon) -> tuple[Pardon, ...]:
 
 def pardons_error(context: StepContext, decision: Decision) -> str:
     """Return why a voter refuses the pardons of a proposal; empty if it does not."""
-    known, pardons = context.decision, decision.pardons
+    known = context.decision
+    pardons = decision.pardons
     if pardons == known.pardons:
         return ""
     if pardons and pardons == pardons_with(known, pardons[-1]) and is_valid(context, pardons[-1]):

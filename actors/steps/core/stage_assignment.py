@@ -43,7 +43,8 @@ def held_by(decision: Decision, peer: str) -> set[int]:
 
 def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) -> bool:
     """Whether a key and its group may each have a stage, with all that they have held in this run and before it."""
-    model, given = setup.layers, dict(decision.above_share)
+    model = setup.layers
+    given = dict(decision.above_share)
     if not allowed(setup, (*decision.assignments.get(peer, ()), stage)) or not setup.admits(peer, stage):
         return False
     return setup.stages == 1 or all(
@@ -54,7 +55,8 @@ def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) ->
 
 def without_stand_in(context: StepContext) -> tuple[int, ...]:
     """Return the stages that the loss of one machine would leave without anybody who may take them over."""
-    setup, view = context.setup, context.view
+    setup = context.setup
+    view = context.view
     return tuple(
         stage
         for stage in range(setup.stages)
@@ -68,7 +70,8 @@ def without_stand_in(context: StepContext) -> tuple[int, ...]:
 def founders_above_share(setup: StepSetup, first: Decision, founders: Log) -> tuple[tuple[str, tuple[int, ...]], ...]:
     """Return `Decision.above_share` of a run's first decision. `founders`: the stages that the owner has given."""
     groups = tuple((peer, group) for peer, group in first.groups if peer in founders)
-    founding, model = replace(first, assignments=founders, tickets={}, groups=groups), setup.layers
+    founding = replace(first, assignments=founders, tickets={}, groups=groups)
+    model = setup.layers
     stages = {**founders, **founding.stages_by_group}
     above = [holder for holder in sorted(stages) if not model.allows(layers_held(founding, model, holder))]
     return tuple((holder, tuple(sorted(stages[holder]))) for holder in above) if setup.stages > 1 else ()
@@ -112,7 +115,8 @@ def certified_ticket(context: StepContext, peer: str) -> str:
 def certificates_error(context: StepContext, decision: Decision) -> str:
     """Why a decision must not be accepted, if it puts a new participant into another group than its certificate does,
     as far as that is known here."""
-    known, peers = context.decision, context.peers
+    known = context.decision
+    peers = context.peers
     if known.view_number > 0 and len(decision.assignments) == len(known.assignments):
         return ""
     named = dict(decision.groups)
@@ -183,7 +187,8 @@ def stage_for(
         decision: with the groups and assignments that count; None for the newest one.
         chooses: whether it may choose, by a wish or by having memory for only one stage.
     """
-    setup, decision = context.setup, decision or context.decision
+    setup = context.setup
+    decision = decision or context.decision
     able = [stage for stage in range(setup.stages) if within_share(setup, decision, peer, stage)]
     able.sort(key=lambda stage: (strength.get(stage, 0.0), stage))
     before = decision.holdings_before.of(peer)

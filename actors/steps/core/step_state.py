@@ -447,7 +447,8 @@ class StepContext:
 
     def without_idle_spares(self, peers: Iterable[str]) -> list[str]:
         """Return those of the given members that should work: spares only if no other replica serves their stage."""
-        able, spares = list(peers), set(self.decision.spares)
+        able = list(peers)
+        spares = set(self.decision.spares)
         if not spares:
             return able
         stages = {peer: member.stage for peer in able if (member := self.view.member(peer)) is not None}
@@ -459,8 +460,10 @@ class StepContext:
         plan = self.plan
         if number <= plan.last_plan:
             return
-        plan.last_plan, plan.routes = number, {}
-        validations, most = self.setup.most_validations, self.most_microbatches
+        plan.last_plan = number
+        plan.routes = {}
+        validations = self.setup.most_validations
+        most = self.most_microbatches
         plan.losses = (
             table.losses[: most // self.setup.num_microbatches] if self.setup.averaging.has_local_steps else ()
         )
@@ -482,7 +485,8 @@ class StepContext:
 
     def own_routes(self) -> RouteTable:
         """Return what this participant reports of the newest plan."""
-        plan, me = self.plan, self.me.peer_id
+        plan = self.plan
+        me = self.me.peer_id
         if not self.cuts_orders:
             return self.route_table(plan.routes)
         own = {key: route for key, route in plan.routes.items() if me == route.origin or me in route.replicas}
@@ -582,7 +586,8 @@ class StepContext:
 
     def _all_participants(self) -> list[str]:
         """Return whom to tell of the end. In a large mesh, voters tell those that are no members."""
-        reachable, members = self.peers.reachable, self.view.peers
+        reachable = self.peers.reachable
+        members = self.view.peers
         if self.is_large:
             return [EVERYONE, *sorted(reachable - members if self.view.has_vote(self.me.peer_id) else ())]
         return sorted(reachable | members) if len(reachable) <= self.setup.max_links or members else []

@@ -36,7 +36,8 @@ def writers(context: StepContext, holders: Iterable[str]) -> dict[str, int]:
 
     Guests get one only in a stage that nobody else holds. All members must find the same, so only the decision counts.
     """
-    guests, members = set(context.decision.tickets.values()), map(context.view.member, sorted(holders))
+    guests = set(context.decision.tickets.values())
+    members = map(context.view.member, sorted(holders))
     stages = {member.peer_id: member.stage for member in members if member is not None}
     hosted = {stage for peer, stage in stages.items() if peer not in guests}
     return {peer: stage for peer, stage in stages.items() if peer not in guests or stage not in hosted}

@@ -99,7 +99,8 @@ class AdaptiveTimeouts:
         if wait is not None:
             wait.longest = max(wait.longest, now - wait.since)
             wait.deadline += now - wait.since
-            wait.since, wait.hinted = now, False
+            wait.since = now
+            wait.hinted = False
 
     def done(self, now: float, key: Hashable, depth: int = 1) -> None:
         """What was awaited is here: stop the timer, and learn from the time it took."""

@@ -41,10 +41,12 @@ def fewest_voters(context: StepContext) -> int:
 
 def with_voters(context: StepContext, draft: Decision) -> Decision:
     """Return a proposal with its committee, its first leader and the number of its view."""
-    committee, view = _committee(context, draft), context.view
+    committee = _committee(context, draft)
+    view = context.view
     leader = ""
     if committee and not draft.liars:  # a leader that may lie must not stay for as long as it likes
-        me, here = context.me.peer_id, context.peers.reachable
+        me = context.me.peer_id
+        here = context.peers.reachable
         leader = min(committee, key=lambda peer: (peer != me, peer not in here, not view.has_vote(peer)))
     number = view.number + (committee != view.committee or draft.members != view.members)
     return replace(draft, view_number=number, committee=committee, leader=leader)
@@ -58,7 +60,8 @@ def _committee(context: StepContext, decision: Decision) -> tuple[str, ...]:
     stay = set(decision.members) if view.number > 0 else set()
     # Removals must not matter: a proposal that was accepted before one is proposed again after it.
     seated = {peer for peer in view.committee or view.peers if view.member(peer) in stay}
-    guests, size = set(decision.tickets.values()), context.setup.committee_size
+    guests = set(decision.tickets.values())
+    size = context.setup.committee_size
     return choose_committee(decision.members, seated, decision.group_by_peer, guests, size, view.liars)
 
 

@@ -144,7 +144,8 @@ class CheckpointSaver(Part):
 
     def decided(self, change: DecisionChange) -> None:
         """A checkpoint may be due. The decision determines the writers, regardless of later changes."""
-        saved, doubts = self._context.saved, self._context.view.tolerated
+        saved = self._context.saved
+        doubts = self._context.view.tolerated
         places = (saved.newest_checkpoint, NO_CHECKPOINT if doubts else change.decision.newest_checkpoint)
         saved.newest_checkpoint = max(filter(self._context.may_exist, places), default=NO_CHECKPOINT)
         if change.rolled_back:  # its commits come again, and members must agree on whose turn it is
@@ -179,7 +180,8 @@ class CheckpointSaver(Part):
         context = self._context
         if context.setup.checkpoint_interval and (context.paxos.is_voter or not context.is_large):  # who knows all
             stages = {member.peer_id: member.stage for member in context.view.members}
-            warned, self._warned = self._warned, set(without_store(context, stages))
+            warned = self._warned
+            self._warned = set(without_store(context, stages))
             if self._warned - warned:
                 context.notify(StageWithoutStore(self._why_impossible(stages)))
         self.peers_changed()
@@ -197,7 +199,9 @@ class CheckpointSaver(Part):
         )
 
     def _plan(self, decision: Decision) -> None:
-        context, setup, commit = self._context, self._context.setup, decision.step
+        context = self._context
+        setup = self._context.setup
+        commit = decision.step
         record = decision.record
         length = len(record.local_steps.losses) if record is not None and record.local_steps is not None else 1
         due = setup.checkpoint_interval > 0 and record is not None and commit > setup.first_commit
@@ -211,7 +215,8 @@ class CheckpointSaver(Part):
     @property
     def _is_being_copied(self) -> bool:
         """Whether a checkpoint only waits for its keepers. On a slow link, each next one would never get further."""
-        context, now = self._context, self._now
+        context = self._context
+        now = self._now
         if now is None or not context.setup.checkpoint.keepers or now.place <= context.saved.failed_checkpoint:
             return False
         return len(now.stages) == context.setup.stages and context.now - now.began < self._copy_s
@@ -222,7 +227,8 @@ class CheckpointSaver(Part):
 
     def _assign(self, holders: dict[str, int], *, for_stop: bool = False) -> None:
         """These participants write the checkpoint of the step under way, unless that is impossible."""
-        context, place = self._context, self._place(self._context.step)
+        context = self._context
+        place = self._place(self._context.step)
         self._assigned = place
         if why := self._why_impossible(holders):
             context.saved.failed_checkpoint = max(context.saved.failed_checkpoint, place)
@@ -232,7 +238,8 @@ class CheckpointSaver(Part):
 
     def save_now(self) -> None:
         """Write a checkpoint of the newest commit, unless one was due anyway. All members must know the same view."""
-        context, place = self._context, self._place(self._context.step)
+        context = self._context
+        place = self._place(self._context.step)
         if not context.setup.checkpoint_interval or place == self._assigned or place <= context.saved.newest_checkpoint:
             self._advance()  # a stop does not wait for the last validation
             return
@@ -241,7 +248,8 @@ class CheckpointSaver(Part):
 
     def order(self, holders: Iterable[str]) -> bool:
         """As the leader, order a checkpoint of the newest commit unless one is under way. Return whether it exists."""
-        context, place = self._context, self._place(self._context.step)
+        context = self._context
+        place = self._place(self._context.step)
         now = next((one for one in (self._now, self._watched) if one is not None and one.place == place), None)
         if place <= context.saved.newest_checkpoint:
             return True
@@ -289,7 +297,8 @@ class CheckpointSaver(Part):
 
     def parameters_ready(self) -> None:
         """Write this participant's part, if a checkpoint of this commit is due."""
-        context, due = self._context, self._due
+        context = self._context
+        due = self._due
         if due is None or due.place[1] != context.held.commit:
             return
         self._due = None
@@ -304,7 +313,8 @@ class CheckpointSaver(Part):
             self._await("parts")
         self._write(due, due.writers.index(context.me.peer_id))
         self._take_over()
-        early, self._reorder_buffer = self._reorder_buffer, deque(maxlen=MAX_EARLY)
+        early = self._reorder_buffer
+        self._reorder_buffer = deque(maxlen=MAX_EARLY)
         for peer, message in early:
             self.receive(peer, message)
 
@@ -339,7 +349,9 @@ class CheckpointSaver(Part):
 
     def shards_lost(self) -> None:
         """The shards are gone with the commit: tell the other holders. If it returns, write the part then."""
-        context, lost, me = self._context, self._due or self._now, self._context.me.peer_id
+        context = self._context
+        lost = self._due or self._now
+        me = self._context.me.peer_id
         self._writing.clear()
         if self._now is not None:
             self._now.asked, self._now.failures = set(self._now.mine), 0
@@ -374,7 +386,8 @@ class CheckpointSaver(Part):
 
     def _write(self, now: CheckpointProgress, part: int) -> None:
         now.asked.add(part)
-        context, effect = self._context, effects.SavePart(*now.place, part, len(now.writers))
+        context = self._context
+        effect = effects.SavePart(*now.place, part, len(now.writers))
         earlier, written_at, receipt = self._written.get((now.stage, part), (None, 0.0, b""))
         if earlier == effect and context.now < written_at + REWRITE_S:
             now.mine[part] = receipt
@@ -386,7 +399,8 @@ class CheckpointSaver(Part):
 
     def _write_again(self, now: CheckpointProgress) -> None:
         """Repeat the parts that were left to others after a failure, since their stores may have failed, too."""
-        context, unwritten = self._context, now.asked - now.mine.keys()
+        context = self._context
+        unwritten = now.asked - now.mine.keys()
         holds = context.held.commit == now.place[1] and context.held.applying is None
         if holds and now.failures >= len(unwritten) and now.place > context.saved.failed_checkpoint:
             for part in sorted(unwritten - now.parts.keys()):
@@ -395,7 +409,8 @@ class CheckpointSaver(Part):
 
     def _take_over(self, *, late: bool = False) -> None:
         """The first other holder writes the parts of holders that are gone or late."""
-        context, now = self._context, self._now
+        context = self._context
+        now = self._now
         if now is None or context.held.commit != now.place[1] or context.held.applying is not None:
             return
         here = self._able(now.writers)
@@ -412,7 +427,8 @@ class CheckpointSaver(Part):
 
         Those whose store has failed count only if there are no others.
         """
-        context, now = self._context, self._now
+        context = self._context
+        now = self._now
         if now is None:
             return []
         members = (context.view.member(peer) for peer in peers if peer in context.peers.reachable)
@@ -432,12 +448,14 @@ class CheckpointSaver(Part):
 
     def _is_our_turn(self, peers: Iterable[str]) -> bool:
         """Whether it is this participant's turn: it is the first able holder, or those before it did not act."""
-        able, now = self._collectors(peers), self._now
+        able = self._collectors(peers)
+        now = self._now
         return bool(able) and now is not None and able[now.turn % len(able)] == self._context.me.peer_id
 
     def _advance(self) -> None:
         """Finalize the stage, or write the manifest, if it is this participant's turn."""
-        context, now = self._context, self._now
+        context = self._context
+        now = self._now
         if now is None:
             return
         if now.written and now.stage not in now.stages:
@@ -471,7 +489,8 @@ class CheckpointSaver(Part):
     @on_event(events.PartSaved)
     def part_saved(self, event: events.PartSaved) -> None:
         """The shards have written a part."""
-        context, now = self._context, self._now
+        context = self._context
+        now = self._now
         if effect := self._writing.pop((event.timeline, event.commit, event.part), None):
             self._written[context.me.stage, event.part] = effect, context.now, event.receipt
         if now is None or (event.timeline, event.commit) != now.place:
@@ -486,7 +505,8 @@ class CheckpointSaver(Part):
         receivers = now.writers
         if self._context.is_large:  # envelopes are repeated until they arrive
             collectors = {*self._collectors(now.writers), self._context.me.peer_id}
-            receivers, now.told[part] = sorted(collectors - now.told.get(part, set())), collectors
+            receivers = sorted(collectors - now.told.get(part, set()))
+            now.told[part] = collectors
         for peer in receivers:
             if peer in self._context.peers.reachable:
                 self._context.send(peer, PartWritten(*now.place, now.stage, part, now.mine[part]))
@@ -506,8 +526,11 @@ class CheckpointSaver(Part):
     @on_event(events.SaveFailed)
     def failed(self, event: events.SaveFailed) -> None:
         """The store or a disk does not accept it. Another holder tries, if there is one; else the checkpoint fails."""
-        context, now, place = self._context, self._now, (event.timeline, event.commit)
-        me, alone = context.me.peer_id, True
+        context = self._context
+        now = self._now
+        place = (event.timeline, event.commit)
+        me = context.me.peer_id
+        alone = True
         self._failed_at[me] = event.commit
         self._writing = {key: one for key, one in self._writing.items() if key[:2] != place}
         if now is not None and place == now.place:
@@ -530,7 +553,8 @@ class CheckpointSaver(Part):
         if isinstance(message, CheckpointAnnounced):
             self._stored(peer, message)
             return
-        now, place = self._now, (message.timeline, message.commit)
+        now = self._now
+        place = (message.timeline, message.commit)
         if now is None or place != now.place:
             if place > max(now.place if now is not None else (-1, -1), self._context.saved.newest_checkpoint):
                 self._reorder_buffer.append((peer, message))
@@ -558,7 +582,8 @@ class CheckpointSaver(Part):
 
     def _stored(self, peer: str, message: CheckpointAnnounced) -> None:
         """A checkpoint exists, or a participant cannot write its part. If voters may lie, the store is asked."""
-        context, place = self._context, (message.timeline, message.commit)
+        context = self._context
+        place = (message.timeline, message.commit)
         if message.failure and context.may_exist(place):
             self._failed_at[peer] = message.commit
             if message.alone or self._doubts_failure(peer, message.commit):
@@ -604,7 +629,8 @@ class CheckpointSaver(Part):
 
         A sealed one counts only with the manifest that a decision or a member has named.
         """
-        context, found = self._context, event.found
+        context = self._context
+        found = event.found
         if context.setup.checkpoint.is_sealed:
             is_own = context.setup.checkpoint.keepers and not context.view.tolerated  # only members add to it
             claimed = set(event.manifests if is_own else self._claimed.values())
@@ -628,7 +654,8 @@ class CheckpointSaver(Part):
 
     def is_settled(self, commit: int) -> bool:
         """Whether a commit's checkpoint exists, or has failed. Without a store, others' word is taken for it."""
-        context, place = self._context, self._place(commit)
+        context = self._context
+        place = self._place(commit)
         if place <= max(context.saved.newest_checkpoint, context.saved.failed_checkpoint):
             return True
         if context.setup.checkpoint_interval:
@@ -639,7 +666,8 @@ class CheckpointSaver(Part):
 
     def peer_up(self, peer: str) -> None:
         """It may have missed the newest checkpoint, and progress of the one under way."""
-        context, newest = self._context, self._context.saved.newest_checkpoint
+        context = self._context
+        newest = self._context.saved.newest_checkpoint
         if newest[1] >= 0:
             context.greet(peer, CheckpointAnnounced(*newest, manifest=known_manifests(context).get(newest, b"")))
         self.peers_changed()

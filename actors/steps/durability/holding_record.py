@@ -24,7 +24,8 @@ class HoldingRecord(Part):
 
     def decided(self, change: DecisionChange) -> None:
         """Write before any state is provided by this decision."""
-        before, decision = change.before, change.decision
+        before = change.before
+        decision = change.decision
         self._is_due = self._is_due or decision.assignments != before.assignments
         if decision.members != before.members or decision.assignments != before.assignments:
             self._write()

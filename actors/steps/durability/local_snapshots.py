@@ -60,7 +60,8 @@ class LocalSnapshots(Part):
     def parameters_ready(self) -> None:
         """Save a snapshot, if it is due."""
         context = self._context
-        every, commit = context.setup.snapshot_interval, context.held.commit
+        every = context.setup.snapshot_interval
+        commit = context.held.commit
         length = context.setup.rounds.length(commit)  # the same for all stages, however the round ends
         due = every > 0 and (is_due(every, commit, length) or commit == context.setup.first_commit)
         if not due or commit in (self._asked, *context.rollback_candidates):
@@ -112,7 +113,8 @@ class LocalSnapshots(Part):
     def fetch_failed(self, event: CheckpointUnusable) -> None:
         """A checkpoint cannot be loaded here. A replica that could load it may provide the state."""
         context = self._context
-        place, failure = (event.timeline, event.commit), UnusableCheckpoint(event.reason[:LONGEST], event.damaged)
+        place = (event.timeline, event.commit)
+        failure = UnusableCheckpoint(event.reason[:LONGEST], event.damaged)
         if context.saved.unusable_checkpoints.get(place) != failure:
             context.notify(CheckpointNotLoaded(context.me.name, context.me.stage, event.commit, event.reason))
         context.saved.unusable_checkpoints[place] = failure
@@ -163,5 +165,6 @@ class LocalSnapshots(Part):
 
     def shards_lost(self) -> None:
         """The shards are gone, with all that they were asked for."""
-        self._asked, self._context.held.restoring = -1, False
+        self._asked = -1
+        self._context.held.restoring = False
         self._context.timeouts.cancel(("fetch",))

@@ -21,7 +21,8 @@ class PauseSnapshots(Part):
 
     def save_now(self) -> bool:
         """Write a snapshot of the newest commit. Return whether it is on the disk, or there is nothing to save."""
-        context, commit = self._context, self._context.step
+        context = self._context
+        commit = self._context.step
         if not context.setup.trains or commit in context.rollback_candidates:
             return True
         if not context.ready:

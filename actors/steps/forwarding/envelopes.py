@@ -38,16 +38,21 @@ class SignedItems:
     """A `Spread` whose signature is known to be right."""
 
     def __init__(self, spread: Spread, hashes: HashTree) -> None:
-        self.spread, self._hashes = spread, hashes
+        self.spread = spread
+        self._hashes = hashes
         self.tags = [tag for tag, _ in spread.items]
 
     def part(self, low: bytes, high: bytes, *, passes_on: bool) -> Spread | None:
         """Return what is for the tags from `low` up to `high`; None if nothing is."""
-        whole, start, stop = self.spread, bisect_left(self.tags, low), bisect_left(self.tags, high)
+        whole = self.spread
+        start = bisect_left(self.tags, low)
+        stop = bisect_left(self.tags, high)
         if start >= stop and not whole.common:
             return None
-        first, items = whole.first + start, whole.items[start:stop]
-        proof, span = self._hashes.proof(first, first + len(items)), (low, high) if passes_on else (b"", b"")
+        first = whole.first + start
+        items = whole.items[start:stop]
+        proof = self._hashes.proof(first, first + len(items))
+        span = (low, high) if passes_on else (b"", b"")
         signed = (whole.author, whole.serial, whole.slot, whole.common, whole.count, whole.signature)
         return Spread(*signed, first, items, proof, whole.level + 1, *span)
 
@@ -64,7 +69,8 @@ class Envelopes:
     """Signs this participant's envelopes, and checks those of others."""
 
     def __init__(self, context: StepContext, signatures: Signatures) -> None:
-        self._context, self._signatures = context, signatures
+        self._context = context
+        self._signatures = signatures
         self._made = 0
         self._seen: dict[str, list[tuple[int, ...]]] = {}
         """Author -> the highest serials that have arrived, each with the place of an item, in order."""
@@ -90,7 +96,9 @@ class Envelopes:
 
     def spread(self, common: Sequence[bytes], items: Sequence[Item]) -> SignedItems:
         """Return an envelope for all members. `items` are ordered by tag."""
-        me, slot, serial = self._context.me.peer_id, self._context.decision.slot, self.serial()
+        me = self._context.me.peer_id
+        slot = self._context.decision.slot
+        serial = self.serial()
         hashes = HashTree(len(items), 0, _leaves(items))
         signature = self._signatures.sign(self._text("spread", (serial, slot, common, len(items), hashes.root)))
         spread = Spread(me, serial, slot, tuple(common), len(items), signature, 0, tuple(items), b"", 0, *EVERY_TAG)
@@ -115,7 +123,8 @@ class Envelopes:
         Items count one by one: else a copy without them could take the place of the whole.
         """
         key = (*serial, item)
-        seen, member = self._seen.setdefault(author, []), self._context.view.member(author)
+        seen = self._seen.setdefault(author, [])
+        member = self._context.view.member(author)
         place = bisect_left(seen, key)
         if seen and (seen[place : place + 1] == [key] or serial[:2] < seen[-1][:2]):
             return False

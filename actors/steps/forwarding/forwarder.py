@@ -92,13 +92,15 @@ class Forwarder(Part):
                     sends.append(told)
                 else:
                     others.append(told)
-        first, places = far[0] if far else 0, set(far)
+        first = far[0] if far else 0
+        places = set(far)
         later = (effect for place, effect in enumerate(effects) if place >= first and place not in places)
         return [*effects[:first], *others, *self._wrapped(sends), *later]
 
     def _is_far(self, send: Send) -> bool:
         """Whether a message needs an envelope."""
-        context, message = self._context, send.message
+        context = self._context
+        message = send.message
         if send.to == EVERYONE:
             return True
         assert isinstance(message, Message)
@@ -126,7 +128,8 @@ class Forwarder(Part):
         content = b""
         for send in sends:
             if send.message is not last:
-                last, content = send.message, self._encoded(send.message)
+                last = send.message
+                content = self._encoded(send.message)
             if not 0 < len(content) <= MAX_CONTENTS - 32:  # if it does not fit its schema, the link says so
                 yield from self._over_links(send)
             elif send.to == EVERYONE:
@@ -162,7 +165,8 @@ class Forwarder(Part):
 
     def _spread(self, common: Sequence[tuple[object, bytes]], single: dict[str, list[bytes]]) -> Iterator[Send]:
         """Send down the tree, as a voter. `single` keeps what cannot take that way."""
-        context, paths = self._context, self._paths
+        context = self._context
+        paths = self._paths
         for voter in self.tree.voters:
             if voter != context.me.peer_id and voter in context.peers.reachable:
                 yield from (Send(voter, message) for message, _ in common)
@@ -185,10 +189,13 @@ class Forwarder(Part):
 
     def _pass_down(self, signed: SignedItems, sender: str) -> Iterator[Send]:
         """Give each child what is for its range."""
-        spread, paths, me = signed.spread, self._paths, self._context.me.peer_id
+        spread = signed.spread
+        paths = self._paths
+        me = self._context.me.peer_id
         if spread.low >= spread.high:
             return
-        reachable, spans = self._context.peers.reachable, self.tree.spans((spread.low, spread.high), spread.level)
+        reachable = self._context.peers.reachable
+        spans = self.tree.spans((spread.low, spread.high), spread.level)
         for span in spans:
             if (part := signed.part(*span, passes_on=True)) is None:
                 continue
@@ -211,7 +218,8 @@ class Forwarder(Part):
     @on_message(Spread)
     def spread(self, peer: str, message: Spread, *, by_tree: bool = True) -> None:
         """Pass an envelope down the tree, and take what is for this member."""
-        context, me = self._context, self._context.me.peer_id
+        context = self._context
+        me = self._context.me.peer_id
         is_possible = 0 <= message.level <= MAX_LEVELS + 1 and (message.level > 0 or peer == message.author)
         signed = self._envelopes.checked(message) if is_possible and self._is_known(message.author) else None
         if signed is None:
@@ -221,7 +229,8 @@ class Forwarder(Part):
             context.out += self._pass_down(signed, peer)
             if message.level == 0:
                 self._pass_aside(signed)
-        mine, is_new = tag_of(me), partial(self._envelopes.is_new, message.author, message.serial)
+        mine = tag_of(me)
+        is_new = partial(self._envelopes.is_new, message.author, message.serial)
         contents = list(message.common if message.common and is_new() else ())
         contents += [
             one for place, (tag, one) in enumerate(message.items, message.first) if tag == mine and is_new(place)
@@ -233,7 +242,8 @@ class Forwarder(Part):
 
     def _pass_aside(self, signed: SignedItems) -> None:
         """Pass another member's envelope to those that are not below this voter."""
-        context, paths = self._context, self._paths
+        context = self._context
+        paths = self._paths
         for peer in (*self.tree.voters, *paths.members_on_detours()):
             part = signed.for_peer(peer)
             if part is None or peer == context.me.peer_id or peer not in context.peers.reachable:
@@ -244,7 +254,9 @@ class Forwarder(Part):
     @on_message(Relayed)
     def relayed(self, peer: str, message: Relayed) -> None:
         """Pass an envelope to the next participant of its path, or take it. Only its receiver checks the signature."""
-        context, path, mine = self._context, message.path, tag_of(self._context.me.peer_id)
+        context = self._context
+        path = message.path
+        mine = tag_of(self._context.me.peer_id)
         place = path.index(mine) if mine in path else -1
         follows = peer == message.author if place == 0 else place > 0 and path[place - 1] == tag_of(peer)
         if not follows or len(path) > 2 * MAX_LEVELS + 2:
@@ -271,7 +283,8 @@ class Forwarder(Part):
         return author in self._context.peers.reachable or author in self._context.view.peers
 
     def _open(self, envelope: Relayed | Spread, contents: Iterable[bytes]) -> None:
-        context, author = self._context, envelope.author
+        context = self._context
+        author = envelope.author
         if author in context.peers.gone:
             context.ignore("an envelope from a participant that has gone")
             return
@@ -304,7 +317,8 @@ class Forwarder(Part):
     @on_timer("forward")
     def review(self, timer: str, text: str) -> None:
         """Repeat what is not confirmed. If the voters are silent, ask the leader on another path."""
-        context, paths = self._context, self._paths
+        context = self._context
+        paths = self._paths
         context.out += paths.overdue()
         since = context.now - CONTACT_HEARTBEATS * context.setup.heartbeat_s
         context.peers.contacts = {peer: at for peer, at in context.peers.contacts.items() if at >= since}
@@ -318,7 +332,8 @@ class Forwarder(Part):
             self._probe(0)
 
     def _probe(self, attempt: int) -> None:
-        context, leader = self._context, self._context.leader.peer_id
+        context = self._context
+        leader = self._context.leader.peer_id
         is_below = context.is_large and context.paxos.is_admitted and context.me.peer_id not in self.tree.voters
         if is_below and leader in context.peers.reachable:
             request = self._encoded(DecisionRequest(context.decision.slot))
@@ -342,7 +357,8 @@ def _batches(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T
     for item in items:
         if (size := size_of(item)) > room:
             yield batch
-            batch, room = [], MAX_CONTENTS
+            batch = []
+            room = MAX_CONTENTS
         batch.append(item)
         room -= size
     if batch:

@@ -32,15 +32,20 @@ class HashTree:
         self.root = proof
         if not leaves:
             return
-        nodes, used = [_hash(b"\0", leaf) for leaf in leaves], 0
+        nodes = [_hash(b"\0", leaf) for leaf in leaves]
+        used = 0
         while count > 1:
             if first % 2:
-                nodes, first, used = [proof[used : used + SIZE], *nodes], first - 1, used + SIZE
+                nodes = [proof[used : used + SIZE], *nodes]
+                first = first - 1
+                used = used + SIZE
             if len(nodes) % 2 and first + len(nodes) < count:
-                nodes, used = [*nodes, proof[used : used + SIZE]], used + SIZE
+                nodes = [*nodes, proof[used : used + SIZE]]
+                used = used + SIZE
             self._levels.append((first, nodes))
             nodes = [_hash(b"\1", b"".join(nodes[at : at + 2])) for at in range(0, len(nodes), 2)]
-            first, count = first // 2, (count + 1) // 2
+            first = first // 2
+            count = (count + 1) // 2
         if used != len(proof):
             raise ValueError("the proof does not fit the leaves")
         self.root = nodes[0]
@@ -55,5 +60,6 @@ class HashTree:
                 found.append(nodes[start - 1 - first])
             if stop % 2 and stop - first < len(nodes):
                 found.append(nodes[stop - first])
-            start, stop = start // 2, (stop + 1) // 2
+            start = start // 2
+            stop = (stop + 1) // 2
         return b"".join(found)

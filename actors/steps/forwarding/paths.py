@@ -50,7 +50,8 @@ class Paths:
     """Sends `Relayed` envelopes until they are confirmed."""
 
     def __init__(self, context: StepContext, envelopes: Envelopes) -> None:
-        self._context, self._envelopes = context, envelopes
+        self._context = context
+        self._envelopes = envelopes
         self._tree = Tree(context.view, context.setup.fanout)
         self._unconfirmed: dict[int, _Unconfirmed] = {}
         self._detour = _Detour()
@@ -65,7 +66,8 @@ class Paths:
     @property
     def tree(self) -> Tree:
         """Of the present view."""
-        view, known = self._context.view, self._tree.view
+        view = self._context.view
+        known = self._tree.view
         if view is not known and (view.members is not known.members or view.voting != known.voting):
             self._tree = Tree(view, self._context.setup.fanout)
         return self._tree
@@ -95,14 +97,16 @@ class Paths:
         detour = not is_usual and context.me.peer_id not in self.tree.voters
         if detour:
             self._knowing.add(one.to)
-        head, path = (context.me.peer_id, one.serial, context.decision.slot), (*one.hops, tag_of(one.to))
+        head = (context.me.peer_id, one.serial, context.decision.slot)
+        path = (*one.hops, tag_of(one.to))
         unsigned = Relayed(*head, path, tuple(one.contents), repeats, one.attempt, detour)
         envelope = self._envelopes.signed(unsigned, one.to)
         return [Send(first, envelope)] if (first := self.peer_of(envelope.path[0])) else []
 
     def _hops(self, to: str, attempt: int) -> tuple[Sequence[bytes], bool]:
         """Return the forwarders on the way to a participant, and whether they are those that all others expect."""
-        me, peers = self._context.me.peer_id, self._context.peers
+        me = self._context.me.peer_id
+        peers = self._context.peers
         if attempt == 0 and self.is_on_detour(to):
             return self._back[to][0], False
         if attempt >= DIRECT:
@@ -129,7 +133,8 @@ class Paths:
 
     def overdue(self) -> list[Send]:
         """Return envelopes that were not confirmed in time, each on its next path."""
-        sends, latest = [], self._context.now - self.overdue_s
+        sends = []
+        latest = self._context.now - self.overdue_s
         for number, one in list(self._unconfirmed.items()):
             if one.sent_at > latest:
                 continue
@@ -152,7 +157,8 @@ class Paths:
 
     def confirmed(self, peer: str, numbers: Iterable[int]) -> None:
         """Envelopes have arrived at a peer."""
-        context, voters = self._context, self.tree.voters
+        context = self._context
+        voters = self.tree.voters
         for number in numbers:
             if (one := self._unconfirmed.get(number)) is None or one.to != peer:
                 continue
@@ -160,7 +166,8 @@ class Paths:
             is_new = one.attempt != self._detour.attempt or context.now >= self._detour.until
             if one.attempt and is_new and peer in voters and context.me.peer_id not in voters:
                 until = context.now + DETOUR_HEARTBEATS * context.setup.heartbeat_s
-                self._detour, self._knowing = _Detour(one.attempt, until, one.in_silence), {peer}
+                self._detour = _Detour(one.attempt, until, one.in_silence)
+                self._knowing = {peer}
 
     def tree_heard(self) -> None:
         """Something has come down the tree."""
@@ -174,7 +181,8 @@ class Paths:
 
     def came(self, envelope: Relayed) -> None:
         """Note on which path an author wants its answers. A forwarder cannot change that by a replay."""
-        context, stamp = self._context, (envelope.serial, envelope.attempt)
+        context = self._context
+        stamp = (envelope.serial, envelope.attempt)
         if envelope.author in self._newest and stamp <= self._newest[envelope.author]:
             return
         self._newest[envelope.author] = stamp

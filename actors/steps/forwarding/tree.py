@@ -43,7 +43,8 @@ class Branch:
         """Return its forwarder, or for a later attempt one that follows on it; empty if no member is usable."""
         found = ""
         for peer in filter(usable, self.candidates):
-            found, attempt = peer, attempt - 1
+            found = peer
+            attempt = attempt - 1
             if attempt < 0:
                 break
         return found
@@ -58,7 +59,8 @@ class Tree:
     """
 
     def __init__(self, view: CommittedView, fanout: int) -> None:
-        self.view, self._fanout = view, fanout
+        self.view = view
+        self._fanout = fanout
         self.voters = tuple(map(_PEER_ID, view.voting))
         self._others = list(view.members)
         for peer in self.voters:
@@ -80,7 +82,8 @@ class Tree:
 
     def spans(self, span: tuple[bytes, bytes], level: int) -> list[tuple[bytes, bytes]]:
         """Return the ranges into which the forwarder of a span divides it; none if it serves all members itself."""
-        start, stop = self._place(span[0]), self._place(span[1])
+        start = self._place(span[0])
+        stop = self._place(span[1])
         size = stop - start
         if size <= self._fanout + (level > 0) or level >= MAX_LEVELS:
             return []
@@ -101,7 +104,8 @@ class Tree:
     def above(self, peer: str, usable: Usable, attempt: int = 0) -> list[str]:
         """Return the forwarders between the voters and a participant, the highest first. It need not be a member."""
         found: list[str] = []
-        span, tag = EVERY_TAG, tag_of(peer)
+        span = EVERY_TAG
+        tag = tag_of(peer)
         for level in range(MAX_LEVELS if peer not in self.voters else 0):
             if not (spans := self.spans(span, level)):
                 break

@@ -20,7 +20,8 @@ class AveragePhase(Phase):
 
     def enter(self) -> LeaderPhase:
         """Order the round."""
-        context, broadcast = self._context, self._slot.broadcast
+        context = self._context
+        broadcast = self._slot.broadcast
         context.timeouts.done(context.now, ("done",), 4)
         broadcast.send_order(self._slot.averaging.begin(broadcast.next(), self._slot.planner.round.begun))
         text = f"step {context.step}: not all members reported their stage's average"
@@ -29,7 +30,8 @@ class AveragePhase(Phase):
 
     def consider(self) -> LeaderPhase:
         """Propose a view change if one is due: dead members leave the view at once."""
-        context, slot = self._context, self._slot
+        context = self._context
+        slot = self._slot
         if slot.halts:
             return self._break_off("the run is being stopped")
         if not context.has_quorum:
@@ -40,8 +42,10 @@ class AveragePhase(Phase):
 
     def report(self, sender: str, report: MemberReport) -> LeaderPhase:
         """Break off if a member of the round holds something else than it should average."""
-        context, slot = self._context, self._slot
-        known, averaging = slot.member_reports.known_of(sender), slot.averaging
+        context = self._context
+        slot = self._slot
+        known = slot.member_reports.known_of(sender)
+        averaging = slot.averaging
         slot.member_reports.update(sender, report)
         is_same = context.is_large and known == slot.member_reports.known_of(sender)
         excluded = set() if is_same else slot.exclude_unreachable()
@@ -68,7 +72,8 @@ class AveragePhase(Phase):
 
     def averaging_stalled(self, sender: str, message: AveragingStalled) -> LeaderPhase:
         """Average again, the second time without the member whose part is missing."""
-        context, averaging = self._context, self._slot.averaging
+        context = self._context
+        averaging = self._slot.averaging
         if not averaging.is_current(sender, message):
             return self.name
         if worst := averaging.stalled(sender, message, self._slot.planner.lateness):
@@ -77,7 +82,8 @@ class AveragePhase(Phase):
 
     def ready_to_commit(self, sender: str, message: ReadyToCommit) -> LeaderPhase:
         """Propose the commit when all are ready and agree."""
-        context, averaging = self._context, self._slot.averaging
+        context = self._context
+        averaging = self._slot.averaging
         if not averaging.is_current(sender, message):
             return self.name
         if message.sum_of_squares < 0:
@@ -115,7 +121,9 @@ class AveragePhase(Phase):
 
         If voters may lie, the others keep their parameters and the run does not stop: a liar would gain from both.
         """
-        context, slot, reports = self._context, self._slot, self._slot.averaging.reports
+        context = self._context
+        slot = self._slot
+        reports = self._slot.averaging.reports
         rollback = agreed_rollback(context, reports)
         if rollback is None and context.setup.on_stage_lost is LostStagePolicy.STOP and not context.view.tolerated:
             context.fail(f"{outcome.error}, so the right ones are lost, and train.on_stage_lost=stop ends the run")
@@ -139,7 +147,8 @@ class AveragePhase(Phase):
 
     def _fail(self, outcome: AveragingOutcome) -> None:
         """End the run. If its first step has no finite gradient, the checkpoint that it began with is the cause."""
-        context, setup = self._context, self._context.setup
+        context = self._context
+        setup = self._context.setup
         if outcome.diverged and setup.resumed_timeline >= 0 and context.step == setup.first_commit:
             reason = f"the parameters of the checkpoint of commit {context.step} have diverged: no gradient is finite"
             context.fail(reason, damaged_checkpoint=(setup.resumed_timeline, context.step))
@@ -166,7 +175,8 @@ class AveragePhase(Phase):
         return self._break_off(f"{self._context.names(late)} was not ready in time")
 
     def _break_off(self, why: str) -> LeaderPhase:
-        context, slot = self._context, self._slot
+        context = self._context
+        slot = self._slot
         context.notify(AveragingRestarted(context.step, why))
         context.timeouts.cancel(("prepared",))
         slot.averaging.stop()

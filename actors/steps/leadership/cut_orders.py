@@ -16,14 +16,18 @@ Rows = dict[int, tuple[int, ...]]
 
 def cut_plan(view: CommittedView, plan: Plan) -> Callable[[Voter], Plan]:
     """Return what gives each member the rows of the microbatches that begin at it or pass it."""
-    whole, places = plan.routes, dict[tuple[int, ...], int]()
-    train, validate = _packed(whole.train, places), _packed(whole.validate, places)
+    whole = plan.routes
+    places = dict[tuple[int, ...], int]()
+    train = _packed(whole.train, places)
+    validate = _packed(whole.validate, places)
     plans = tuple((slot, ballot, number) for slot, ballot, number in places)
     table = replace(whole, train={}, validate={}, first=next(iter(whole.train), -1), validates=bool(whole.validate))
-    idle, reset = to_bitmap(view.route_indices(tuple(view.peers.difference(plan.workers)))), frozenset(plan.reset)
+    idle = to_bitmap(view.route_indices(tuple(view.peers.difference(plan.workers))))
+    reset = frozenset(plan.reset)
 
     def part(member: Voter) -> Plan:
-        peer, (number,) = member.peer_id, view.route_indices((member.peer_id,))
+        peer = member.peer_id
+        (number,) = view.route_indices((member.peer_id,))
         return replace(
             plan,
             routes=table,
@@ -47,7 +51,8 @@ def _packed(rows: Rows, places: dict[tuple[int, ...], int]) -> dict[int, list[by
     """Return number of a member -> its rows. `places` gets the plans that they name."""
     found: dict[int, list[bytes]] = {}
     for index, row in rows.items():
-        place, members = places.setdefault(row[:ORIGIN], len(places)), row[ORIGIN:]
+        place = places.setdefault(row[:ORIGIN], len(places))
+        members = row[ORIGIN:]
         packed = struct.pack(_row_format(len(members) - 1), index, place, *members)
         for number in set(members):
             found.setdefault(number, []).append(packed)
@@ -83,7 +88,9 @@ def cut_averaging(view: CommittedView, order: StartAveraging) -> Callable[[Voter
         absent[stage] = to_bitmap([n for n, one in enumerate(view.replicas(stage)) if one.peer_id not in present])
 
     def part(member: Voter) -> StartAveraging:
-        peer, stage, bitmaps = member.peer_id, member.stage, order.bitmaps
+        peer = member.peer_id
+        stage = member.stage
+        bitmaps = order.bitmaps
         return replace(
             order,
             groups={},

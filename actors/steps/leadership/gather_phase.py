@@ -40,7 +40,8 @@ class GatherPhase(Phase):
 
     def _wait(self) -> None:
         """Removed voters may have made a decision that only members without a vote know, so these get longer then."""
-        context, view = self._context, self._context.view
+        context = self._context
+        view = self._context.view
         seconds = WAIT_HEARTBEATS * context.setup.heartbeat_s
         if view.committee and view.removed:
             seconds = max(seconds, context.setup.min_timeout_s)
@@ -49,7 +50,8 @@ class GatherPhase(Phase):
 
     def promise(self, sender: str, message: Promise) -> LeaderPhase:
         """Continue when all reachable members have answered."""
-        context, broadcast = self._context, self._slot.broadcast
+        context = self._context
+        broadcast = self._slot.broadcast
         if context.view.is_admitted(sender, message.report.generation):
             broadcast.answered.add(sender)
             self.report(sender, message.report)
@@ -91,7 +93,8 @@ class GatherPhase(Phase):
 
     def _gathered(self, *, late: bool) -> LeaderPhase:
         """Work, or vote again on what may have been decided; `late`: members that have not answered are not awaited."""
-        context, reports = self._context, self._slot.member_reports
+        context = self._context
+        reports = self._slot.member_reports
         view = context.view
         if self._promises < view.quorum or (self._awaited and not late):
             return self.name

@@ -79,7 +79,9 @@ class Leader(Part):
 
     def decided(self, change: DecisionChange) -> None:
         """The slot is over, also for a participant that leaves and begins no other one."""
-        reports, before, after = self._slot.member_reports, change.before, change.decision
+        reports = self._slot.member_reports
+        before = change.before
+        after = change.decision
         is_own = after is self._slot.proposal and after.slot == before.slot + 1 and before.view_number > 0
         continues = not (change.next_step or change.rolled_back or change.convicts)
         knows = is_own and self._slot.has_worked and not reports.resetting
@@ -88,7 +90,8 @@ class Leader(Part):
 
     def slot_begun(self) -> None:
         """Lead the slot if it is this member's turn."""
-        paxos, restarted = self._context.paxos, self._restarted
+        paxos = self._context.paxos
+        restarted = self._restarted
         self._restarted = False
         if paxos.is_voter and paxos.leader.peer_id == self._context.me.peer_id:
             self.begin_slot(paxos.promised + len(paxos.view.members) if restarted else 0)
@@ -104,7 +107,8 @@ class Leader(Part):
         """Begin a slot, and lead it if `ballot` is given."""
         context = self._context
         self.stop()
-        carried, self._carried = self._carried, None
+        carried = self._carried
+        self._carried = None
         asked = {peer: join.report for peer, join in self.admission_queue.joiners.items()}
         self.admission_queue.begin_slot()
         if ballot is None or not context.paxos.is_voter:
@@ -191,7 +195,8 @@ class Leader(Part):
 
     def _is_endorsed(self, accepted: Proposal | None) -> bool:
         """Whether a voter can have accepted this proposal."""
-        view, endorsement = self._context.view, accepted.endorsement if accepted is not None else None
+        view = self._context.view
+        endorsement = accepted.endorsement if accepted is not None else None
         if accepted is None or not view.tolerated:
             return True
         if endorsement is None or endorsement.ballot != accepted.ballot:
@@ -201,10 +206,13 @@ class Leader(Part):
     @on_message(Endorsed)
     def endorsed(self, sender: str, message: Endorsed) -> None:
         """A voter endorses the proposal. With a quorum, it can be accepted."""
-        context, proposer = self._context, self._context.paxos.proposer
+        context = self._context
+        proposer = self._context.paxos.proposer
         if proposer is None or proposer.proposal is None or sender in proposer.endorsed_by:
             return
-        proposal, ballot, proofs = proposer.proposal, proposer.ballot, context.proofs
+        proposal = proposer.proposal
+        ballot = proposer.ballot
+        proofs = context.proofs
         if not proofs.is_vote(context.view, ballot, proposal, sender, message.signature, Vote.ENDORSE):
             context.ignore("an endorsement that its voter has not signed")
         elif context.paxos.on_endorsed(sender, message):
@@ -214,7 +222,8 @@ class Leader(Part):
     @on_message(ReportUpdate)
     def report_update(self, sender: str, message: ReportUpdate) -> None:
         """A member reports what it holds."""
-        context, generation = self._context, message.report.generation
+        context = self._context
+        generation = message.report.generation
         if context.view.is_admitted(sender, generation):
             if context.setup.members_return and context.peers.generations.pop(sender, -1) > generation:
                 self.admission_queue.forget(sender)  # see `CopiedVote`
@@ -309,7 +318,8 @@ class Leader(Part):
 
     def _heartbeat(self) -> None:
         """Repeat what is voted on, else name the last order; step down where another leader may do better."""
-        context, slot = self._context, self._slot
+        context = self._context
+        slot = self._slot
         self._schedule_heartbeat()
         steps_down = slot.should_step_down()
         if not steps_down and slot.broadcast.repeat():

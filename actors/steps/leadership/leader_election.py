@@ -37,7 +37,8 @@ class LeaderElection(Part):
 
     def __init__(self, context: StepContext, leader: Leader, quorum: Quorum) -> None:
         super().__init__(context)
-        self._leader, self._quorum = leader, quorum
+        self._leader = leader
+        self._quorum = quorum
         self._expected = 0
         """Ballot of the member that should lead."""
         self._given_up = -1
@@ -51,7 +52,9 @@ class LeaderElection(Part):
 
     def decided(self, change: DecisionChange) -> None:
         """The next slot has another leader."""
-        self._expected, self._given_up, self._patience = 0, -1, 1.0
+        self._expected = 0
+        self._given_up = -1
+        self._patience = 1.0
         self._planned = self._extensions = 0
         self._context.timeouts.done(self._context.now, ("slot",))
 
@@ -119,7 +122,8 @@ class LeaderElection(Part):
         An unreachable leader gets the full timeout, as others may reach it: members that keep replacing each other as
         leader make no progress.
         """
-        context, paxos = self._context, self._context.paxos
+        context = self._context
+        paxos = self._context.paxos
         if paxos.proposer is None and self._leader.phase is not LeaderPhase.IDLE:
             self._leader.stop()
         if paxos.is_admitted and not paxos.is_voter and not context.finished:
@@ -165,7 +169,8 @@ class LeaderElection(Part):
 
     def _replace(self, above: int) -> None:
         """Lead if this member owns the next ballot, else wait for its owner."""
-        context, paxos = self._context, self._context.paxos
+        context = self._context
+        paxos = self._context.paxos
         if not paxos.is_voter or context.finished:
             return
         ballot = self._expected = paxos.next_ballot(above, context.peers.reachable - context.restarted_voters())

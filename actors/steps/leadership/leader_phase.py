@@ -37,7 +37,8 @@ class Phase:
     name: ClassVar[LeaderPhase]
 
     def __init__(self, slot: LedSlot) -> None:
-        self._slot, self._context = slot, slot.context
+        self._slot = slot
+        self._context = slot.context
 
     def enter(self) -> LeaderPhase:
         """Begin the phase; returns another one if it is over at once."""
@@ -104,7 +105,8 @@ class VotePhase(Phase):
 
     def enter(self) -> LeaderPhase:
         """Propose."""
-        context, slot = self._context, self._slot
+        context = self._context
+        slot = self._slot
         assert slot.proposal is not None
         context.timeouts.cancel(("done",))
         context.timeouts.cancel(("prepared",))

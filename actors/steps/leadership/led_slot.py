@@ -63,7 +63,8 @@ class LeaderBroadcast:
     def send_order(self, order: Plan | StartAveraging | Accept | Prepare) -> None:
         """Send an order to all members that it concerns."""
         self.order = order
-        context, self._part = self._context, None
+        context = self._context
+        self._part = None
         if self._is_for_voters(order):
             context.send_voters(order)
             return
@@ -91,7 +92,8 @@ class LeaderBroadcast:
 
     def announce_election(self) -> None:
         """A quorum has promised: show that to the members without a vote, if needed, and ask for their reports."""
-        context, proposer = self._context, self._context.paxos.proposer
+        context = self._context
+        proposer = self._context.paxos.proposer
         if proposer is not None and isinstance(self.order, Prepare) and self._is_for_voters(self.order):
             signatures = {peer: promise.signature for peer, promise in proposer.promises.items()}
             self.elected = replace(self.order, mandate=context.proofs.prove(context.view, proposer.ballot, signatures))
@@ -139,7 +141,8 @@ class LeaderBroadcast:
 
         One that takes the tree costs every member a signature, so it does only after a silence.
         """
-        context, paxos = self._context, self._context.paxos
+        context = self._context
+        paxos = self._context.paxos
         number = self.number if self.number > self._first else 0
         heartbeat = Heartbeat(paxos.slot, paxos.promised, number, wants_reports, steps_down)
         if context.is_large and context.now < self._spread_at + SILENT_HEARTBEATS * context.setup.heartbeat_s:
@@ -151,7 +154,8 @@ class LeaderBroadcast:
     def announce(self, decided: Decided) -> None:
         """Send a decision to all members, and to those that it adds."""
         context = self._context
-        before, after = context.view.peers, decided.decision.view.peers
+        before = context.view.peers
+        after = decided.decision.view.peers
         peers = before | after
         if context.is_large:  # forwarders pass it on by the view before it, and this leader by the one after it
             context.out.append(Send(EVERYONE, decided))
@@ -200,7 +204,8 @@ class LedSlot:
     """
 
     def __init__(self, context: StepContext, admission_queue: AdmissionQueue) -> None:
-        self.context, self.admission_queue = context, admission_queue
+        self.context = context
+        self.admission_queue = admission_queue
         self.member_reports = MemberReports(context)
         self.planner = Planner(context, self.member_reports)
         self.averaging = AveragingRounds(context, self.member_reports)
@@ -216,7 +221,8 @@ class LedSlot:
 
     def pause(self, reason: PauseReason, detail: str = "", *, silent: bool = False) -> None:
         """Stop planning; reported if the reason is a new one."""
-        context, pause = self.context, Pause(reason, detail)
+        context = self.context
+        pause = Pause(reason, detail)
         if pause != self.paused and not silent:
             context.notify(StepPaused(context.step, reason.value, detail))
         self.paused = pause
@@ -229,12 +235,15 @@ class LedSlot:
             return
         if self.paused.reason.is_fault:
             self.context.notify(StepResumed(self.context.step))
-        self.paused, self.planner.planned = None, False
+        self.paused = None
+        self.planner.planned = False
 
     @property
     def halts(self) -> bool:
         """Whether the run stops without another commit. Complete local steps are committed first, if they can be."""
-        context, reports, progress = self.context, self.member_reports, self.planner.round
+        context = self.context
+        reports = self.member_reports
+        progress = self.planner.round
         if not context.peers.stopping:
             return False
         has_halted = self.paused is not None and self.paused.reason is PauseReason.STOPPING
@@ -295,7 +304,8 @@ class LedSlot:
 
         A liar can tell each leader something that no voter knows, for example that it leaves.
         """
-        context, reports = self.context, self.member_reports
+        context = self.context
+        reports = self.member_reports
         if not context.view.tolerated or context.view.number == 0 or context.paxos.promised == 0:
             return False
         liar = bool(context.evidence) or any(context.view.member(peer) for peer in context.proven_liars)
@@ -313,7 +323,8 @@ class LedSlot:
         That is so when this leader has been stuck for a while, and another member reaches one that it misses or
         has the store that it lacks, or when voters refuse its proposal: a ballot cannot have another one.
         """
-        context, proposer = self.context, self.context.paxos.proposer
+        context = self.context
+        proposer = self.context.paxos.proposer
         if (
             context.view.tolerated
             and context.has_quorum
@@ -340,7 +351,8 @@ class LedSlot:
         It can never follow this leader, so the others have to catch up with it. A liar gains nothing by claiming that
         for a missing stage, which already waits for each reachable replica that does not report.
         """
-        context, reports = self.context, self.member_reports
+        context = self.context
+        reports = self.member_reports
         if self.paused is None or not self.has_worked:
             return False
         ahead = (context.paxos.voters_ahead & context.peers.reachable) - reports.reports.keys()

@@ -37,7 +37,8 @@ class Quorum(Part):
 
     def remove_voters(self, message: RemoveVoters) -> bool:
         """Remove lost voters, so that the others form a quorum; returns whether the view has changed."""
-        context, view = self._context, self._context.view
+        context = self._context
+        view = self._context.view
         removed = named(view, message)
         if context.finished or view.number <= 0 or removed <= view.removed:
             context.ignore("a removal of voters for another view, or one that is known")
@@ -74,7 +75,8 @@ class Quorum(Part):
 
     def decided(self, change: DecisionChange) -> None:
         """Voters stay removed until a decision takes them out of the view, or a quorum can be reached with them."""
-        context, view = self._context, self._context.view
+        context = self._context
+        view = self._context.view
         before = change.view_before
         stay = {peer for peer in before.removed if view.member(peer) and view.member(peer) == before.member(peer)}
         if not context.has_quorum:

@@ -16,7 +16,9 @@ class SwitchOffs:
     """Of one slot in a hosted run."""
 
     def __init__(self, slot: LedSlot, saver: CheckpointSaver) -> None:
-        self._slot, self._saver, self._context = slot, saver, slot.context
+        self._slot = slot
+        self._saver = saver
+        self._context = slot.context
         self._since = math.inf
 
     @property
@@ -29,7 +31,9 @@ class SwitchOffs:
 
     def saves_first(self) -> bool:
         """Pause for a checkpoint if a stage loses its last member, while an earlier one may return before it."""
-        context, reports, going = self._context, self._slot.member_reports, self.going
+        context = self._context
+        reports = self._slot.member_reports
+        going = self.going
         if not (going and context.setup.checkpoint_interval) or reports.missing_stages():
             return False
         staying = {reports.stage_of(peer) for peer in reports.workers() if peer not in going}

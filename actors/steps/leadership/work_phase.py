@@ -44,7 +44,8 @@ class WorkPhase(Phase):
 
     def consider(self) -> LeaderPhase:
         """Propose a view change if one is due; else pause if a stage cannot be served; else plan or average."""
-        context, slot = self._context, self._slot
+        context = self._context
+        slot = self._slot
         if context.timeouts.is_running(("changes",)):
             context.timeouts.cancel(("changes",))
             slot.review_exclusions()
@@ -90,7 +91,8 @@ class WorkPhase(Phase):
 
     def _halt(self) -> LeaderPhase:
         """Decide nothing more, so that the checkpoint of the newest commit is the last one."""
-        context, reports = self._context, self._slot.member_reports
+        context = self._context
+        reports = self._slot.member_reports
         self._slot.pause(PauseReason.STOPPING, silent=True)
         word = Halted(context.decision.slot, tuple(lost_stages(context, reports, reports.missing_stages())))
         for peer in sorted(context.peers.stopping & context.peers.reachable):
@@ -104,7 +106,8 @@ class WorkPhase(Phase):
         return returned is not None and returned[1] == context.step and not context.plan.routes
 
     def _still_building(self) -> bool:
-        context, reports = self._context, self._slot.member_reports
+        context = self._context
+        reports = self._slot.member_reports
         built = {*reports.workers(), *reports.excluded}
         building = any(m.peer_id in context.peers.reachable and m.peer_id not in built for m in context.view.members)
         return building and context.now - context.times.decided_at < START_TIMEOUTS * context.setup.min_timeout_s
@@ -129,10 +132,12 @@ class WorkPhase(Phase):
 
     def _advance(self) -> LeaderPhase:
         """Plan what is missing; average when nothing is."""
-        context, slot = self._context, self._slot
+        context = self._context
+        slot = self._slot
         if slot.paused is not None or not context.setup.trains:
             return self.name
-        planner, broadcast = slot.planner, slot.broadcast
+        planner = slot.planner
+        broadcast = slot.broadcast
         if (seconds := planner.round.absence_s()) > 0:
             context.timeouts.after(context.now, ("absence",), seconds, "")
             return self.name
@@ -152,7 +157,8 @@ class WorkPhase(Phase):
 
     def _round_continues(self) -> bool:
         """Whether another local step follows. A stop, or a member that could leave, does not wait for more."""
-        context, slot = self._context, self._slot
+        context = self._context
+        slot = self._slot
         if slot.planner.round.begun >= slot.planner.round.length or context.peers.stopping:
             return False
         return not (self._switch_offs.going or lets_leave(context, slot.admission_queue, slot.member_reports))
@@ -162,7 +168,9 @@ class WorkPhase(Phase):
 
         Without the wait, a later checkpoint could take the place of the best one before that is complete.
         """
-        context, setup, planner = self._context, self._context.setup, self._slot.planner
+        context = self._context
+        setup = self._context.setup
+        planner = self._slot.planner
         if not (setup.train.tracks_best and planner.validated) or context.step <= setup.first_commit:
             return True
         loss = sum(planner.validated) / len(planner.validated)
@@ -183,7 +191,8 @@ class WorkPhase(Phase):
         return False
 
     def _save_limit_s(self) -> float:
-        setup, uplinks = self._context.setup, self._context.speeds.uplinks(self._slot.member_reports.workers())
+        setup = self._context.setup
+        uplinks = self._context.speeds.uplinks(self._slot.member_reports.workers())
         return last_save_s(setup.min_timeout_s, setup.stage_bytes, uplinks)
 
     def _last_is_saved(self) -> bool:
@@ -210,8 +219,10 @@ class WorkPhase(Phase):
     def report(self, sender: str, report: MemberReport) -> LeaderPhase:
         """Plan again if the member holds something else than the leader knew."""
         slot = self._slot
-        reports, is_large = slot.member_reports, self._context.is_large
-        known, counted = reports.known_of(sender), reports.counted.counted.get(sender)
+        reports = slot.member_reports
+        is_large = self._context.is_large
+        known = reports.known_of(sender)
+        counted = reports.counted.counted.get(sender)
         reports.update(sender, report)
         if not is_large:
             slot.exclude_unreachable()

@@ -46,7 +46,8 @@ class AbsentVoters(Part):
 
     def _is_absent(self, peer: str) -> bool:
         """Before the first decision, the founders of a run are awaited for as long as they need."""
-        peers, view = self._context.peers, self._context.view
+        peers = self._context.peers
+        view = self._context.view
         return not (peer in peers.reachable or peer in peers.gone) and view.number > 0 and view.member(peer) is not None
 
     def _watch(self, peer: str) -> None:

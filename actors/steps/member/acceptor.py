@@ -36,7 +36,9 @@ class PaxosAcceptor(Part):
         self, context: StepContext, election: LeaderElection, self_report: SelfReport, check: ProposalCheck
     ) -> None:
         super().__init__(context)
-        self._election, self._self_report, self._check = election, self_report, check
+        self._election = election
+        self._self_report = self_report
+        self._check = check
         self._refused: set[tuple[str, str]] = set()
         """Leaders whose proposals were refused in this slot, and why."""
 
@@ -52,7 +54,8 @@ class PaxosAcceptor(Part):
     @on_message(Prepare)
     def prepare(self, peer: str, message: Prepare) -> None:
         """A member wants to lead the slot."""
-        context, paxos = self._context, self._context.paxos
+        context = self._context
+        paxos = self._context.paxos
         needs_mandate = paxos.needs_mandate(message.ballot)
         if needs_mandate and not paxos.is_voter:
             if message.mandate is None or not context.proofs.is_mandate(
@@ -74,7 +77,8 @@ class PaxosAcceptor(Part):
     @on_message(Accept)
     def accept(self, peer: str, message: Accept) -> None:
         """The leader proposes a decision."""
-        context, signed = self._context, message.signed
+        context = self._context
+        signed = message.signed
         if context.view.is_outside_committee(peer) or context.view.is_outside_committee(context.me.peer_id):
             context.ignore("a proposal from or to a member without a vote")
             return
@@ -109,7 +113,9 @@ class PaxosAcceptor(Part):
 
     def _forbids(self, peer: str, message: Accept) -> str:
         """Why this member does not accept a proposal."""
-        context, known, decision = self._context, self._context.decision, message.decision
+        context = self._context
+        known = self._context.decision
+        decision = message.decision
         if message.endorsement is not None:
             endorsed = ProvenDecision(decision, message.endorsement)
             if not context.proofs.proves(context.view, endorsed, Vote.ENDORSE):

@@ -15,7 +15,8 @@ class Allowance:
     """Counts the bytes of answers. A peer that has had too many gets none, and asks again later."""
 
     def __init__(self, context: StepContext) -> None:
-        self._context, self._since = context, -math.inf
+        self._context = context
+        self._since = -math.inf
         self._sent: Counter[str] = Counter()
 
     def take(self, peer: str, nbytes: int) -> bool:

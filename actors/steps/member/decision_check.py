@@ -35,7 +35,9 @@ class DecisionCheck:
 
     def believes(self, peer: str, message: Decided) -> bool:
         """Whether a decision that is newer than the known one was made by the run."""
-        context, view, proofs = self._context, self._context.view, self._context.proofs
+        context = self._context
+        view = self._context.view
+        proofs = self._context.proofs
         if view.number < 0:
             if self._may_be_of_another_run(peer, message):
                 return False
@@ -98,13 +100,16 @@ class DecisionCheck:
 
     def _leaves_out(self, message: Decided) -> bool:
         """Whether a message skips decisions that its sender may have: it answers no request, or an earlier one."""
-        known, shown = self._context.decision.slot, {one.decision.slot for one in message.earlier or ()}
+        known = self._context.decision.slot
+        shown = {one.decision.slot for one in message.earlier or ()}
         skips = any(slot not in shown for slot in range(known + 1, message.decision.slot))
         return skips and (message.earlier is None or any(slot <= known for slot in shown))
 
     def _follows_ticket(self, peer: str, message: Decided) -> bool:
         """Whether signatures lead from the decision in the ticket to this one."""
-        context, proofs, wanted = self._context, self._context.proofs, self._context.setup.trusted_decision
+        context = self._context
+        proofs = self._context.proofs
+        wanted = self._context.setup.trusted_decision
         shown = [one.decision for one in (*(message.earlier or ()), message.proven)]
         trusted = next((one for one in shown if one.reference == wanted), None)
         if trusted is not None and (
@@ -130,7 +135,8 @@ class DecisionCheck:
 
     def _agreed(self, peer: str, message: Decided) -> bool:
         """Whether another participant confirms a decision whose view is not known here."""
-        context, holder = self._context, self._context.peers.holder(peer)
+        context = self._context
+        holder = self._context.peers.holder(peer)
         self._heard[holder] = message
         # A later decision confirms only the voters of an earlier one, and not what else that says.
         others = [
@@ -154,7 +160,8 @@ class DecisionCheck:
 
     def proven_before(self, view: CommittedView, message: Decided) -> list[ProvenDecision]:
         """Return the earlier decisions in a message that follow from a known view, or from the ticket."""
-        proofs, wanted = self._context.proofs, self._context.setup.trusted_decision
+        proofs = self._context.proofs
+        wanted = self._context.setup.trusted_decision
         before = [one for one in message.earlier or () if one.decision.slot < message.decision.slot]
         if view.number >= 0:
             return list(proofs.missed(view, before))
@@ -164,7 +171,8 @@ class DecisionCheck:
     def most_say(self) -> Decided | None:
         """Return the newest decision that follows on what more than half of those who have answered say, if any."""
         if self._unproven is not None:
-            agreed, self._unproven = self._unproven, None
+            agreed = self._unproven
+            self._unproven = None
             return agreed
         heard = sorted(self._heard.values(), key=lambda one: one.decision.slot) if self._context.view.number < 0 else []
         for one in reversed(heard):

@@ -35,7 +35,8 @@ class DecisionLog(Part):
 
     def __init__(self, context: StepContext, leader: Leader, departure: Departure) -> None:
         super().__init__(context)
-        self._leader, self._departure = leader, departure
+        self._leader = leader
+        self._departure = departure
         self._check = DecisionCheck(context)
 
     def begin(self) -> None:
@@ -70,7 +71,8 @@ class DecisionLog(Part):
     @on_message(Accepted)
     def accepted(self, peer: str, message: Accepted) -> None:
         """A member has voted for what this one proposed."""
-        context, proposer = self._context, self._context.paxos.proposer
+        context = self._context
+        proposer = self._context.paxos.proposer
         proposal = proposer.proposal if proposer is not None and proposer.ballot == message.ballot else None
         if proposer is None or proposal is None or peer in proposer.accepted_by:
             return
@@ -100,7 +102,9 @@ class DecisionLog(Part):
 
     def take(self, message: Decided) -> None:
         """Continue from a decision that is proven, unless a newer one is known."""
-        context, known, view = self._context, self._context.decision, self._context.view
+        context = self._context
+        known = self._context.decision
+        view = self._context.view
         decision = message.decision
         earlier = (len(decision.rollbacks), decision.step) < (len(known.rollbacks), known.step)
         decision.follow(known)
@@ -159,7 +163,9 @@ class DecisionLog(Part):
 
     def _report(self, decision: Decision) -> None:
         """Tell users what a decision commits. Without its details, this participant knows only its own part."""
-        context, record, own = self._context, decision.record, self._context.plan.reported
+        context = self._context
+        record = decision.record
+        own = self._context.plan.reported
         if record is None:
             return
         if decision.details is not None and len(decision.members) > context.setup.few:
@@ -182,7 +188,8 @@ class DecisionLog(Part):
             context.times.changed_step, context.times.changed_at = decision.step, context.now
         if decision.view_number != known.view_number and known.view_number > 0:
             left = tuple(one.name for one in gone)
-            joined, stages = tuple(one.name for one in new), tuple(one.stage for one in new)
+            joined = tuple(one.name for one in new)
+            stages = tuple(one.stage for one in new)
             context.notify(ViewChanged(decision.view_number, len(decision.members), left, joined, stages))
 
     def _note_rollback(self, decision: Decision) -> None:

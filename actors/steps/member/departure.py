@@ -50,7 +50,8 @@ class Departure(Part):
         If the user of a ticket stops, or its machine fails, the run has only lost that participant. A member
         without a vote counts only if a user stops it, since the owner's site may have no seat in the committee.
         """
-        context, view = self._context, self._context.view
+        context = self._context
+        view = self._context.view
         member = view.member(peer)
         if context.setup.host_may_stop and message.stopped and not is_guest(context, peer):
             context.fail(message.reason, stopped=True, tell=False)
@@ -126,7 +127,8 @@ class Departure(Part):
         return [peer for peer in voters if peer in context.peers.reachable and peer not in self._confirmed]
 
     def is_released(self) -> bool:
-        setup, waited = self._context.setup, self._context.now - self._leaving_since
+        setup = self._context.setup
+        waited = self._context.now - self._leaving_since
         if self._context.decision.slot < 0:
             return True
         if self._confirmed:

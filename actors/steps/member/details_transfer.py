@@ -63,7 +63,9 @@ class DetailsTransfer(Part):
 
     def _ask(self, slot: int) -> None:
         """Participants begin with different voters, and ask the leader last."""
-        context, wanted, me = self._context, self._wanted[slot], self._context.me.peer_id
+        context = self._context
+        wanted = self._wanted[slot]
+        me = self._context.me.peer_id
         voters = [one.peer_id for one in context.view.voting if one.peer_id not in {me, *wanted.lacking}]
         here = [peer for peer in voters if peer in context.peers.reachable]
         if not (here if context.finished or context.failed else voters) or context.now >= wanted.given_up_at:

@@ -59,9 +59,11 @@ class GoingAway(Departure):
 
     def _depart(self) -> None:
         """End when the snapshot is on the disk, and the last messages have had a heartbeat to arrive."""
-        context, setup = self._context, self._context.setup
+        context = self._context
+        setup = self._context.setup
         self._saving_since = min(self._saving_since, context.now)
-        is_saved, waited_s = self._snapshots.save_now(), context.now - self._saving_since
+        is_saved = self._snapshots.save_now()
+        waited_s = context.now - self._saving_since
         limit_s = max(SNAPSHOT_S, max(setup.stage_bytes, default=0) / SNAPSHOT_BYTES_PER_S)
         if waited_s < (setup.heartbeat_s if is_saved else limit_s):
             context.timeouts.after(context.now, ("away",), LOOK_S, "")

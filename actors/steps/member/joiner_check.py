@@ -23,7 +23,8 @@ class JoinerCheck(Part):
 
     def __init__(self, context: StepContext, leader: Leader, election: LeaderElection) -> None:
         super().__init__(context)
-        self._leader, self._election = leader, election
+        self._leader = leader
+        self._election = election
         self._joiners: dict[str, MemberReport] = {}
         """Joiners of this stage that were not compared yet -> their last report."""
 
@@ -56,7 +57,8 @@ class JoinerCheck(Part):
 
     def parameters_ready(self) -> None:
         """Compare parameters of the same commit: tell the leader if they are equal, else the joiner."""
-        context, paxos = self._context, self._context.paxos
+        context = self._context
+        paxos = self._context.paxos
         if not context.ready or context.held.hashing or not paxos.is_admitted:
             return
         for peer, report in list(self._joiners.items()):

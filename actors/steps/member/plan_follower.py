@@ -58,9 +58,13 @@ class PlanFollower(Part):
         profile: Callable[[], StepProfile] = StepProfile,
     ) -> None:
         super().__init__(context)
-        self._worker, self._origin, self._averaging = worker, origin, averaging
-        self._self_report, self._election = self_report, election
-        self._traffic, self._profile = traffic, profile
+        self._worker = worker
+        self._origin = origin
+        self._averaging = averaging
+        self._self_report = self_report
+        self._election = election
+        self._traffic = traffic
+        self._profile = profile
         self._ready: ReadyToCommit | None = None
         self._heartbeats = 0
         """With which the leader has still waited in the round of `_ready`."""
@@ -74,8 +78,12 @@ class PlanFollower(Part):
         plan = self._context.plan
         plan.last_order = (self._context.paxos.slot, 0, 0)
         if change.ends_work:
-            plan.last_plan, plan.routes, plan.losses, plan.validated = (0, 0, 0), {}, (), ()
-            plan.first, plan.validates = -1, False
+            plan.last_plan = (0, 0, 0)
+            plan.routes = {}
+            plan.losses = ()
+            plan.validated = ()
+            plan.first = -1
+            plan.validates = False
             expected = () if change.rolled_back else self._context.without_idle_spares(change.decision.holders)
             plan.workers = frozenset(expected)
         if change.convicts:  # what is still on its way belongs to earlier plans
@@ -84,7 +92,8 @@ class PlanFollower(Part):
     @on_message(Plan, StartAveraging, Heartbeat)
     def receive(self, peer: str, order: Order) -> None:
         """Follow an order if its sender leads the slot."""
-        context, paxos = self._context, self._context.paxos
+        context = self._context
+        paxos = self._context.paxos
         if paxos.accepts_order(peer, order.ballot):
             self._election.watch()
             self.follow(peer, order)
@@ -202,7 +211,8 @@ class PlanFollower(Part):
 
     def report_average(self) -> None:
         """Tell the leader when the round is done."""
-        order, done = self._averaging.order, self._averaging.completed
+        order = self._averaging.order
+        done = self._averaging.completed
         if order is not None and done is not None and self._averaging.complete:
             self._averaging.stop()
 
@@ -216,7 +226,8 @@ class PlanFollower(Part):
         self, order: StartAveraging, digest: str, sum_of_squares: float, sums: tuple[SignedSum, ...] = ()
     ) -> None:
         """Tell the leader that the average is here and can be applied."""
-        context, worker = self._context, self._worker
+        context = self._context
+        worker = self._worker
         seen = worker.seen_work() if digest else None
         signed = None
         if digest and context.view.tolerated:
@@ -241,5 +252,7 @@ class PlanFollower(Part):
             tally=worker.tally,
             snapshots=context.rollback_candidates if order.signed else (),
         )
-        self._ready, self._heartbeats, context.plan.reported = report, 0, report
+        self._ready = report
+        self._heartbeats = 0
+        context.plan.reported = report
         context.send(context.leader.peer_id, report)

@@ -33,7 +33,8 @@ class ProposalCheck:
     """
 
     def __init__(self, context: StepContext, admission_queue: AdmissionQueue) -> None:
-        self._context, self._admission_queue = context, admission_queue
+        self._context = context
+        self._admission_queue = admission_queue
         self._rollbacks: dict[object, set[str]] = {}
         """Step that would be given up, commit to return to, and its checkpoint -> leaders that have proposed it."""
 
@@ -58,7 +59,9 @@ class ProposalCheck:
 
     def _form_error(self, decision: Decision) -> str:
         """What every voter can see, whatever it has missed."""
-        context, known, view = self._context, self._context.decision, self._context.view
+        context = self._context
+        known = self._context.decision
+        view = self._context.view
         is_other_view = decision.committee != view.committee or decision.members != view.members
         if decision.liars != known.liars or decision.view_number != view.number + is_other_view:
             return "it does not follow on the committed view"
@@ -78,7 +81,8 @@ class ProposalCheck:
 
     def _forgets(self, decision: Decision) -> str:
         """A run's first decision has all that this founder knows of earlier runs."""
-        own, told = self._context.setup.held_before, decision.held_before
+        own = self._context.setup.held_before
+        told = decision.held_before
         if self._context.view.number > 0 or Holdings(told, own).entries == told:
             return ""
         return "it forgets what was held before the resume"
@@ -97,7 +101,8 @@ class ProposalCheck:
         return f"only {len(leaders)} of {self._context.view.tolerated + 1} leaders have proposed to return to a commit"
 
     def _commit_error(self, decision: Decision, record: CommitRecord) -> str:
-        context, known = self._context, self._context.decision
+        context = self._context
+        known = self._context.decision
         same = (decision.members, decision.assignments, decision.spares, decision.tickets) == (
             known.members,
             known.assignments,
@@ -125,7 +130,8 @@ class ProposalCheck:
 
     def _carried_error(self, decision: Decision) -> str:
         """A change of view keeps what replicas that are behind need, and only joiners become spares."""
-        known, waiting = self._context.decision, self._admission_queue
+        known = self._context.decision
+        waiting = self._admission_queue
         if any(getattr(decision, name) != getattr(known, name) for name in CARRIED) or decision.receipts:
             return "it changes the last commit"
         asked = {peer for peer, one in waiting.stage_requests.items() if one.spare}
@@ -160,7 +166,9 @@ class ProposalCheck:
         return ""
 
     def _assignments_error(self, decision: Decision) -> str:
-        context, known, waiting = self._context, self._context.decision, self._admission_queue
+        context = self._context
+        known = self._context.decision
+        waiting = self._admission_queue
         moved = [peer for peer, stages in known.assignments.items() if decision.assignments.get(peer) != stages]
         if any(decision.assignments.get(peer, ())[-1:] == known.assignments[peer][-1:] for peer in moved):
             return "it moves a participant to its own stage"
@@ -193,7 +201,9 @@ class ProposalCheck:
         return asked and may_hold(self._context, voter.peer_id, voter.stage)
 
     def _may_go(self, member: Voter, decision: Decision) -> bool:
-        context, waiting, peer = self._context, self._admission_queue, member.peer_id
+        context = self._context
+        waiting = self._admission_queue
+        peer = member.peer_id
         if decision.is_barred(peer):
             return True
         if peer == context.me.peer_id and not context.process.leaving:

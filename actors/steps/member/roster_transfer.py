@@ -93,7 +93,8 @@ class RosterTransfer(Part):
 
     def fetch(self, peer: str, message: object, digest: bytes, nbytes: int) -> None:
         """Keep a peer's message until a roster of this length is here."""
-        context, key = self._context, (digest, nbytes)
+        context = self._context
+        key = (digest, nbytes)
         for other, fetch in list(self._fetches.items()):  # so one peer keeps one fetch going at most
             if other != key and fetch.waiting.pop(peer, None) is not None and not fetch.waiting:
                 del self._fetches[other]
@@ -111,7 +112,8 @@ class RosterTransfer(Part):
 
     def _helpers(self, sender: str) -> list[str]:
         """Return whom to ask before the sender. That spares a leader whose message many cannot use."""
-        context, me = self._context, self._context.me.peer_id
+        context = self._context
+        me = self._context.me.peer_id
         if sender != context.leader.peer_id:
             return []
         others = [one.peer_id for one in context.view.members if one.peer_id in context.peers.reachable]

@@ -41,7 +41,8 @@ class RunStop(Part):
 
     def __init__(self, context: StepContext, saver: CheckpointSaver, leader: Leader) -> None:
         super().__init__(context)
-        self._saver, self._leader = saver, leader
+        self._saver = saver
+        self._leader = leader
         self._reason = ""
         self._is_asked = False
         """Whether a user has asked this participant."""
@@ -83,7 +84,8 @@ class RunStop(Part):
 
     def _announce(self) -> None:
         """Tell all, also those that wait for a vote. One that has not said whether it has a store may be too old."""
-        context, slot = self._context, self._context.decision.slot
+        context = self._context
+        slot = self._context.decision.slot
         word = Stopping(slot, self._reason, save=self._saved_in == slot >= 0)
         if context.is_large:
             self._announce_to_many(word)
@@ -94,7 +96,8 @@ class RunStop(Part):
 
     def _announce_to_many(self, word: Stopping) -> None:
         """All members may be asked. So ever more of them tell all, until enough have; the rest tell the leader."""
-        context, me = self._context, self._context.me.peer_id
+        context = self._context
+        me = self._context.me.peer_id
         since = context.now - 2 * context.setup.heartbeat_s
         others = [peer for peer, (said, at) in self._words.items() if said == word and at >= since and peer != me]
         self._unheard = 0 if len(others) > context.view.tolerated else self._unheard + 1
@@ -118,7 +121,8 @@ class RunStop(Part):
                 return
             self._saver.peer_up(peer)  # checkpoints are announced only to members
         if not context.peers.stopping:  # one that too few have followed has ended alone
-            since, gone = context.now - context.setup.min_timeout_s, context.peers.gone
+            since = context.now - context.setup.min_timeout_s
+            gone = context.peers.gone
             self._askers = {one: at for one, at in self._askers.items() if at >= since and one not in gone}
         self._askers[peer], self._words[peer] = context.now, (replace(message, reason=self._reason), context.now)
         if len(self._askers) <= context.view.tolerated and not context.setup.host_may_stop:
@@ -163,7 +167,8 @@ class RunStop(Part):
     @on_timer("stop")
     def again(self, timer: str, text: str) -> None:
         """Repeat the request, and give up what takes too long."""
-        context, setup = self._context, self._context.setup
+        context = self._context
+        setup = self._context.setup
         context.timeouts.after(context.now, ("stop",), setup.heartbeat_s, "")
         timeouts = (context.now - self._since) / setup.min_timeout_s
         limit = last_save_s(setup.min_timeout_s, setup.stage_bytes) / setup.min_timeout_s

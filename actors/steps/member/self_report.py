@@ -105,7 +105,8 @@ class SelfReport(Part):
 
     def _review_soon(self, peer: str) -> None:
         """Many peers may come or go at once: one report tells of all, and none is needed for a death."""
-        context, peers = self._context, self._context.peers
+        context = self._context
+        peers = self._context.peers
         is_missed = peer in context.view.peers and peer not in peers.reachable and peer not in peers.gone
         if (
             is_missed != (peer in self._missed)
@@ -126,7 +127,8 @@ class SelfReport(Part):
         if context.paxos.is_admitted:
             context.timeouts.cancel(("join",))
             self._tell_of_store()
-            record, held = context.decision.record, context.held
+            record = context.decision.record
+            held = context.held
             is_outdated = (
                 held.reads_tokens and record is not None and held.data_ok != (context.me.name in record.sources)
             )
@@ -156,7 +158,8 @@ class SelfReport(Part):
 
     def send(self) -> None:
         """Report to the leader; without a vote, ask all members for one."""
-        context, paxos = self._context, self._context.paxos
+        context = self._context
+        paxos = self._context.paxos
         if not paxos.is_admitted:
             self.request_admission()
         elif context.step >= 0:
@@ -179,7 +182,9 @@ class SelfReport(Part):
 
     def _to_ask(self) -> list[str]:
         """Return all that can be reached, or among many the voters and a few others, in turn."""
-        context, view, me = self._context, self._context.view, self._context.me
+        context = self._context
+        view = self._context.view
+        me = self._context.me
         here = context.peers.reachable - {me.peer_id}
         if not view.committee and len(here) < context.setup.max_links:
             return sorted(here)
@@ -192,7 +197,8 @@ class SelfReport(Part):
 
     def _store_access(self) -> StoreAccess | None:
         """Return what others have to be told in a large mesh; None if `has_store` guesses it, or nobody has a store."""
-        context, is_sealed = self._context, self._context.setup.checkpoint.is_sealed
+        context = self._context
+        is_sealed = self._context.setup.checkpoint.is_sealed
         own = has_store(context, context.me.peer_id)
         if not (context.is_large and (own or is_sealed or context.saved.newest_checkpoint[1] >= 0)):
             return None
@@ -225,12 +231,15 @@ class SelfReport(Part):
 
     def _request(self) -> StageRequest | DecisionRequest | AdmissionRequest | None:
         """Return what this participant has to ask for next; None if it wants no vote."""
-        context, me, process = self._context, self._context.me, self._context.process
+        context = self._context
+        me = self._context.me
+        process = self._context.process
         slot = context.decision.slot
         if context.paxos.is_admitted or context.finished or (process.leaving and not self.needed):
             return None
         if context.step >= 0 and me.peer_id not in context.decision.assignments:
-            config, wish = context.setup.config_hash, me.stage if me.stage >= 0 else context.setup.wished_stage
+            config = context.setup.config_hash
+            wish = me.stage if me.stage >= 0 else context.setup.wished_stage
             return StageRequest(slot, me.generation, me.name, wish, process.memory, config, process.spare)
         return DecisionRequest(slot) if me.stage < 0 else AdmissionRequest(slot, me.name, me.stage, self.report())
 

@@ -44,7 +44,10 @@ class StageState(Part):
         self._hashes = 0
         """Number of the last request for a hash."""
         self._self_report = self_report
-        self._worker, self._averaging, self._provider, self._fetcher = worker, averaging, provider, fetcher
+        self._worker = worker
+        self._averaging = averaging
+        self._provider = provider
+        self._fetcher = fetcher
         self._rollback_reason: str | None = None
         """Why a rollback has last replaced the shards. Their loss for this reason is no failure."""
 
@@ -94,7 +97,8 @@ class StageState(Part):
     @on_timer("shard", "export", "apply", "hash", "load", "fetch")
     def overdue(self, timer: str, *rest: object) -> None:
         """The shards do not answer: build new ones, unless no other replica holds what the step needs."""
-        context, text = self._context, str(rest[-1])
+        context = self._context
+        text = str(rest[-1])
         if timer == "fetch" or not self._is_only_holder():
             context.out.append(effects.RestartShards(text))
             return
@@ -116,7 +120,8 @@ class StageState(Part):
 
     def decided(self, change: DecisionChange) -> None:
         """Apply a decided update, or drop what the decision makes useless."""
-        context, held = self._context, self._context.held
+        context = self._context
+        held = self._context.held
         if change.stage_changed:
             if held.commit >= 0 or held.built:
                 self._lose(f"{context.me.name} serves stage {context.me.stage} from now on")
@@ -127,7 +132,9 @@ class StageState(Part):
 
     def _roll_back(self, before: Returns) -> None:
         """Keep what the shards hold if it is on the present timeline; else build new shards."""
-        context, held, rollbacks = self._context, self._context.held, self._context.decision.rollbacks
+        context = self._context
+        held = self._context.held
+        rollbacks = self._context.decision.rollbacks
         if not held.built:
             return
         newest = held.commit if held.applying is None else held.applying.commit
@@ -144,9 +151,12 @@ class StageState(Part):
 
     def _apply(self, decision: Decision, known: Decision) -> None:
         """Update the parameters if the shards hold those of the previous commit, and the average is here."""
-        context, held = self._context, self._context.held
+        context = self._context
+        held = self._context.held
         done = self._averaging.known(decision.averages.get(context.me.stage, ""))
-        before, factor, learns = known.step, decision.clip_factor, decision.codec_learns
+        before = known.step
+        factor = decision.clip_factor
+        learns = decision.codec_learns
         length = decision.step - before
         if held.applying is None and held.commit == before and done is not None and done.length == length:
             update = (decision.step, done.average, factor, done.hashes, done.replicas)
@@ -160,7 +170,8 @@ class StageState(Part):
     @on_event(events.Applied)
     def applied(self, event: events.Applied) -> None:
         """An update is in the shards: the decided one, or an earlier one that was fetched from a replica."""
-        context, applying = self._context, self._context.held.applying
+        context = self._context
+        applying = self._context.held.applying
         if not event.parameter_hash:
             self._request_hash()
         if applying is not None and applying.commit == event.step + applying.length:
@@ -182,7 +193,8 @@ class StageState(Part):
     @on_event(events.ParametersHashed)
     def hashed(self, event: events.ParametersHashed) -> None:
         """Continue with what needs the hash: averaging, and providing or attesting a state."""
-        context, held = self._context, self._context.held
+        context = self._context
+        held = self._context.held
         if held.hashing and event.number == self._hashes:
             context.timeouts.done(context.now, ("hash",))
             held.hashing = False

@@ -32,7 +32,8 @@ class ThinMessages:
     """
 
     def __init__(self, context: StepContext, rosters: RosterTransfer) -> None:
-        self._context, self.rosters = context, rosters
+        self._context = context
+        self.rosters = rosters
 
     # Sending
 
@@ -47,12 +48,15 @@ class ThinMessages:
                     effects[place] = Send(effect.to, thin)
 
     def _thinned(self, message: Carrier) -> Carrier:
-        few, decisions = self._context.setup.few, _decisions(message)
+        few = self._context.setup.few
+        decisions = _decisions(message)
         if isinstance(message, Accept):
             self.rosters.proposed = message.decision
         if all(one.travels_whole(few) for one in decisions):
             return message
-        heads, room, base = [], CHANGE_BYTES, self.rosters.before(decisions[0].slot)
+        heads = []
+        room = CHANGE_BYTES
+        base = self.rosters.before(decisions[0].slot)
         for one in decisions:
             change = one.roster.change_from(base) if base is not None and base.digest != one.roster.digest else None
             if change is not None and (room := room - change.weight) < 0:
@@ -66,7 +70,8 @@ class ThinMessages:
 
     def whole(self, peer: str, message: Carrier) -> Carrier | None:
         """Return a message with whole decisions; None if it is of no use, or waits for a roster."""
-        context, heads = self._context, _decisions(message)
+        context = self._context
+        heads = _decisions(message)
         if any(one.thin is not None for one in heads):
             found = self._restored(peer, message, heads)
             if found is None:
@@ -83,7 +88,8 @@ class ThinMessages:
         return message
 
     def _restored(self, peer: str, message: Carrier, heads: list[Decision]) -> Carrier | None:
-        context, known = self._context, self._context.decision
+        context = self._context
+        known = self._context.decision
         if isinstance(message, Decided) and message.decision.slot <= known.slot:  # it only says how far its sender is
             return context.decided if message.decision.slot == known.slot else None
         try:
@@ -102,7 +108,8 @@ class ThinMessages:
         if len(heads) > MAX_VIEW_CHANGES + MAX_RECENT + 1:
             raise ValueError("more decisions than anyone keeps")
         found: list[Decision] = []
-        reader, proposed = DetailsReader(), self.rosters.proposed
+        reader = DetailsReader()
+        proposed = self.rosters.proposed
 
         def known(digest: bytes) -> Roster | None:
             return found[-1].roster if found and found[-1].roster.digest == digest else self.rosters.known(digest)

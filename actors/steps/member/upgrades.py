@@ -37,7 +37,8 @@ class Upgrades(Part):
 
     def decided(self, change: DecisionChange) -> None:
         """Look at all peers again when a level is new here. A timer does that, once all parts know the decision."""
-        context, is_first = self._context, change.before.view_number <= 0
+        context = self._context
+        is_first = change.before.view_number <= 0
         if not is_first and change.decision.level == change.before.level:
             return
         context.level_order = None
@@ -74,7 +75,8 @@ class Upgrades(Part):
 
         This release cannot verify the claim, so it believes only those who could stop the run anyway.
         """
-        context, own = self._context, self._context.setup.newest_level
+        context = self._context
+        own = self._context.setup.newest_level
         if message.level <= own:
             context.ignore("the need for a level that this release speaks")
         elif peer in context.peers.reachable and not is_guest(context, peer) and not context.setup.liars:

@@ -91,7 +91,8 @@ class MicrobatchOrigin(Part):
     @on_message(PipelineDone)
     def pipeline_done(self, peer: str, message: PipelineDone) -> None:
         """A microbatch has passed all stages."""
-        context, key = self._context, (message.purpose, message.index)
+        context = self._context
+        key = (message.purpose, message.index)
         if self._flying.get(key) != message.route:
             context.ignore("a late result")
             return
@@ -110,7 +111,8 @@ class MicrobatchOrigin(Part):
     @on_timer("origin")
     def overdue(self, timer: str, purpose: Purpose, index: int, text: str) -> None:
         """A microbatch did not come back in time: the leader may choose another route."""
-        context, route = self._context, self._flying[purpose, index]
+        context = self._context
+        route = self._flying[purpose, index]
         context.notify(MicrobatchOverdue(context.me.name, context.place(index, purpose)[1], text))
         slow = route.origin if (purpose, index) in self._unsent.values() else route.replicas[0]
         late = MicrobatchLate(context.step_id, index, purpose, route, slow)
@@ -144,11 +146,13 @@ class MicrobatchOrigin(Part):
         return TokensOf(*self._context.place(key[1], key[0]), key[0])
 
     def _send(self, key: Key) -> None:
-        context, route = self._context, self._flying[key]
+        context = self._context
+        route = self._flying[key]
         context.send(route.replicas[0], Forward(context.step_id, key[1], key[0], 0, route), self._tokens(key))
 
     def _await_result(self, key: Key, route: PlannedRoute) -> None:
-        context, purpose = self._context, key[0]
+        context = self._context
+        purpose = key[0]
         step, index = context.place(key[1], purpose)
         text = (
             f"step {step}, {purpose} microbatch {index}: {context.me.name} sent it into the pipeline through "

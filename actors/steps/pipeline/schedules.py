@@ -63,5 +63,6 @@ SCHEDULES: Final = {ScheduleName(one.name): one for one in (ZERO_BUBBLE, ONE_F_O
 
 def schedule_of(train: TrainConfig) -> PipelineSchedule:
     """Return the schedule of a run."""
-    schedule, in_flight = SCHEDULES[train.schedule], train.max_in_flight
+    schedule = SCHEDULES[train.schedule]
+    in_flight = train.max_in_flight
     return replace(schedule, in_flight=lambda stages: in_flight) if in_flight else schedule

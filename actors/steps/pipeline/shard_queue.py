@@ -16,7 +16,8 @@ class ShardQueue:
     """Gives jobs to the shards, unless it is paused."""
 
     def __init__(self, context: StepContext) -> None:
-        self._context, self._schedule = context, SCHEDULES[context.setup.schedule]
+        self._context = context
+        self._schedule = SCHEDULES[context.setup.schedule]
         self._waiting: list[tuple[int, int, Job]] = []
         """Urgency, number and job, as a heap."""
         self._weights: deque[Job] = deque()

@@ -71,7 +71,8 @@ class InnerSteps:
     def follow(self, plan: PlanNumber, place: int) -> None:
         """Work of this plan and step has arrived."""
         if self.is_over(plan, place):
-            self.place, self.has_counted = place, False
+            self.place = place
+            self.has_counted = False
         self.plan = max(self.plan, plan)
 
     def count(self) -> None:
@@ -160,8 +161,11 @@ class StageWorker(Part):
         self._queue.discard()
         self._losses.clear()
         self._plans.clear()
-        self.counted, self._passed = {}, {}
-        self._inner_steps, self.passes, self.tally = InnerSteps(), 0, NO_TALLY
+        self.counted = {}
+        self._passed = {}
+        self._inner_steps = InnerSteps()
+        self.passes = 0
+        self.tally = NO_TALLY
 
     def _forget(self, key: Key) -> None:
         """Stop work on a microbatch. What the shards have begun is counted."""
@@ -177,7 +181,8 @@ class StageWorker(Part):
         if (index := self._context.plan.first_index) is not None:
             self._follow_step(self._context.plan.last_plan, index)
         self._end_step_if_done()
-        waiting, self._unplanned = self._unplanned, {}
+        waiting = self._unplanned
+        self._unplanned = {}
         for (sender, _), (message, payload) in waiting.items() if self._context.ready else ():
             self.forward(sender, message, payload)
 
@@ -186,7 +191,8 @@ class StageWorker(Part):
     @on_message(Forward)
     def forward(self, sender: str, message: Forward, payload: Payload) -> None:
         """Take an activation, or token ids, for this stage."""
-        context, key = self._context, (message.purpose, message.index)
+        context = self._context
+        key = (message.purpose, message.index)
         fits = message.stage == context.me.stage and len(message.route.replicas) == context.setup.stages
         if not fits:
             context.ignore("an activation for another stage")
@@ -216,7 +222,8 @@ class StageWorker(Part):
     @on_message(Backward)
     def backward(self, sender: str, message: Backward, tensors: Tensors) -> None:
         """Take the gradient of an activation that was sent on."""
-        context, key = self._context, (Purpose.TRAIN, message.index)
+        context = self._context
+        key = (Purpose.TRAIN, message.index)
         entry = self._entries.get(key)
         if entry is None or entry.message.route != message.route or not context.timeouts.is_running(("hop", *key)):
             context.ignore("a late gradient")
@@ -242,7 +249,8 @@ class StageWorker(Part):
         self._downloading += event.download_seconds
         index = (job.step - self._context.step) * self._context.setup.num_microbatches + job.index
         entry = self._entries.get((job.purpose, index))
-        loss, plan = self._losses.pop(job.number, event.loss), self._plans.pop(job.number, None)
+        loss = self._losses.pop(job.number, event.loss)
+        plan = self._plans.pop(job.number, None)
         new = job.kind in COUNTED and self._queue.counts(job.number) and self._count(index, loss)
         if new and event.tally.pairs:
             self.tally += event.tally
@@ -283,7 +291,8 @@ class StageWorker(Part):
         """A plan has this microbatch. If that is of another step, the step before is over."""
         if not self._is_local:
             return
-        steps, place = self._inner_steps, index // self._context.setup.num_microbatches
+        steps = self._inner_steps
+        place = index // self._context.setup.num_microbatches
         if steps.is_over(plan, place) and steps.place >= 0:
             if self._context.me.peer_id in self._context.plan.workers:
                 self._fade_speed(has_worked=steps.has_counted)
@@ -292,7 +301,8 @@ class StageWorker(Part):
 
     def _end_step_if_done(self) -> None:
         """End the step if all its microbatches that pass here are counted. A validation needs the weights unchanged."""
-        plan, me = self._context.plan, self._context.me.peer_id
+        plan = self._context.plan
+        me = self._context.me.peer_id
         if self._inner_steps.place < 0 or self._inner_steps.plan > plan.last_plan or self.paused or plan.validates:
             return
         if all(
@@ -302,7 +312,8 @@ class StageWorker(Part):
             self._end_step()
 
     def _end_step(self) -> None:
-        context, speed = self._context, self.tokens_per_s
+        context = self._context
+        speed = self.tokens_per_s
         if self._inner_steps.take():
             self._queue.inner_step(context.step + self._inner_steps.place)
         if not self._told_speed / SPEED_CHANGE <= speed <= self._told_speed * SPEED_CHANGE:
@@ -312,7 +323,9 @@ class StageWorker(Part):
     # What follows from it
 
     def _pass_on(self, message: Forward, event: Computed, loss: float) -> None:
-        context, key, stage = self._context, (message.purpose, message.index), message.stage
+        context = self._context
+        key = (message.purpose, message.index)
+        stage = message.stage
         signed = self.watch.answered(message, event, loss, self.inner_steps)
         if event.job.kind is JobKind.FORWARD:
             following = message.route.replicas[stage + 1]
@@ -345,7 +358,8 @@ class StageWorker(Part):
     @on_timer("hop")
     def overdue(self, timer: str, purpose: Purpose, index: int, text: str) -> None:
         """No gradient came back in time: the leader may choose another route."""
-        context, message = self._context, self._entries[purpose, index].message
+        context = self._context
+        message = self._entries[purpose, index].message
         context.notify(MicrobatchOverdue(context.me.name, context.place(index, purpose)[1], text))
         peer = message.route.replicas[message.stage + 1]
         context.send(context.leader.peer_id, MicrobatchLate(message.step_id, index, purpose, message.route, peer))
@@ -375,11 +389,14 @@ class StageWorker(Part):
         """
         if 0 < tokens_per_s < (self.tokens_per_s or math.inf):
             self.tokens_per_s, self._tokens = tokens_per_s, self._context.setup.tokens_per_microbatch
-            self._busy, self._uploading, self._downloading = self._tokens / tokens_per_s, 0.0, 0.0
+            self._busy = self._tokens / tokens_per_s
+            self._uploading = 0.0
+            self._downloading = 0.0
 
     def confirms(self, counted: Work) -> bool:
         """Whether what was counted here has come from, and gone to, those who have counted it in the stages beside."""
-        seen, me = self.seen_work(), self._context.me.peer_id
+        seen = self.seen_work()
+        me = self._context.me.peer_id
         return seen is not None and all({*seen[peer]} <= {*counted.get(peer, ())} for peer in seen.keys() - {me})
 
     def seen_work(self) -> Work | None:

@@ -62,7 +62,8 @@ class AveragingRounds:
     """
 
     def __init__(self, context: StepContext, member_reports: MemberReports) -> None:
-        self._context, self._member_reports = context, member_reports
+        self._context = context
+        self._member_reports = member_reports
         self._order: StartAveraging | None = None
         self.members: frozenset[str] = frozenset()
         """Participants of the round."""
@@ -80,7 +81,8 @@ class AveragingRounds:
 
     def begin(self, number: int, length: int = 1) -> StartAveraging:
         """Begin to average what `length` steps have done; returns the order for the members."""
-        context, member_reports = self._context, self._member_reports
+        context = self._context
+        member_reports = self._member_reports
         workers = member_reports.workers()
         groups = {stage: tuple(group) for stage, group in enumerate(member_reports.by_stage(workers))}
         self.members = member_reports.counted.workers = frozenset(workers)
@@ -132,7 +134,8 @@ class AveragingRounds:
         `late`: members that have held up microbatches. If only the sender has, its own downlink is the likely cause.
         That does not count if voters may lie: lateness is what others say about a member.
         """
-        stage_of, members = self._member_reports.stage_of, self.members
+        stage_of = self._member_reports.stage_of
+        members = self.members
         missing = {peer for peer in message.missing if peer in members and stage_of(peer) == stage_of(sender)}
         accused = self._accused.setdefault(sender, set())
         accused.update(missing)
@@ -172,7 +175,10 @@ class AveragingRounds:
             step_losses: with local steps, the loss of each.
             held_out: the margins of the validation, in a preference tuning.
         """
-        context, member_reports, order, reports = self._context, self._member_reports, self._order, self.reports
+        context = self._context
+        member_reports = self._member_reports
+        order = self._order
+        reports = self.reports
         assert order is not None
         if odd := dissenters(order, reports):
             return AveragingOutcome(dissenters={peer: reports[peer].parameter_hash for peer in sorted(odd)})
@@ -186,7 +192,8 @@ class AveragingRounds:
         if context.view.tolerated and not closing and (unsigned := self._unsigned(order)):
             reasons = dict.fromkeys(unsigned, "it has not signed the average that it reports")
             return AveragingOutcome(error=f"{context.names(unsigned)} cannot take part", contradicting=reasons)
-        is_local, microbatches = order.bitmaps is not None, range(0 if closing else context.setup.num_microbatches)
+        is_local = order.bitmaps is not None
+        microbatches = range(0 if closing else context.setup.num_microbatches)
         losses = step_losses if is_local else [member_reports.counted.loss(index) for index in microbatches]
         sources = [context.name(peer) for peer in member_reports.workers() if member_reports.reports[peer].data_ok]
         record = commit_record(context, reports, norm, losses, validated, sources, self._counted_at)

@@ -43,7 +43,8 @@ def step_decision(
     """Return the decision that commits the current step or, if `closing`, ends the run."""
     decision = context.decision
     passes = {sum(prepared[peer].passes for peer in group) for group in order.groups.values()}
-    next_commit, saved = context.step if closing else context.step + order.length, context.saved
+    next_commit = context.step if closing else context.step + order.length
+    saved = context.saved
     is_saved = (context.timeline_of(context.step), context.step) in (saved.newest_checkpoint, saved.announced)
     commit = Decision(
         decision.slot + 1,
@@ -169,7 +170,8 @@ def commit_record(
     counted_at: float,
 ) -> CommitRecord:
     """Return the record of a step. A closing step has no losses."""
-    setup, trains = context.setup, bool(losses)
+    setup = context.setup
+    trains = bool(losses)
     by_name = {context.name(peer): report for peer, report in prepared.items()}
     boundary: Counter[int] = Counter()
     for report in by_name.values():
@@ -203,7 +205,8 @@ def commit_record(
 
 def round_record(context: StepContext, record: CommitRecord, losses: Sequence[float]) -> CommitRecord:
     """Return the record of a round of local steps with these losses, from what `commit_record` makes of it."""
-    setup, steps = context.setup, range(record.step, record.step + len(losses))
+    setup = context.setup
+    steps = range(record.step, record.step + len(losses))
     counted = {name: to_bitmap(indices) for name, indices in record.counted.items()}
     local = LocalSteps(tuple(losses), tuple(map(setup.learning_rate, steps)), setup.num_microbatches, counted)
     return replace(record, commit=steps.stop, tokens=record.tokens * len(steps), counted={}, local_steps=local)
@@ -211,7 +214,8 @@ def round_record(context: StepContext, record: CommitRecord, losses: Sequence[fl
 
 def with_own_part(record: CommitRecord, me: Voter, report: ReadyToCommit) -> CommitRecord:
     """Return the summary of a record with what one participant has reported for it."""
-    name, local = me.name, record.local_steps
+    name = me.name
+    local = record.local_steps
     return replace(
         record,
         counted={name: list(report.counted)} if local is None else {},

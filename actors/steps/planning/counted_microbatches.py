@@ -16,7 +16,8 @@ class CountedMicrobatches:
     """
 
     def __init__(self, stages: int, stage_of: Callable[[str], int | None]) -> None:
-        self._stages, self._stage_of = stages, stage_of
+        self._stages = stages
+        self._stage_of = stage_of
         self.workers: frozenset[str] = frozenset()
         """Only what these have counted can be averaged."""
         self.counted: dict[str, dict[int, float]] = {}

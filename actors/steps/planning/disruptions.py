@@ -31,7 +31,9 @@ class Disruptions:
     def __init__(
         self, context: StepContext, member_reports: MemberReports, exclude: Callable[[str, str], None]
     ) -> None:
-        self._context, self._member_reports, self._exclude = context, member_reports, exclude
+        self._context = context
+        self._member_reports = member_reports
+        self._exclude = exclude
         self._counts: Counter[str] = Counter()
         self._completed: dict[tuple[Purpose, int], tuple[str, object]] = {}
         """Microbatch -> who has reported it done last, and on which route."""

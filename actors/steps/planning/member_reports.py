@@ -39,7 +39,8 @@ class MemberReports:
 
     def assume(self) -> None:
         """Begin without reports, right after a commit: its holders have the parameters, and have counted nothing."""
-        context, decision = self._context, self._context.decision
+        context = self._context
+        decision = self._context.decision
         for peer in decision.holders:
             member = context.view.member(peer)
             if member is None:
@@ -59,7 +60,8 @@ class MemberReports:
             before: of that slot, in which no reset was under way.
             admitted: reports with which participants have asked to be admitted.
         """
-        view, left_out = self._context.view, before.excluded | before.disconnected
+        view = self._context.view
+        left_out = before.excluded | before.disconnected
         for peer, report in (*before.reports.items(), *admitted.items()):
             if view.is_admitted(peer, report.generation) and peer not in left_out:
                 self.reports[peer] = report
@@ -91,7 +93,8 @@ class MemberReports:
 
     def known_of(self, peer: str) -> tuple[object, ...]:
         """Return what plans depend on, besides what a member has counted."""
-        works, report = self.is_worker(peer), self.reports.get(peer)
+        works = self.is_worker(peer)
+        report = self.reports.get(peer)
         cut_off = set(filter(self.is_worker, report.unreachable)) if report is not None else set()
         return works, peer in self.resetting, cut_off, works and self.reports[peer].data_ok
 
@@ -113,15 +116,18 @@ class MemberReports:
 
     def is_worker(self, peer: str) -> bool:
         """Whether a peer is among the `workers`."""
-        context, report = self._context, self.reports.get(peer)
+        context = self._context
+        report = self.reports.get(peer)
         if report is None or report.commit != context.step or peer in self.excluded or peer in self.disconnected:
             return False
         return peer in context.peers.reachable and context.view.member(peer) is not None
 
     def workers(self) -> list[str]:
         """Return members that hold the step's parameters and are not excluded."""
-        context, reports = self._context, self.reports
-        able, step = context.peers.reachable - self.excluded - self.disconnected, context.step
+        context = self._context
+        reports = self.reports
+        able = context.peers.reachable - self.excluded - self.disconnected
+        step = context.step
         return [
             member.peer_id
             for member in context.view.members
@@ -152,7 +158,8 @@ class MemberReports:
         cannot pass; returns them."""
         needed = self.missing_stages() or ([] if self.has_route else range(self._context.setup.stages))
         back = {peer for peer in self.excluded if self.stage_of(peer) in needed and peer in self.reports}
-        last, step = self._excluded_last, self._context.step
+        last = self._excluded_last
+        step = self._context.step
         others = {self.stage_of(peer) for peer in back - {last} if self.reports[peer].commit == step}
         if self._context.view.tolerated and self.stage_of(last) in others.intersection(self.missing_stages()):
             back.discard(last)  # it may have accused the others, and would do so again
@@ -170,7 +177,8 @@ class MemberReports:
 
         Computed from the newest reports each time, so workers that are reached again take part again.
         """
-        before, self.disconnected = self.disconnected, set()
+        before = self.disconnected
+        self.disconnected = set()
         corpus = [peer for peer, report in self.reports.items() if report.data_ok]
         strict = self.resets > MAX_RESETS
         self.disconnected = disconnected(self.by_stage(self.workers()), self.unreachable, corpus, strict=strict)

@@ -31,7 +31,8 @@ def merge_plans(context: StepContext, reports: Mapping[str, MemberReport]) -> se
         for purpose, merged in rows.items():
             theirs = _rows(report, purpose)
             merged |= {index: row for index, row in theirs.items() if row > merged.get(index, ())}
-    size, first = context.setup.num_microbatches, next(iter(newest.routes.train), newest.routes.first)
+    size = context.setup.num_microbatches
+    first = next(iter(newest.routes.train), newest.routes.first)
     train = {index: row for index, row in sorted(rows[Purpose.TRAIN].items()) if index // size == first // size}
     context.plan.last_plan, number = (0, 0, 0), max(newest.last_plan, context.plan.last_plan)
     context.adopt_plan(number, replace(newest.routes, train=train, validate=rows[Purpose.VALIDATE]))

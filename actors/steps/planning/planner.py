@@ -51,7 +51,8 @@ class Planner:
     """
 
     def __init__(self, context: StepContext, member_reports: MemberReports) -> None:
-        self._context, self._member_reports = context, member_reports
+        self._context = context
+        self._member_reports = member_reports
         self.round = RoundProgress(context, member_reports)
         self._late: Counter[str] = Counter()
         """Worker -> how often a microbatch did not come back from it, since one did."""
@@ -99,7 +100,8 @@ class Planner:
     @cached_property
     def _validates(self) -> bool:
         """Whether a validation is due at one of the round's steps. It has the weights with which the round begins."""
-        setup, step = self._context.setup, self._context.step
+        setup = self._context.setup
+        step = self._context.step
         steps = setup.codec_steps
         # A new schedule begins with the loss of the model that it starts from, for comparison with its last one.
         if setup.validate_every and 0 < setup.optimizer.schedule_start == steps.updates_before(step):
@@ -120,7 +122,8 @@ class Planner:
 
     def _report_check(self) -> None:
         """Say what the codec costs, if all microbatches of its check are done."""
-        context, steps = self._context, self._context.setup.codec_steps
+        context = self._context
+        steps = self._context.setup.codec_steps
         if steps.checks(context.step) and len(losses := self._losses()) == 2 * steps.compared:
             loss, dense = (sum(half) / len(half) for half in (losses[: steps.compared], losses[steps.compared :]))
             context.notify(codec_checked(context.step, loss, dense, steps.advice))
@@ -140,7 +143,8 @@ class Planner:
 
     @cached_property
     def _validation_count(self) -> int:
-        setup, steps = self._context.setup, self._context.setup.codec_steps
+        setup = self._context.setup
+        steps = self._context.setup.codec_steps
         if steps.checks(self._context.step):
             return 2 * steps.compared
         return setup.validation_microbatches * self._validates
@@ -160,7 +164,8 @@ class Planner:
         self._late.clear()
         self._slow_workers.clear()
         self._finished.clear()
-        self._stalls, self.planned = 0, False
+        self._stalls = 0
+        self.planned = False
         return RemainingWork(self.round.begin_step(), [])
 
     @property
@@ -175,7 +180,8 @@ class Planner:
 
     def follows_plan(self, peer: str, indices: Iterable[int]) -> bool:
         """Whether a worker has counted these microbatches on their planned routes, and no other. Notes those done."""
-        routes, counted = self._context.plan.routes, self._member_reports.counted
+        routes = self._context.plan.routes
+        counted = self._member_reports.counted
         for index in indices:
             route = routes.get((Purpose.TRAIN, index))
             if route is None or peer not in route.replicas or counted.is_doubled(index):
@@ -186,7 +192,8 @@ class Planner:
 
     def completed(self, message: MicrobatchDone) -> None:
         """A microbatch was completed."""
-        member_reports, route = self._member_reports, message.route
+        member_reports = self._member_reports
+        route = message.route
         for peer in (route.origin, *route.replicas):
             self._late.pop(peer, None)
         self._finished[message.purpose, message.index] = route.plan
@@ -210,7 +217,9 @@ class Planner:
     def _share_without(self, segment: Segment) -> float:
         """Return the share of its stage's speed that is left without a worker. Without a link, all of it is left, but
         only if both ends have other replicas: else the link stands for the worker that has them."""
-        reports, speeds, late = self._member_reports, self._context.speeds, self.lateness
+        reports = self._member_reports
+        speeds = self._context.speeds
+        late = self.lateness
         if reports.resets > MAX_RESETS:
             return 0.0
         left = []
@@ -226,7 +235,8 @@ class Planner:
 
     def avoid_straggler(self) -> None:
         """Give other routes to the microbatches that pass the straggler, if there still is one."""
-        context, straggler = self._context, self.straggler
+        context = self._context
+        straggler = self.straggler
         if straggler is None:
             return
         seconds = context.now - straggler.since
@@ -252,7 +262,8 @@ class Planner:
 
     def reset_double_counts(self, number: int) -> None:
         """If replicas have counted the same microbatch, order `number` tells all but one to discard their gradients."""
-        context, member_reports = self._context, self._member_reports
+        context = self._context
+        member_reports = self._member_reports
         member_reports.counted.workers = frozenset(member_reports.workers())
         late = self.lateness
         for peer in sorted(member_reports.counted.to_reset(lambda peer: late[peer])):
@@ -273,7 +284,8 @@ class Planner:
 
     def plan(self, number: int, left: RemainingWork) -> Plan:
         """Return the order that gives each remaining microbatch a route. One that is under way keeps its route."""
-        context, member_reports = self._context, self._member_reports
+        context = self._context
+        member_reports = self._member_reports
         context.speeds.learn({peer: report.tokens_per_s for peer, report in member_reports.reports.items()})
         workers = member_reports.active_workers()
         place = (context.paxos.slot, context.paxos.promised, number)
@@ -288,7 +300,8 @@ class Planner:
             context.notify(MicrobatchesRepeated(self.step, tuple(context.place(index)[1] for index in again)))
         done = self.round.begun * context.setup.num_microbatches - len(left.train)
         self._watch = StragglerWatch(context.setup, context.times.decided_at, routes, done, self.round.begun)
-        self.planned, self.straggler = True, None
+        self.planned = True
+        self.straggler = None
         self._overdue.clear()
         member_reports.counted.interrupted.clear()
         reset = tuple(sorted(member_reports.resetting))
@@ -300,7 +313,9 @@ class Planner:
         return Plan(*place, context.step, table, tuple(workers), reset, *slow, opens_round=opens_round)
 
     def _routes(self, place: PlanNumber, workers: list[str], left: RemainingWork) -> dict[Key, PlannedRoute]:
-        context, member_reports, before = self._context, self._member_reports, self._context.plan.routes
+        context = self._context
+        member_reports = self._member_reports
+        before = self._context.plan.routes
         choose = partial(LaneChoice, microbatches=context.setup.num_microbatches) if context.is_large else RouteChoice
         choice = choose(
             self._active,
@@ -331,7 +346,8 @@ class Planner:
 
     def _slow_links(self) -> dict[str, set[str]]:
         """Return the links to avoid. After many resets, repeated microbatches must reach those that have them."""
-        context, found = self._context, dict[str, set[str]]()
+        context = self._context
+        found = dict[str, set[str]]()
         for link in context.speeds.avoided_links(context.step) if self._member_reports.resets <= MAX_RESETS else ():
             found.setdefault(link.ends[0], set()).add(link.ends[1])
         return found
@@ -349,7 +365,8 @@ class Planner:
 
     def _holders(self, key: Key) -> Route:
         """Return the replica of each stage that has counted a microbatch, or may have; empty strings where none has."""
-        nothing, before = ("",) * self._context.setup.stages, self._context.plan.routes.get(key)
+        nothing = ("",) * self._context.setup.stages
+        before = self._context.plan.routes.get(key)
         if key[0] is Purpose.VALIDATE:
             return nothing
         counted = self._member_reports.counted

@@ -44,7 +44,8 @@ def _is_timeline(timeline: StepTimeline | None) -> bool:
 
 def is_round(context: StepContext, record: CommitRecord) -> bool:
     """Whether a record has local steps just if the step under way begins a round of them, and can be split."""
-    setup, local = context.setup, record.local_steps
+    setup = context.setup
+    local = record.local_steps
     if local is None or not context.is_local(context.step):
         return local is None and record.round is None and not context.is_local(context.step)
     return (

@@ -26,7 +26,8 @@ class RoundProgress:
     """
 
     def __init__(self, context: StepContext, member_reports: MemberReports) -> None:
-        self._context, self._member_reports = context, member_reports
+        self._context = context
+        self._member_reports = member_reports
         self.place = -1
         """Place in the round of the step that is planned, from 0 on; -1 before the first plan."""
         self.begun = 1
@@ -63,7 +64,8 @@ class RoundProgress:
 
     def unfinished(self) -> list[int]:
         """Return what the step under way lacks; if nothing, what the earliest step that has begun lacks."""
-        counted, size = self._member_reports.counted, self._context.setup.num_microbatches
+        counted = self._member_reports.counted
+        size = self._context.setup.num_microbatches
         self._progress_at = min(self._progress_at, self._context.now)
         if self.place >= 0 and (missing := self._missing(self.place)):
             return missing
@@ -103,7 +105,8 @@ class RoundProgress:
 
     def absence_s(self) -> float:
         """Return how much longer to wait for workers of the last plan that are cut off, but not declared dead."""
-        context, reports = self._context, self._member_reports
+        context = self._context
+        reports = self._member_reports
         if self.begun == 1 or not any(map(self._may_return, context.plan.workers.difference(reports.workers()))):
             self._absent_since = math.inf
             return 0.0
@@ -116,14 +119,16 @@ class RoundProgress:
         return self._absent_since < math.inf
 
     def _may_return(self, peer: str) -> bool:
-        context, reports = self._context, self._member_reports
+        context = self._context
+        reports = self._member_reports
         if context.view.member(peer) is None or peer in context.peers.gone or peer in reports.excluded:
             return False
         return peer not in reports.reports or reports.reports[peer].commit == context.step
 
     def _work_s(self) -> float:
         """Estimate how long the slowest stage has computed for the complete steps."""
-        context, setup = self._context, self._context.setup
+        context = self._context
+        setup = self._context.setup
         if self.begun == 1:
             return 0.0
         speeds = (

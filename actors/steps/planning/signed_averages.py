@@ -57,7 +57,10 @@ def averages_error(context: StepContext, leader: str, decision: Decision, signed
     Of each stage, one signature more is checked than voters may lie.
     """
     assert decision.record is not None
-    enough, work, total, holders = context.view.tolerated + 1, decision.work, 0.0, frozenset(decision.holders)
+    enough = context.view.tolerated + 1
+    work = decision.work
+    total = 0.0
+    holders = frozenset(decision.holders)
     microbatches = list(range(context.setup.num_microbatches * (decision.step - context.step)))
     for stage, average_hash in decision.averages.items():
         replicas = context.view.replicas(stage)
@@ -113,7 +116,8 @@ class _Claim(NamedTuple):
 
 def _is_proven(proofs: DecisionProofs, order: StartAveraging, owner: Callable[[int], str], report: _Claim) -> bool:
     """Whether hash and norm in a report follow from sums that their owners have signed in this round."""
-    sums, number = report.sums, (order.slot, order.ballot, order.number)
+    sums = report.sums
+    number = (order.slot, order.ballot, order.number)
     return (
         {one.chunks for one in sums} == {len(sums)}
         and average_digest(one.digest for one in sums) == report.average_hash

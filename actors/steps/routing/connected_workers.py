@@ -65,7 +65,8 @@ def disconnected(
         needed = set(stage).union(*_beside(stages, number)) if strict else set(stage)
         pairs += [(worker, other) for worker in stage for other in unreachable[worker] if other in needed]
     # After a mass loss the living have more conflicts than the dead, and hundreds cannot be excluded one by one.
-    rank, reported = _rank(pairs, corpus), Counter(peer for _, peer in pairs)
+    rank = _rank(pairs, corpus)
+    reported = Counter(peer for _, peer in pairs)
     dead = {peer for peer, count in reported.items() if count >= MANY_REPORTS and not unreachable[peer]}
     if dead.issuperset(workers.intersection(corpus)):  # nobody else could begin a microbatch
         dead -= set(corpus)
@@ -87,7 +88,8 @@ def _rank(pairs: Collection[tuple[str, str]], corpus: Collection[str]) -> Callab
 
     Of two, that is the one that is reported: a worker that has just died is reported by others, and reports nothing.
     """
-    conflicts, reported = Counter(worker for pair in pairs for worker in pair), Counter(peer for _, peer in pairs)
+    conflicts = Counter(worker for pair in pairs for worker in pair)
+    reported = Counter(peer for _, peer in pairs)
     return lambda worker: (worker not in corpus, conflicts[worker], reported[worker], worker)
 
 

@@ -59,7 +59,10 @@ class StragglerWatch(Generic[Key]):
         self, setup: StepSetup, began: float, routes: Mapping[Key, PlannedRoute], done: int = 0, steps: int = 1
     ) -> None:
         self._microbatches = steps * setup.num_microbatches
-        self._setup, self._began, self._open, self._done = setup, began, dict(routes), done
+        self._setup = setup
+        self._began = began
+        self._open = dict(routes)
+        self._done = done
         self._places: dict[Key, int] = {}
         """Microbatch -> how many have begun before it."""
         self._newest: dict[Segment, int] = {}
@@ -100,7 +103,8 @@ class StragglerWatch(Generic[Key]):
         return self._straggler(likely, share_without(likely)) if likely else None
 
     def _land(self, key: Key, route: PlannedRoute) -> None:
-        passed, place = segments(route), self._places.get(key, 0)
+        passed = segments(route)
+        place = self._places.get(key, 0)
         for one in passed:
             self._newest[one] = max(self._newest.get(one, 0), place)
         if key in self._flying:
@@ -123,6 +127,7 @@ class StragglerWatch(Generic[Key]):
         """After t seconds, each microbatch that waits is expected to take t / (those that have returned + 1)."""
         since, done = self._shared[segment]
         step_s = (since - self._began) / done * self._microbatches / share
-        waiting, returned = sum(segment in segments(route) for route in self._open.values()), self._done - done
+        waiting = sum(segment in segments(route) for route in self._open.values())
+        returned = self._done - done
         patience_s = max(PATIENCE * self._setup.min_timeout_s, step_s * (returned + 1) / waiting)
         return Straggler(segment, since, returned, since + patience_s)

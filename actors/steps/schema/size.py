@@ -45,7 +45,8 @@ def size_of(value: object) -> Size:
         elif kind is bytes:
             nbytes += 5 + len(one)
         elif kind is tuple or kind is list or kind is dict:
-            nbytes, entries = nbytes + (1 if len(one) < 16 else 5), entries + len(one)
+            nbytes = nbytes + (1 if len(one) < 16 else 5)
+            entries = entries + len(one)
             left += one
             if kind is dict:
                 left += one.values()

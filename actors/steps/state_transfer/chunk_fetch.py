@@ -148,7 +148,8 @@ class RoundedFetch(AverageFetch):
 
     def __init__(self, offer: StateOffer, format_: AverageFormat, began: float = 0.0) -> None:
         super().__init__(offer, Chunking(format_.count, 1), began)
-        self._format, self.values = format_, np.empty(format_.length, np.float32)
+        self._format = format_
+        self.values = np.empty(format_.length, np.float32)
 
     def fits(self, chunk: int, values: Chunk) -> bool:
         """Whether a chunk can be these bytes: one rounded sum, or the parts of two replicas."""

@@ -70,7 +70,8 @@ class ChunksInMemory:
     """
 
     def __init__(self, values: Float32, size: int = SMALLEST, hashes: tuple[bytes, ...] = ()) -> None:
-        self._values, self._chunking = values, Chunking(len(values), size)
+        self._values = values
+        self._chunking = Chunking(len(values), size)
         self.hashes = hashes or self._chunking.hashes(values)
         """Of each chunk."""
 

@@ -35,7 +35,10 @@ class Download(ChunkRequests):
 
     def __init__(self, part: TransferKind, name: bytes, length: int, patience_s: float) -> None:
         super().__init__(Chunking(length, FILE_CHUNK_BYTES if part is TransferKind.FILE else PAGE_BYTES))
-        self.part, self.name, self.length, self._patience_s = part, name, length, patience_s
+        self.part = part
+        self.name = name
+        self.length = length
+        self._patience_s = patience_s
         self._chunks: dict[int, bytes] = {}
         self.senders: set[str] = set()
         """Those who have sent the chunks that are here."""

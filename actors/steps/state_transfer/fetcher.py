@@ -138,7 +138,8 @@ class StateFetcher(Part):
         if offer.part is TransferKind.STATE:
             self._offer_state(peer, offer, chunking)
         elif (state := self._transfers.state) is None or offer.commit > state.offer.commit:
-            format_, averages = self._format(offer), self._transfers.averages
+            format_ = self._format(offer)
+            averages = self._transfers.averages
             if offer.commit not in averages and format_.rounds:
                 averages[offer.commit] = RoundedFetch(offer, format_, context.now)
             elif offer.commit not in averages:
@@ -186,7 +187,8 @@ class StateFetcher(Part):
     @on_message(StateChunk)
     def chunk(self, peer: str, message: StateChunk, tensors: Tensors) -> None:
         """A part of a state or an average has arrived."""
-        context, values = self._context, tensors[0]
+        context = self._context
+        values = tensors[0]
         fetch = self._transfers.find(message.part, message.commit)
         if fetch is None:
             context.ignore("a chunk that was not requested")
@@ -245,7 +247,9 @@ class StateFetcher(Part):
 
     def _next(self) -> None:
         """Request more chunks, and load what is complete into the shards."""
-        context, state, averages = self._context, self._transfers.state, self._transfers.averages
+        context = self._context
+        state = self._transfers.state
+        averages = self._transfers.averages
         for provider, request in self._transfers.requests(context.peers.reachable):
             context.send(provider, request)
         if self._busy is not None or context.held.applying is not None:
@@ -283,7 +287,8 @@ class StateFetcher(Part):
         self._context.parameters_changed()
 
     def _check_loaded(self, commit: int, parameter_hash: str) -> None:
-        context, state = self._context, self._busy
+        context = self._context
+        state = self._busy
         self._set_busy(None)
         context.timeouts.done(context.now, ("load",))
         if state is None or parameter_hash != state.offer.proof:
@@ -306,8 +311,10 @@ class StateFetcher(Part):
 
     def _replay(self, fetch: AverageFetch) -> None:
         """Apply the next average."""
-        context, offer = self._context, fetch.offer
-        average, decided = fetch.values, context.decision
+        context = self._context
+        offer = fetch.offer
+        average = fetch.values
+        decided = context.decision
         del self._transfers.averages[offer.commit]
         named = decided.averages.get(context.me.stage, offer.proof) if decided.step == offer.commit else offer.proof
         first = decided.record.step if decided.record is not None and not decided.finished else context.held.commit
@@ -362,7 +369,8 @@ class StateFetcher(Part):
     def parameters_ready(self) -> None:
         """Nothing has to be fetched."""
         self._context.timeouts.cancel(("catchup",))
-        self._asking, self._asked = False, 0
+        self._asking = False
+        self._asked = 0
         self._bad.clear()
         self._transfers.clear()
 
@@ -380,7 +388,9 @@ class StateFetcher(Part):
         return Chunking(format_.length, chunk_size(format_.length, offer.replicas))
 
     def _format(self, offer: StateOffer) -> AverageFormat:
-        setup, stage, step = self._context.setup, self._context.me.stage, offer.commit - offer.length
+        setup = self._context.setup
+        stage = self._context.me.stage
+        step = offer.commit - offer.length
         calibrates = self.gradient_length and setup.codec_steps.calibrates(step)
         length = setup.calibration_lengths[stage] if calibrates else self.gradient_length
         if length and setup.codec_steps.scores(step):

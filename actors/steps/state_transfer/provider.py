@@ -137,8 +137,11 @@ class StateProvider(Part):
     @on_event(StateExported)
     def exported(self, event: StateExported) -> None:
         """The shards have exported the state: offer it to all that asked."""
-        context, commit, hashes = self._context, event.commit, event.state.hashes
-        proof, self._exporting = self._exporting or "", None
+        context = self._context
+        commit = event.commit
+        hashes = event.state.hashes
+        proof = self._exporting or ""
+        self._exporting = None
         offer = StateOffer(TransferKind.STATE, commit, context.timeline_of(commit), hashes, proof, 1.0, 1)
         self._snapshot = _Kept(event.state, offer)
         self._restart_idle_timer()
@@ -188,10 +191,12 @@ class StateProvider(Part):
             self._averages.clear()
         average: ChunkSource
         if last.codes:
-            average, nbytes = RoundedChunks(last.codes, last.hashes), sum(map(len, last.codes))
+            average = RoundedChunks(last.codes, last.hashes)
+            nbytes = sum(map(len, last.codes))
         else:
             size = chunk_size(len(last.average), last.replicas)
-            average, nbytes = ChunksInMemory(last.average, size, last.hashes), last.average.nbytes
+            average = ChunksInMemory(last.average, size, last.hashes)
+            nbytes = last.average.nbytes
         offer = StateOffer(
             TransferKind.AVERAGE,
             last.commit,
@@ -216,7 +221,8 @@ class StateProvider(Part):
             return
         if not may_receive(self._context, peer):
             return
-        context, kept = self._context, self._kept(message)
+        context = self._context
+        kept = self._kept(message)
         if kept is None or not 0 <= message.chunk < len(kept.offer.chunks):
             context.send(peer, ChunkUnavailable(message.part, message.commit))
             return
@@ -266,7 +272,8 @@ class StateProvider(Part):
 
     def shards_lost(self) -> None:
         """The shards are gone: replicas ask others."""
-        self._exporting, self._last = None, None
+        self._exporting = None
+        self._last = None
         self._asked.clear()
         self._receivers.clear()
         self._forget()

@@ -45,7 +45,8 @@ class WeightsFetch(ChunkRequests):
 
     def __init__(self, offer: WeightsOffer, chunking: Chunking, began: float) -> None:
         super().__init__(chunking, began)
-        self.offer, self.digest = offer, offer.digest
+        self.offer = offer
+        self.digest = offer.digest
         self.writing: set[int] = set()
         """Chunks on their way to the disk. They count as outstanding, so a slow disk slows the requests."""
         self.senders: set[str] = set()
@@ -159,7 +160,9 @@ class WeightFetcher(Part):
 
     def _choose(self) -> None:
         """Fetch from the replicas with the fewest faults, and of their offers the most frequent one."""
-        offers, fetch, fewest = self._offers(), self._fetch, 0
+        offers = self._offers()
+        fetch = self._fetch
+        fewest = 0
         if offers:
             fewest = min(self._faults[peer] for peers in offers.values() for peer in peers)
         trusted = {offer: [one for one in peers if self._faults[one] == fewest] for offer, peers in offers.items()}
@@ -175,7 +178,8 @@ class WeightFetcher(Part):
 
     def _next(self) -> None:
         """The answers have changed: fetch the best offer, or end a run that can never begin."""
-        context, missing = self._context, self._missing
+        context = self._context
+        missing = self._missing
         if missing is None:
             return
         nobody_has_them = all(self._answers.get(peer) == WeightsUnavailable(lacks=True) for peer in self._replicas())
@@ -188,7 +192,9 @@ class WeightFetcher(Part):
     # Chunks
 
     def _request(self) -> None:
-        context, fetch, load = self._context, self._fetch, dict[str, int]()
+        context = self._context
+        fetch = self._fetch
+        load = dict[str, int]()
         if fetch is None:
             return
         fetch.owed(load)
@@ -202,7 +208,8 @@ class WeightFetcher(Part):
     @on_timer("weights chunk")
     def overdue(self, timer: str, text: str) -> None:
         """No chunk was stored for long: request the outstanding ones from others, or again."""
-        context, fetch = self._context, self._fetch
+        context = self._context
+        fetch = self._fetch
         if fetch is None:
             return
         if not fetch.writing:  # else the disk is at fault, and has said so
@@ -216,7 +223,10 @@ class WeightFetcher(Part):
     @on_chunks(StateChunk, TransferKind.WEIGHTS)
     def chunk(self, peer: str, message: StateChunk, tensors: Tensors) -> None:
         """Store a chunk if its hash is right."""
-        context, fetch, chunk, values = self._context, self._fetch, message.chunk, tensors[0]
+        context = self._context
+        fetch = self._fetch
+        chunk = message.chunk
+        values = tensors[0]
         if fetch is None or not fetch.is_owed(chunk, peer) or chunk in fetch.writing:
             context.ignore("a chunk that was not requested")
         elif fetch.fits(chunk, values) and digest(values) == fetch.offer.chunks[chunk]:
@@ -237,7 +247,8 @@ class WeightFetcher(Part):
     @on_event(WeightsStored)
     def stored(self, event: WeightsStored) -> None:
         """Request what follows; after the last chunk, the shards can be built."""
-        context, fetch = self._context, self._fetch
+        context = self._context
+        fetch = self._fetch
         if fetch is None or fetch.digest != event.digest or event.chunk not in fetch.writing:
             return  # it is of an earlier offer
         fetch.writing.remove(event.chunk)
@@ -253,7 +264,9 @@ class WeightFetcher(Part):
         self._request()
 
     def _stop(self) -> None:
-        self._missing, self._fetch, self._doubting = None, None, False
+        self._missing = None
+        self._fetch = None
+        self._doubting = False
         self._context.held.lacks_weights = False
         self._answers.clear()
         for key in ("weights", "weights chunk"):
@@ -264,7 +277,8 @@ class WeightFetcher(Part):
     def shards_ready(self, event: ShardsReady) -> None:
         """Nothing is missing: the weights are fetched, or their source has answered after all."""
         self._stop()
-        self._kept, self._doubts = event.fetched_weights, 0
+        self._kept = event.fetched_weights
+        self._doubts = 0
 
     def doubt(self) -> None:
         """The parameters differ from those of a replica. Fetched weights may be the cause."""
@@ -287,7 +301,8 @@ class WeightFetcher(Part):
 
     def shards_lost(self) -> None:
         """The next shards say which weights they have."""
-        self._kept, self._doubting = "", False
+        self._kept = ""
+        self._doubting = False
 
     def decided(self, change: DecisionChange) -> None:
         """The weights of another stage are useless."""
@@ -330,13 +345,15 @@ class WeightProvider(Part):
         self._asked.clear()
 
     def _answer(self, peer: str) -> None:
-        types, chunks = self._opened.types, self._opened.chunks
+        types = self._opened.types
+        chunks = self._opened.chunks
         self._context.send(peer, WeightsUnavailable(False) if chunks is None else WeightsOffer(types, chunks.hashes))
 
     @on_chunks(ChunkRequest, TransferKind.WEIGHTS)
     def on_chunk_request(self, peer: str, message: ChunkRequest) -> None:
         """Send a chunk."""
-        context, chunks = self._context, self._opened.chunks
+        context = self._context
+        chunks = self._opened.chunks
         if not may_receive(context, peer):
             return
         if chunks is None or not 0 <= message.chunk < len(chunks.hashes):

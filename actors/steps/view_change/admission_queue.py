@@ -52,7 +52,8 @@ class AdmissionQueue:
 
     def newest_generation(self, peer: str) -> int:
         """Return the newest generation of a peer that has asked to join or for a stage; -1 if it has not."""
-        join, enlist = self.joiners.get(peer), self.stage_requests.get(peer)
+        join = self.joiners.get(peer)
+        enlist = self.stage_requests.get(peer)
         return max(join.report.generation if join is not None else -1, enlist.generation if enlist is not None else -1)
 
     def receive(self, sender: str, message: AdmissionRequest | StageRequest | LeaveRequest | StateAttestation) -> bool:
@@ -108,7 +109,8 @@ class AdmissionQueue:
         """Remove requests that the last decision has granted."""
         self.joiners = {peer: join for peer, join in self.joiners.items() if not self._is_in(peer, join)}
         self.attested = {peer: what for peer, what in self.attested.items() if peer in self.joiners}
-        assigned, view = self._context.decision.assignments, self._context.view
+        assigned = self._context.decision.assignments
+        view = self._context.view
         self.stage_requests = {peer: one for peer, one in self.stage_requests.items() if peer not in assigned}
         self._asked_at = {peer: at for peer, at in self._asked_at.items() if peer in self.stage_requests}
         self.leaving = {

@@ -49,7 +49,8 @@ class EmptyStages(Part):
 
 def stages_to_restore(context: StepContext, member_reports: MemberReports) -> list[int]:
     """Return the stages that have lost all members, if a checkpoint will bring them back."""
-    setup, empty = context.setup, context.times.stage_lost_at
+    setup = context.setup
+    empty = context.times.stage_lost_at
     if not empty or setup.on_stage_lost is not LostStagePolicy.ROLLBACK or context.step <= setup.first_commit:
         return []
     if context.saved.newest_checkpoint == NO_CHECKPOINT and setup.resumed_timeline < 0:
@@ -63,10 +64,13 @@ def stand_in(context: StepContext, lost: Collection[int], leaving: Collection[st
     Members come one at a time from the largest stage, until the stages are even. After the rollback all load a state
     anyway, whereas a single replica would slow down the whole next step.
     """
-    setup, view, assigned = context.setup, context.view, context.decision.assignments
+    setup = context.setup
+    view = context.view
+    assigned = context.decision.assignments
     if not (lost and setup.rebalance):
         return None
-    coming, stays = pending(context), context.peers.reachable.difference(leaving)
+    coming = pending(context)
+    stays = context.peers.reachable.difference(leaving)
     here = [[one.peer_id for one in view.replicas(stage) if one.peer_id in stays] for stage in range(setup.stages)]
     if any(len(assigned[peer]) > 1 for peer in coming) or sum(map(len, here)) + len(coming) < setup.stages:
         return None

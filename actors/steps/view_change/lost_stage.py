@@ -49,7 +49,8 @@ class LostStageWatch:
             member_reports: what members hold.
             admission_queue: what joiners hold.
         """
-        context, setup = self._context, self._context.setup
+        context = self._context
+        setup = self._context.setup
         why = f"no reachable participant holds commit {context.step} of stage {', '.join(map(str, missing))}"
         lost = lost_stages(context, member_reports, missing) if context.step > setup.first_commit else []
         if not lost:

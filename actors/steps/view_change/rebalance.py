@@ -44,7 +44,8 @@ def best_move(speeds: Mapping[int, Mapping[str, float]], may: Mapping[str, Colle
         may: replica -> stages that it may serve.
     """
     sums = {stage: sum(replicas.values()) for stage, replicas in speeds.items()}
-    before, best = min(sums.values()), None
+    before = min(sums.values())
+    best = None
     slowest = min(sums, key=lambda stage: (sums[stage], stage))
     for stage, replicas in sorted(speeds.items()):
         for peer, speed in sorted(replicas.items()) if stage != slowest and len(replicas) > 1 else ():
@@ -63,7 +64,8 @@ def due_move(context: StepContext, workers: Collection[str]) -> Move | None:
         context: shared state.
         workers: members that compute in this step.
     """
-    setup, spares = context.setup, set(context.decision.spares)
+    setup = context.setup
+    spares = set(context.decision.spares)
     members = [member for member in context.view.members if member.peer_id not in spares]
     quiet = context.now - context.times.changed_at >= STEADY_TIMEOUTS * setup.min_timeout_s
     if not (setup.rebalance and quiet) or pending(context) or len(workers) < len(members):
@@ -99,7 +101,8 @@ def successor(context: StepContext, workers: Collection[str], leaving: Collectio
         workers: members that compute in this step.
         leaving: members that want to leave.
     """
-    setup, view = context.setup, context.view
+    setup = context.setup
+    view = context.view
     if not setup.rebalance or pending(context):
         return None
     staying: dict[int, list[str]] = {stage: [] for stage in range(setup.stages)}

@@ -20,7 +20,8 @@ class ReturningStages(LostStageWatch):
         self, missing: Sequence[int], member_reports: MemberReports, admission_queue: AdmissionQueue
     ) -> Decision | NoRollback:
         """Return the rollback to propose, or why there is none. See `LostStageWatch`."""
-        context, assigned = self._context, self._context.decision.assignments
+        context = self._context
+        assigned = self._context.decision.assignments
         if context.setup.on_stage_lost is LostStagePolicy.STOP:
             return super().apply_policy(missing, member_reports, admission_queue)
         reports = member_reports.reports | {peer: join.report for peer, join in admission_queue.joiners.items()}

@@ -52,7 +52,8 @@ def lost_stages(context: StepContext, member_reports: MemberReports, missing: Co
 
 
 def _may_hold(context: StepContext, member_reports: MemberReports, member: Voter) -> bool:
-    peer, report = member.peer_id, member_reports.reports.get(member.peer_id)
+    peer = member.peer_id
+    report = member_reports.reports.get(member.peer_id)
     if peer in context.peers.gone:
         return False
     if peer not in context.peers.reachable or report is None:
@@ -226,7 +227,8 @@ def rollback_to(
     context: StepContext, after: tuple[Voter, ...], commit: int, checkpoint: tuple[int, int] | None
 ) -> Decision:
     """Return the decision by which the members `after` continue from a checkpoint, or from snapshots if it is None."""
-    decision, newest = context.decision, context.saved.newest_checkpoint
+    decision = context.decision
+    newest = context.saved.newest_checkpoint
     rollback = replace(
         decision,
         slot=decision.slot + 1,

@@ -58,7 +58,9 @@ class _Draft:
 
     def __init__(self, context: StepContext, waiting: AdmissionQueue, member_reports: MemberReports) -> None:
         view = context.view
-        self._context, self._admission_queue, self._member_reports = context, waiting, member_reports
+        self._context = context
+        self._admission_queue = waiting
+        self._member_reports = member_reports
         self.members = {member.peer_id: member for member in view.members}
         self.assignments = dict(context.decision.assignments)
         self.spares = set(context.decision.spares)
@@ -77,7 +79,8 @@ class _Draft:
 
     def _first_shares(self) -> Decision:
         """Take the founders' groups and tickets from their certificates, and all that they know of earlier runs."""
-        context, reports = self._context, self._member_reports.reports.values()
+        context = self._context
+        reports = self._member_reports.reports.values()
         known = {context.setup.held_before, *(report.held_before for report in reports)}
         groups = tuple((peer, group) for peer in sorted(self.members) if (group := certified_group(context, peer)))
         tickets = {ticket: peer for peer in sorted(self.members) if (ticket := certified_ticket(context, peer))}
@@ -129,8 +132,10 @@ class _Draft:
         Those that will load a `lost` stage from the store need none: their votes may be all that the run has left when
         the other lost stages are served.
         """
-        context, waiting = self._context, self._admission_queue
-        served, long_waiting = self._member_reports.served_stages(), waiting.long_waiting()
+        context = self._context
+        waiting = self._admission_queue
+        served = self._member_reports.served_stages()
+        long_waiting = waiting.long_waiting()
         for peer, join in waiting.joiners.items():
             attested = join.stage not in served or _attested(context, waiting, peer, join)
             taken = any(member.name == join.name for other, member in self.members.items() if other != peer)
@@ -146,7 +151,8 @@ class _Draft:
 
     def assign(self) -> None:
         """Give a stage to each participant that has none: the slowest one that fits, or one that needs its store."""
-        context, waiting = self._context, self._admission_queue
+        context = self._context
+        waiting = self._admission_queue
         strength = strengths(context, waiting.leaving)
         standing_by = Counter(stages[-1] for peer, stages in self.assignments.items() if peer in self.spares)
         for peer, wanted in waiting.stage_requests.items():
@@ -185,7 +191,8 @@ class _Draft:
                 continue
             if not chooses and wanted.preferred_stage not in (-1, stage):
                 self.events.append(WishIgnored(wanted.name, wanted.preferred_stage))
-            self.tickets, self.shares = tickets, drafted
+            self.tickets = tickets
+            self.shares = drafted
             self.assignments[peer] = (stage,)
             if wanted.spare:
                 self.spares.add(peer)
@@ -212,7 +219,8 @@ class _Draft:
 
     def succeed(self) -> None:
         """Send a replica of another stage to take the place of the last one of a stage, which wants to leave."""
-        view, waiting = self._context.view, self._admission_queue
+        view = self._context.view
+        waiting = self._admission_queue
         leaving = {peer for peer, generation in waiting.leaving.items() if view.is_admitted(peer, generation)}
         found = successor(self._context, self._member_reports.workers(), leaving)
         if found is not None and not self._context.setup.members_return:
@@ -256,7 +264,9 @@ def next_view(
         idle: whether nothing is averaged.
         spent: whether any member may have counted something in this step.
     """
-    view, decision, draft = context.view, context.decision, _Draft(context, waiting, member_reports)
+    view = context.view
+    decision = context.decision
+    draft = _Draft(context, waiting, member_reports)
     draft.remove_dead()
     evidence = draft.convict()
     idle = idle and not evidence
@@ -271,7 +281,8 @@ def next_view(
         if draft.view == view.members and (draft.tickets, draft.shares.groups) == (decision.tickets, decision.groups):
             # Moves count on decided shares.
             (draft.succeed if waiting.leaving else draft.move)()
-    after, denied = draft.view, draft.denied
+    after = draft.view
+    denied = draft.denied
     spares = tuple(sorted(draft.spares))
     is_same = (after, draft.assignments, spares) == (view.members, decision.assignments, decision.spares)
     between_rounds = idle and not spent and not context.plan.routes
@@ -280,8 +291,11 @@ def next_view(
     convicted = [peer for peer in decision.convicted if pardon is None or peer != pardon.peer]
     if is_same and not (evidence or order or pardon or lacks_committee(context)):
         return ViewChange(None, denied=denied)
-    averages, holders, factor = decision.averages, decision.holders, decision.clip_factor
-    slot, step = decision.slot + 1, context.step
+    averages = decision.averages
+    holders = decision.holders
+    factor = decision.clip_factor
+    slot = decision.slot + 1
+    step = context.step
     proposal = Decision(
         slot,
         view.number,

@@ -95,7 +95,8 @@ class FairRate:
     """
 
     def __init__(self, per_s: float, members: MemberSources) -> None:
-        self._per_s, self._members = per_s, members
+        self._per_s = per_s
+        self._members = members
         self._active: OrderedDict[str, _Allowance] = OrderedDict()
         """The source that was active longest ago comes first."""
 
@@ -197,8 +198,11 @@ class Acceptor:
         relay: Callable[[socket.socket, str], Coroutine[Any, Any, None]],
     ) -> None:
         self._relay = relay
-        self._context, self._factory = context, factory
-        self._handshake_s, self._refusals, self._buffer = handshake_s, refusals, buffer
+        self._context = context
+        self._factory = factory
+        self._handshake_s = handshake_s
+        self._refusals = refusals
+        self._buffer = buffer
         self._members = MemberSources()
         self._connects = FairRate(CONNECTS_PER_S, self._members)
         self._handshakes = FairRate(HANDSHAKES_PER_S, self._members)

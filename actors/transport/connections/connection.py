@@ -137,9 +137,11 @@ class Connection(asyncio.BufferedProtocol):
     def block(self, *, outgoing: bool, incoming: bool) -> None:
         """Fault injection: send or read nothing, as if the network lost all packets. Both False ends the fault."""
         self.pause("blocked", incoming)
-        before, self._writes_blocked = self._writes_blocked, outgoing
+        before = self._writes_blocked
+        self._writes_blocked = outgoing
         if before and not outgoing:
-            pieces, self._blocked_pieces = self._blocked_pieces, []
+            pieces = self._blocked_pieces
+            self._blocked_pieces = []
             for piece in pieces:
                 self.write(piece)
             self._owner.on_writable(self)
@@ -162,7 +164,8 @@ class Connection(asyncio.BufferedProtocol):
     def go_live(self) -> None:
         """Both lanes are connected: deliver the frames that waited, and all later ones."""
         self.live = True
-        early, self._early_frames = self._early_frames, []
+        early = self._early_frames
+        self._early_frames = []
         for message, tensors, skipped in early:
             if not self.live:
                 return

@@ -41,7 +41,9 @@ class Intake:
     """
 
     def __init__(self, usage: PeerUsage, registry: MessageRegistry, reader: PausableReader) -> None:
-        self._usage, self._registry, self._reader = usage, registry, reader
+        self._usage = usage
+        self._registry = registry
+        self._reader = reader
         self._loop = asyncio.get_running_loop()
         self._work = CONNECTION_WORK
         """Not counted yet."""
@@ -81,7 +83,8 @@ class Intake:
 
     def after_reading(self) -> None:
         """Count the work for the messages that were read, and pause the connection if it is too much."""
-        work, self._work = self._work, 0.0
+        work = self._work
+        self._work = 0.0
         pause = self._usage.spend(work, self._loop.time()) if work else 0.0
         if pause:
             self._reader.pause("work", True)

@@ -89,7 +89,8 @@ class KeptBytes:
 
     def _wake(self) -> None:
         if self.used < _ROOM * self.limit:
-            waiting, self._waiting = self._waiting, set()
+            waiting = self._waiting
+            self._waiting = set()
             for call in waiting:
                 call()
 
@@ -117,7 +118,8 @@ class PeerUsage:
 
     def __init__(self, max_kept: int, slowed: Callable[[], None]) -> None:
         self.kept = {lane: KeptBytes(min(limit, max_kept)) for lane, limit in MAX_KEPT.items()}
-        self._work, self._slowed = WorkRate(), slowed
+        self._work = WorkRate()
+        self._slowed = slowed
         self._paused_s = 0.0
 
     def spend(self, work: float, now: float) -> float:
@@ -139,7 +141,8 @@ class PeerUsages:
     """
 
     def __init__(self, max_kept: int, slowed: Callable[[str], None]) -> None:
-        self._max_kept, self._slowed = max_kept, slowed
+        self._max_kept = max_kept
+        self._slowed = slowed
         self._peers: dict[str, PeerUsage] = {}
 
     def of(self, peer_id: str) -> PeerUsage:

@@ -24,7 +24,8 @@ class Refusals:
     def __init__(
         self, on_refused: Callable[[str, str, str], None], clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self._on_refused, self._clock = on_refused, clock
+        self._on_refused = on_refused
+        self._clock = clock
         self._counts: Counter[str] = Counter()
         self._logged_at: dict[str, float] = {}
         self._unlogged: Counter[str] = Counter()

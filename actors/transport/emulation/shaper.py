@@ -63,7 +63,8 @@ class Shaper:
         """Bytes were read; the connection is paused until the downlink has passed them."""
         if not self._down.limited:
             return
-        lane, now = connection.shaped_lane, self._loop.time()
+        lane = connection.shaped_lane
+        now = self._loop.time()
         free_at = self._down.read(now, nbytes, lane, busy=now < self._resumed_at + _PROMPT_S)
         if free_at > now + _SLACK_S:
             connection.pace(True)
@@ -129,7 +130,8 @@ class Shaper:
         if lane is Lane.BULK and self._down.bulk_free_at > now + _SLACK_S:
             self._wake(lane.name, self._down.bulk_free_at)
             return
-        paused, self._paused[lane] = self._paused[lane], set()
+        paused = self._paused[lane]
+        self._paused[lane] = set()
         self._resumed_at = now
         for connection in paused:
             connection.pace(False)

@@ -85,7 +85,9 @@ class OutsideHost:
     """
 
     def __init__(self, host: str, public: Callable[[], Collection[str]], moved: Callable[[str], None]) -> None:
-        self._host, self._public, self._moved = host, public, moved
+        self._host = host
+        self._public = public
+        self._moved = moved
         self._seen: dict[str, str] = {}
         """Peer -> the last host that it has seen."""
 
@@ -112,12 +114,14 @@ class SpeedTests:
     def __init__(self) -> None:
         self.allowed = True
         """False if the machine's owner limits its traffic."""
-        self._left, self._since = 0, -math.inf
+        self._left = 0
+        self._since = -math.inf
 
     def answer(self, request: bytes, now: float) -> bytes:
         """Return the answer to a request; `now` in seconds."""
         if now >= self._since + PERIOD_S:
-            self._left, self._since = MAX_BYTES, now
+            self._left = MAX_BYTES
+            self._since = now
         if not self.allowed or self._left < FRAME_BYTES or len(request) > FRAME_BYTES:
             return b""
         self._left -= FRAME_BYTES

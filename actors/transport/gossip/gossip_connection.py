@@ -216,7 +216,8 @@ class GossipConnection(asyncio.BufferedProtocol):
                 raise WireError("oversized-gossip", f"a gossip frame of {size} bytes, at most {limit}")
             if len(waiting) < 4 + size:
                 return
-            kind, body = waiting[0], bytes(waiting[4 : 4 + size])
+            kind = waiting[0]
+            body = bytes(waiting[4 : 4 + size])
             del waiting[: 4 + size]
             self._frame(kind, body)
 

@@ -92,9 +92,15 @@ class GossipLinks:
         detour: GossipDetour,
         known: KnownAddresses | None = None,
     ) -> None:
-        self._detour, self._known = detour, known or KnownAddresses()
-        self._own_id, self._hello, self._context, self._profile = own_id, hello, context, profile
-        self._events, self._refusals, self._usages = events, refusals, usages
+        self._detour = detour
+        self._known = known or KnownAddresses()
+        self._own_id = own_id
+        self._hello = hello
+        self._context = context
+        self._profile = profile
+        self._events = events
+        self._refusals = refusals
+        self._usages = usages
         self._delay = (shape.delay_ms / 1e3, shape.jitter_ms / 1e3) if shape is not None else (0.0, 0.0)
         self._random = random.Random(shape.seed if shape is not None else 0)
         self._loop = asyncio.get_running_loop()
@@ -165,7 +171,8 @@ class GossipLinks:
 
     def block(self, peers: set[str], *, incoming: bool = True) -> None:
         """Fault injection: drop messages to these peers, and from them if `incoming`. An empty set ends the fault."""
-        self._blocked, self._blocks_incoming = set(peers), incoming
+        self._blocked = set(peers)
+        self._blocks_incoming = incoming
 
     async def close(self) -> None:
         """Close all connections."""
@@ -212,7 +219,8 @@ class GossipLinks:
 
     async def _connect(self, key: str, peer_id: str, addresses: list[str]) -> None:
         """Try the addresses in turn, then send the waiting messages."""
-        refused, connection = False, None
+        refused = False
+        connection = None
         try:
             for address in addresses:
                 connection, refused = await self._try(address, peer_id)

@@ -32,7 +32,8 @@ class BusyTime:
         began = max(began, self._until)
         if ended <= began:
             return 0.0
-        self.seconds, self._until = self.seconds + ended - began, ended
+        self.seconds = self.seconds + ended - began
+        self._until = ended
         if self.watch is not None:
             self.watch(began, ended)
         return ended - began

@@ -47,7 +47,8 @@ class LinkLane:
         """Since when an ordinary message waits for the socket; None if none does."""
         self._last_piece = 0
         """Bytes that were written then."""
-        self._peer_id, self._transfers = peer_id, transfers
+        self._peer_id = peer_id
+        self._transfers = transfers
         self._shaper = shaper
         self._uplink = uplink
         self._pump_scheduled = False
@@ -81,7 +82,8 @@ class LinkLane:
 
     def disconnect(self) -> Connection | None:
         """Detach the connection, which the caller closes."""
-        connection, self.connection = self.connection, None
+        connection = self.connection
+        self.connection = None
         self._waiting_since = None
         self._uplink.on_drained()
         return connection
@@ -143,4 +145,5 @@ class LinkLane:
         now = self._loop.time()
         if self._waiting_since is not None:
             self._transfers.add_upload(self._peer_id, self._last_piece, self._waiting_since, now)
-        self._waiting_since, self._last_piece = now if self.outbox.has_ordinary else None, nbytes
+        self._waiting_since = now if self.outbox.has_ordinary else None
+        self._last_piece = nbytes

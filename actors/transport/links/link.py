@@ -45,8 +45,11 @@ _SURPLUS_S = 2.0
 _SILENT = 0.2
 """Other connections are tried after this share of `silence_s` without an answer. With less, a busy peer has to accept
 more of them; with more, messages wait for longer when a relay dies or an address changes."""
-_MAX_BYTES, _MAX_MESSAGES, _MAX_DELAY_S = 1 << 20, 64, 0.1
-INTERVAL_S, INTERVALS = 1.0, 5
+_MAX_BYTES = 1 << 20
+_MAX_MESSAGES = 64
+_MAX_DELAY_S = 0.1
+INTERVAL_S = 1.0
+INTERVALS = 5
 
 
 class LinkHost(Protocol):
@@ -127,7 +130,8 @@ class PeerLink:
         lane = self.lanes[connection.hello.lane]
         if lane.pending not in (None, connection):  # its hello says how many messages had arrived before
             lane.pending.abort("the peer was quicker")
-        old, lane.connection = lane.disconnect(), connection
+        old = lane.disconnect()
+        lane.connection = connection
         if old is not None:
             old.live = False
             old.abort("replaced by a newer connection")
@@ -178,7 +182,8 @@ class PeerLink:
     def _restart(self, reason: str, *, report: bool) -> None:
         for lane in self.lanes.values():
             lane.restart()
-        self._rtt, self._reported_up = None, False
+        self._rtt = None
+        self._reported_up = False
         if report:
             self._host.peer_down(self, reason)
 
@@ -199,7 +204,8 @@ class PeerLink:
         """Give the peer up: end the session, drop the queues and report the loss. Dialling continues."""
         self._peer_closing = False
         self._liveness.mark_lost()
-        self._own_session, self._peer_session = secrets.token_hex(8), None
+        self._own_session = secrets.token_hex(8)
+        self._peer_session = None
         self._abort(reason)
         self._restart(reason, report=True)
 
@@ -259,7 +265,8 @@ class PeerLink:
 
     def use(self) -> None:
         """One side has messages for the other."""
-        self._used_at, self._surplus = self._loop.time(), False
+        self._used_at = self._loop.time()
+        self._surplus = False
         self._wake()
 
     def _wake(self) -> None:
@@ -310,7 +317,8 @@ class PeerLink:
 
     async def send(self, frame: Frame, deadline: Deadline) -> None:
         """Queue a message. Raises LinkError."""
-        name, lane = self.peer.name, self.lanes[frame.kind.lane]
+        name = self.peer.name
+        lane = self.lanes[frame.kind.lane]
         self.use()
         if self._liveness.lost or self.closed:
             raise LinkError(name, f"the peer is lost; {frame.kind.kind} was not sent")
@@ -351,7 +359,8 @@ class PeerLink:
         """Count a received message, also a refused or malformed one, so that the peer does not send it again."""
         if connection.hello is None or not connection.live:
             return
-        self._used_at, self._surplus = self._loop.time(), False
+        self._used_at = self._loop.time()
+        self._surplus = False
         self.lanes[connection.hello.lane].received += 1
         self._acks.add(nbytes)
 

@@ -36,22 +36,28 @@ class Liveness:
 
     def on_up(self, now: float) -> None:
         """Both lanes work."""
-        self.up, self.lost, self._broken_at, self.heard_at = True, False, None, now
+        self.up = True
+        self.lost = False
+        self._broken_at = None
+        self.heard_at = now
         self._standby, self._redial_s = False, self._profile.redial_s
 
     def on_standby(self) -> None:
         """The link is not needed, so the peer cannot be lost."""
-        self.up, self._standby = False, True
+        self.up = False
+        self._standby = True
 
     def on_wanted(self, now: float) -> None:
         """The link is needed again. It has more time than a broken one, because many may form at once."""
-        self._standby, self._broken_at = False, now
+        self._standby = False
+        self._broken_at = now
         self._redial_s = self._profile.redial_s + self._profile.handshake_s
 
     def on_broken(self, now: float) -> None:
         """A lane broke. The timeout runs from the first of several breaks."""
         if self.up:
-            self.up, self._broken_at = False, now
+            self.up = False
+            self._broken_at = now
 
     def on_bytes(self, now: float) -> None:
         """The peer sent something."""
@@ -63,7 +69,9 @@ class Liveness:
 
     def mark_lost(self) -> None:
         """The loss was reported."""
-        self.up, self.lost, self._broken_at = False, True, None
+        self.up = False
+        self.lost = True
+        self._broken_at = None
 
     def state(self, paths: Collection[Path], *, silent: bool, formed: bool) -> LinkState:
         """Return the state for users.

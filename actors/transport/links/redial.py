@@ -32,7 +32,9 @@ class Redial:
     def __init__(
         self, lanes: Iterable[LinkLane], dial: Callable[[Lane], Awaitable[bool]], name: str, *, first: bool
     ) -> None:
-        self._dial, self._name, self.first = dial, name, first
+        self._dial = dial
+        self._name = name
+        self.first = first
         self._loop = asyncio.get_running_loop()
         self.wanted = asyncio.Event()
         """Nothing is dialled unless it is set."""

@@ -113,6 +113,7 @@ class UplinkScheduler:
     def _wake(self) -> None:
         """Let all waiting lanes try again. A lane that still may not start asks again, and so waits again."""
         self._timer = None
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         for lane in waiting:
             lane.pump()

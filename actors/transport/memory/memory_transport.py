@@ -146,7 +146,8 @@ class MemoryHub:
 
     def one_way(self, one: str, other: str) -> MemoryTransport | None:
         """Return the transport of `other` if messages from `one` can reach it, otherwise None."""
-        a, b = self._transports.get(one), self._transports.get(other)
+        a = self._transports.get(one)
+        b = self._transports.get(other)
         if (
             a is None
             or b is None
@@ -159,7 +160,8 @@ class MemoryHub:
 
     def link_between(self, one: str, other: str) -> MemoryTransport | None:
         """Return the transport of `other` if a link can form: messages pass both ways, and each lists the other."""
-        a, b = self.one_way(other, one), self.one_way(one, other)
+        a = self.one_way(other, one)
+        b = self.one_way(one, other)
         if a is None or b is None or not (a.knows(other) and b.knows(one)) or self.conditions.cut(one, other):
             return None
         return b
@@ -176,7 +178,10 @@ class MemoryGossip:
     """
 
     def __init__(self, peer_id: str, hub: MemoryHub, events: GossipEvents, loop: asyncio.AbstractEventLoop) -> None:
-        self._peer_id, self._hub, self._events, self._loop = peer_id, hub, events, loop
+        self._peer_id = peer_id
+        self._hub = hub
+        self._events = events
+        self._loop = loop
         self._linked: set[str] = set()
         """Peers with a connection to this process."""
 
@@ -189,7 +194,8 @@ class MemoryGossip:
         self._carry("", self._hub.peer_at(address.removeprefix(_PREFIX)), address, data)
 
     def _carry(self, known_as: str, peer_id: str, address: str, data: bytes) -> None:
-        conditions, other = self._hub.conditions, self._hub.process(peer_id)
+        conditions = self._hub.conditions
+        other = self._hub.process(peer_id)
         if other is None:
             self._unreachable(known_as, peer_id, address)
         elif peer_id != self._peer_id and self._hub.one_way(self._peer_id, peer_id) is not None:
@@ -251,7 +257,8 @@ class _Inbox:
     def __init__(self, owner: MemoryTransport, peer_id: str, registry: MessageRegistry) -> None:
         self.received_bytes = 0
         self.arriving_s = 0.0
-        self._owner, self._peer_id = owner, peer_id
+        self._owner = owner
+        self._peer_id = peer_id
         self._parser = FrameParser(registry, self, MAX_PAYLOAD)
 
     def take(self, buffers: Sequence[memoryview]) -> None:
@@ -297,7 +304,9 @@ class MemoryTransport:
         self.refusals = Refusals(events.on_refused)
         self.loop = asyncio.get_running_loop()
         """The event loop of the owner's process."""
-        self.peer_id, self._hub, self._registry = peer_id, hub, registry
+        self.peer_id = peer_id
+        self._hub = hub
+        self._registry = registry
         self.gossip = MemoryGossip(peer_id, hub, gossip if gossip is not None else _NoGossip(), self.loop)
         self._sent = SentCounter()
         self._uploaded_at = 0.0
@@ -351,7 +360,8 @@ class MemoryTransport:
 
     def block(self, peers: set[str], *, incoming: bool = True) -> None:
         """Fault injection: drop messages to these peers, and from them if `incoming`. An empty set ends the fault."""
-        self._blocked, self._blocks_incoming = frozenset(peers), incoming
+        self._blocked = frozenset(peers)
+        self._blocks_incoming = incoming
         self._hub.changed()
 
     def blocks_sending_to(self, peer_id: str) -> bool:
@@ -370,7 +380,8 @@ class MemoryTransport:
     def update_links(self) -> None:
         """Schedule the changes of links that this transport will notice."""
         for peer_id in self._members:
-            reached, had = self._hub.link_between(self.peer_id, peer_id), self._up.get(peer_id)
+            reached = self._hub.link_between(self.peer_id, peer_id)
+            had = self._up.get(peer_id)
             if reached is not had and self._pending_changes.get(peer_id) != (reached, had):
                 self._pending_changes[peer_id] = (reached, had)
                 vanished = had is not None and self._hub.process(peer_id) is not had
@@ -381,7 +392,8 @@ class MemoryTransport:
     def _update_link(self, peer_id: str) -> None:
         """Report a peer that is up or lost."""
         self._pending_changes.pop(peer_id, None)
-        peer, had = self._members.get(peer_id), self._up.get(peer_id)
+        peer = self._members.get(peer_id)
+        had = self._up.get(peer_id)
         reached = self._hub.link_between(self.peer_id, peer_id)
         if peer is None or reached is had:
             return
@@ -406,7 +418,8 @@ class MemoryTransport:
         self._sent.add(frame, message)
         self._sent_to[peer_id] = self._sent_to.get(peer_id, 0) + frame.nbytes
         copies = [memoryview(bytes(buffer)) for buffer in frame.buffers]
-        conditions, bulk = self._hub.conditions, frame.kind.lane is Lane.BULK
+        conditions = self._hub.conditions
+        bulk = frame.kind.lane is Lane.BULK
         seconds = conditions.transfer_s(self.peer_id, peer_id, frame.nbytes) if bulk else 0.0
         for delay in conditions.link_arrivals(self.peer_id, peer_id, frame.nbytes, bulk):
             other.loop.call_later(delay, other.take, self, copies, seconds)

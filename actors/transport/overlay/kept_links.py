@@ -60,8 +60,10 @@ class KeptLinks:
     """
 
     def __init__(self, own_id: str, max_links: int, rng: random.Random) -> None:
-        self._own_id, self._rng = own_id, rng
-        self._kept, self._most = round(max_links * (1 - GOSSIP_SHARE)), round(max_links * FULL_SHARE)
+        self._own_id = own_id
+        self._rng = rng
+        self._kept = round(max_links * (1 - GOSSIP_SHARE))
+        self._most = round(max_links * FULL_SHARE)
         self._avoided_until: dict[str, float] = {}
         """Of members to which no link is kept because one side is full; the one that was full last comes last."""
         self._refused_at: dict[str, float] = {}
@@ -104,7 +106,8 @@ class KeptLinks:
         used_at = {peer: at for peer, at in used_at.items() if peer not in silent}
         if len(used_at) <= self._kept:
             return Surplus()
-        worth, shared = dict(used_at), set[str]()
+        worth = dict(used_at)
+        shared = set[str]()
         if isinstance(overlay, RingOverlay) and overlay.is_relay(self._own_id):
             needed = set(overlay.needed_links(self._own_id))
             shared = {peer for peer in used_at if self._own_id in overlay.candidates(peer)} - needed

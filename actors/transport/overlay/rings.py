@@ -73,7 +73,8 @@ class RingOverlay(Overlay):
             silent: members that do not answer.
             full: relays that have too many links. If too few others remain, the first are taken all the same.
         """
-        candidates, ranks = self.candidates(member), {relay: rank for rank, relay in enumerate(full)}
+        candidates = self.candidates(member)
+        ranks = {relay: rank for rank, relay in enumerate(full)}
         if member in self._places:
             return set(candidates).difference(ranks).union(self.needed_links(member))
         lost = silent & set(candidates)
@@ -110,7 +111,8 @@ class RingOverlay(Overlay):
 
         Copies begin at its first candidates. Each moves on by their number when it finds no link, so they never meet.
         """
-        candidates, targets = self.candidates(home), []
+        candidates = self.candidates(home)
+        targets = []
         for first in [candidates.index(via)] if via in candidates else range(self.relays):
             for relay in candidates[first :: self.relays]:
                 if relay != here:

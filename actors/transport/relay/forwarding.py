@@ -74,7 +74,8 @@ class RelayBudget:
     def spend(self, caller: str, nbytes: int, now: float) -> float:
         """Count relayed bytes; return the seconds until the caller may send more."""
         if self._day != now // DAY_S:
-            self._day, self._used = now // DAY_S, 0.0
+            self._day = now // DAY_S
+            self._used = 0.0
         self._used += nbytes
         self.relayed_bytes += nbytes
         share = self.bytes_per_s / len(self._connections)
@@ -128,7 +129,8 @@ class Forwarding:
                 sock.close()
 
     async def _call(self, request: RelayRequest, sock: socket.socket) -> None:
-        caller, budget = request.sender, self.budget
+        caller = request.sender
+        budget = self.budget
         if budget.total >= MAX_RELAYED or budget.connections(caller) >= MAX_PER_CALLER:
             self.refusals.count("relay", f"{caller[:8]} asks for more relayed connections than there may be", caller)
             return

@@ -127,7 +127,9 @@ class RelayedConnections:
         self.adopt: Adopt | None = None
         """Set while this participant accepts connections."""
         self._seconds = seconds
-        self._identity, self._run_id, self._links = identity, run_id, links
+        self._identity = identity
+        self._run_id = run_id
+        self._links = links
         self.forwarding = Forwarding(run_id, links.__contains__, is_signed, tell, refusals)
         self._choices: dict[tuple[str, Lane], RelayChoice] = {}
         self._calls: dict[str, asyncio.Future[tuple[str, ...]]] = {}

@@ -14,7 +14,9 @@ import msgpack
 
 from actors.transport.connections.acceptor import RELAY_BYTE
 
-KEY_BYTES, TOKEN_BYTES, SIGNATURE_BYTES = 32, 16, 64
+KEY_BYTES = 32
+TOKEN_BYTES = 16
+SIGNATURE_BYTES = 64
 MAX_BODY = 256
 TO_TUNNEL = b"T1" + (3).to_bytes(16, "big")
 """Goes before a request that is meant for a `tessera relay` itself, and not for the member behind its port."""

@@ -129,5 +129,6 @@ class RunCrypto:
             ticket = ticket or raw.hex()[:32]  # the former host is a guest now
         if raw.hex() == self._succession.host:
             ticket = ""
-        begin, end = max(one.not_valid_before_utc for one in chain), min(one.not_valid_after_utc for one in chain)
+        begin = max(one.not_valid_before_utc for one in chain)
+        end = min(one.not_valid_after_utc for one in chain)
         return _Certificate(raw.hex(), name, begin, end, ticket, holder_of(chain))

@@ -27,7 +27,8 @@ CLOCK_SLACK = timedelta(days=1)
 """Certificates are valid from this long ago, because clocks of home machines differ."""
 DAYS = 3650
 """How long certificates are valid. They do not end a long run; the owner can revoke them."""
-GROUP_URI, HOLDER_URI = "urn:tessera:group:", "urn:tessera:holder:"
+GROUP_URI = "urn:tessera:group:"
+HOLDER_URI = "urn:tessera:holder:"
 
 CERTIFICATE_ERRORS = (
     ValueError,

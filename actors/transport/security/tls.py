@@ -41,7 +41,8 @@ class TlsContexts:
 
     def __init__(self, identity: Identity) -> None:
         self._identity = identity
-        self.server, self.client = server_context(identity), client_context(identity)
+        self.server = server_context(identity)
+        self.client = client_context(identity)
         self.gossip = client_context(identity, gossip=True)
 
     def reload(self) -> None:

@@ -83,7 +83,8 @@ class Delegate:
     ) -> bytes:
         """Return what `Owner.issue` does, and this delegate's certificate after it."""
         issuer = self._certificate.subject
-        key, ends = Ed25519PublicKey.from_public_bytes(public_key), datetime.now(UTC) + timedelta(days=days)
+        key = Ed25519PublicKey.from_public_bytes(public_key)
+        ends = datetime.now(UTC) + timedelta(days=days)
         issued = certificate(subject_name(name, run_id), key, issuer, self._key, ends, levels=levels, group=group)
         return issued.public_bytes(serialization.Encoding.PEM) + self._pem
 

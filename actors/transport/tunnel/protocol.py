@@ -22,11 +22,13 @@ import asyncio
 from actors.transport.connections.messages import RelayAnswer, RelayCall
 from actors.transport.relay.request import TO_TUNNEL
 
-GREETING, CALL = TO_TUNNEL[:2], TO_TUNNEL[2:]
+GREETING = TO_TUNNEL[:2]
+CALL = TO_TUNNEL[2:]
 TOKEN_BYTES = 16
 ATTACH = bytes(TOKEN_BYTES)
 AS_HOST, AS_MEMBER = (number.to_bytes(TOKEN_BYTES, "big") for number in (1, 2))
-ATTACHED, REFUSED = "attached", "refused"
+ATTACHED = "attached"
+REFUSED = "refused"
 DEFAULT_PORT = 7470
 MAX_LINE = 1024
 MAX_WAITING = 128

@@ -49,7 +49,9 @@ class TunnelServer:
     """
 
     def __init__(self, host_id: str, budget: RelayBudget, say: Callable[[str], None]) -> None:
-        self._host_id, self._budget, self._say = host_id, budget, say
+        self._host_id = host_id
+        self._budget = budget
+        self._say = say
         self.refusals = Refusals(lambda *_: None)
         self._hosts_sources = MemberSources()
         self._rate = FairRate(HANDSHAKES_PER_S, self._hosts_sources)
@@ -199,7 +201,8 @@ async def _token(sock: socket.socket) -> bytes | None:
 
 
 async def _readable(sock: socket.socket) -> None:
-    loop, is_ready = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    is_ready = asyncio.Event()
     loop.add_reader(sock, is_ready.set)
     try:
         await is_ready.wait()

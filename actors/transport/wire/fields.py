@@ -19,7 +19,8 @@ MAX_TEXT = 4096
 """Characters of one string."""
 MAX_ENTRIES = 65536
 """Entries in all tuples, lists and dictionaries of one message."""
-INT_MIN, INT_MAX = -(2**63), 2**63 - 1
+INT_MIN = -(2**63)
+INT_MAX = 2**63 - 1
 
 
 class Budget:
@@ -30,7 +31,8 @@ class Budget:
     """
 
     def __init__(self, entries: int = MAX_ENTRIES, *, other_version: bool = False) -> None:
-        self.left, self.other_version = entries, other_version
+        self.left = entries
+        self.other_version = other_version
 
     def take(self, count: int) -> None:
         """Count entries. Raises WireError if the message has too many."""
@@ -227,7 +229,8 @@ def converter_for(annotation: Any, parents: tuple[type[Any], ...] = ()) -> Conve
     """Build the converter for a type. Raises TypeError for an unsupported one."""
     if annotation in _SCALARS:
         return _SCALARS[annotation]
-    origin, args = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    args = get_args(annotation)
     if origin in (Union, types.UnionType):
         rest = [arg for arg in args if arg is not type(None)]
         if len(rest) != 1 or len(args) != 2:

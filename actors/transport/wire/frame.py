@@ -151,7 +151,8 @@ def split_payload(
     payload: Array, specs: Sequence[TensorSpec], allocate: Callable[[int], Array] = new_payload
 ) -> tuple[Array, ...]:
     """Return views of the tensors in a received payload; misaligned ones are copied into other arrays."""
-    tensors, at = [], 0
+    tensors = []
+    at = 0
     for spec in specs:
         tensor = payload[at : at + spec.nbytes].view(spec.dtype)
         if not tensor.flags.aligned:

@@ -161,11 +161,16 @@ class FrameParser:
             self._finish()
 
     def _finish(self) -> None:
-        message, payload, specs, skip = self._message, self._payload, self._specs, self._skip
+        message = self._message
+        payload = self._payload
+        specs = self._specs
+        skip = self._skip
         self._prefix = self._payload = self._message = None
         self._specs, self._skip, self._target = (), "", self._buffer[:0]
         if len(self._buffer) > BUFFER_BYTES and self._start == self._end:
-            self._buffer, self._start, self._end = memoryview(bytearray(BUFFER_BYTES)), 0, 0
+            self._buffer = memoryview(bytearray(BUFFER_BYTES))
+            self._start = 0
+            self._end = 0
         if skip:
             self._sink.on_skipped(message, skip)
         else:

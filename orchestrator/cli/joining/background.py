@@ -25,12 +25,14 @@ from orchestrator.run.participants.pasted_ticket import with_clean_ticket
 
 WAIT_INTERVAL_S = 1.0
 """Time between two looks at the clock while a machine may not work."""
-RETRIES, RETRY_S = 1440, 60.0
+RETRIES = 1440
+RETRY_S = 60.0
 MIN_WORK_S = 900.0
 """A command that fails sooner than this would fail again, and ends."""
 STARTED_AGAIN = "TESSERA_STARTED_AGAIN"
 """Set in the environment of a command that has started itself again. No user waits for its errors."""
-BACKGROUND, SERVICE = "--background", "--service"
+BACKGROUND = "--background"
+SERVICE = "--service"
 
 
 def own_command(*without: str) -> list[str]:

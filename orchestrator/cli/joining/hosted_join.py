@@ -85,7 +85,8 @@ def join_hosted(
     ticket: Ticket, settings: Sequence[str], how: How, command_line: str, console: Console, block: str = ""
 ) -> int:
     """Take part in a hosted training, and return the exit code. Arguments and errors are those of `join_run`."""
-    folder, by_user = prepare(ticket), STARTED_AGAIN not in os.environ
+    folder = prepare(ticket)
+    by_user = STARTED_AGAIN not in os.environ
     config = joining_config(ticket, folder, settings)
     if how is How.SERVICE:
         sys.stdout.write(service_unit(ticket.run_id))
@@ -273,7 +274,8 @@ class HostedJoin:
 
     def _application(self, answer: Answer) -> Application:
         """Measure this machine and its uplink. Raises ConfigError if it could not build a stage."""
-        config, name = self.config(answer.notice), self.ticket.name
+        config = self.config(answer.notice)
+        name = self.ticket.name
         if config.site.trains and config.model.is_pretrained and not config.model.pretrained:
             raise ConfigError(
                 f"The model that {self.ticket.run_id} starts from is a folder on the machine of {answer.notice.host}: "

@@ -107,7 +107,8 @@ def join_run(text: str, settings: Sequence[str], how: How, command_line: str, co
             accepting = _find(ticket, folder, config.mesh)
             show_connection(greeter(ticket, folder), accepting, console)
         if how is How.HERE:
-            allowance, waiting = Allowance(config.limits, folder), Waiting(folder, note, console)
+            allowance = Allowance(config.limits, folder)
+            waiting = Waiting(folder, note, console)
             if not accepting or allowance.reason(datetime.now()):
                 waiting.until_allowed(allowance)
                 accepting = waiting.until_reachable(partial(_find, ticket, folder, config.mesh))

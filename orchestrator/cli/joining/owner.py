@@ -57,7 +57,8 @@ def renew(run_id: str, address: str, owner: str, console: Console) -> int:
 
         status = connection.status()
         key = load_owner(connection.run_id, owner, "renew tickets", status)
-        actors, deadline = connection.actors(), time.monotonic() + CONFIRM_S
+        actors = connection.actors()
+        deadline = time.monotonic() + CONFIRM_S
         actor = actors[connection.checked(status.observer, actors)]
         try:
             waiting = sent = send_renewals(actor, key, share=0.0)

@@ -144,7 +144,8 @@ class _RowReader:
     """Reads one row, and remembers which of its fields it has used. Its methods raise BadRowError."""
 
     def __init__(self, row: Mapping[Any, Any]) -> None:
-        self._row, self._read = row, set[Any]()
+        self._row = row
+        self._read = set[Any]()
         self._remarks: Remarks = set()
 
     def conversation(self, named: str, place: str) -> Conversation:
@@ -153,7 +154,8 @@ class _RowReader:
             if self._take(key) is not None and not is_learned:
                 raise LeftOutError(f"that '{key}' marks as not to be learned")
         context, taught = ([], self._turns(named)) if named else self._context_and_taught()
-        turns, fields = [*context, *taught], preference_fields(self._row)
+        turns = [*context, *taught]
+        fields = preference_fields(self._row)
         if fields and not named and self._row[fields[0]] and [one["role"] for one in turns[-1:]] != ["assistant"]:
             raise is_preference(place, fields)
         if not any(turn["role"] == "system" for turn in turns) and (system := self._first_text(_SYSTEM)):
@@ -171,7 +173,8 @@ class _RowReader:
         )
         if len(written) > MAX_CONVERSATION_BYTES:
             raise BadRowError(f"is a conversation above the limit of {MAX_CONVERSATION_BYTES >> 20} MiB; shorten it")
-        plain, remarks = json.loads(written), frozenset(self._remarks | ignored(self._row, self._read))
+        plain = json.loads(written)
+        remarks = frozenset(self._remarks | ignored(self._row, self._read))
         return Conversation(plain[0], answers, plain[1] or None, place, plain[2] or None, remarks)
 
     def _take(self, name: str) -> Any:

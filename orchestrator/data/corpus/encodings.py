@@ -97,7 +97,8 @@ def _wide_encoding(sample: bytes) -> str:
 
 def _converted(blocks: Iterable[bytes], path: str, encoding: str) -> Iterator[bytes]:
     """Yield the blocks as UTF-8. The first one that is not plain ASCII shows whether they are UTF-8 already."""
-    decoder, line = codecs.getincrementaldecoder(encoding)(), 1
+    decoder = codecs.getincrementaldecoder(encoding)()
+    line = 1
     converts: bool | None = None
     try:
         for block in blocks:

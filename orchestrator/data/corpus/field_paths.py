@@ -28,7 +28,8 @@ def roots_of(names: Collection[Any], field: str) -> list[str]:
 
 def value_at(value: Any, path: str) -> Any:
     """Return what a path names in a row, or MISSING. A number names an entry of a list. Inside a null, all is null."""
-    value, (first, _, rest) = parsed(value), path.partition(".")
+    value = parsed(value)
+    (first, _, rest) = path.partition(".")
     if isinstance(value, list):
         value = {str(number): one for number, one in enumerate(value)} or None
     if not isinstance(value, Mapping):

@@ -98,7 +98,8 @@ def _literal_beginning(path: str) -> tuple[str, list[str]]:
 
     `*.txt` stays a pattern if there is a file of that name, which a mistake in a shell leaves easily.
     """
-    there, parts = os.sep, [part for part in path.split(os.sep) if part]
+    there = os.sep
+    parts = [part for part in path.split(os.sep) if part]
     while parts:
         below = os.path.join(there, parts[0])
         if not os.path.lexists(below) or ("*" in parts[0] and not os.path.isdir(below)):
@@ -112,7 +113,8 @@ class _Walk:
     """Matches a pattern below a folder. Paths are relative to it, and those of folders end with a slash."""
 
     def __init__(self, root: str, selection: Selection | None) -> None:
-        self.root, self._selection = root, selection
+        self.root = root
+        self._selection = selection
         self._left: set[str] = set()
 
     def matches(self, parts: list[str]) -> list[str]:
@@ -127,7 +129,8 @@ class _Walk:
 
     def _all_below(self, folders: list[str]) -> Iterator[str]:
         """Yield these folders and all below them, each once. Links come last, so a folder keeps its own name."""
-        waiting, links = deque(folders), deque[str]()
+        waiting = deque(folders)
+        links = deque[str]()
         above = {str(parent) for folder in folders for parent in Path(self.root + folder).resolve().parents}
         seen: set[str] = set()
         while waiting or links:

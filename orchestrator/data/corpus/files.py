@@ -36,7 +36,9 @@ class TextFiles:
 
     def __init__(self, source: str, field: str, reading: Reading | None = None, listing: Listing | None = None) -> None:
         """Find the files, unless they are given. Raises DataError when there are none, or one cannot be read."""
-        self._source, self._field, self._reading = source, field, reading or Reading()
+        self._source = source
+        self._field = field
+        self._reading = reading or Reading()
         listing = listing or selected_files(source, self._reading)
         for name in listing.names:
             self._check_name(listing.folder + name)
@@ -65,7 +67,8 @@ class TextFiles:
 
     def stamp(self) -> str | None:
         """Hash path, size and content mark of every file; None if one has no mark (HTTP, memory)."""
-        running, reading = RunningDigest(), self._reading
+        running = RunningDigest()
+        reading = self._reading
         running.add(repr((self._field, reading.encoding, reading.format, reading.split_at_marks)))
         with readable(f"data.source '{self._source}'"):
             for file in map(self._listing.describe, self._each_name()):

@@ -100,8 +100,11 @@ _ANY_MARK = _begins(b"|".join(beginning.pattern for _, beginning in _MARKED))
 
 def read_file(stream: BinaryIO, field: str, path: str, reading: Reading | None = None) -> Iterator[Document]:
     """Yield the documents of an open file. Raises DataError when it has none that can be read."""
-    reading, file = reading or Reading(), path.rpartition("/")[2]
-    name, unpacking, raw = file.lower(), Unpacking(path), stream
+    reading = reading or Reading()
+    file = path.rpartition("/")[2]
+    name = file.lower()
+    unpacking = Unpacking(path)
+    raw = stream
     while True:
         beginning, stream = split_beginning(stream, _BEGINNING_BYTES)
         if not beginning:

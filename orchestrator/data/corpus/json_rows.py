@@ -132,7 +132,8 @@ def _elements(scanner: _Scanner) -> Iterator[tuple[object, str]]:
 
 def _rows_in_object(scanner: _Scanner, field: str, reading: Reading) -> Iterator[tuple[object, str]]:
     """Yield the rows of the list in the file's only object; or the object, if it has none."""
-    place, file = scanner.place, os.path.basename(scanner.path)
+    place = scanner.place
+    file = os.path.basename(scanner.path)
     members, taken = yield from _members(scanner, field, reading)
     if not taken:
         yield members, place
@@ -149,7 +150,9 @@ def _members(
     scanner: _Scanner, field: str, reading: Reading
 ) -> Generator[tuple[object, str], None, tuple[dict[str, object], str]]:
     """Yield the rows of an object's list. Return its other members, and the name of that list."""
-    place, taken, size = scanner.place, "", 0
+    place = scanner.place
+    taken = ""
+    size = 0
     members: dict[str, object] = {}
     scanner.take("{")
     while not scanner.take("}"):
@@ -208,8 +211,11 @@ class _Scanner:
         """Characters of the latest value."""
         self._stream = stream
         self._decoder = codecs.getincrementaldecoder("utf-8")("surrogatepass")
-        self._text, self._at, self._is_over = "", 0, False
-        self._line, self._line_end = 1, "\n"
+        self._text = ""
+        self._at = 0
+        self._is_over = False
+        self._line = 1
+        self._line_end = "\n"
 
     @property
     def place(self) -> str:
@@ -253,7 +259,8 @@ class _Scanner:
 
     def invalid(self, why: str, place: str = "", lines_on: int = 0) -> DataError:
         """Return the error for a row at `place` that is invalid here, or some lines further on."""
-        place, line = place or self.place, self._line + lines_on
+        place = place or self.place
+        line = self._line + lines_on
         where = "" if place == f"{self.path}, line {line}" else f", in line {line}"
         return _InvalidJsonError(f"{place} is not valid JSON ({why}{where}); repair the line or remove it.")
 
@@ -282,7 +289,8 @@ class _Scanner:
             except RecursionError:
                 raise too_deep(place or self.place) from None
             text = ""
-            self._text, self._at = self._text[self._at :], 0
+            self._text = self._text[self._at :]
+            self._at = 0
             size = len(self._text) if self._text.isascii() else len(self._text.encode("utf-8", "surrogatepass"))
             if size > limit + _LONGEST_TOKEN:
                 return None
@@ -311,7 +319,9 @@ class _Scanner:
         block = self._stream.read(size)
         if not self._text and b"\r" in block and b"\n" not in block:
             self._line_end = "\r"
-        self._text, self._at, self._is_over = self._text[self._at :], 0, not block
+        self._text = self._text[self._at :]
+        self._at = 0
+        self._is_over = not block
         try:
             self._text += self._decoder.decode(block, final=not block)
         except UnicodeDecodeError as error:

@@ -63,7 +63,8 @@ class SavedDataset(TextFiles):
 
     def __iter__(self) -> Iterator[Document]:
         """Yield the document of each row. Raises DataError."""
-        names, field = self.columns, self._field
+        names = self.columns
+        field = self._field
         if self.has_ids:
             raise has_ids_already(self._source)
         if not has_document(names, field):

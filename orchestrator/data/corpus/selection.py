@@ -21,7 +21,10 @@ SHARDS_MANIFEST = "tessera-shards.json"
 SHARD_FILE = re.compile(r"shard-\d{5,}\.(tokens|receipt)|(index|repeats)-\d{5,}\.table")
 """What `tessera tokenize` writes."""
 
-_LITTER, _MODEL, _CARD, SPLIT = "system or backup file", "model file", "about the dataset", "test or validation split"
+_LITTER = "system or backup file"
+_MODEL = "model file"
+_CARD = "about the dataset"
+SPLIT = "test or validation split"
 _FILES = {
     _LITTER: r".*(zone\.identifier|com\.dropbox\.attr\w+)(:\$data)?|(eh)?thumbs\.db"
     r"|desktop\.ini|icon\r|~\$.*|.*~|#.*#|_success|nohup\.out|.*\.(lnk|webloc|swp|bak|tmp|crc|crdownload|pyc)",
@@ -61,7 +64,8 @@ class Selection:
     """Each method takes the folder that is searched, with its last slash, and paths relative to it."""
 
     def __init__(self, file_system: Any, notes: Notes) -> None:
-        self._file_system, self._notes = file_system, notes
+        self._file_system = file_system
+        self._notes = notes
 
     def leave(self, path: str, reason: str) -> None:
         """Note that a file or folder is left out."""

@@ -53,7 +53,8 @@ def read_csv(stream: BinaryIO, field: str, path: str) -> Iterator[Document]:
 def table_documents(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
     """Yield the document of each row of a table in UTF-8. Raises DataError with the file and the row's line."""
     csv.field_size_limit(max(csv.field_size_limit(), 2 * MAX_ROW_BYTES))  # the default is less than a long document
-    lines, file = _lines(stream, path), os.path.basename(path)
+    lines = _lines(stream, path)
+    file = os.path.basename(path)
     head = list(islice(lines, 1))
     while head and len(head) < _HEADER_LINES and len(head[-1]) < _MAX_HEADER and (line := next(lines, "")):
         head.append(line)
@@ -167,7 +168,10 @@ class _Rows:
     """The rows below a header that are not blank, each with the number of its first line."""
 
     def __init__(self, lines: Iterable[str], before: int, header: _Header, field: str, path: str) -> None:
-        self._lines, self._header, self._field, self._path = lines, header, field, path
+        self._lines = lines
+        self._header = header
+        self._field = field
+        self._path = path
         self._line = self._start = before
         """Numbers of the latest line, and of the first one of its row."""
         self._first, self._size = "", 0
@@ -181,7 +185,8 @@ class _Rows:
         """Cells after these may be the rest of a text."""
 
     def __iter__(self) -> Iterator[tuple[int, list[str]]]:
-        reader, line_end = self._header.reader(self._counted()), self._header.line_end
+        reader = self._header.reader(self._counted())
+        line_end = self._header.line_end
         while True:
             self._size = 0
             try:
@@ -200,7 +205,8 @@ class _Rows:
         for line in self._lines:
             self._line += 1
             if not self._size:
-                self._start, self._first = self._line, line
+                self._start = self._line
+                self._first = line
             self._size += len(line)
             if self._size > MAX_ROW_BYTES:
                 raise row_too_large(self._place, "close its quote, ")
@@ -226,7 +232,9 @@ class _Rows:
 
     def _fitted(self, cells: list[str]) -> list[str]:
         """Return the cells of a row that may not fit the header. Raises DataError if text is at risk."""
-        names, before, self._short = self._header.names, self._short, []
+        names = self._header.names
+        before = self._short
+        self._short = []
         if len(names) == 1 and len(cells) > 1 and self._line == self._start and not self._first.startswith('"'):
             return [self._first.rstrip("\r\n")]
         has = f"{self._place} has {len(cells)} cell{'s' * (len(cells) > 1)}, but the header has {self._named}"

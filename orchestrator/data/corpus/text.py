@@ -39,7 +39,9 @@ def read_text(stream: BinaryIO, path: str, reading: Reading | None = None) -> It
 
 def read_utf8_text(stream: BinaryIO, path: str, reading: Reading) -> Iterator[bytes]:
     """Like `read_text`, for the result of `as_utf8`."""
-    mark, line, before = END_OF_TEXT.encode() if reading.split_at_marks else b"", 1, b""
+    mark = END_OF_TEXT.encode() if reading.split_at_marks else b""
+    line = 1
+    before = b""
     for document in _divided(with_unix_lines(stream), MAX_DOCUMENT_BYTES, mark):
         line += before.count(b"\n")
         _check_text(document, path, line, reading)

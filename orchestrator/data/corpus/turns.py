@@ -78,7 +78,8 @@ def _turn(given: Mapping[str, Any], where: str, remarks: Remarks) -> list[Turn]:
     if not {"content", "value", *_CALLERS} & given.keys():
         raise BadRowError(f"has no 'content' in {where}; give its text that name")
     check_media(turn)
-    content, marks = turn.get("content", turn.get("value")), marks_in(turn)
+    content = turn.get("content", turn.get("value"))
+    marks = marks_in(turn)
     calls = [turn[key] for key in _CALLERS if not is_empty(turn.get(key))][:1]
     others = {key: one for key, one in turn.items() if key not in _READ_KEYS and one != []}
     results: list[Turn] = []
@@ -122,7 +123,8 @@ def _parts(
     parts: list[Any], calls: list[Any], others: Turn, where: str, remarks: Remarks
 ) -> tuple[list[Any], list[Turn]]:
     """Move calls and reasoning out of a list of parts. Return the other parts, and the results of tools as turns."""
-    rest, results = [], []
+    rest = []
+    results = []
     for part in parts:
         kind = part.get("type") if isinstance(part, Mapping) else None
         if kind in ("tool_use", *_CALLERS):

@@ -43,7 +43,8 @@ class Unpacking:
         held_bytes = size = 0
         for block in blocks_of(stream):
             held.append(block)
-            held_bytes, size = held_bytes + len(block), size + len(block)
+            held_bytes = held_bytes + len(block)
+            size = size + len(block)
             if held_bytes > FREE_BYTES:
                 raise DataError(
                     f"{self._path} unpacks to more than {FREE_BYTES >> 20} MiB and {MAX_RATIO} times its size, which "
@@ -51,5 +52,6 @@ class Unpacking:
                 )
             if size <= MAX_RATIO * self._packed:
                 yield from held
-                held, held_bytes = [], 0
+                held = []
+                held_bytes = 0
         yield from held

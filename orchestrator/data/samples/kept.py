@@ -42,7 +42,8 @@ def passages(ids: TokenSequence, samples: Samples) -> list[Passage]:
     """Return what is held out, up to `MAX_PASSAGES` that are spread over the corpus."""
     if isinstance(samples, ConversationSamples):
         return [Passage(length, 0, _hash(ids, start, length)) for start, length in _spread(samples.held.tolist())]
-    starts, stride = (samples.chosen() if isinstance(samples, Windows) else samples).starts, samples.seq_len
+    starts = (samples.chosen() if isinstance(samples, Windows) else samples).starts
+    stride = samples.seq_len
     runs = np.split(starts, np.flatnonzero(np.diff(starts) != stride) + 1) if len(starts) else []
     return [
         Passage(

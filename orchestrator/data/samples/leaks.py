@@ -53,7 +53,8 @@ def _repeated(starts: Numbers, ends: Numbers, repeats: Tokens) -> tuple[Numbers,
 
 def _tokens_before(places: Numbers, documents: Tokens) -> Numbers:
     """Return how many tokens of the documents come before each place."""
-    starts, ends = np.append(0, documents["start"]), np.append(0, documents["end"])
+    starts = np.append(0, documents["start"])
+    ends = np.append(0, documents["end"])
     last = np.searchsorted(starts, places, side="right") - 1
     before: Numbers = np.cumsum(ends - starts)[last] - np.maximum(0, ends[last] - places)
     return before

@@ -45,7 +45,9 @@ class Microbatches(ABC):
     """
 
     def __init__(self, train: TrainConfig, begin: FirstSample, *, is_remote: bool) -> None:
-        self._train, self._begin, self.is_remote = train, begin, is_remote
+        self._train = train
+        self._begin = begin
+        self.is_remote = is_remote
         self.validation_set: ValidationSet | None = None
         """The rows of an earlier training, which take the place of the held-out samples."""
         self._ahead = _ReadAhead(self._read, train.steps) if is_remote else None
@@ -73,7 +75,8 @@ class Microbatches(ABC):
         return self._ahead.get(_VALIDATION, index) if self._ahead else self._read(_VALIDATION, index)
 
     def _read(self, step: int, index: int) -> Int32:
-        begin, train = self._begin, self._train
+        begin = self._begin
+        train = self._train
         sample = self.validation_sample
         first = index * train.microbatch_size
         if self.validation_set is not None:
@@ -93,7 +96,9 @@ class _ReadAhead:
     """
 
     def __init__(self, read: Callable[[int, int], Int32], steps: int) -> None:
-        self._read, self._steps, self._lock = read, steps, threading.Lock()
+        self._read = read
+        self._steps = steps
+        self._lock = threading.Lock()
         self._kept: dict[tuple[int, int], Future[Int32]] = {}
         self._guessed: set[tuple[int, int]] = set()
         """Read ahead, and not asked for yet."""
@@ -101,7 +106,8 @@ class _ReadAhead:
 
     def get(self, step: int, index: int) -> Int32:
         """Return a microbatch. Raises DataError; the next call tries again."""
-        key, ahead = (step, index), (step + 1, index)
+        key = (step, index)
+        ahead = (step + 1, index)
         with self._lock:
             if step not in (_VALIDATION, self._step):
                 self._turn_to(step)

@@ -24,5 +24,6 @@ def turn(shares: Sequence[Fraction], sample: int) -> tuple[int, int]:
         before = math.ceil(sample * share / left)
         if math.ceil((sample + 1) * share / left) > before:
             return source, before
-        sample, left = sample - before, left - share
+        sample = sample - before
+        left = left - share
     return len(shares) - 1, sample

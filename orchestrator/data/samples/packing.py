@@ -21,7 +21,8 @@ def best_fit(lengths: Sequence[int], room: int) -> list[list[int]]:
     spaces: list[int] = []
     for number in sorted(range(len(lengths)), key=lambda one: -lengths[one]):
         if (place := bisect_left(spaces, lengths[number])) == len(spaces):
-            space, row = room, list[int]()
+            space = room
+            row = list[int]()
             rows.append(row)
         else:
             row = by_space[space := spaces[place]].pop()
@@ -45,9 +46,11 @@ class PackedSamples:
 
     def train_sample(self, ids: TokenSequence, number: int) -> Tokens:
         """Return a training sample, shape [T + 1]."""
-        row, end = np.full(self._samples.seq_len + 1, ~self._samples.padding, np.int32), 0
+        row = np.full(self._samples.seq_len + 1, ~self._samples.padding, np.int32)
+        end = 0
         for text in self._rows[number]:
-            start, end = end, end + self._lengths[text]
+            start = end
+            end = end + self._lengths[text]
             row[start:end] = self._samples.train_sample(ids, text)[: end - start]
             if start:
                 row[start] = ~(plain_ids(row[start]) | TEXT_START)

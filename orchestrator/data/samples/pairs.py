@@ -24,7 +24,8 @@ class PairSamples(ConversationSamples):
 
     def _sample(self, ids: TokenSequence, start: int, length: int) -> Tokens:
         """As in TRL, a score also has what the template writes after the end token, which is usually a line end."""
-        row, whole = super()._sample(ids, start, length), ids[start : start + length]
+        row = super()._sample(ids, start, length)
+        whole = ids[start : start + length]
         end = slice(int(np.flatnonzero(whole >= 0)[-1]), length)
         row[end] = plain_ids(row[end])
         return row

@@ -36,7 +36,8 @@ class Permutation:
         return element
 
     def _once(self, value: int) -> int:
-        high, low = value >> self._low_bits, value & self._low
+        high = value >> self._low_bits
+        low = value & self._low
         for even, odd in zip(self._keys[::2], self._keys[1::2], strict=True):
             high ^= _mix(low, even) & self._high
             low ^= _mix(high, odd) & self._low

@@ -133,17 +133,20 @@ class CorpusTokens(Microbatches):
         copies: Copies | None = None,
     ) -> None:
         super().__init__(train, begin, is_remote=corpus.is_remote)
-        self._corpus, self._planned = corpus, windows
+        self._corpus = corpus
+        self._planned = windows
         self._packed: PackedSamples | None = None
         self.validated_on: CorpusTokens | None = None
         """The samples of `data.validation`."""
-        self._data, self._copies = data or DataConfig(), copies or Copies()
+        self._data = data or DataConfig()
+        self._copies = copies or Copies()
         self.every_token_counts = not isinstance(windows, ConversationSamples)
         self.may_wait = not isinstance(corpus.ids, np.ndarray)
         self.fingerprint = data_fingerprint(corpus.record.fingerprint, windows.seq_len, self._data.holdout)
         """Hash of corpus, tokenizer and split. The caller compares it with `data.fingerprint`."""
         if description is not None:  # then nothing is left to find out
-            self.description, self.fingerprint = description, description.fingerprint
+            self.description = description
+            self.fingerprint = description.fingerprint
             self._clean = windows
 
     def pack(self) -> None:
@@ -179,7 +182,9 @@ class CorpusTokens(Microbatches):
     @cached_property
     def description(self) -> DataDescription:
         """Size and kind of the data."""
-        record, windows, planned = self._corpus.record, self._windows, self._planned
+        record = self._corpus.record
+        windows = self._windows
+        planned = self._planned
         leak = bool(planned.validation) and not self._clean.validation
         return DataDescription(
             fingerprint=self.fingerprint,
@@ -271,7 +276,8 @@ class PairTokens(CorpusTokens):
         )
 
     def _side(self, pair: int, side: int) -> Tokens:
-        ids, trained = self._corpus.ids, self._train.pairs
+        ids = self._corpus.ids
+        trained = self._train.pairs
         if pair == NO_PAIR:
             return ~plain_ids(self._planned.train_sample(ids, 0))
         if pair < trained:
@@ -293,7 +299,8 @@ class MixedTokens(Microbatches):
         sources = [tokens for _, _, tokens in parts]
         super().__init__(train, begin, is_remote=any(tokens.is_remote for tokens in sources))
         ordered = sorted(parts, key=lambda part: (part[1], part[2].fingerprint))
-        self._parts, self._shares = parts, [share for _, share, _ in ordered]
+        self._parts = parts
+        self._shares = [share for _, share, _ in ordered]
         self._sources = [tokens for _, _, tokens in ordered]
         self.validated_on: CorpusTokens | None = None
         self.every_token_counts = all(tokens.every_token_counts for tokens in sources)
@@ -412,7 +419,8 @@ class OpenTokens:
         return [*found, held]
 
     def _with_validation(self, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens:
-        data, train = replace(self.data, validation="", holdout=0.0), replace(self.train, validate_every=0)
+        data = replace(self.data, validation="", holdout=0.0)
+        train = replace(self.train, validate_every=0)
         tokens = OpenTokens(data, train, replace(self.begin, held_out="")).open(on_build)
         *trained, corpus = self.corpora(on_build)
         own = OpenTokens(replace(data, source=self.data.validation, mix=[]), replace(train, pairs=0))
@@ -444,7 +452,8 @@ class OpenTokens:
         return tokens
 
     def _pairs(self, corpus: CorpusIds) -> PairTokens:
-        data, train = self.data, self.train
+        data = self.data
+        train = self.train
         if corpus.index is None or not isinstance(corpus, Tokenised) or corpus.record.has_given_ids:
             raise no_pair(f"data.source '{data.source}'")
         planned = plan_pairs(corpus.ids, corpus.index, train.seq_len, data.holdout, corpus.separator or 0, data.source)
@@ -456,7 +465,8 @@ class OpenTokens:
         self, data: DataConfig, begin: FirstSample, on_build: Callable[[], None], held: Sequence[Passage] = ()
     ) -> CorpusTokens:
         corpus = open_ids(data, on_build)
-        planned, copies = self._planned(corpus, data), Copies(corpus.record.copies)
+        planned = self._planned(corpus, data)
+        copies = Copies(corpus.record.copies)
         open_once = leaving_out_copies(corpus, data)
         if open_once is not None and not is_enough(without_leaks(planned, corpus.repeats), planned):
             once = open_once()

@@ -106,7 +106,9 @@ def windows_around(held: list[tuple[int, int]], tokens: int, seq_len: int) -> Ch
     """Hold out these ranges (first token and length, ascending), and train on the windows that do not touch them."""
     total = (tokens - 1) // seq_len
     starts: list[int] = []
-    before, skipped, end = [], [0], 0
+    before = []
+    skipped = [0]
+    end = 0
     for start, length in held:
         starts += range(start, start + length - seq_len, seq_len)
         first = max(end, (start - 1) // seq_len)

@@ -33,7 +33,8 @@ _LLM_C_DATES = range(20240101, 20300101)
 """Its other files, such as weights, begin with a date, too."""
 _HASHED_TOKENS = 2**20
 """Up to this many, the fingerprint is that of all."""
-_SAMPLES, _SAMPLE_TOKENS = 64, 1024
+_SAMPLES = 64
+_SAMPLE_TOKENS = 1024
 _SCANNED_TOKENS = 2**27
 """Up to this many on a disk, all are compared with the vocabulary at the start. Others are when they are read."""
 _TOKENS_AT_ONCE = 2**22
@@ -49,7 +50,8 @@ class _File:
 
 def open_bin_ids(corpus: BinFiles, config: DataConfig, notes: Notes) -> Tokenised:
     """Return the ids of the files, one after the other. Raises DataError."""
-    listing, tokenizer = corpus.listing, tokenizer_of_ids(config)
+    listing = corpus.listing
+    tokenizer = tokenizer_of_ids(config)
     folder, slash, _ = (listing.folder + listing.names[0]).rpartition("/")
     root = listing.folder or (folder + slash if len(listing.names) == 1 else "")
     place = Place(Store(listing.file_system, root), corpus.source)
@@ -85,7 +87,8 @@ def open_bin_ids(corpus: BinFiles, config: DataConfig, notes: Notes) -> Tokenise
 
 def _file(place: Place, name_and_size: tuple[str, int]) -> _File:
     name, size = name_and_size
-    beginning, where = place.part(name, 0, min(size, _HEADER_BYTES)) if size else b"", f"{name} of '{place.source}'"
+    beginning = place.part(name, 0, min(size, _HEADER_BYTES)) if size else b""
+    where = f"{name} of '{place.source}'"
     magic, version, count = np.frombuffer(beginning[:12].ljust(12, b"\0"), "<i4").tolist()
     if (magic, version) in _LLM_C:
         file = _File(name, _HEADER_BYTES, np.dtype(_LLM_C[magic, version]), count)

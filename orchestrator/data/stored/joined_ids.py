@@ -25,7 +25,9 @@ class JoinedIds:
         self, lengths: npt.ArrayLike, read: Callable[[int, int, int], Tokens], dtype: np.dtype[Any], overlap: int = 0
     ) -> None:
         self._starts = np.append(0, np.cumsum(lengths, dtype=np.int64))
-        self._read, self.dtype, self._overlap = read, dtype, overlap
+        self._read = read
+        self.dtype = dtype
+        self._overlap = overlap
 
     def __len__(self) -> int:
         return int(self._starts[-1])
@@ -35,7 +37,8 @@ class JoinedIds:
         parts = [np.empty(0, self.dtype)]
         while start < stop:
             piece = int(np.searchsorted(self._starts, start, side="right")) - 1
-            first, end = int(self._starts[piece]), min(stop, int(self._starts[piece + 1]) + self._overlap)
+            first = int(self._starts[piece])
+            end = min(stop, int(self._starts[piece + 1]) + self._overlap)
             parts.append(self._read(piece, start - first, end - first))
             start = end
         return np.concatenate(parts).astype(self.dtype, copy=False)

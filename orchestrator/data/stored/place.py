@@ -59,7 +59,8 @@ class Place:
     """
 
     def __init__(self, store: Store, source: str) -> None:
-        self.store, self.source = store, source
+        self.store = store
+        self.source = source
         self._under_way = threading.BoundedSemaphore(_MAX_UNDER_WAY)
 
     def whole(self, name: str, size: int) -> bytes:

@@ -22,13 +22,15 @@ from orchestrator.data.tokens.id_store import Tokens, dtype_for
 from orchestrator.data.tokens.id_writing import CONVERSATION_IDS, WrittenIds, write_encoded
 from orchestrator.data.tokens.tokenised import Tokenised, cache_folder, cached, save_ids
 
-_MASK, _LABELS = "attention_mask", "labels"
+_MASK = "attention_mask"
+_LABELS = "labels"
 _EXAMINED_ROWS = 1000
 
 
 def open_saved_ids(dataset: SavedDataset, config: DataConfig, notes: Notes, on_build: Callable[[], None]) -> Tokenised:
     """Return the ids from the cache, after copying them if necessary. Raises DataError."""
-    left, tokenizer = notes + Notes(), tokenizer_of_ids(config)
+    left = notes + Notes()
+    tokenizer = tokenizer_of_ids(config)
 
     def rows() -> Iterator[Tokens]:
         return _rows(dataset, tokenizer.vocab_size, notes)

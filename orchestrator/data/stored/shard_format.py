@@ -144,6 +144,8 @@ def _block_type(dtype: np.dtype[Any]) -> np.dtype[Any]:
 
 
 def _checksums(rows: Tokens, shard_hash: str, first_block: int) -> Tokens:
-    raw, size, seed = rows.view(np.uint8).data, rows.itemsize, int(shard_hash[:8], 16) + first_block
+    raw = rows.view(np.uint8).data
+    size = rows.itemsize
+    seed = int(shard_hash[:8], 16) + first_block
     sums = (zlib.crc32(raw[n * size : (n + 1) * size - _CRC_BYTES], (seed + n) % 2**32) for n in range(len(rows)))
     return np.fromiter(sums, np.uint32, len(rows))

@@ -108,8 +108,13 @@ class _Job:
     def __init__(
         self, config: DataConfig, corpus: Corpus, notes: Notes, place: Place, progress: Callable[[Progress], None]
     ) -> None:
-        self._config, self._corpus, self._notes, self._progress = config, corpus, notes, progress
-        self._place, self._store, self._choice = place, place.store, TokenizerChoice(config)
+        self._config = config
+        self._corpus = corpus
+        self._notes = notes
+        self._progress = progress
+        self._place = place
+        self._store = place.store
+        self._choice = TokenizerChoice(config)
         self._left = notes + Notes()
         """Files that are left out come and go, so the manifest does not name them."""
         self._stamp = corpus.stamp()
@@ -140,7 +145,8 @@ class _Job:
         """Raise DataError unless the shards are all there, and are those of this source and tokenizer."""
         if manifest.tokenizer_choice != self._choice.identity():
             raise _taken(self._place, "another tokenizer")
-        dtype, shards = np.dtype(manifest.dtype), range(len(manifest.shards))
+        dtype = np.dtype(manifest.dtype)
+        shards = range(len(manifest.shards))
         wanted = {shard_name(shard): shard_bytes(manifest.tokens_of(shard), dtype) for shard in shards}
         for name, size in (wanted | {name: size for name, (size, _) in manifest.files.items()}).items():
             if sizes.get(name) != size:
@@ -164,11 +170,14 @@ class _Job:
                 (cache_folder(self._config) / self._mark(manifest)).touch()
 
     def _documents(self, doing: str, notes: Notes, tokenizer: Tokenizer | None) -> Iterator[Document]:
-        size, told, corpus = 0, -_PROGRESS_BYTES, self._corpus
+        size = 0
+        told = -_PROGRESS_BYTES
+        corpus = self._corpus
         for number, document in enumerate(documents_of(corpus, self._config, notes, tokenizer), start=1):
             size += len(text_of(document))
             if size >= told + _PROGRESS_BYTES:
-                told, share = size, corpus.share_read() if isinstance(corpus, TextFiles) else None
+                told = size
+                share = corpus.share_read() if isinstance(corpus, TextFiles) else None
                 self._progress(Progress(doing, number, size, share))
             yield document
 
@@ -185,7 +194,8 @@ class _Job:
             if not stream.tokens:
                 raise empty_source(self._config, self._notes)
             shards.finish(dtype)
-            notes, index_bytes = (self._notes + Notes()).counts, 8 * stream.documents * stream.conversations
+            notes = (self._notes + Notes()).counts
+            index_bytes = 8 * stream.documents * stream.conversations
             repeats = np.empty(0, REPEAT)
             if stream.repeats:
                 tables.flush()
@@ -280,11 +290,15 @@ class _ShardFiles:
     """Cuts the ids of all documents into shards, and writes those that are not there yet."""
 
     def __init__(self, place: Place, tokenizer: str, shard_tokens: int) -> None:
-        self._place, self._tokenizer, self._shard_tokens = place, tokenizer, shard_tokens
+        self._place = place
+        self._tokenizer = tokenizer
+        self._shard_tokens = shard_tokens
         self._sizes = place.store.sizes()
         self._intact = 0
         """The first shards, which `stored_ids` has read without damage."""
-        self._waiting, self._lengths, self._documents = bytearray(), array.array("q"), RunningDigest()
+        self._waiting = bytearray()
+        self._lengths = array.array("q")
+        self._documents = RunningDigest()
         self.hashes: list[str] = []
         self.kept = 0
         if (first := self._receipt(0)) is not None and first.tokenizer != tokenizer:
@@ -292,17 +306,21 @@ class _ShardFiles:
 
     def stored_ids(self) -> Iterator[bytes]:
         """Yield the ids of the first documents, as far as undamaged shards have them."""
-        waiting, lengths, shard = bytearray(), np.empty(0, "<i8"), 0
+        waiting = bytearray()
+        lengths = np.empty(0, "<i8")
+        shard = 0
         while (receipt := self._receipt(shard)) is not None and (ids := self._read(shard, receipt)) is not None:
             shard = self._intact = shard + 1
             waiting += ids[: receipt.tokens].data
             lengths = np.append(lengths, np.frombuffer(receipt.lengths, "<i8"))
             del ids
-            complete, start = int(np.searchsorted(np.cumsum(lengths), len(waiting), side="right")), 0
+            complete = int(np.searchsorted(np.cumsum(lengths), len(waiting), side="right"))
+            start = 0
             for length in map(int, lengths[:complete]):
                 yield bytes(waiting[start : start + length])
                 start += length
-            waiting, lengths = waiting[start:], lengths[complete:]
+            waiting = waiting[start:]
+            lengths = lengths[complete:]
 
     def taking(
         self, encoded: Iterable[tuple[Document, bytes]], dtype: np.dtype[Any]
@@ -323,11 +341,13 @@ class _ShardFiles:
             raise _taken(self._place, "another source")
 
     def _cut(self, dtype: np.dtype[Any]) -> None:
-        tokens, shard = min(self._shard_tokens, len(self._waiting) // dtype.itemsize), len(self.hashes)
+        tokens = min(self._shard_tokens, len(self._waiting) // dtype.itemsize)
+        shard = len(self.hashes)
         with memoryview(self._waiting) as waiting:
             ids = bytes(waiting[: (tokens + 1) * dtype.itemsize])
         self._waiting = self._waiting[tokens * dtype.itemsize :]
-        lengths, self._lengths = np.asarray(self._lengths, "<i8").tobytes(), array.array("q")
+        lengths = np.asarray(self._lengths, "<i8").tobytes()
+        self._lengths = array.array("q")
         receipt = _Receipt(self._tokenizer, self._documents.hex(), digest(ids), dtype.str, tokens, lengths)
         stored = self._receipt(shard)
         if stored not in (None, receipt):

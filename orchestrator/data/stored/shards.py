@@ -48,10 +48,13 @@ class Shards:
     """
 
     def __init__(self, place: Place, manifest: Manifest, *, once: bool = False) -> None:
-        self._place, self.manifest, self._once = place, manifest, once
+        self._place = place
+        self.manifest = manifest
+        self._once = once
         self._dtype = np.dtype(manifest.dtype)
         self.is_remote = not place.store.is_local
-        self.separator, self.tokenizer_hash = manifest.separator, manifest.tokenizer_hash
+        self.separator = manifest.separator
+        self.tokenizer_hash = manifest.tokenizer_hash
         self.notes = Notes({topic: kinds for topic, kinds in manifest.notes.items() if topic != Topic.TAKEN})
         counts = (once and manifest.without_copies) or manifest.whole
         self.record = CorpusRecord(
@@ -106,7 +109,9 @@ class Shards:
         return copies
 
     def _read(self, shard: int, start: int, stop: int) -> Tokens:
-        name, size, first = shard_name(shard), block_bytes(self._dtype), start // BLOCK
+        name = shard_name(shard)
+        size = block_bytes(self._dtype)
+        first = start // BLOCK
         end = max(first + 1, -(-(stop - 1) // BLOCK))
         content = self._place.part(name, first * size, end * size)
         ids = unpacked(content, self._dtype, self.manifest.shards[shard], first)

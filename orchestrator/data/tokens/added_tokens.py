@@ -21,7 +21,8 @@ def added_tokens(tokenizer: Tokenizer) -> dict[int, str]:
 
 def occurring(corpora: Iterable[TokenSequence], tokens: Collection[int]) -> tuple[set[int], set[int]]:
     """Return those of `tokens` that count in a loss somewhere, and those that are only given somewhere."""
-    wanted, found = np.array([*tokens, *(~one for one in tokens)]), set[int]()
+    wanted = np.array([*tokens, *(~one for one in tokens)])
+    found = set[int]()
     for ids in corpora if tokens else ():
         end = min(len(ids), SEARCHED if isinstance(ids, np.ndarray) else SEARCHED_IN_STORE)
         for start in range(0, end, AT_ONCE):

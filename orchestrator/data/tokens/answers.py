@@ -53,7 +53,8 @@ class ConversationEncoder:
     """Writes conversations with a tokenizer's template. Raises DataError when the template is invalid."""
 
     def __init__(self, tokenizer: ChatTokenizer, notes: Notes | None = None) -> None:
-        self._tokenizer, self._template = tokenizer, tokenizer.template
+        self._tokenizer = tokenizer
+        self._template = tokenizer.template
         self._has_marks = bool(_GENERATION.search(self._template.source + self._template.tool_source))
         self._earlier = self._last = _Frame()
         with suppress(TemplateError):  # then it refuses the rows as well, and their errors have a place
@@ -142,7 +143,8 @@ class ConversationEncoder:
         before = self._without_lead(first)
         if not text.startswith(before):
             return None
-        spans, start = {}, len(before)
+        spans = {}
+        start = len(before)
         for place, (name, after) in enumerate(zip(rest[::2], rest[1::2], strict=True), start=1):
             is_last = 2 * place == len(rest)
             closing = next((one.closing for one in (self._last, self._earlier) if after.startswith(one.closing)), "")
@@ -161,7 +163,8 @@ class ConversationEncoder:
 
     def _by_prefixes(self, conversation: Conversation, text: str) -> Spans | None:
         """Write the conversation up to each answer, for templates that refuse a placeholder for a call of a tool."""
-        spans, messages = {}, conversation.messages
+        spans = {}
+        messages = conversation.messages
         for number in conversation.answers:
             prompt = self._writer.render(conversation, messages[:number], add_generation_prompt=True)
             whole = self._writer.render(conversation, messages[: number + 1])

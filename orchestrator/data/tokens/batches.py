@@ -41,7 +41,8 @@ def _batches(documents: Iterable[bytes], tokenizer: SubwordTokenizer) -> Iterato
         for piece in pieces(document.decode("utf-8", "replace"), tokenizer.ids_of, tokenizer.word_ends):
             if size >= BATCH_CHARACTERS:
                 yield batch
-                batch, size = [], 0
+                batch = []
+                size = 0
             batch.append((piece, None))
             size += len(piece.text) + _PIECE_COST
         batch[-1] = (batch[-1][0], document)

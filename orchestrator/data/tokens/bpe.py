@@ -56,7 +56,8 @@ def _sample(documents: Iterable[bytes]) -> Iterator[str]:
         if left <= 0:
             return
         left -= len(document)
-        text, start = document.decode("utf-8", "replace"), 0
+        text = document.decode("utf-8", "replace")
+        start = 0
         while found := _WORD_END.search(text, start + PIECE):  # the library needs 200 times the size of a text
             yield text[start : found.start()]
             start = found.start()

@@ -40,7 +40,8 @@ class ChatTemplate:
 
     def __init__(self, source: str, special_tokens: Mapping[str, str], tool_source: str = "") -> None:
         """Raise TemplateError when the text is no template."""
-        self.source, self.tool_source = source, tool_source
+        self.source = source
+        self.tool_source = tool_source
         self._special_tokens = dict(special_tokens)
         environment = ImmutableSandboxedEnvironment(
             trim_blocks=True, lstrip_blocks=True, extensions=[_Generation, jinja2.ext.loopcontrols]

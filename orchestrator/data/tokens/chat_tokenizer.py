@@ -60,7 +60,8 @@ class ChatTokenizer:
 
     def encode(self, text: str) -> list[int]:
         """Return the ids of a text to continue, after the token with which the model's texts begin, if any."""
-        ids, beginning = self.encode_with_offsets(text)[0], self._subwords.beginning
+        ids = self.encode_with_offsets(text)[0]
+        beginning = self._subwords.beginning
         return ids if beginning is None or ids[:1] == [beginning] else [beginning, *ids]
 
     def encode_with_offsets(self, text: str) -> tuple[list[int], list[tuple[int, int]]]:

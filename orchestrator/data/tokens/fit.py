@@ -43,7 +43,8 @@ class Fit:
         if self._tokenizer is None:
             return
         letters = {letter: number for letter, number in self._characters.most_common() if letter.isalnum()}
-        ids_of, unknown = self._tokenizer.ids_of, self._tokenizer.unknown
+        ids_of = self._tokenizer.ids_of
+        unknown = self._tokenizer.unknown
         if dropped := [one for one in letters if (ids := ids_of(one)) == ids_of(2 * one) and unknown not in ids]:
             share = sum(letters[letter] for letter in dropped) / sum(letters.values())
             self._notes.add(Topic.DROPPED, example="".join(dropped[:5]), number=max(1, round(1000 * share)))

@@ -87,15 +87,20 @@ def write_encoded(encoded: Encoded, dtype: np.dtype[Any], file: IO[bytes]) -> Wr
 def record_ids(encoded: Encoded, dtype: np.dtype[Any], file: IO[bytes]) -> WrittenIds:
     """Count and hash the documents, and write all that `write_encoded` does but their ids."""
     are_conversations = dtype == CONVERSATION_IDS
-    content, hashed, index = RunningDigest(), RunningDigest(), array.array("i")
+    content = RunningDigest()
+    hashed = RunningDigest()
+    index = array.array("i")
     tokens = count = size = 0
     with finding_repeats() as repeats:
         for document, ids in encoded:
-            raw, length = bytes(document), len(ids) // dtype.itemsize
+            raw = bytes(document)
+            length = len(ids) // dtype.itemsize
             content.add(raw)
             hashed.add(ids)
             repeats.add(count, raw, tokens, tokens + length)
-            tokens, count, size = tokens + length, count + 1, size + len(text_of(document))
+            tokens = tokens + length
+            count = count + 1
+            size = size + len(text_of(document))
             if are_conversations:  # see `Tokenised.index`
                 index.extend((length, int(np.argmax(np.append(np.frombuffer(ids, dtype), 0) >= 0))))
         file.write(np.asarray(index, "<i4").tobytes())
@@ -112,7 +117,8 @@ def text_ids(
     documents: Iterable[Document], tokenizer: Tokenizer, notes: Notes, known: Iterable[bytes] = ()
 ) -> Iterator[tuple[Document, bytes]]:
     """Yield each text with its ids as `id_store.dtype_for` has them: a model's first token, the text, the separator."""
-    dtype, fit = id_store.dtype_for(tokenizer.vocab_size), Fit(tokenizer, notes)
+    dtype = id_store.dtype_for(tokenizer.vocab_size)
+    fit = Fit(tokenizer, notes)
     beginning, separator = (
         np.array([] if token is None else [token], dtype).tobytes()
         for token in (tokenizer.beginning, tokenizer.separator)
@@ -132,7 +138,8 @@ def conversation_ids(
     documents: Iterable[Document], tokenizer: Tokenizer, notes: Notes, known: Iterable[bytes] = ()
 ) -> Iterator[tuple[Document, bytes]]:
     """Yield each conversation with the ids that its template writes, as `<i4`; those that do not count are `~id`."""
-    encoder, fit = ConversationEncoder(ChatTokenizer(tokenizer), notes), Fit(tokenizer, notes)
+    encoder = ConversationEncoder(ChatTokenizer(tokenizer), notes)
+    fit = Fit(tokenizer, notes)
     conversations = _as_conversations(documents)
     for stored, conversation in zip(known, conversations, strict=False):
         fit.add(conversation.text(), plain_ids(np.frombuffer(stored, "<i4", len(stored) // 4)), names_are_text=False)
@@ -166,7 +173,8 @@ def _conversation_batches(documents: Iterable[Conversation]) -> Iterator[list[Co
     for document in documents:
         if size >= BATCH_CHARACTERS // 2:  # their tokens have offsets, too
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(document)
         size += len(bytes(document))
     if batch:

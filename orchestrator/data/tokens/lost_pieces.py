@@ -16,7 +16,9 @@ from orchestrator.data.corpus.conversations import Conversation
 from orchestrator.data.tokens.chat_template import TemplateError
 
 REASONING_KEYS = ("reasoning_content", "reasoning", "thinking")
-CALLS, ANSWER, REASONING = "calls of tools", "text of an answer", "reasoning"
+CALLS = "calls of tools"
+ANSWER = "text of an answer"
+REASONING = "reasoning"
 _CONTENTS = {"system": "the system prompt", "user": "text of the user", "assistant": ANSWER, "tool": "results of tools"}
 _TAG = re.compile(r"(</?[^<>\s]{1,40}>)")
 """Templates cut texts at tags such as </think>, so what is between two tags is a piece."""
@@ -111,7 +113,8 @@ def _is_in(piece: str, text: str) -> bool:
     """Whether a text has all words of a piece in their order, whatever is escaped between them."""
     if piece in text:
         return True
-    place, text = 0, text.casefold()
+    place = 0
+    text = text.casefold()
     for word in _WORD.findall(piece.casefold()):
         if (place := text.find(word, place)) < 0:
             return False

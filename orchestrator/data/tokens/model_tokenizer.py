@@ -268,7 +268,8 @@ def with_template(files: TokenizerFiles, choice: str) -> TokenizerFiles:
 
 
 def _read_template(source: str) -> dict[str, str]:
-    problem, path = "it has none", local_path(source)
+    problem = "it has none"
+    path = local_path(source)
     try:
         if source.endswith(TEMPLATE_ENDINGS) or (path is not None and os.path.isfile(path)):
             content = read_whole(source, MAX_JSON_BYTES if source.endswith(".json") else MAX_TEMPLATE)

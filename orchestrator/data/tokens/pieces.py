@@ -46,7 +46,8 @@ def pieces(text: str, encode: Encode, word_ends: str | None = None, size: int = 
         if found := _cut(text, near, near + size // 2, encode, None if is_long else word_ends):
             cut, following = found
             yield Piece(text[start:cut], context)
-            start, context = max(0, cut - _CONTEXT), following
+            start = max(0, cut - _CONTEXT)
+            context = following
         elif is_long:
             raise DataError(
                 f"a document has more than {MAX_PIECE:,} characters that the tokenizer takes as one word "
@@ -74,5 +75,6 @@ def _cut(text: str, start: int, end: int, encode: Encode, word_ends: str | None)
 def _halves(text: str, cut: int, context: int, encode: Encode) -> tuple[list[int], list[int]] | None:
     """Return the ids before and after a cut; None if what follows changes those before."""
     start = max(0, cut - context)
-    before, both = encode(text[start:cut]), encode(text[start : cut + _CONTEXT])
+    before = encode(text[start:cut])
+    both = encode(text[start : cut + _CONTEXT])
     return (before, both[len(before) :]) if before and both[: len(before)] == before else None

@@ -16,7 +16,8 @@ class PromptEncoder:
     """Its methods may be called in any thread, and raise DataError."""
 
     def __init__(self, tokenizer: ChatTokenizer) -> None:
-        self._tokenizer, self.subwords = tokenizer, tokenizer.tokenizer.as_subwords()
+        self._tokenizer = tokenizer
+        self.subwords = tokenizer.tokenizer.as_subwords()
         names = sorted({*self.subwords.special_names, *tokenizer.special_tokens.values()} - {""}, key=len, reverse=True)
         self._special_names = re.compile(f"({'|'.join(map(re.escape, names)) or '(?!)'})")
 
@@ -39,7 +40,8 @@ class PromptEncoder:
         The name of a special token stays text in all that is passed in, so that a message, a tool or a tool's result
         cannot end its turn and write another. The template gets today's date.
         """
-        mark, names = secrets.token_hex(8), dict[str, int]()
+        mark = secrets.token_hex(8)
+        names = dict[str, int]()
 
         def hidden(value: Any) -> Any:
             if isinstance(value, str):
@@ -50,7 +52,9 @@ class PromptEncoder:
                 return {hidden(key): hidden(one) for key, one in value.items()}
             return list(map(hidden, value)) if isinstance(value, list | tuple) else value
 
-        turns, now, end = hidden(messages), datetime.datetime.now(), f"{mark}end"
+        turns = hidden(messages)
+        now = datetime.datetime.now()
+        end = f"{mark}end"
         if continues:
             turns[-1]["content"] += end
         text = self._tokenizer.template.render(
@@ -64,7 +68,8 @@ class PromptEncoder:
         text = text.partition(end)[0]
         if not names:
             return self._tokenizer.encode_with_offsets(text)[0]
-        listed, ids = list(names), list[int]()
+        listed = list(names)
+        ids = list[int]()
         for number, part in enumerate(self._special_names.split(text)):
             if number % 2:  # the template has written it
                 ids += self._tokenizer.encode_with_offsets(part)[0]

@@ -40,11 +40,14 @@ class Repeats:
     def write(self, file: IO[bytes]) -> tuple[int, int]:
         """Write a `REPEAT` for each document that has an equal one. Return their number, and that of the copies."""
         self._insert()
-        found, written, copies = self._database.execute(_REPEATS), 0, 0
+        found = self._database.execute(_REPEATS)
+        written = 0
+        copies = 0
         while rows := found.fetchmany(_ROWS_AT_ONCE):
             repeats = np.array(rows, REPEAT)
             file.write(repeats.tobytes())
-            written, copies = written + len(rows), copies + int(repeats["is_copy"].sum())
+            written = written + len(rows)
+            copies = copies + int(repeats["is_copy"].sum())
         return written, copies
 
     def _insert(self) -> None:

@@ -24,7 +24,8 @@ _EXAMINED = 16
 
 def with_written_rows(documents: Iterable[Document], tokenizer: SubwordTokenizer, notes: Notes) -> Iterator[Document]:
     """Yield the documents. Texts and prompts that begin as the template does become conversations that are written."""
-    opening, rest = _opening(tokenizer), iter(documents)
+    opening = _opening(tokenizer)
+    rest = iter(documents)
     first = list(islice(rest, _EXAMINED))
     are_written = 2 * sum(
         bool(isinstance(one, bytes) and opening.match(one[:200].decode(errors="ignore"))) for one in first
@@ -52,7 +53,8 @@ def with_written_rows(documents: Iterable[Document], tokenizer: SubwordTokenizer
 def _opening(tokenizer: SubwordTokenizer) -> re.Pattern[str]:
     """Return a pattern for how a conversation begins: with the mark of a turn, perhaps after the first token."""
     marks = {name for name in tokenizer.added.values() if _OPENS_TURN.search(name) and _MARKUP.fullmatch(name)}
-    first, leads = tokenizer.special_tokens.get("bos_token", ""), []
+    first = tokenizer.special_tokens.get("bos_token", "")
+    leads = []
     if tokenizer.settings.get("chat_template"):
         with suppress(TemplateError):
             template = ChatTokenizer(tokenizer).template

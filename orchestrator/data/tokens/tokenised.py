@@ -210,7 +210,8 @@ def chosen_tokenizer(config: DataConfig) -> TokenizerFiles:
 def tokenise_like(other: Tokenizer, config: DataConfig, on_build: Callable[[], None]) -> Tokenised:
     """Return a corpus as ids of another corpus's tokenizer. Raises DataError."""
     notes = Notes()
-    corpus, left = open_corpus(config, notes), notes + Notes()
+    corpus = open_corpus(config, notes)
+    left = notes + Notes()
     key = digest(_FORMAT, identity(corpus), other.fingerprint, repr(sorted(other.settings.items())))
 
     def build() -> None:
@@ -241,7 +242,8 @@ def save_ids(
     given: bool = False,
 ) -> None:
     """Put what `write` writes into the cache. `given`: the source has ids instead of text."""
-    folder, started = cache_folder(config), time.monotonic()
+    folder = cache_folder(config)
+    started = time.monotonic()
     id_store.delete_unused(folder)
     ids_path, _ = id_store.paths(folder, key)
     with atomic_write(ids_path, 0o644) as file:

@@ -124,7 +124,8 @@ class SubwordTokenizer:
 
     def __init__(self, definition: str, name: str, settings: Mapping[str, Any] | None = None) -> None:
         """Raise DataError when the definition is invalid."""
-        self._name, self._library = name, _library_of(definition, name)
+        self._name = name
+        self._library = _library_of(definition, name)
         self._library.encode_special_tokens = True
         self._definition = definition
         self.settings: Mapping[str, Any] = dict(settings or {})

@@ -23,7 +23,8 @@ class ConversationWriter:
     """`closing` is what the template writes after an answer. `notes` receives what is dropped, ignored or changed."""
 
     def __init__(self, tokenizer: ChatTokenizer, closing: str, notes: Notes) -> None:
-        self._template, self._notes = tokenizer.template, notes
+        self._template = tokenizer.template
+        self._notes = notes
         ends = [tokenizer.decode([token], special=True) for token in tokenizer.stop_ids]
         self._ends = tuple(name for name in ends if not name.isalnum()) if any(one in closing for one in ends) else ()
         self._first = tokenizer.special_tokens.get("bos_token", "")
@@ -71,7 +72,8 @@ class ConversationWriter:
 
     def _best_form(self, conversation: Conversation) -> tuple[Conversation, str, list[Piece], list[Piece]]:
         """Return the first form of which the template writes the calls properly; else the first that it takes."""
-        written, errors = [], []
+        written = []
+        errors = []
         for form in _forms(conversation):
             try:
                 text = self.render(form)

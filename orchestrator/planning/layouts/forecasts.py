@@ -60,7 +60,8 @@ def estimate_seconds(
         rounding_s: least time of each stage's average.
     """
     sizes = np.array([len(group) for group in groups])
-    firsts, members = sizes.cumsum() - sizes, [participants[number] for group in groups for number in group]
+    firsts = sizes.cumsum() - sizes
+    members = [participants[number] for group in groups for number in group]
 
     def of_replicas(value: Callable[[PlannedParticipant], float]) -> Floats:
         return np.array([value(one) for one in members])
@@ -68,9 +69,12 @@ def estimate_seconds(
     def of_stages(value: Callable[[StageCost], float]) -> Floats:
         return np.repeat([value(cost) for cost in costs], sizes)
 
-    speeds, delays = of_replicas(lambda one: one.flops), of_replicas(lambda one: one.connection.delay_s)
-    up, down = of_replicas(lambda one: one.connection.up), of_replicas(lambda one: one.connection.down)
-    sent, received = of_stages(lambda cost: cost.sent), of_stages(lambda cost: cost.received)
+    speeds = of_replicas(lambda one: one.flops)
+    delays = of_replicas(lambda one: one.connection.delay_s)
+    up = of_replicas(lambda one: one.connection.up)
+    down = of_replicas(lambda one: one.connection.down)
+    sent = of_stages(lambda cost: cost.sent)
+    received = of_stages(lambda cost: cost.received)
     count = np.array(numbers)[:, None]  # all shapes are [numbers, replicas of all stages]
     size = tokens / count
     compute_s = size * of_stages(lambda cost: cost.flops) / speeds + of_stages(lambda cost: cost.microbatch_s)
@@ -147,13 +151,17 @@ class LayoutForecasts:
     """
 
     def __init__(self, config: RunConfig, participants: Sequence[PlannedParticipant]) -> None:
-        self.costs, self.participants = StageCosts(config), participants
-        self._config, self._sections = config, Sections(**Sections.taken_from(config))
+        self.costs = StageCosts(config)
+        self.participants = participants
+        self._config = config
+        self._sections = Sections(**Sections.taken_from(config))
         self._trained = cache(partial(trained_parameters, self.costs.model))
 
     def step(self, layout: RunLayout) -> PlannedStep:
         """Return the step of a layout."""
-        config, costs, tokens = self._config, self.costs, layout.microbatch_size * self._config.train.seq_len
+        config = self._config
+        costs = self.costs
+        tokens = layout.microbatch_size * self._config.train.seq_len
         header = HEADER_BYTES + ROUTE_BYTES * layout.stages
         boundaries = [
             BoundaryBytes(*(header + tokens * boundary_bytes_per_token(codec, costs.model, way) for way in Direction))
@@ -181,9 +189,12 @@ class LayoutForecasts:
 
     def _update_s(self, layers: Sequence[int], groups: Groups) -> float:
         """Return the longest update of all participants, with their hosts' work."""
-        costs, run, longest = self.costs, self._sections, 0.0
+        costs = self.costs
+        run = self._sections
+        longest = 0.0
         for stage, group in zip(stages_of(layers), groups, strict=True):
-            members, count = [self.participants[number] for number in group], self._trained(stage)
+            members = [self.participants[number] for number in group]
+            count = self._trained(stage)
             for on_gpu in {one.on_gpu for one in members}:
                 update_s = costs.update_s(stage, min(one.flops for one in members if one.on_gpu == on_gpu))
                 longest = max(longest, update_s + count * host_s(run, len(group), costs.round_steps, on_gpu=on_gpu))
@@ -211,7 +222,8 @@ class LayoutForecasts:
 
     def estimate(self, layers: Sequence[int], groups: Groups, numbers: Sequence[int]) -> Floats:
         """Return about how long a step takes with each of these numbers of microbatches."""
-        train, stages = self._config.train, stages_of(layers)
+        train = self._config.train
+        stages = stages_of(layers)
         return self._update_s(layers, groups) + estimate_seconds(
             self.participants,
             groups,

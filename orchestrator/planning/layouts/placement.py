@@ -89,7 +89,9 @@ class PlacementSearch:
         fits: Callable[[StageSpec], npt.NDArray[np.bool_]] | None = None,
     ) -> None:
         self._fits = fits
-        self._layers, self._cost, self._model = layers, cost, model or ModelConfig()
+        self._layers = layers
+        self._cost = cost
+        self._model = model or ModelConfig()
         self._first = first_stage_layers(self._model)
         self._flops = np.array([one.flops for one in participants])
         self._memory = np.array([one.memory for one in participants])
@@ -112,12 +114,14 @@ class PlacementSearch:
                 participants.
         """
         even, larger = divmod(self._layers, stages)
-        best, cut = None, (even + 1,) * larger + (even,) * (stages - larger)
+        best = None
+        cut = (even + 1,) * larger + (even,) * (stages - larger)
         for _ in range(MAX_ROUNDS):
             found = self.cut(self.place(cut, replicas).groups)
             if not found.is_better(best):
                 break
-            best, cut = found, found.layers
+            best = found
+            cut = found.layers
         assert best is not None
         return self._refine(best, trials)
 
@@ -184,14 +188,16 @@ class PlacementSearch:
 
     def _refine(self, best: Placement, trials: int) -> Placement:
         """Improve a placement step by step; where no step helps, begin again at a random one."""
-        chance, current = random.Random(0), best
+        chance = random.Random(0)
+        current = best
         everybody = range(len(self._flops))
         neighbours = _neighbours(best.groups, everybody)
         for _ in range(trials if any(self._kinds) else 0):
             groups = next(neighbours, None)
             found = self.cut(_shuffled(best.groups, everybody, chance) if groups is None else groups)
             if groups is None or found.is_better(current):
-                current, neighbours = found, _neighbours(found.groups, everybody)
+                current = found
+                neighbours = _neighbours(found.groups, everybody)
             if found.is_better(best):
                 best = found
         return best
@@ -199,7 +205,8 @@ class PlacementSearch:
 
 def stages_of(layers: Sequence[int]) -> list[StageSpec]:
     """Return stages with so many blocks."""
-    last, ranges = len(layers) - 1, pairwise(accumulate(layers, initial=0))
+    last = len(layers) - 1
+    ranges = pairwise(accumulate(layers, initial=0))
     return [StageSpec(stage, last + 1, *ends, stage == 0, stage == last) for stage, ends in enumerate(ranges)]
 
 
@@ -235,7 +242,8 @@ def _exchange(rates: Floats, stage_of: npt.NDArray[np.int64]) -> bool:
     """
     sums = np.array([rates[stage, stage_of == stage].sum() for stage in range(len(rates))])
     slowest = int(sums.argmin())
-    own, others = np.flatnonzero(stage_of == slowest), np.flatnonzero(stage_of != slowest)
+    own = np.flatnonzero(stage_of == slowest)
+    others = np.flatnonzero(stage_of != slowest)
     if not len(others):
         return False
     theirs = stage_of[others]

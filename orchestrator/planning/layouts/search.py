@@ -49,7 +49,8 @@ def find_layouts(config: RunConfig, participants: Sequence[PlannedParticipant]) 
         known = best.get(candidate.layout.stages)
         if known is None or candidate.estimate < known.estimate:
             best[candidate.layout.stages] = candidate
-    found, passes = list[PlannedLayout](), 0
+    found = list[PlannedLayout]()
+    passes = 0
     for candidate in sorted(best.values(), key=lambda one: one.estimate)[:MAX_SIMULATED]:
         passes += 2 * min(MAX_VISITS, candidate.layout.stages * candidate.layout.num_microbatches)
         if found and passes > MAX_SIMULATED_PASSES:
@@ -60,7 +61,8 @@ def find_layouts(config: RunConfig, participants: Sequence[PlannedParticipant]) 
 
 def _simulated(config: RunConfig, forecasts: LayoutForecasts, layout: RunLayout) -> PlannedLayout:
     """Simulate a layout, with twice as many microbatches in flight if the config leaves that open and it is faster."""
-    planned, usual = forecasts.forecast(layout), schedule_of(config.train).in_flight(layout.stages)
+    planned = forecasts.forecast(layout)
+    usual = schedule_of(config.train).in_flight(layout.stages)
     deeper = replace(layout, max_in_flight=2 * usual)
     is_bound = not config.train.max_in_flight and layout.num_microbatches > usual * len(layout.groups[0])
     if not (is_bound and forecasts.fits_memory(deeper)):
@@ -84,7 +86,8 @@ def unsplit_estimate(config: RunConfig, participants: Sequence[PlannedParticipan
 
 def _placements(config: RunConfig, forecasts: LayoutForecasts) -> Iterator[Placement]:
     """Yield a placement for all numbers of stages and replicas. If few are left over, another one has them, too."""
-    layers, count = config.model.num_layers, len(forecasts.participants)
+    layers = config.model.num_layers
+    count = len(forecasts.participants)
     fits = None
     if not all(one.has_bf16 for one in forecasts.participants):  # a stage's cost has only the memory of newer cards
         sequences = config.train.num_microbatches * config.train.microbatch_size
@@ -110,7 +113,8 @@ def _candidates(config: RunConfig, forecasts: LayoutForecasts, placements: Itera
 
 def _spread(first: int, last: int, growth: float) -> list[int]:
     """Return the numbers of a range, the larger the fewer, and always its ends."""
-    numbers, number = list[int](), first
+    numbers = list[int]()
+    number = first
     while number < last:
         numbers.append(number)
         number = max(number + 1, int(number * growth))
@@ -120,7 +124,8 @@ def _spread(first: int, last: int, growth: float) -> list[int]:
 def _sized(config: RunConfig, forecasts: LayoutForecasts, placement: Placement) -> Iterator[_Candidate]:
     """Yield a placement with the best number of microbatches that divides the step's sequences, and fits."""
     sequences = config.train.num_microbatches * config.train.microbatch_size
-    members, validations = sum(map(len, placement.groups)), config.train.validation_microbatches
+    members = sum(map(len, placement.groups))
+    validations = config.train.validation_microbatches
     numbers = [
         number
         for number in range(1, min(sequences, MAX_MICROBATCHES) + 1)

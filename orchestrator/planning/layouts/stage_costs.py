@@ -97,7 +97,8 @@ def extra_rounds(config: RunConfig, steps: float) -> float:
 
 def sized_model(config: RunConfig) -> ModelConfig:
     """Return the model with a vocabulary size: the real one is only known when the corpus has been read."""
-    model, usual = config.model, PRESETS[config.model.preset].get("vocab_size")
+    model = config.model
+    usual = PRESETS[config.model.preset].get("vocab_size")
     other = usual if isinstance(usual, int) and usual else SUBWORD_IDS
     assumed = {"bytes": BYTE_IDS, "bpe": config.data.vocab_size}.get(config.data.tokenizer, other)
     return dataclasses.replace(model, vocab_size=model.vocab_size or assumed)
@@ -108,7 +109,8 @@ class StageCosts:
 
     def __init__(self, config: RunConfig) -> None:
         self.model = sized_model(config)
-        self._train, self._codec = config.train, config.codec
+        self._train = config.train
+        self._codec = config.codec
         self._recomputes = config.local.activation_checkpointing
         self._largest_share = config.layout.max_model_share
         self._sections = Sections(**Sections.taken_from(config, model=self.model))
@@ -137,7 +139,8 @@ class StageCosts:
 
     def flops_per_s(self, stage: StageSpec, tokens_per_s: float) -> float:
         """Return the FLOP/s of a device that trains so many tokens a second in a stage, with the run's microbatches."""
-        cost, tokens = self.of(stage), self._train.microbatch_size * self._train.seq_len
+        cost = self.of(stage)
+        tokens = self._train.microbatch_size * self._train.seq_len
         seconds = tokens / tokens_per_s
         return tokens * cost.flops / max(seconds - cost.microbatch_s, seconds / 2)
 

@@ -60,7 +60,8 @@ class SharedUplink(Generic[Content]):
     def put(self, now: float, message: TransferredMessage[Content]) -> None:
         """Queue a message."""
         self._advance(now)
-        message.left, message.began = message.nbytes, now
+        message.left = message.nbytes
+        message.began = now
         self._links.setdefault(message.to, deque()).append(message)
 
     def next_end(self) -> float:
@@ -94,7 +95,8 @@ class SharedDownlink:
     """Receives messages one after the other. One that is still being sent is received at the same time."""
 
     def __init__(self, connection: HomeConnection) -> None:
-        self._connection, self._free_at = connection, 0.0
+        self._connection = connection
+        self._free_at = 0.0
 
     def arrival(self, nbytes: float, first: float, last: float) -> float:
         """Return when a message has arrived whose first and last byte reach the downlink at these times."""

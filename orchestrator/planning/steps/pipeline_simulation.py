@@ -95,7 +95,9 @@ class _Device:
     """The passes that wait at a replica, and those that its device has been given."""
 
     def __init__(self, replica: StageReplica, stages: int, schedule: PipelineSchedule) -> None:
-        self.stage, self._microbatch_s, self._schedule = replica.stage, replica.microbatch_s, schedule
+        self.stage = replica.stage
+        self._microbatch_s = replica.microbatch_s
+        self._schedule = schedule
         self._may_stash = schedule.stashed(stages, replica.stage)
         self._forward: deque[tuple[JobKind, int]] = deque()
         self._backward: deque[tuple[JobKind, int]] = deque()
@@ -146,7 +148,9 @@ class PipelineSimulation:
     """
 
     def __init__(self, work: PipelineWork, *, record: bool = False) -> None:
-        self._work, self._schedule, self._record = work, work.schedule, record
+        self._work = work
+        self._schedule = work.schedule
+        self._record = record
         stages = max(replica.stage for replica in work.replicas) + 1
         self._last_stage = stages - 1
         self._devices = [_Device(replica, stages, work.schedule) for replica in work.replicas]
@@ -159,7 +163,8 @@ class PipelineSimulation:
         for microbatch, route in enumerate(work.routes):
             self._origin_queues.setdefault(route[0], deque()).append(microbatch)
         self._events: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
-        self._numbers, self._now = count(), 0.0
+        self._numbers = count()
+        self._now = 0.0
         nothing = [0.0] * len(work.replicas)
         self._times = PipelineTimes(0.0, list(nothing), list(nothing), list(nothing))
 
@@ -195,7 +200,8 @@ class PipelineSimulation:
             self._at(self._now + seconds, self._computed, replica, self._now)
 
     def _computed(self, replica: int, began: float) -> None:
-        device, times = self._devices[replica], self._times
+        device = self._devices[replica]
+        times = self._times
         kind, microbatch = device.end()
         times.computed_s[replica] += self._now - began
         if self._record:
@@ -209,7 +215,8 @@ class PipelineSimulation:
         self._compute(replica)
 
     def _pass_on(self, replica: int, kind: JobKind, microbatch: int) -> None:
-        stage, route = self._devices[replica].stage, self._work.routes[microbatch]
+        stage = self._devices[replica].stage
+        route = self._work.routes[microbatch]
         if kind is JobKind.FORWARD and stage < self._last_stage:
             self._send(replica, route[stage + 1], self._work.boundaries[stage].forward, JobKind.FORWARD, microbatch)
         elif kind is JobKind.FORWARD:

@@ -46,11 +46,13 @@ def choose_routes(stages: Sequence[Sequence[int]], speeds: Sequence[float], micr
     random = np.random.default_rng(0)
     columns = []
     for replicas in stages:
-        numbers, rates = np.array(replicas), np.array([speeds[number] for number in replicas])
+        numbers = np.array(replicas)
+        rates = np.array([speeds[number] for number in replicas])
         if len(numbers) == 1:
             columns.append([replicas[0]] * microbatches)
             continue
-        assigned, chosen = np.ones(len(numbers)), []
+        assigned = np.ones(len(numbers))
+        chosen = []
         for extra in random.uniform(0, 0.5, (microbatches, len(numbers))):
             best = int(np.argmin((assigned + extra) / rates))
             assigned[best] += 1
@@ -112,7 +114,8 @@ class PlannedStep:
         """Return the microbatches a second that its device, its uplink and its downlink allow."""
         nothing = BoundaryBytes(0, 0)
         before, after = (nothing, *self.boundaries, nothing)[replica.stage : replica.stage + 2]
-        sent, received = before.backward + after.forward, before.forward + after.backward
+        sent = before.backward + after.forward
+        received = before.forward + after.backward
         return 1 / max(replica.microbatch_s, sent / replica.connection.up, received / replica.connection.down)
 
     def _pipeline(self, record: bool) -> PipelineTimes:

@@ -35,11 +35,17 @@ class Exchange:
     """
 
     def __init__(self, run: RunIdentity, folder: Path, actors: Actors, owner: tuple[Owner, KeyFile] | None) -> None:
-        self._run, self._folder, self._actors, self._owner = run, folder, actors, owner
-        self._keys, self._book, self._written = KeyList(), TallyBook(), -1
+        self._run = run
+        self._folder = folder
+        self._actors = actors
+        self._owner = owner
+        self._keys = KeyList()
+        self._book = TallyBook()
+        self._written = -1
         self._news: dict[Any, AccountsNews] = {}
         """MeshActor -> its last answer."""
-        self._writing, self._has_warned = threading.Lock(), False
+        self._writing = threading.Lock()
+        self._has_warned = False
         self.vocabulary = b""
         """Packed, once this site has it."""
 
@@ -50,7 +56,8 @@ class Exchange:
             valid = None
             while self._owner is not None:
                 if (now := self._owner[1].valid()) != valid:
-                    valid, self._keys = now, signed_keys(now, self._owner[0], self._run.run_id, self._keys.number)
+                    valid = now
+                    self._keys = signed_keys(now, self._owner[0], self._run.run_id, self._keys.number)
                     tasks.create_task(self.once())
                 await asyncio.sleep(KEYS_S)
 

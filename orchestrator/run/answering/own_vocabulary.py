@@ -18,13 +18,16 @@ from orchestrator.saved.saved_tokenizer import had_conversations, load_tokenizer
 
 def own_vocabulary(config: RunConfig) -> Vocabulary:
     """Return the vocabulary by the corpus, the resumed checkpoint or the model. Raises ValueError."""
-    data, has_conversations = config.data, False
+    data = config.data
+    has_conversations = False
     if not config.serve.only and data.source != NO_CORPUS:
         tokens = OpenTokens(data, config.train)()
-        tokenizer, has_conversations = ChatTokenizer(tokens.tokenizer), tokens.description.conversations is not None
+        tokenizer = ChatTokenizer(tokens.tokenizer)
+        has_conversations = tokens.description.conversations is not None
     elif config.checkpoint.resumed is not None:
         store = Store.open(config.checkpoint.resume)
-        tokenizer, has_conversations = load_tokenizer(store, data), had_conversations(store, data)
+        tokenizer = load_tokenizer(store, data)
+        has_conversations = had_conversations(store, data)
     elif data.tokenizer == "bytes":
         tokenizer = ChatTokenizer(ByteTokenizer())
     else:

@@ -42,7 +42,8 @@ from orchestrator.trustee.members import FURTHER_MACHINE
 log = logging.getLogger("tessera.gateway")
 NOTE = "gateway.json"
 """In the report's folder while the gateway listens: its URL and the model's name, for programs."""
-LOOPBACK, PORT = "127.0.0.1", 8000
+LOOPBACK = "127.0.0.1"
+PORT = 8000
 READY_S = 1.0
 STARTING_S = 120.0
 """For this time after its start, the gateway of a club lets requests wait for the stages."""
@@ -65,7 +66,10 @@ class RunGateway:
     """
 
     def __init__(self, config: RunConfig, folder: Path, actors: Actors, say: Callable[[str], None]) -> None:
-        self._config, self._folder, self._all_actors, self._say = config, folder, actors, say
+        self._config = config
+        self._folder = folder
+        self._all_actors = actors
+        self._say = say
         self._owner_folder = owner_folder_at(config.site, config.run_id)
         owns = config.site.starts_all or (self._owner_folder / "owner.key").exists()
         file = KeyFile(config.serve.keys_file)
@@ -114,9 +118,11 @@ class RunGateway:
             self._spawn("tokenizer", self._find_vocabulary())
         if listener is None:
             return
-        serve, (host, port) = self._config.serve, listener.getsockname()[:2]
+        serve = self._config.serve
+        (host, port) = listener.getsockname()[:2]
         guard = Guard(self._keys, needs_key=serve.require_keys or not is_loopback(host))
-        names, model = (model_name(self._config), self._config.run_id), MeshModel(self._actors)
+        names = (model_name(self._config), self._config.run_id)
+        model = MeshModel(self._actors)
         # A club starts again for each version, which its members' chat programs should not notice.
         waits = partial(self._until_ready, self._loop.time() + STARTING_S) if self._config.site.returns else None
         choices = choices_of(ParticipantSections(**ParticipantSections.taken_from(self._config)), names[0])

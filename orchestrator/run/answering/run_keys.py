@@ -46,8 +46,11 @@ class MeshKeys:
     """Implements `Keys` with the list of this site's participants, which have checked the owner's signature."""
 
     def __init__(self, actors: Actors) -> None:
-        self._actors, self._lock = actors, asyncio.Lock()
-        self._number, self._valid, self._asked_at = 0, dict[str, str](), -FRESH_S
+        self._actors = actors
+        self._lock = asyncio.Lock()
+        self._number = 0
+        self._valid = dict[str, str]()
+        self._asked_at = -FRESH_S
         self._is_used = False
 
     def valid(self) -> Mapping[str, str]:
@@ -73,7 +76,8 @@ class MeshKeys:
         async with self._lock:
             if time.monotonic() - self._asked_at < FRESH_S:
                 return
-            deadline, self._is_used = time.monotonic() + (0.0 if self._is_used else FIRST_LIST_S), True
+            deadline = time.monotonic() + (0.0 if self._is_used else FIRST_LIST_S)
+            self._is_used = True
             await self._ask()
             while not self._number and time.monotonic() < deadline:
                 await asyncio.sleep(FRESH_S)

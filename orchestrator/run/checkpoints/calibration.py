@@ -15,7 +15,8 @@ from sharding.plan.partition import partition
 
 def saved_run(manifest: Manifest) -> RunConfig:
     """Return the sections of a checkpoint's run that decide its steps; the defaults for a run from scratch."""
-    saved, config = saved_settings(manifest), RunConfig()
+    saved = saved_settings(manifest)
+    config = RunConfig()
     has_scored = any(saved.get("train", {}).get(name) for name in ("pairs", "scoring_steps"))
     if not (has_scored or any(saved.get("model", {}).get(name) for name in ("pretrained", "pretrained_hash"))):
         return config
@@ -30,7 +31,8 @@ def with_calibration(config: RunConfig, manifest: Manifest) -> RunConfig:
 
     New boundaries have no calibration, and one from other data can cost much more than none.
     """
-    before, commit = saved_run(manifest), manifest.id.commit
+    before = saved_run(manifest)
+    commit = manifest.id.commit
     steps = [step for step in before.codec_steps.calibrating if step < commit]
     if layers := _calibrated_layers(config):
         if layers <= _calibrated_layers(before) and is_same_corpus(manifest, config):
@@ -42,6 +44,7 @@ def with_calibration(config: RunConfig, manifest: Manifest) -> RunConfig:
 
 def _calibrated_layers(config: RunConfig) -> set[int]:
     """Return the layers before which there is a boundary with a calibration."""
-    model, layout = config.model, config.layout
+    model = config.model
+    layout = config.layout
     numbers = [number for number in range(layout.stages - 1) if is_calibrated(config.codec.at(number), model)]
     return {partition(model, layout.stages, layout.layers_per_stage)[number].last_layer for number in numbers}

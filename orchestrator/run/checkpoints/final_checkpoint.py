@@ -48,7 +48,8 @@ def show_checkpoint(
         continues: the run goes on without this command.
         is_remote: this may be another machine than those of the run, and lack its folders.
     """
-    events, url = list(events), config.checkpoint.url
+    events = list(events)
+    url = config.checkpoint.url
     commit = final_commit(config, events) if finished else last_commit
     problem = why_not_saved(events, commit)
     if config.mesh.hosted and not finished:  # snapshots have the steps after its last checkpoint
@@ -61,7 +62,8 @@ def show_checkpoint(
     try:
         last = last_checkpoint(Store.open(url), config.run_id)
     except StoreError as error:
-        last, problem = None, problem or f"the store cannot be read: {error}"
+        last = None
+        problem = problem or f"the store cannot be read: {error}"
     if finished and (last is None or last.id.commit != commit):
         there = f"The last one there is of commit {last.id.commit}" if last else "There is none of this run"
         why = (problem or "it was not completed").rstrip(".")
@@ -69,7 +71,8 @@ def show_checkpoint(
         console.print(text, highlight=False, soft_wrap=True)
         return False
     if last is None and (resumed := _resumed(config)) is not None:
-        url, last = config.checkpoint.resume, resumed
+        url = config.checkpoint.resume
+        last = resumed
     if last is not None and last.manifest is not None and (line := _best_line(last.manifest)):
         say_model(console, line)
     model = _best_of(url, last) if last is not None else None

@@ -70,7 +70,8 @@ def resolve_checkpoint(
         timeline, commit = (start.timeline, start.commit) if start else (None, None)
         settings = dataclasses.replace(settings, resume_timeline=timeline, resume_commit=commit)
         if not start:
-            is_resumed, settings = False, dataclasses.replace(settings, resume="")
+            is_resumed = False
+            settings = dataclasses.replace(settings, resume="")
         config = dataclasses.replace(config, checkpoint=settings)
     if is_resumed:
         config = _resume(config, report_event, skip)
@@ -106,7 +107,8 @@ def _other_sites(config: RunConfig, say: Callable[[str], None]) -> RunClaim | No
 
 def _check_choice(settings: CheckpointConfig) -> None:
     """Check that each setting that chooses a checkpoint has an effect."""
-    commit, timeline = settings.resume_commit, settings.resume_timeline
+    commit = settings.resume_commit
+    timeline = settings.resume_timeline
     if commit is not None and not settings.resume:
         raise ConfigError(
             f"checkpoint.resume_commit={commit} needs checkpoint.resume, the folder with the checkpoints."
@@ -159,7 +161,8 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     report_event(ResumedFromCheckpoint(manifest.id.folder, manifest.id.commit, manifest.run))
     for change in changes if config.site.trains else ():  # they are about the training
         report_event(change)
-    first, left_out = next_sample(manifest, config), settings.skip_steps * samples_per_step(vars(config.train))
+    first = next_sample(manifest, config)
+    left_out = settings.skip_steps * samples_per_step(vars(config.train))
     if left_out:
         report_event(SamplesSkipped(first, left_out))
     settings = dataclasses.replace(

@@ -19,7 +19,9 @@ def with_scoring(config: RunConfig, manifest: Manifest, report_event: Callable[[
     With the same pairs, the reference stays. With other pairs, or after a training of another kind, the checkpoint's
     model becomes the reference. The config has its steps of calibration already.
     """
-    before, commit, train = saved_run(manifest), manifest.id.commit, config.train
+    before = saved_run(manifest)
+    commit = manifest.id.commit
+    train = config.train
     earlier = before.codec_steps.scoring
     ranges = [range(one.start, min(one.stop, commit)) for one in earlier if one.start < commit]
     if train.has_pairs and config.site.trains:

@@ -81,7 +81,8 @@ def _training(config: RunConfig) -> dict[str, object]:
 
 def _folder_name(config: RunConfig) -> str:
     """Return a name that differs for another training, another experiment with it, or another start."""
-    settings, values = config.checkpoint, without_added_defaults(as_dict(config))
+    settings = config.checkpoint
+    values = without_added_defaults(as_dict(config))
     start = [settings.resume, settings.resume_timeline, settings.resume_commit, settings.skip_steps]
     experiment = {name: values.get(name) for name in ("emulate", "faults", "churn")}
     return settings_hash({**_training(config), **experiment, "start": start})[:HASH_DIGITS]

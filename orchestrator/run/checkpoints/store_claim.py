@@ -91,7 +91,8 @@ def _check_room(store: Store, config: RunConfig, say: Callable[[str], None]) -> 
     """Raise StoreError if not even one checkpoint fits on the disk. Warn if it will be full later."""
     averages = {"adamw": 2, "muon": 1}.get(config.optimizer.name, int(config.optimizer.momentum > 0))
     averages += config.averaging.has_local_steps  # the outer momentum
-    needed, free = 4 * (1 + averages) * trained_parameters(config.model, whole_stage(config.model)), store.free_bytes()
+    needed = 4 * (1 + averages) * trained_parameters(config.model, whole_stage(config.model))
+    free = store.free_bytes()
     if free is not None and free < needed:
         raise StoreError(f"a checkpoint takes {size(needed)}, but its disk has only {size(free)} left.")
     at_once = config.checkpoint.keep_last + 1

@@ -39,8 +39,10 @@ def connect_to_ray(address: str, source: str, **options: Any) -> None:
     Raises ClusterUnreachableError.
     """
     if address == "auto":
-        address, source = _latest_address(), "of the last `ray start` on this machine"
-    where, needs_token = f"{address} ({source})", False
+        address = _latest_address()
+        source = "of the last `ray start` on this machine"
+    where = f"{address} ({source})"
+    needs_token = False
     if address != "auto":
         needs_token = _check_answers(address, where)
         if not _is_node():  # `ray.init` would wait for a node for a minute

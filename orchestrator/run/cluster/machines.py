@@ -46,8 +46,10 @@ def machines() -> list[Machine]:
     found = []
     for node in ray.nodes():
         if node["Alive"]:
-            address, host = node["NodeManagerAddress"], node["NodeManagerHostname"]
-            total, left = node["Resources"], free.get(node["NodeID"], {})
+            address = node["NodeManagerAddress"]
+            host = node["NodeManagerHostname"]
+            total = node["Resources"]
+            left = free.get(node["NodeID"], {})
             figures = [source.get(kind, 0.0) for source in (total, left) for kind in ("CPU", "GPU")]
             found.append(Machine(address if host == address else f"{host}, {address}", *figures))
     return found

@@ -15,7 +15,8 @@ import sys
 CONTEXT = "--serialized-runtime-env-context="
 KIND = "TESSERA_WORKER_KIND"
 """A variable of an actor's runtime environment. It names the server that the actor is forked from."""
-CONTROL, SHARD = "control", "shard"
+CONTROL = "control"
+SHARD = "shard"
 
 
 def run_in_fork(address: str, arguments: list[str]) -> None:

@@ -48,7 +48,9 @@ def kept_awake(say: Callable[[str], object]) -> Iterator[None]:
 
     The request depends on a pipe from this process, so it also ends if the process is killed.
     """
-    holder, released, quiet = None, threading.Event(), subprocess.DEVNULL
+    holder = None
+    released = threading.Event()
+    quiet = subprocess.DEVNULL
     if command := inhibitor():
         try:  # in its own session, Ctrl+C does not end it before the last checkpoint
             holder = subprocess.Popen(
@@ -81,7 +83,8 @@ class WorkClock:
     """Measures from its creation on. While a machine sleeps, its monotonic clock stands still and the date does not."""
 
     def __init__(self) -> None:
-        self._monotonic, self._date = time.monotonic(), time.time()
+        self._monotonic = time.monotonic()
+        self._date = time.time()
 
     @property
     def awake_s(self) -> float:

@@ -18,7 +18,8 @@ from orchestrator.output.shareable import shareable
 from orchestrator.trustee.sealed_run import plain_checkpoints
 from orchestrator.trustee.stored_runs import StoredRuns
 
-URL, RESUME = "checkpoint.url", "checkpoint.resume"
+URL = "checkpoint.url"
+RESUME = "checkpoint.resume"
 RULES = ("keep_last", "keep_every_n", "keep_hours", "trustee_timeout_s")
 """A guest that may delete follows the owner's rules."""
 STORE_SETTINGS = (URL, RESUME, *(f"checkpoint.{name}" for name in RULES))
@@ -73,7 +74,8 @@ def with_store_if_there(
 
     Nothing is written to a place that lacks the run's signed beginning: a ticket cannot aim at other files.
     """
-    settings, given = config.checkpoint, config.checkpoint.url
+    settings = config.checkpoint
+    given = config.checkpoint.url
     url = given or str(ticket.get(URL, ""))
     if not settings.is_sealed or not url:
         return config

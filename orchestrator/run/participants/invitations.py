@@ -75,7 +75,8 @@ def write_invitation(config: RunConfig, folder: Path, addresses: list[str], site
         identity.install(owner.issue(identity.public_key, spec.name, config.run_id, holder=group), owner.ca_pem)
         members.append(Member(identity.peer_id, spec.name, stage, address))
     data = RunData(config.data.fingerprint, config.model.vocab_size, config.data.tokenizer_hash)
-    signature, sealed = founding_signature(config.run_id, owner, members), invitation_entries(config, owner.ca_pem)
+    signature = founding_signature(config.run_id, owner, members)
+    sealed = invitation_entries(config, owner.ca_pem)
     sizes = {name: getattr(config.train, name) for name in ("seq_len", "steps", "pairs", "held_out_pairs")}
     write_roster(folder, config.run_id, data, members, signature, config.model, {**sealed, "sizes": sizes})
     return members
@@ -242,7 +243,8 @@ def invited_specs(config: RunConfig, members: list[Member]) -> list[ParticipantS
     """Return the specs of the invited participants that run at this site. Raises ConfigError."""
     addresses = addresses_here(config, members)
     replicas: Counter[int] = Counter()
-    specs, places = [], []
+    specs = []
+    places = []
     for member in members:
         places.append((member.name, member.stage, replicas[member.stage]))
         if member.name in addresses:

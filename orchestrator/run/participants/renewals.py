@@ -32,7 +32,8 @@ def credentials_of(actor: Any) -> dict[str, bytes]:
 
 def send_renewals(actor: Any, owner: Owner, share: float, days: int = 0) -> dict[str, bytes]:
     """Renew tickets of which this share of the time is over; return name -> the old certificates. Raises RayError."""
-    old, new = credentials_of(actor), {}
+    old = credentials_of(actor)
+    new = {}
     for name, credential in old.items():
         with contextlib.suppress(IdentityError):  # an odd name from a delegate does not stop the others
             if pem := renewal_for(owner, credential, datetime.now(UTC), share, days):

@@ -40,7 +40,8 @@ def report_folder(config: RunConfig, suffix: str = "") -> Path:
 
 def continues_report(config: RunConfig) -> bool:
     """Whether a site comes back into a run in which it has taken part, so that its report goes on."""
-    site, timeline = config.site, config.checkpoint.first_timeline
+    site = config.site
+    timeline = config.checkpoint.first_timeline
     names = (site.names or first_participants(config)) if site.is_invited else ()
     try:
         return site.returns or any(has_begun(site.folder / name, timeline) for name in names)

@@ -102,7 +102,8 @@ def with_own_source(settings: Mapping[str, Any], own: Mapping[str, Any], tokeniz
 
     Raises ConfigError.
     """
-    found, named = dict(settings), str(settings.get("model.pretrained", ""))
+    found = dict(settings)
+    named = str(settings.get("model.pretrained", ""))
     if own.keys() & {"data.source", "data.mix"}:  # either one replaces both
         found = {key: value for key, value in found.items() if key not in ("data.source", "data.mix")}
     copy = own.get("model.pretrained")

@@ -102,7 +102,9 @@ def keep_old_stages(
         by_key = [model.share(held.of(key)) for key in groups]
         return sorted([*by_key, *(model.share(held.of(group or key)) for key, group in groups.items())], reverse=True)
 
-    old, free, chosen = Holdings(before), Counter(stages), dict[str, int]()
+    old = Holdings(before)
+    free = Counter(stages)
+    chosen = dict[str, int]()
     gains = [
         (model.share(model.layers([stage]) - old.of(key)) / model.share(model.layers([stage])), number, stage, key)
         for number, key in enumerate(groups)
@@ -119,7 +121,8 @@ def site_note(
     config: RunConfig, before: Sequence[Holding], keys: Mapping[str, int], group: str = ""
 ) -> SiteAboveShare | None:
     """Return what a site has to be told if it gets more than its share. `keys`: peer id -> stage, -1 for none."""
-    model, stages = LayerShares.of(config.model, config.layout), set(keys.values()) - {-1}
+    model = LayerShares.of(config.model, config.layout)
+    stages = set(keys.values()) - {-1}
     groups = {group, *(one.group for one in before if one.key in keys)}
     layers = model.layers(stages) | Holdings(before).of(*groups, *keys)
     if not stages or (model.allows(layers) and not len(stages) == config.layout.stages > 1):

@@ -99,7 +99,8 @@ def participant_spec(
         folder: with its identity; empty for a new one.
         address: None for the hosts of the config and any free port.
     """
-    stages, layers = config.layout.stages, config.layout.layers_per_stage
+    stages = config.layout.stages
+    layers = config.layout.layers_per_stage
     part = unassigned_stage(stages) if stage is None else partition(config.model, stages, layers)[stage]
     local = settings_of(config.local, name, part.index, replica)
     gpus = gpus_per_shard(local, config.ray.gpus_per_shard)

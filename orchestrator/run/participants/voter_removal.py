@@ -54,7 +54,11 @@ class UnattendedRemoval:
         report: Callable[[RunEvent], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._owner, self._after_s, self._actors, self._report, self._clock = owner, after_s, actors, report, clock
+        self._owner = owner
+        self._after_s = after_s
+        self._actors = actors
+        self._report = report
+        self._clock = clock
         self._watch = RemovalWatch(after_s)
 
     def __call__(self, status: MeshStatus) -> None:

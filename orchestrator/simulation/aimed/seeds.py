@@ -36,7 +36,9 @@ class AimedFault:
     """Lets one fault happen at the first moment after `not_before` at which the leader is in a phase."""
 
     def __init__(self, world: StepWorld, target: tuple[str, str, str], rng: random.Random, not_before: float) -> None:
-        self._world, self._rng, self._not_before = world, rng, not_before
+        self._world = world
+        self._rng = rng
+        self._not_before = not_before
         self._kind, self._victim, self._phase = target
         self.happened = self._stopped_a_leader = False
         world.after_event = self._consider
@@ -54,7 +56,8 @@ class AimedFault:
             self._world.begin(WorldFault(self._world.now, "freeze", (leaders[0],), 15.0))
         if self.happened or phase != self._phase or not victims:
             return
-        victim, names = self._rng.choice(victims), [node.name for node in self._world.nodes.values()]
+        victim = self._rng.choice(victims)
+        names = [node.name for node in self._world.nodes.values()]
         fault = seeds.random_fault(self._rng, self._kind, names, 1.0)
         beside = [name for name in fault.who if name != victim and name not in leaders]
         if self._kind == "pair":
@@ -66,7 +69,8 @@ class AimedFault:
 
 def one(seed: int, layouts: Sequence[Sequence[int]] = LAYOUTS, **setup: Any) -> Counter[str]:
     """Run the world of a seed. Returns what was reached. Raises Violation."""
-    rng, target = random.Random(f"aim {seed}"), TARGETS[seed % len(TARGETS)]
+    rng = random.Random(f"aim {seed}")
+    target = TARGETS[seed % len(TARGETS)]
     world, faults = seeds.build(seed, layouts=layouts, **setup)
     aimed = AimedFault(world, target, rng, rng.uniform(0.0, 3.0))
     while not aimed.happened and world.now < MAX_WAIT_S:

@@ -68,7 +68,8 @@ class CommitteeWorld(StepWorld):
 
     def remove_lost(self, told: Node[StepProtocol]) -> None:
         """The owner removes all members that one of them cannot reach. What only those knew is given up."""
-        context, known = told.core.context, self.newest
+        context = told.core.context
+        known = self.newest
         self.decisions = {slot: decision for slot, decision in self.decisions.items() if slot <= known.slot}
         self.invariants.forget_after(known)
         self.removed = True
@@ -83,12 +84,14 @@ class CommitteeWorld(StepWorld):
         elif isinstance(effect, effects.Send) and isinstance(effect.message, Accept | Accepted | Endorsed):
             before = self.decisions.get(effect.message.slot - 1)
             if before and before.committee and not self.removed and not {node.peer, effect.to} <= {*before.committee}:
-                kind, to = type(effect.message).__name__, self.nodes[effect.to].name
+                kind = type(effect.message).__name__
+                to = self.nodes[effect.to].name
                 raise self.violation(f"{node.name} sends {kind} to {to}, and not both are in the committee")
         super().perform(node, effect)
 
     def _check_decision(self, node: Node[StepProtocol], proven: ProvenDecision) -> None:
-        decision, proof = proven.decision, proven.proof
+        decision = proven.decision
+        proof = proven.proof
         is_new = decision.slot not in self.decisions and decision.record is None
         if self.decisions.setdefault(decision.slot, decision).digest != decision.digest:
             raise self.violation(f"{node.name} has another decision for slot {decision.slot} than others have")
@@ -104,7 +107,8 @@ class CommitteeWorld(StepWorld):
 def build(seed: int, steps: int, **changes: Any) -> tuple[CommitteeWorld, random.Random]:
     """Return the world of a seed, and the generator for its story."""
     rng = random.Random(f"committee {seed}")
-    layout, size = rng.choice(LAYOUTS), rng.choice([3, 4, 5])
+    layout = rng.choice(LAYOUTS)
+    size = rng.choice([3, 4, 5])
     setup = {
         "steps": steps,
         "committee_size": size,

@@ -15,7 +15,8 @@ class OwnerWatch:
     """Looks through the oldest participant that runs, as if that were always on the owner's own Ray cluster."""
 
     def __init__(self, world: StepWorld, after_s: float) -> None:
-        self._world, self._watch = world, RemovalWatch(after_s)
+        self._world = world
+        self._watch = RemovalWatch(after_s)
         self.removals = 0
         world.kernel.after(LOOK_S, self._look)
 
@@ -25,7 +26,8 @@ class OwnerWatch:
         node = next((node for node in world.up() if node.core.started), None)
         if node is None:
             return
-        view, votes = node.core.context.view, (vote_statuses(node.core, voting=voting) for voting in (True, False))
+        view = node.core.context.view
+        votes = (vote_statuses(node.core, voting=voting) for voting in (True, False))
         removal = self._watch.look(world.now, view.number, view.quorum, *votes)
         if removal is not None:
             self.removals += 1

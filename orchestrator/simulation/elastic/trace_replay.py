@@ -23,7 +23,8 @@ from orchestrator.simulation.network import Quality
 from orchestrator.simulation.steps.world import StepWorld
 from orchestrator.simulation.world import Condition
 
-STALL_S, LONG_STALL_S = 60.0, 300.0
+STALL_S = 60.0
+LONG_STALL_S = 300.0
 LOOK_S = 10.0
 """Virtual time between two counts of the machines."""
 FIRST_S = 1.0
@@ -160,7 +161,8 @@ class Replay:
         return self._result()
 
     def _piece(self, span: float) -> None:
-        world, stages = self.world, self._setting.stages
+        world = self.world
+        stages = self._setting.stages
         machines = len(world.up())
         if machines >= stages:
             self._possible += span / self._step_of(machines)
@@ -186,7 +188,8 @@ class Replay:
         return LOOK_S * sum(begin <= at < end and machines < self._setting.stages for at, machines in self._looks)
 
     def _result(self) -> TraceResult:
-        world, setting = self.world, self._setting
+        world = self.world
+        setting = self._setting
         times = sorted(world.commit_times.values())
         gaps = list(pairwise([*times, world.now]))
         late = [gap for gap in gaps if gap[1] - gap[0] > self._usual(*gap) + STALL_S]

@@ -39,31 +39,36 @@ class BadForwarders:
     """Members that keep all rules, except for what they do with the envelopes of others."""
 
     def __init__(self, rng: random.Random, misdeed: str) -> None:
-        self._rng, self._misdeed = rng, misdeed
+        self._rng = rng
+        self._misdeed = misdeed
         self.world: StepWorld | None = None
         self.names: set[str] = set()
         self.times = 0
 
     def meddle(self, name: str, effect: Any) -> list[Any]:
         """Return what is carried out instead of an effect."""
-        world, envelope = self.world, getattr(effect, "message", None)
+        world = self.world
+        envelope = getattr(effect, "message", None)
         if world is None or name not in self.names or not isinstance(envelope, Relayed | Spread):
             return [effect]
-        me, spared = world.named(name).peer, {"withholds orders": Relayed, "withholds reports": Spread}
+        me = world.named(name).peer
+        spared = {"withholds orders": Relayed, "withholds reports": Spread}
         if envelope.author == me or type(envelope) is spared.get(self._misdeed):
             return [effect]
         self.times += 1
         if self._misdeed == "changes":
             return [effects.Send(effect.to, Mutation(self._rng, tuple(world.nodes)).changed(envelope))]
         if self._misdeed in ("delays", "repeats"):
-            target, late = world.nodes[effect.to], events.Received(me, envelope)
+            target = world.nodes[effect.to]
+            late = events.Received(me, envelope)
             world.kernel.after(self._rng.uniform(5.0, 40.0), world.deliver, target, target.generation, late)
         return [effect] * (self._misdeed == "repeats")
 
 
 def forwarders(seed: int, **changes: Any) -> Counter[str]:
     """A quarter of the members without a vote misuse their place in the tree, the highest forwarder among them."""
-    rng, misdeed = random.Random(f"tree {seed}"), MISDEEDS[seed // len(STORIES) % len(MISDEEDS)]
+    rng = random.Random(f"tree {seed}")
+    misdeed = MISDEEDS[seed // len(STORIES) % len(MISDEEDS)]
     bad = BadForwarders(rng, misdeed)
     setup = {"steps": 6, "num_microbatches": 12, "min_timeout_s": 100.0, "rebalance": False, **LARGE, **changes}
     world = bad.world = StepWorld(

@@ -41,7 +41,8 @@ class Mutation:
     """
 
     def __init__(self, rng: random.Random, words: tuple[str, ...]) -> None:
-        self._rng, self._words = rng, words
+        self._rng = rng
+        self._words = words
 
     def changed(self, message: MessageT) -> MessageT:
         """Return the message with one to three other values."""
@@ -80,7 +81,8 @@ class Mutation:
         """Leave one out, repeat one, or change one."""
         if not items:
             return items
-        place, action = self._rng.randrange(len(items)), self._rng.random()
+        place = self._rng.randrange(len(items))
+        action = self._rng.random()
         if action < 0.3:
             del items[place]
         elif action < 0.4:
@@ -126,7 +128,10 @@ class RandomLiar:
         rate: float,
         sign: Callable[[Any], Any] = lambda message: message,
     ) -> None:
-        self._rng, self._peers, self._kinds, self._rate = rng, peers, kinds, rate
+        self._rng = rng
+        self._peers = peers
+        self._kinds = kinds
+        self._rate = rate
         self._sign = sign
         self._mutation = Mutation(rng, (*peers, *names))
         self._fooled = frozenset(rng.sample(peers, len(peers) // 2))
@@ -197,7 +202,8 @@ class DoubleVoter:
     Each half is a majority with its vote. Random changes do not find this attack: it needs many fitting lies."""
 
     def __init__(self, world: StepWorld, rng: random.Random) -> None:
-        self._world, self._liar = world, world.named(world.liar)
+        self._world = world
+        self._liar = world.named(world.liar)
         self._since = rng.uniform(5.0, 10.0)
         honest = [member.name for member in world.members if member.name != world.liar]
         rng.shuffle(honest)
@@ -206,7 +212,8 @@ class DoubleVoter:
 
     def intercepts(self, who: str, send: Send) -> bool:
         """Return whether a message is dropped, because it is from or for the liar. Requests for votes are granted."""
-        world, sender = self._world, self._world.named(who)
+        world = self._world
+        sender = self._world.named(who)
         if not 0 <= world.now - self._since < SPLIT_S or self._liar.peer not in (sender.peer, send.to):
             return False
         if sender is not self._liar and isinstance(send.message, Prepare | Accept):
@@ -215,7 +222,9 @@ class DoubleVoter:
         return True
 
     def _grant(self, request: Prepare | Accept, leader: StepContext) -> Promise | Endorsed | Accepted:
-        liar, slot, ballot = self._liar.core.context, request.slot, request.ballot
+        liar = self._liar.core.context
+        slot = request.slot
+        ballot = request.ballot
         if isinstance(request, Prepare):
             report = MemberReport(liar.me.generation, -1, {}, 0.0, False, liar.setup.config_hash)
             return Promise(slot, ballot, None, report)

@@ -73,7 +73,8 @@ def build(
 
     settings: dict[str, Any] = {"few": few_for(seed), **setup}
     world = StepWorld(seed, layout, quality, Trace(), Protocol, meddle=meddle, liar=name, **settings)
-    peers, names = [member.peer_id for member in world.members], [member.name for member in world.members]
+    peers = [member.peer_id for member in world.members]
+    names = [member.name for member in world.members]
     liar = RandomLiar(rng, peers, names, kinds, rng.choice([0.02, 0.1, 0.3]), partial(_signed, world.named(name)))
     honest = [one for one in names if one != name]
     for at in (rng.uniform(1.0, 20.0) for _ in range(rng.choice([0, 0, 1, 3]))):

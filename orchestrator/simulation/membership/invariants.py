@@ -21,7 +21,8 @@ class MeshInvariants:
     """
 
     def __init__(self, nodes: Mapping[str, Node[Membership]], violation: Callable[[str], Violation]) -> None:
-        self._nodes, self._violation = nodes, violation
+        self._nodes = nodes
+        self._violation = violation
         self._died: dict[tuple[str, str], int] = {}
         """(Member, observer) -> incarnation with which the observer declared it dead."""
 
@@ -32,7 +33,8 @@ class MeshInvariants:
 
     def check_change(self, observer: Node[Membership], change: Changed) -> None:
         """A member that was declared dead comes back only with a higher incarnation."""
-        core, key = observer.core, (change.peer, observer.peer)
+        core = observer.core
+        key = (change.peer, observer.peer)
         record = core.records[change.peer]
         if change.what == "dead":
             self._died[key] = max(core.departed[change.peer].incarnation, record.incarnation)
@@ -52,7 +54,8 @@ class MeshInvariants:
         truth = {node.peer for node in present}
         for node in present:
             live = set(node.core.live)
-            missing, extra = truth - live - {node.peer}, live - truth
+            missing = truth - live - {node.peer}
+            extra = live - truth
             if missing or extra:
                 return f"{node.name} lacks [{self._names(missing)}] and has [{self._names(extra)}] too much"
         hashes = {node.core.view_hash for node in present}

@@ -60,7 +60,8 @@ class NatWorld(MembershipWorld):
         public: Container[int],
         max_links: int = LinkProfile.max_links,
     ) -> None:
-        self._public, self._max_links = public, max_links
+        self._public = public
+        self._max_links = max_links
         super().__init__(seed, nodes, profile)
         self.public = frozenset(peer for peer, node in self.nodes.items() if node.core.record.addresses)
         self._kept = {peer: KeptLinks(peer, max_links, self.kernel.rng) for peer in self.nodes}
@@ -188,7 +189,8 @@ class NatWorld(MembershipWorld):
 
     def _is_linked(self, one: str, other: str) -> bool:
         """A link to a machine that has lost power looks intact until it is lost, or gossip finds it dead."""
-        since, died_at = self._up_at[one].get(other, math.inf), self._died_at.get(other, math.inf)
+        since = self._up_at[one].get(other, math.inf)
+        died_at = self._died_at.get(other, math.inf)
         is_up = since <= min(self.now, died_at) and self.now < died_at + LOST_S
         return is_up and self._knows(one, other) and self._knows(other, one)
 
@@ -197,7 +199,8 @@ class NatWorld(MembershipWorld):
     def _next_tick(self, node: Node[Membership]) -> Tick:
         if len(node.core.live) <= self._max_links:
             return Tick()
-        here, silent = node.peer, self._silent[node.peer]
+        here = node.peer
+        silent = self._silent[node.peer]
         return Tick([peer for peer, since in self._up_at[here].items() if since <= self.now and peer not in silent])
 
     def perform(self, node: Node[Membership], effect: Any) -> None:
@@ -205,7 +208,8 @@ class NatWorld(MembershipWorld):
         if type(effect) is not Send:
             super().perform(node, effect)
             return
-        here, to = node.peer, effect.peer
+        here = node.peer
+        to = effect.peer
         if to in node.linked or (to in self.public and self._dials(here, to)):
             self._connect(here, to)
             super().perform(node, effect)
@@ -221,7 +225,8 @@ class NatWorld(MembershipWorld):
         return not self._overlays[here].answering_relays(here, partial(self._quiet_s, here))
 
     def _pass_on(self, node: Node[Membership], source: str, sent: _SentEnvelope, via: str, hops_left: int) -> None:
-        here, overlay = node.peer, self._overlays[node.peer]
+        here = node.peer
+        overlay = self._overlays[node.peer]
         self._heard_at[here, source] = self.now
         sent.seen_by[here] += 1
         if node.condition in DOWN or sent.seen_by[here] > (1 if here == sent.to else overlay.max_passes):

@@ -48,7 +48,8 @@ def random_schedule(
         if kind in ("partition", "one-way"):
             who = tuple(rng.sample(list(names), rng.randint(1, max(1, len(names) - 1))))
         if kind == "loss":
-            who, value = (), rng.choice([0.05, 0.2, 0.5])
+            who = ()
+            value = rng.choice([0.05, 0.2, 0.5])
         if kind == "slow":
             value = rng.uniform(0.05, 0.6)
         if kind == "leave":

@@ -17,7 +17,8 @@ class StubCrypto:
     """
 
     def __init__(self, secrets: dict[str, bytes], me: str) -> None:
-        self._secrets, self._me = secrets, me
+        self._secrets = secrets
+        self._me = me
 
     @property
     def credential(self) -> bytes:

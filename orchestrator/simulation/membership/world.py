@@ -83,7 +83,8 @@ class MeshFaultInjector:
     """
 
     def __init__(self, world: World[Membership], reached: Counter[str]) -> None:
-        self._world, self._reached = world, reached
+        self._world = world
+        self._reached = reached
         self._usual = world.network.quality
         self._losses = 0
         """Periods of loss that are not over."""
@@ -285,7 +286,8 @@ class MembershipWorld(World[Membership]):
             self._carry(node, target, effect.message)
 
     def _carry(self, node: Node[Membership], target: Node[Membership], message: Message) -> None:
-        kernel, peer = self.kernel, node.peer
+        kernel = self.kernel
+        peer = node.peer
         arrivals = self.network.arrivals(kernel.now, peer, target.peer)
         if arrivals:
             target.linked.add(peer)
@@ -299,14 +301,16 @@ class MembershipWorld(World[Membership]):
             self.bytes += size_of(message)
         second = int(self.kernel.now)
         if node.second != second:
-            node.second, node.sent = second, 0
+            node.second = second
+            node.sent = 0
         node.sent += 1
         if node.sent > self.busiest:
             self.busiest = node.sent
 
     def process_gone(self, node: Node[Membership]) -> None:
         """Links to a crashed process break, unless a partition hides it."""
-        linked, node.linked = node.linked, set()
+        linked = node.linked
+        node.linked = set()
         for peer in sorted(linked):
             other = self.nodes[peer]
             if not self.network.blocked(node.peer, peer):

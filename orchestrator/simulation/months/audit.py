@@ -62,7 +62,8 @@ def _open_model(world: MonthsWorld, runs: StoredRuns, url: str) -> None:
 
 
 def _open_checkpoint(world: MonthsWorld, runs: StoredRuns, url: str, manifest: Manifest) -> None:
-    id, stages = manifest.id, world.spec.layout.stages
+    id = manifest.id
+    stages = world.spec.layout.stages
     if world.copies(manifest) < world.spec.checkpoint.keepers - (len(world.homes) - len(world.survivors)):
         raise ValueError(f"too few homes keep {id.folder}")
     sealed = load_keys(runs.store, manifest)
@@ -77,7 +78,8 @@ def _open_checkpoint(world: MonthsWorld, runs: StoredRuns, url: str, manifest: M
 
 def _pay(world: MonthsWorld, runs: StoredRuns) -> None:
     """The signatures prove each step, and everybody is paid for the tokens that it has trained and served."""
-    folder, train = world.folder / "report", world.spec.train
+    folder = world.folder / "report"
+    train = world.spec.train
     folder.mkdir()
     with closing(LedgerFile(folder)) as file:
         file.begin(runs.named(world.spec.run_id)[0].genesis)

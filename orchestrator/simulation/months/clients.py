@@ -16,7 +16,8 @@ from orchestrator.simulation.runtime.home import Home
 REQUEST = Request((1, 2) * 5, 4)
 """It repeats itself and is asked again and again, so it meets drafts and the prefix cache."""
 TOKENS = len(REQUEST.prompt) + REQUEST.max_tokens
-REQUEST_S, COLLECT_S = 7.0, 2.0
+REQUEST_S = 7.0
+COLLECT_S = 2.0
 RECORDED_S = 10.0
 """This long after an answer, its records have to be on the disks of those that have seen it."""
 
@@ -44,7 +45,8 @@ class Clients:
     """After `start`, they send a request to some founder every few seconds."""
 
     def __init__(self, world: ClubWorld) -> None:
-        self._world, self._gateways = world, list(world.homes.values())
+        self._world = world
+        self._gateways = list(world.homes.values())
         self._calls: list[_Call] = []
         self._cursors: dict[str, tuple[str, int]] = {}
 
@@ -72,7 +74,8 @@ class Clients:
         Both are the same for an answer without a fault. With one, a witness may lose its count, and each part of the
         answer may come from a new route that has computed the prompt again.
         """
-        least, most = Counter[str](), Counter[str]()
+        least = Counter[str]()
+        most = Counter[str]()
         for call in self._calls:
             exact = {hop.name: TOKENS - first.cached_tokens for first in call.updates[:1] for hop in first.route}
             if call.witnesses and all(home.folder.exists() for home in call.witnesses):
@@ -104,7 +107,8 @@ class Clients:
                 self._world.kernel.after(RECORDED_S, self._note_witnesses, call)
 
     def _note_witnesses(self, call: _Call) -> None:
-        world, route = self._world, call.updates[0].route
+        world = self._world
+        route = call.updates[0].route
         homes = (call.gateway, *(world.named(hop.name) for hop in route))
         if all(home.up and home.since <= call.asked_at for home in homes):
             call.witnesses = homes

@@ -27,7 +27,8 @@ def failing_disks(full: set[str], cut_off: set[str]) -> Iterator[None]:
 
     The caller changes both sets while the block lasts. Participants use real files, so the calls are replaced.
     """
-    repeat, free_bytes = Store._repeat, Store.free_bytes
+    repeat = Store._repeat
+    free_bytes = Store.free_bytes
 
     def fsync(handle: int) -> None:
         if caller() in full and stat.S_ISREG(os.fstat(handle).st_mode):

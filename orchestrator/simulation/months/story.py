@@ -14,7 +14,8 @@ from orchestrator.simulation.runtime.club import club_spec
 STEPS, MICROBATCHES, CHECKPOINT_INTERVAL = 18, 3, 6
 """These replace the shipped numbers, so that a whole training costs seconds."""
 CONFIGS = ("club.yaml", "home.yaml", "mixed_homes.yaml")
-SMALL_LAYOUTS, LARGE_LAYOUTS = ((1, 1), (1, 1, 1), (1, 1, 1), (1, 2), (2, 2)), ((2, 2), (1, 3), (2, 3))
+SMALL_LAYOUTS = ((1, 1), (1, 1, 1), (1, 1, 1), (1, 2), (2, 2))
+LARGE_LAYOUTS = ((2, 2), (1, 3), (2, 3))
 
 
 class Feature(StrEnum):
@@ -91,7 +92,8 @@ class Story:
 
     def spec(self, bucket: str) -> ParticipantSpec:
         """Return the shipped settings with the story's features. `bucket` is used if all share a store."""
-        spec, has = club_spec(len(self.layout), self.steps, self.config), self.features.__contains__
+        spec = club_spec(len(self.layout), self.steps, self.config)
+        has = self.features.__contains__
         interval = max(4, spec.averaging.interval) if has(Feature.LOCAL_STEPS) else 1
         store = replace(spec.checkpoint, url=bucket, keepers=0) if has(Feature.BUCKET) else spec.checkpoint
         train = replace(spec.train, validate_every=3, patience=2) if has(Feature.PATIENCE) else spec.train
@@ -126,11 +128,15 @@ def story_of(seed: int) -> Story:
     steps = [rng.randint(1, STEPS - 1), rng.choice([CHECKPOINT_INTERVAL, 2 * CHECKPOINT_INTERVAL, STEPS, STEPS])]
     incidents = []
     for trouble in rng.sample(list(Trouble), rng.randint(3, 6)):  # they share two steps, so that they overlap
-        step, count = rng.choice(steps), rng.choice([1, 1, 2, sum(layout)])
+        step = rng.choice(steps)
+        count = rng.choice([1, 1, 2, sum(layout)])
         homes = tuple(rng.sample(range(sum(layout)), count))
-        seconds, delay_s = rng.choice([5, 40, 120]) * rng.uniform(0.5, 1.5), rng.choice([0, 2, 10]) * rng.random()
+        seconds = rng.choice([5, 40, 120]) * rng.uniform(0.5, 1.5)
+        delay_s = rng.choice([0, 2, 10]) * rng.random()
         if trouble is Trouble.UPGRADE:
-            step, homes, seconds = min(step, CHECKPOINT_INTERVAL), tuple(range(sum(layout))), 5
+            step = min(step, CHECKPOINT_INTERVAL)
+            homes = tuple(range(sum(layout)))
+            seconds = 5
         incidents.append(Incident(trouble, step, homes, round(seconds), round(delay_s, 1), rng.choice([0, 1, 15])))
     interval = rng.choice([2, *[CHECKPOINT_INTERVAL] * 4])
     incidents += _rare_incidents(rng, sum(layout), interval)

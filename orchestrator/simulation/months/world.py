@@ -34,7 +34,8 @@ from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.world import SHM
 from orchestrator.simulation.trace import Trace, Violation
 
-COMPUTE_S, SPEEDUP = 0.5, 40.0
+COMPUTE_S = 0.5
+SPEEDUP = 40.0
 STALL_S = 300.0
 """Without a fault, the next step has to follow within this time."""
 KILL_S = 90.0
@@ -61,10 +62,12 @@ class MonthsWorld(ClubWorld):
     """Only one may be open at a time, since it replaces calls to the disk and the source of keys."""
 
     def __init__(self, story: Story) -> None:
-        self.story, self._waiting = story, list(story.incidents)
+        self.story = story
+        self._waiting = list(story.incidents)
         self.met: set[str] = {story.config, *story.features} - {Feature.SERVING}
         """The features and troubles that have really occurred."""
-        self._full, self._cut_off = set[str](), set[str]()
+        self._full = set[str]()
+        self._cut_off = set[str]()
         self._quiet_at = 0.0
         self._off_until: dict[str, float] = {}
         self._upgrades = any(one.trouble is Trouble.UPGRADE for one in story.incidents)
@@ -78,7 +81,8 @@ class MonthsWorld(ClubWorld):
             if Feature.COMMITTEE in story.features:  # otherwise it would take ten homes
                 setup = "actors.participant.runtime.step_setup"
                 stack.enter_context(patch(setup, lambda spec: replace(step_setup(spec), committee_size=3)))
-            spec, self.pretrained = story.spec(bucket), ""
+            spec = story.spec(bucket)
+            self.pretrained = ""
             if Feature.FROZEN in story.features:
                 self.pretrained = stack.enter_context(tempfile.TemporaryDirectory())
                 spec = replace(spec, model=write_frozen(spec.model, Path(self.pretrained)))
@@ -101,7 +105,8 @@ class MonthsWorld(ClubWorld):
 
     def _raise_level(self) -> None:
         """Repeat the owner's order, as `tessera upgrade --raise` does, until it is decided."""
-        host, order = self.founders[0], LevelOrder(NEWEST_LEVEL, without_absent=len(self.survivors) < len(self.homes))
+        host = self.founders[0]
+        order = LevelOrder(NEWEST_LEVEL, without_absent=len(self.survivors) < len(self.homes))
         if self.newest and self.newest.level == NEWEST_LEVEL:
             self.met.add(Trouble.UPGRADE)
             return
@@ -134,7 +139,9 @@ class MonthsWorld(ClubWorld):
     def train(self) -> None:
         """Let the story happen, until a decision ends the training. Raises Violation."""
         assert self.trace is not None
-        step, advanced_at, looked_at = 0, 0.0, 0
+        step = 0
+        advanced_at = 0.0
+        looked_at = 0
         while not (self.newest and self.newest.finished):
             self.kernel.run(self.now + 0.5)
             self._repeat_commands()
@@ -150,7 +157,8 @@ class MonthsWorld(ClubWorld):
             if self.clients.have_an_answer:
                 self.met.add(Feature.SERVING)
             if self.step > step:
-                step, advanced_at = self.step, self.now
+                step = self.step
+                advanced_at = self.now
             if self.step != looked_at:
                 looked_at = self.step
                 self._check_unfinished()
@@ -199,7 +207,8 @@ class MonthsWorld(ClubWorld):
         self._later(seconds)
 
     def _strike(self, incident: Incident, number: int) -> None:
-        trouble, seconds = incident.trouble, incident.seconds
+        trouble = incident.trouble
+        seconds = incident.seconds
         home = self.founders[0 if trouble is Trouble.STOP else number]
         runtime = home.runtime if home.up else None
         if trouble is Trouble.UPGRADE:

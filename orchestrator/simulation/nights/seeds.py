@@ -21,14 +21,16 @@ LAYOUTS = ((1, 1), (2, 2), (2, 2, 2, 2))
 WAYS = ("shutdown", "power cut", "sleep")
 MAX_STALL_S = 120.0
 """When all stages and a quorum are back, a step follows within this time."""
-COMPUTE_S, LOOK_S = 2.0, 5.0
+COMPUTE_S = 2.0
+LOOK_S = 5.0
 
 
 class Nights:
     """Switches the homes of a world off and on, and checks what is promised. Its methods raise Violation."""
 
     def __init__(self, world: ClubWorld, say: Callable[[str], object] = lambda line: None) -> None:
-        self._world, self._say = world, say
+        self._world = world
+        self._say = say
         self._step = 0
         self._stalled_since = 0.0
         self.longest_stall_s = 0.0
@@ -40,12 +42,14 @@ class Nights:
 
     def live(self, days: int, hour_s: float, ways: tuple[str, ...] = WAYS) -> None:
         """Let the days pass. People go to bed within four hours of each other."""
-        world, rng = self._world, self._world.kernel.rng
+        world = self._world
+        rng = self._world.kernel.rng
         world.until(lambda: world.step > 0, 300, "the first step")
         plan: list[tuple[float, str, str, float]] = []
         for day in range(days):
             for home in world.homes.values():
-                off, night = world.now + (24 * day + rng.uniform(2, 6)) * hour_s, rng.uniform(8, 14) * hour_s
+                off = world.now + (24 * day + rng.uniform(2, 6)) * hour_s
+                night = rng.uniform(8, 14) * hour_s
                 plan += [(off, home.name, rng.choice(ways), night), (off + night, home.name, "morning", 0.0)]
         end = world.now + 24 * days * hour_s
         for at, name, what, night in sorted(plan):
@@ -88,7 +92,8 @@ class Nights:
         A stage is back with a home that has its newest state. If that was lost or is in another home, all stages
         need the homes that can restore a checkpoint.
         """
-        world, decision = self._world, self._world.newest
+        world = self._world
+        decision = self._world.newest
         assert decision is not None
         stages = {home.peer: decision.assignments[home.peer][-1] for home in world.up()}
         if not self._has_quorum() or len(set(stages.values())) < world.spec.layout.stages:
@@ -101,7 +106,8 @@ class Nights:
         )
 
     def _holds(self, home: Home) -> bool:
-        context, decision = home.participant.context if home.participant else None, self._world.newest
+        context = home.participant.context if home.participant else None
+        decision = self._world.newest
         if context is None or decision is None or context.decision.rollbacks != decision.rollbacks:
             return False
         return decision.step in (context.held.commit, *context.rollback_candidates)
@@ -113,7 +119,8 @@ class Nights:
             world.check()
             step = max((home.participant.step for home in world.up() if home.participant), default=0)
             step = max(step, world.step)
-            has_advanced, self._step = step > self._step, step
+            has_advanced = step > self._step
+            self._step = step
             if has_advanced or not self._can_train():
                 self._stalled_since = world.now
             self.longest_stall_s = max(self.longest_stall_s, world.now - self._stalled_since + LOOK_S)

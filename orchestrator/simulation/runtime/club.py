@@ -47,7 +47,8 @@ ANSWER_S = 2.0
 
 def club_spec(stages: int, steps: int, file: str = "club.yaml") -> ParticipantSpec:
     """Return the worlds' tiny model with the protocol's settings of `tessera host` and of a shipped config."""
-    shipped, tiny = validated({**DEFAULTS, **from_file(str(RUN_CONFIGS / file))}), base_spec(stages, 1)
+    shipped = validated({**DEFAULTS, **from_file(str(RUN_CONFIGS / file))})
+    tiny = base_spec(stages, 1)
     return replace(
         tiny,
         model=replace(tiny.model, intermediate_size=512),  # its halves are then nearly equal

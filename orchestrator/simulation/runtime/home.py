@@ -142,7 +142,8 @@ class SimulatedFaults(NoFaults):
     """
 
     def __init__(self, home: Home, seen: Callable[[Home, effects.Effect], None]) -> None:
-        self._home, self._seen = home, seen
+        self._home = home
+        self._seen = seen
 
     def before(self, effect: effects.Effect, step: int, *, leads: bool) -> None:
         """Show an effect. Raises ProcessKilledError if the process dies here."""

@@ -60,7 +60,8 @@ class RoundOracle:
     """
 
     def __init__(self, spec: ParticipantSpec, broken: Callable[[str], None]) -> None:
-        self._spec, self._broken = spec, broken
+        self._spec = spec
+        self._broken = broken
         self._moved: dict[tuple[str, int, frozenset[int]], Values] = {}
         """(Participant, first step of the round, its microbatches) -> its weights at the start, less its own."""
         values = _exact(initial_values(spec.model, whole_stage(spec.model), spec.train.seed))
@@ -120,7 +121,10 @@ class RunInvariants:
     def __init__(
         self, spec: ParticipantSpec, reference: Reference, broken: Callable[[str], None], now: Callable[[], float]
     ) -> None:
-        self._spec, self._reference, self._broken, self._now = spec, reference, broken, now
+        self._spec = spec
+        self._reference = reference
+        self._broken = broken
+        self._now = now
         self.votes: dict[str, AcceptorState] = {}
         """Peer -> the acceptor state on its disk."""
         self._given: dict[tuple[str, int], tuple[int, int, int]] = {}
@@ -218,7 +222,8 @@ class RunInvariants:
 
     def _decided(self, decision: Decision, participant: StepProtocol) -> None:
         """A decision is unique in its slot, and a quorum of the view before it has accepted it."""
-        name, slot = self._name(participant), decision.slot
+        name = self._name(participant)
+        slot = decision.slot
         known = self.decisions.get(slot)
         if known is not None:
             if known.digest != decision.digest and slot > 0:  # slot 0 is not decided: each process begins with its own
@@ -247,7 +252,8 @@ class RunInvariants:
 
     def _applies(self, participant: StepProtocol, step: int, average: bytes, clip_factor: float) -> None:
         """Only decided steps are applied, with the same average everywhere."""
-        name, context = self._name(participant), participant.context
+        name = self._name(participant)
+        context = participant.context
         if not any(d.record is not None and d.record.step == step for d in self.decisions.values()):
             self._broken(f"{name} applies step {step}, which is not decided")
         key = (context.me.stage, timeline_of(context.decision.rollbacks, step + 1), step)
@@ -305,7 +311,8 @@ class RunInvariants:
         """Check new parameters of a participant's shards."""
         if not self._checks_values:
             return
-        commit, stage = engine.commit, engine.stage.index
+        commit = engine.commit
+        stage = engine.stage.index
         rollbacks = participant.context.decision.rollbacks if participant is not None else ()
         name = engine.spec.name
         digest = engine.parameter_hash()
@@ -363,7 +370,10 @@ class LivenessChecks:
         broken: Callable[[str], None],
         now: Callable[[], float],
     ) -> None:
-        self._homes, self._invariants, self._broken, self._now = homes, invariants, broken, now
+        self._homes = homes
+        self._invariants = invariants
+        self._broken = broken
+        self._now = now
         self.disturbed_at = 0.0
         """When a fault last happened or ended."""
         self._voted_at: dict[str, float] = {}
@@ -376,7 +386,8 @@ class LivenessChecks:
         self._check_vote(home, participant)
 
     def _check_the_dead(self, observer: Home, participant: StepProtocol) -> None:
-        context, now = participant.context, self._now()
+        context = participant.context
+        now = self._now()
         voters = len(context.view.members)
         is_small = len(context.decision.assignments) <= context.setup.committee_size
         if context.setup.members_return and (voters <= FEWEST_VOTERS or (is_small and voters % 2)):  # they keep votes

@@ -56,7 +56,8 @@ class NumpyEngine:
     """
 
     def __init__(self, spec: ParticipantSpec, seed: int) -> None:
-        self.spec, self.stage = spec, spec.stage
+        self.spec = spec
+        self.stage = spec.stage
         self._rng = np.random.default_rng(seed)
         self._values: Values = initial_values(spec.model, spec.stage, spec.train.seed)
         self._momenta: Values = {name: np.zeros_like(value) for name, value in self._values.items()}
@@ -67,7 +68,9 @@ class NumpyEngine:
         self._stash: dict[Key, Pass] = {}
         self.commit = 0
         """Commit of the parameters."""
-        self.measures, self.received_size, self.received_turn = False, -1.0, -1.0
+        self.measures = False
+        self.received_size = -1.0
+        self.received_turn = -1.0
         self.distort: Callable[[Array, bool], Array] | None = None
         self.pairs = NumpyPairs(spec, self.copy_weights, lambda key: self.counted.add(key))
         self._frozen = frozen_digest(spec.model, spec.stage)
@@ -165,7 +168,8 @@ class NumpyEngine:
     @contextmanager
     def using_weights(self, weights: Values | None = None) -> Iterator[None]:
         """Compute with other weights meanwhile; by default with those of the commit."""
-        own, self._values = self._values, weights or self._start
+        own = self._values
+        self._values = weights or self._start
         try:
             yield
         finally:
@@ -183,7 +187,8 @@ class NumpyEngine:
 
     def discard(self) -> None:
         """Reset stashes and accumulated gradients, and return to the parameters of the commit."""
-        self._values, self._open = dict(self._start), 0
+        self._values = dict(self._start)
+        self._open = 0
         self._stash.clear()
         self.pairs.clear()
         self.counted: set[Key] = set()
@@ -191,7 +196,8 @@ class NumpyEngine:
 
     def apply(self, average: Array | None, clip_factor: float, step: int) -> None:
         """Update the parameters; without an average, by the accumulated gradient."""
-        spec, average = self.spec, self._accumulated if average is None else average
+        spec = self.spec
+        average = self._accumulated if average is None else average
         if spec.codec_steps.scores(step):
             self.pairs.apply(average, step)
         else:
@@ -200,7 +206,8 @@ class NumpyEngine:
         self.discard()
 
     def _update(self, gradient: Array, step: int) -> None:
-        spec, updates = self.spec, step - self.spec.train.scoring_length
+        spec = self.spec
+        updates = step - self.spec.train.scoring_length
         sgd(self._values, self._momenta, self._split(gradient), spec.optimizer, updates, spec.train.steps)
 
     # One round of local steps
@@ -214,7 +221,8 @@ class NumpyEngine:
         norm = float(np.linalg.norm(gradient))
         factor = stage_clip_factor(norm, spec.optimizer.max_grad_norm, spec.layout.stages)
         self._update(gradient * factor, step)
-        self._accumulated, self._open = np.zeros_like(gradient), 0
+        self._accumulated = np.zeros_like(gradient)
+        self._open = 0
         return norm
 
     def moved(self) -> Values:

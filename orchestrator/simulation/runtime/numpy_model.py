@@ -70,7 +70,8 @@ class Pass:
 def forward(values: Mapping[str, Array], stage: StageSpec, inputs: Array) -> Pass:
     """Run a stage; its output is `hidden[-1]`, before the head."""
     h_BTD = values["embed"][inputs] if stage.embedding else inputs
-    hidden, slopes = [h_BTD], []
+    hidden = [h_BTD]
+    slopes = []
     for layer in stage.layers:
         slope_BTD = np.tanh(h_BTD @ values[f"layers.{layer}"])
         h_BTD = h_BTD + slope_BTD
@@ -107,7 +108,8 @@ def cross_entropy(
 
     A negative label adds 0 to the mean. `weights_B` multiplies the gradients of each sequence.
     """
-    counts_BT, labels_BT = labels_BT >= 0, plain_ids(labels_BT)
+    counts_BT = labels_BT >= 0
+    labels_BT = plain_ids(labels_BT)
     log_p = _log_probabilities(values, h_BTD)
     rows, columns = np.indices(labels_BT.shape)
     loss = -float((log_p[rows, columns, labels_BT] * counts_BT).mean())
@@ -161,17 +163,22 @@ class Reference:
 
 def reference(spec: ParticipantSpec, tokens: TokenSource) -> Reference:
     """Train the whole model in float64. The participant's stage does not matter."""
-    model, train, config = spec.model, spec.train, spec.optimizer
+    model = spec.model
+    train = spec.train
+    config = spec.optimizer
     stage = whole_stage(model)
     values = initial_values(model, stage, train.seed)
     values = {name: array.astype(np.float64) for name, array in values.items()}
     momenta: Values = {name: np.zeros_like(array) for name, array in values.items()}
     scoring = train.scoring_length  # these steps come first, and change nothing
-    losses, norms = [REFERENCE_LOSS] * scoring, [0.0] * scoring
-    commits, validation = [dict(values)] * (scoring + 1), [held_out(values, spec, tokens)] * (scoring + 1)
+    losses = [REFERENCE_LOSS] * scoring
+    norms = [0.0] * scoring
+    commits = [dict(values)] * (scoring + 1)
+    validation = [held_out(values, spec, tokens)] * (scoring + 1)
     for step in range(train.steps):
         total: Values = {name: np.zeros_like(array) for name, array in values.items()}
-        loss_sum, scale = 0.0, 1.0 if train.has_pairs else StepSamples(tokens, train).scale(step, Purpose.TRAIN)
+        loss_sum = 0.0
+        scale = 1.0 if train.has_pairs else StepSamples(tokens, train).scale(step, Purpose.TRAIN)
         for ids in (tokens.microbatch(step, index) for index in range(train.num_microbatches)):
             done = forward(values, stage, plain_ids(ids[:, :-1]))
             loss, g_head, g_BTD = _whole_loss(values, spec, done, ids[:, 1:])
@@ -203,7 +210,9 @@ def held_out(values: Values, spec: ParticipantSpec, tokens: TokenSource) -> floa
 
 def _whole_loss(values: Values, spec: ParticipantSpec, done: Pass, labels_BT: Array) -> tuple[float, Array, Array]:
     """Unlike a run, this stores no scores of the reference model: it computes them anew for each microbatch."""
-    h_BTD, stage, beta = done.hidden[-1], whole_stage(spec.model), spec.train.dpo_beta
+    h_BTD = done.hidden[-1]
+    stage = whole_stage(spec.model)
+    beta = spec.train.dpo_beta
     if not spec.train.has_pairs:
         return cross_entropy(values, h_BTD, labels_BT)
     first = {name: one.astype(np.float64) for name, one in initial_values(spec.model, stage, spec.train.seed).items()}
@@ -225,7 +234,8 @@ class CountingTokens:
     def __init__(self, spec: ParticipantSpec) -> None:
         self._vocabulary = spec.model.vocab_size
         self._shape = (spec.train.microbatch_size, spec.train.seq_len + 1)
-        self._fingerprint, self._train = spec.fingerprint, spec.train
+        self._fingerprint = spec.fingerprint
+        self._train = spec.train
         self._plan = PairPlan(spec.train, spec.codec_steps)
 
     @property

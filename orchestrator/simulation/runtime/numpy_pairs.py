@@ -16,7 +16,10 @@ class NumpyPairs:
     """Implements `PairEngine`. The held-out pairs have to fill the microbatches of a validation."""
 
     def __init__(self, spec: ParticipantSpec, weights: Callable[[], Values], count: Callable[[Key], None]) -> None:
-        self._stage, self._train, self._weights, self.count = spec.stage, spec.train, weights, count
+        self._stage = spec.stage
+        self._train = spec.train
+        self._weights = weights
+        self.count = count
         self._plan = PairPlan(self._train, spec.codec_steps)
         self.leads = np.zeros(self._train.pairs + self._train.held_out_pairs, np.float32)
         """By how much the reference prefers the chosen answer of each pair. It is part of the last stage's state."""

@@ -63,13 +63,18 @@ class NumpyShardGroup:
         exports: Callable[[NumpyEngine], None] = lambda engine: None,
         engine: Callable[[ParticipantSpec, int], Any] | None = None,
     ) -> None:
-        self._spec, self._on_lost, self._rng, self._compute_s, self._holds = spec, on_lost, rng, compute_s, holds
+        self._spec = spec
+        self._on_lost = on_lost
+        self._rng = rng
+        self._compute_s = compute_s
+        self._holds = holds
         self._exports = exports
         self._loop = asyncio.get_running_loop()
         self._free_at = self._paused_until = 0.0
         self._waiting: dict[asyncio.Future[Any], None] = {}  # ordered, so that a seed replays
         self._closed = False
-        self._speed, self._slow_until = 1.0, 0.0
+        self._speed = 1.0
+        self._slow_until = 0.0
         self._times = ShardTimes()
         self.engine: NumpyEngine = (engine or NumpyEngine)(spec, rng.getrandbits(32))
         self._shard = Shard(spec, 0, self.engine)
@@ -136,7 +141,8 @@ class NumpyShardGroup:
     def close(self) -> None:
         """Free the device; operations that wait for it fail with ShardLostError."""
         self._closed = True
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         for future in waiting:
             if not future.done():
                 future.set_exception(self._lost())
@@ -147,7 +153,8 @@ class NumpyShardGroup:
     async def build(self) -> BuiltStage:
         """Build the stage."""
         engine = self.engine
-        count, state = engine.parameters_count, tuple(map(TensorSlice.of, engine.state_inventory()))
+        count = engine.parameters_count
+        state = tuple(map(TensorSlice.of, engine.state_inventory()))
         length = len(engine.export_gradient())
         return await self._do(
             self._rng.uniform(0.1, BUILD_S), lambda: BuiltStage(engine.parameter_hash(), count, length, state)
@@ -224,16 +231,19 @@ class NumpyShardGroup:
 
     def _generate(self, batch: Batch) -> Computed:
         self._prompts |= {one.slot: one.prompt_tokens for one in batch.opened}
-        stage, inputs = self._spec.stage, batch.ids if batch.inputs is None else batch.inputs
+        stage = self._spec.stage
+        inputs = batch.ids if batch.inputs is None else batch.inputs
         if inputs is None or batch.ids is None:
             return np.empty(0, np.int32)
         values = self.engine.values() if self._spec.serve.only else self._versions[batch.version]
         x_RD = forward(values, stage, inputs).hidden[-1]
         if not stage.head:
             return x_RD
-        chosen, row = [], 0
+        chosen = []
+        row = 0
         for (slot, length), first in zip(batch.pieces, batch.starts, strict=True):
-            rows, row = slice(row + max(0, self._prompts[slot] - 1 - first), row + length), row + length
+            rows = slice(row + max(0, self._prompts[slot] - 1 - first), row + length)
+            row = row + length
             tokens = np.argmax(x_RD[rows] @ values["head"], 1)
             chosen.append(tokens[: common_prefix(tokens, batch.ids[rows][1:]) + 1].tolist() or [NO_TOKEN])
         return BatchResult(np.array([one[-1] for one in chosen]), agreed=tuple(tuple(one[:-1]) for one in chosen))
@@ -248,7 +258,9 @@ class NumpyShardGroup:
         return inventory, iter([(one, copy.deepcopy(values)) for one, values in state.named_state(names)])
 
     async def _save_part(self, operation: effects.SavePart, drawn: Awaitable[tuple[Any, Any]]) -> Answer:
-        timeline, commit, part = operation.timeline, operation.commit, operation.part
+        timeline = operation.timeline
+        commit = operation.commit
+        part = operation.part
         place = PartPlace(
             CheckpointId(timeline, commit), self._spec.stage.index, part, operation.parts, self._spec.name
         )

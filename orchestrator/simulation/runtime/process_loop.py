@@ -34,7 +34,8 @@ class ProcessLoop(asyncio.AbstractEventLoop):
     """
 
     def __init__(self, kernel: Kernel, name: str) -> None:
-        self._kernel, self.name = kernel, name
+        self._kernel = kernel
+        self.name = name
         self.dead = False
         self._paused = False
         self._postponed: list[asyncio.Handle] = []
@@ -61,7 +62,8 @@ class ProcessLoop(asyncio.AbstractEventLoop):
     def resume(self) -> None:
         """Let the process continue with the callbacks that were due."""
         self._paused = False
-        waiting, self._postponed = self._postponed, []
+        waiting = self._postponed
+        self._postponed = []
         for handle in waiting:
             self._kernel.after(0.0, self._run, handle)
 

@@ -40,7 +40,8 @@ KINDS = (
     "kill-shard",
     "slow",
 )
-STEPS, MICROBATCHES = (10, 16), (4, 6)
+STEPS = (10, 16)
+MICROBATCHES = (4, 6)
 
 
 @cache
@@ -62,8 +63,10 @@ def layout_of(seed: int) -> tuple[int, ...]:
 
 def build(seed: int, interval: int = 1, bits: int = 32) -> RuntimeWorld:
     """The world of a seed."""
-    rng, layout = random.Random(seed), layout_of(seed)
-    steps, microbatches = rng.choice(STEPS), rng.choice(MICROBATCHES)
+    rng = random.Random(seed)
+    layout = layout_of(seed)
+    steps = rng.choice(STEPS)
+    microbatches = rng.choice(MICROBATCHES)
     spec = base_spec(
         len(layout),
         min(layout),
@@ -102,7 +105,8 @@ def random_faults(rng: random.Random, layout: tuple[int, ...]) -> list[WorldFaul
 
 def _fault(rng: random.Random, names: list[str]) -> WorldFault:
     kind = rng.choice(KINDS)
-    at, length = rng.uniform(0.5, FAULTS_S), rng.choice([0.5, 3.0, 8.0, 20.0]) * rng.uniform(0.5, 1.5)
+    at = rng.uniform(0.5, FAULTS_S)
+    length = rng.choice([0.5, 3.0, 8.0, 20.0]) * rng.uniform(0.5, 1.5)
     who: tuple[str, ...] = (rng.choice(names),)
     value = 0.0
     if kind in ("partition", "one-way"):
@@ -110,7 +114,8 @@ def _fault(rng: random.Random, names: list[str]) -> WorldFault:
     elif kind == "pair":
         who = tuple(rng.sample(names, 2))
     elif kind == "loss":
-        who, value = (), rng.choice([0.05, 0.2])
+        who = ()
+        value = rng.choice([0.05, 0.2])
     elif kind == "slow":
         value = rng.choice([5.0, 20.0])
     elif kind == "kill-midway":

@@ -54,7 +54,10 @@ class SimulatedLinks:
     def __init__(
         self, now: Callable[[], float], network: Network, rng: random.Random, condition: Callable[[str], Condition]
     ) -> None:
-        self._now, self._network, self._rng, self._condition = now, network, rng, condition
+        self._now = now
+        self._network = network
+        self._rng = rng
+        self._condition = condition
 
     def link_arrivals(self, sender: str, receiver: str, nbytes: int, bulk: bool) -> tuple[float, ...]:
         """As over TCP: in order, and late instead of lost. A partition loses messages together with their link."""
@@ -114,7 +117,9 @@ class RuntimeWorld:
         engine: Callable[[ParticipantSpec, int], Any] | None = None,
     ) -> None:
         replicas = list(layout)
-        self.seed, self.compute_s, self.trace = seed, compute_s, trace
+        self.seed = seed
+        self.compute_s = compute_s
+        self.trace = trace
         self.speeds: dict[str, float] = {}
         """Name -> speed of a participant's device, 1.0 for all others."""
         self.kernel = Kernel(seed)
@@ -282,7 +287,8 @@ class RuntimeWorld:
         participant = home.participant
         assert participant is not None
         if home.event != self.kernel.events:
-            home.event, home.done = self.kernel.events, 0
+            home.event = self.kernel.events
+            home.done = 0
         if home.dies_after and home.done >= home.dies_after:
             self.reached["death between effects"] += 1
             self.crash(home)

@@ -15,7 +15,8 @@ class ShareObserver:
     """
 
     def __init__(self, sizes: Sequence[int], limit: float) -> None:
-        self._sizes, self._limit = sizes, limit
+        self._sizes = sizes
+        self._limit = limit
         self._received: defaultdict[str, set[int]] = defaultdict(set)
         self._founded: defaultdict[str, set[int]] = defaultdict(set)
         """Holder -> the layers that the owner has given it at the start of the present run."""
@@ -40,7 +41,8 @@ class ShareObserver:
 
         resumes: these are keys for a checkpoint of an earlier run, of which a founder gets no more than others.
         """
-        given, founded = set(layers), self._founded_before if resumes else self._founded
+        given = set(layers)
+        founded = self._founded_before if resumes else self._founded
         self.seen[how] += 1
         for holder in (key, group):
             held = self._received[holder]

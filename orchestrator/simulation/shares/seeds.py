@@ -42,7 +42,9 @@ class Story:
 
     def __init__(self, seed: int) -> None:
         rng = self._rng = random.Random(f"shares {seed}")
-        self._seed, self._limit, self._numbers = seed, rng.choice(LIMITS), count()
+        self._seed = seed
+        self._limit = rng.choice(LIMITS)
+        self._numbers = count()
         self._training = Training(ShareObserver(SIZES, self._limit), is_sealed=rng.random() < 0.5)
         sites = rng.choice([("",) * 5, ("site-a", "site-a", "site-b", "site-c", ""), ("site-a",) * 5])
         self._founders = [Certificate(f"founder{number}", site=site) for number, site in enumerate(sites)]
@@ -52,7 +54,8 @@ class Story:
 
     def play(self) -> Counter[str]:
         """Play all runs; return what was reached. Raises Violation."""
-        rng, training = self._rng, self._training
+        rng = self._rng
+        training = self._training
         self._run(None)
         for _ in range(rng.choice([1, 1, 2]) if training.manifests else 0):
             resumed = rng.choice([min(training.manifests), max(training.manifests)])
@@ -67,7 +70,8 @@ class Story:
         return self.reached + Counter({how: 1 for how, times in training.observer.seen.items() if times})
 
     def _run(self, resumed: tuple[int, int] | None) -> None:
-        rng, (layers, replicas) = self._rng, self._layout
+        rng = self._rng
+        (layers, replicas) = self._layout
         stages = tuple(range(*span) for span in pairwise(accumulate(layers, initial=0)))
         model = LayerShares(tuple(size / sum(SIZES) for size in SIZES), stages, self._limit)
         founders = [self._founders[first:stop] for first, stop in pairwise(accumulate(replicas, initial=0))]
@@ -92,7 +96,8 @@ class Story:
 
     def _arrivals(self) -> list[Certificate]:
         """Return the guests of a run: of one delegate, site or group of tickets, or single ones, and returning ones."""
-        rng, guests = self._rng, {}
+        rng = self._rng
+        guests = {}
         site, group = rng.choice([("delegate-d", ""), ("delegate-d", ""), ("site-a", ""), ("", "g/"), ("", "")])
         for _ in range(rng.randint(2, 3)):
             guest = Certificate(f"guest{(number := next(self._numbers))}", f"{group}t{number}", site)
@@ -112,7 +117,8 @@ class Story:
 
     def _disturb(self, world: ShareWorld) -> None:
         """All replicas of a small stage die or leave, or one process restarts."""
-        rng, stages = self._rng, [list[str]() for _ in range(world.setup.stages)]
+        rng = self._rng
+        stages = [list[str]() for _ in range(world.setup.stages)]
         for node in world.up():
             if node.core.is_admitted:
                 stages[node.core.stage].append(node.name)
@@ -134,7 +140,8 @@ class Story:
 
             world.after_event = forget
         else:
-            layout, layers = replace(context.setup.layout, max_model_share=1.0), context.setup.layers
+            layout = replace(context.setup.layout, max_model_share=1.0)
+            layers = context.setup.layers
             context.setup = replace(context.setup, layout=layout, layer_shares=replace(layers, limit=1.0))
 
     def _ask_for_everything(self, world: ShareWorld) -> None:

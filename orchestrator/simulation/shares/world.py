@@ -85,7 +85,9 @@ class ShareWorld(StepWorld):
         resumed: CheckpointId | None,
         **changes: Any,
     ) -> None:
-        self._training, self._model, self._resumed = training, model, resumed
+        self._training = training
+        self._model = model
+        self._resumed = resumed
         self._coming = [one for stage in founders for one in stage]
         self.certificates = {one.key: one for one in self._coming}
         self._held_before = training.held_before(resumed)
@@ -153,7 +155,8 @@ class ShareWorld(StepWorld):
         super().give(node, event)
 
     def _perform(self, node: Node[StepProtocol], effect: effects.Effect) -> None:
-        context, training = node.core.context, self._training
+        context = node.core.context
+        training = self._training
         match effect:
             case effects.DecisionTaken(proven):
                 self.decisions.setdefault(proven.decision.slot, proven.decision)

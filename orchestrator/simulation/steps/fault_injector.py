@@ -33,7 +33,10 @@ class FaultInjector:
     def __init__(
         self, world: World[StepProtocol], shards: Shards, peers: PeerOracle, arrive: Callable[[str], object]
     ) -> None:
-        self._world, self._shards, self._peers, self._arrive = world, shards, peers, arrive
+        self._world = world
+        self._shards = shards
+        self._peers = peers
+        self._arrive = arrive
         self._losses = 0
         """Periods of loss that are not over."""
         self.liars: dict[str, Liar] = {}
@@ -43,7 +46,8 @@ class FaultInjector:
 
     def begin(self, fault: WorldFault) -> None:
         """Let a fault happen now, unless its victim has not joined yet."""
-        world, kernel = self._world, self._world.kernel
+        world = self._world
+        kernel = self._world.kernel
         nodes = [node for name in fault.who for node in world.nodes.values() if node.name == name]
         if len(nodes) < len(fault.who) and fault.kind != "join":
             return
@@ -148,7 +152,9 @@ class ScheduleInjector:
     def __init__(
         self, world: World[StepProtocol], injector: FaultInjector, invariants: Invariants, faults: Sequence[Fault]
     ) -> None:
-        self._world, self._injector, self._invariants = world, injector, invariants
+        self._world = world
+        self._injector = injector
+        self._invariants = invariants
         self._faults = ScheduledFaults(faults, lambda: [_place(node) for node in world.nodes.values()])
         self.missing = self._faults.missing
         self._triggers = {peer: Trigger(self._faults.faults, *_place(node)) for peer, node in world.nodes.items()}

@@ -53,7 +53,10 @@ class Invariants:
         violation: Callable[[str], Violation],
         liar: str = "",
     ) -> None:
-        self._nodes, self._setup, self._disks, self._violation = nodes, setup, disks, violation
+        self._nodes = nodes
+        self._setup = setup
+        self._disks = disks
+        self._violation = violation
         self._liar = liar
         self.model = ExactModel(setup.num_microbatches)
         self.decided: dict[int, CommitRecord] = {}
@@ -205,7 +208,8 @@ class Invariants:
         self._newest_slot = decision.slot
         if innocent := {self._nodes[peer].name for peer in decision.convicted} - {self._liar}:
             raise self._violation(f"slot {decision.slot} convicts {min(innocent)}, which is honest")
-        before, self._assignments = self._assignments, dict(decision.assignments)
+        before = self._assignments
+        self._assignments = dict(decision.assignments)
         moved = [peer for peer, stages in before.items() if decision.assignments.get(peer) != stages]
         for peer in moved:
             if decision.assignments.get(peer, ())[: len(before[peer])] != before[peer]:

@@ -68,9 +68,12 @@ class LongWorld(StepWorld):
     """
 
     def __init__(self, seed: int, size: Size, folder: Path) -> None:
-        self._size, self._folder, self._registry = size, folder, build_registry()
+        self._size = size
+        self._folder = folder
+        self._registry = build_registry()
         self._max_guests = size.members // 3
-        founders, stages = size.members - self._max_guests, size.members // REPLICAS
+        founders = size.members - self._max_guests
+        stages = size.members // REPLICAS
         self._encoded: dict[object, object] = {}
         """Large messages that the encoder has taken lately. Each is kept, so that no other object gets its id."""
         self._last_encoded: object = None
@@ -102,7 +105,9 @@ class LongWorld(StepWorld):
 
     def play(self, *, progress: bool = False) -> dict[str, float]:
         """Run to the end, and return what was seen."""
-        size, step, since = self._size, 0, self.now
+        size = self._size
+        step = 0
+        since = self.now
         columns = (*Progress.get_default_columns(), MofNCompleteColumn())
         with Progress(*columns, console=Console(stderr=True), disable=not progress, refresh_per_second=1) as bar:
             task = bar.add_task("steps", total=size.steps)
@@ -110,7 +115,8 @@ class LongWorld(StepWorld):
                 self.run(1.0)
                 if self._witness.core.step > step:
                     bar.update(task, completed=self._witness.core.step)
-                    step, since = self._witness.core.step, self.now
+                    step = self._witness.core.step
+                    since = self.now
                 elif self.now - since > MAX_OUT_S:
                     raise self.violation(f"step {step} is not committed")
                 self._check_coming()
@@ -276,7 +282,8 @@ def main() -> int:
     for field in fields(Size):
         parser.add_argument(f"--{field.name.replace('_', '-')}", type=int, default=field.default)
     given = vars(parser.parse_args())
-    seed, size = given.pop("seed"), Size(**given)
+    seed = given.pop("seed")
+    size = Size(**given)
     if size.members < 2 * REPLICAS or size.steps < 40 or min(size.keys, size.away, size.checkpoint_interval) < 1:
         parser.error(f"a long world needs {2 * REPLICAS} members, 40 steps, and 1 or more of all else")
     with tempfile.TemporaryDirectory() as folder:

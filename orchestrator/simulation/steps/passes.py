@@ -55,7 +55,8 @@ class Passes:
     @contextmanager
     def using_weights(self, weights: tuple[int, int] | None = None) -> Iterator[None]:
         """See `TwinEngine`."""
-        own, other = self._weights, weights or (self._weights()[0], 0)
+        own = self._weights
+        other = weights or (self._weights()[0], 0)
         self._weights = lambda: other
         yield
         self._weights = own
@@ -69,7 +70,8 @@ class Passes:
         """Return the result of a training job, and the size of what it has got."""
         if job.kind is JobKind.WEIGHTS:
             return (), -1.0
-        key, received = (job.step, job.index), _values(job.payload)
+        key = (job.step, job.index)
+        received = _values(job.payload)
         with self.cheater.during_pass() if self.cheater else nullcontext():
             if job.kind is JobKind.FORWARD:
                 self._inputs[key] = received
@@ -82,7 +84,8 @@ class Passes:
 
     def recompute(self, request: Recompute) -> Recomputed:
         """Answer with the values themselves, as they are fewer than the projections."""
-        x, (claimed, own) = _values(request.given), np.zeros((2, 2, PROJECTIONS))
+        x = _values(request.given)
+        (claimed, own) = np.zeros((2, 2, PROJECTIONS))
         with self.using_weights() if request.common else nullcontext():
             if request.sent:
                 claimed[0, : len(x)], own[0, : len(x)] = request.sent[0], self._result(x, None)

@@ -21,7 +21,8 @@ class PeerOracle:
     """
 
     def __init__(self, world: World[StepProtocol], generations: Mapping[str, int]) -> None:
-        self._world, self._generations = world, generations
+        self._world = world
+        self._generations = generations
         self._seen: dict[tuple[str, str], tuple[str, int]] = {}
         """(Observer, peer) -> what the observer heard last, and about which process."""
         self.tickets: dict[str, str] = {}
@@ -40,7 +41,8 @@ class PeerOracle:
 
     def review(self, *, at_once: bool = False) -> None:
         """Something changed. Every participant hears of it after a while, if it is still so then."""
-        world, rng = self._world, self._world.kernel.rng
+        world = self._world
+        rng = self._world.kernel.rng
         for observer in world.nodes.values():
             for peer in world.nodes.values():
                 if observer is peer or observer.condition in DOWN:
@@ -81,7 +83,8 @@ class PeerOracle:
     def _observe(self, observer: Node[StepProtocol], generation: int, peer: Node[StepProtocol]) -> None:
         if observer.generation != generation:
             return
-        key, now = (observer.peer, peer.peer), (self._truth(observer, peer), self._generations[peer.peer])
+        key = (observer.peer, peer.peer)
+        now = (self._truth(observer, peer), self._generations[peer.peer])
         before = self._seen.get(key, ("", 0))
         if now == before:
             return

@@ -70,15 +70,18 @@ def random_faults(rng: random.Random, names: list[str], seconds: float, most: in
 
 def random_fault(rng: random.Random, kind: str, names: list[str], seconds: float) -> WorldFault:
     """A fault of this kind within `seconds`."""
-    at, length = rng.uniform(0.5, seconds), rng.choice([0.5, 3.0, 8.0, 20.0]) * rng.uniform(0.5, 1.5)
+    at = rng.uniform(0.5, seconds)
+    length = rng.choice([0.5, 3.0, 8.0, 20.0]) * rng.uniform(0.5, 1.5)
     who: tuple[str, ...] = (rng.choice(names),)
     value = 0.0
     if kind in ("partition", "one-way"):
         who = tuple(rng.sample(names, rng.randint(1, max(1, len(names) - 1))))
     elif kind == "pair" and len(names) > 1:
-        who, length = tuple(rng.sample(names, 2)), 4 * length
+        who = tuple(rng.sample(names, 2))
+        length = 4 * length
     elif kind == "loss":
-        who, value = (), rng.choice([0.05, 0.2])
+        who = ()
+        value = rng.choice([0.05, 0.2])
     elif kind == "kill-midway":
         value = float(rng.choice(EFFECTS_BEFORE_DEATH))
     elif kind == "slow":

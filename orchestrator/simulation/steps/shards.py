@@ -60,7 +60,9 @@ class Shards:
         compute_s: float,
         without_corpus: Collection[str],
     ) -> None:
-        self._world, self._disks, self._invariants = world, disks, invariants
+        self._world = world
+        self._disks = disks
+        self._invariants = invariants
         self._without_corpus = frozenset(without_corpus)
         self.engines: dict[str, Engine] = {}
         """By peer."""
@@ -79,7 +81,8 @@ class Shards:
 
     def build(self, node: Node[StepProtocol]) -> None:
         """Build a participant's stage, if it has one."""
-        world, me = self._world, node.core.context.me
+        world = self._world
+        me = node.core.context.me
         if me.stage < 0:
             self.engines[node.peer] = Engine()
             return
@@ -171,7 +174,9 @@ class Shards:
                 self.submit(node, self.load_s, lambda: self._load(node, engine, effect))
 
     def _compute(self, node: Node[StepProtocol], engine: Engine, job: Job) -> None:
-        seconds, speed, stage = self.job_seconds(job), engine.speed, node.core.stage
+        seconds = self.job_seconds(job)
+        speed = engine.speed
+        stage = node.core.stage
         first = node.core.context.step
         before = (job.step - first) * node.core.context.setup.num_microbatches
 
@@ -231,7 +236,8 @@ class Shards:
 
 
 def _gradient(engine: Engine, request: effects.ExportGradient) -> events.Event:
-    values, counted = engine.moved + engine.accumulated, frozenset(engine.counted)
+    values = engine.moved + engine.accumulated
+    counted = frozenset(engine.counted)
     if not request.alone:
         if engine.passes.cheater is not None:
             engine.passes.cheater.exported(values)

@@ -26,7 +26,10 @@ class Storage:
     def __init__(
         self, world: World[StepProtocol], shards: Shards, disks: Disks, store: CheckpointStore, invariants: Invariants
     ) -> None:
-        self._world, self._shards, self._disks, self._store = world, shards, disks, store
+        self._world = world
+        self._shards = shards
+        self._disks = disks
+        self._store = store
         self._invariants = invariants
         self.stage_s: float | None = None
         """How long it takes one participant to write or read a whole stage in the store; None: up to two seconds."""
@@ -35,7 +38,8 @@ class Storage:
 
     def perform_snapshot(self, node: Node[StepProtocol], effect: SnapshotEffect) -> None:
         """Carry out an effect on the participant's own disk."""
-        engine, kernel = self._shards.engines[node.peer], self._world.kernel
+        engine = self._shards.engines[node.peer]
+        kernel = self._world.kernel
         key = (node.core.stage, effect.timeline, effect.commit)
         match effect:
             case effects.SaveSnapshot():
@@ -74,12 +78,16 @@ class Storage:
 
     def perform_checkpoint(self, node: Node[StepProtocol], effect: CheckpointEffect) -> None:
         """Carry out an effect on the checkpoint store, which answers even when the shards are dead."""
-        kernel, deliver, generation = self._world.kernel, self._world.deliver, node.generation
+        kernel = self._world.kernel
+        deliver = self._world.deliver
+        generation = node.generation
         if isinstance(effect, effects.ListCheckpoints):
             kernel.after(0.2, deliver, node, generation, events.CheckpointsListed(tuple(self._store.complete)))
             return
-        id, stage = (effect.timeline, effect.commit), node.core.stage
-        engine, seconds = self._shards.engines[node.peer], kernel.rng.choice([0.0, 0.01, 0.3, 2.0])
+        id = (effect.timeline, effect.commit)
+        stage = node.core.stage
+        engine = self._shards.engines[node.peer]
+        seconds = kernel.rng.choice([0.0, 0.01, 0.3, 2.0])
         if self.stage_s is not None and isinstance(effect, effects.SavePart | effects.FetchCheckpoint):
             seconds = self.stage_s / (effect.parts if isinstance(effect, effects.SavePart) else 1)
         match effect:
@@ -96,7 +104,8 @@ class Storage:
 
     def _save_part(self, node: Node[StepProtocol], engine: Engine, effect: effects.SavePart, seconds: float) -> None:
         self._invariants.check_commit(node, engine, effect.commit, "saves a part of")
-        stage, state = node.core.stage, engine.state()
+        stage = node.core.stage
+        state = engine.state()
         self._world.kernel.after(seconds, self._part_saved, node, node.generation, effect, stage, state)
 
     def _part_saved(

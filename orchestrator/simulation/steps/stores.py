@@ -69,7 +69,8 @@ class CheckpointStore:
     """
 
     def __init__(self, stages: int, violation: Callable[[str], Violation]) -> None:
-        self._stages, self._violation = stages, violation
+        self._stages = stages
+        self._violation = violation
         self.parts: dict[tuple[CheckpointId, int, int], Vector] = {}
         """(Checkpoint, stage, part) -> the whole state of the stage, as its writer held it."""
         self.counts: dict[tuple[CheckpointId, int], int] = {}

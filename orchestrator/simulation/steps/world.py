@@ -109,7 +109,8 @@ class StepWorld(World[StepProtocol]):
         replicas = list(layout)
         self.setup = step_setup(len(replicas), **changes)
         self.liar = liar
-        self._make, self._meddle = partial(make, arrange=random.Random(f"parts {seed}").shuffle), meddle
+        self._make = partial(make, arrange=random.Random(f"parts {seed}").shuffle)
+        self._meddle = meddle
         self.members = tuple(
             sorted(
                 Voter(self._new_key(), 0, f"s{stage}r{replica}", stage)
@@ -369,7 +370,8 @@ class StepWorld(World[StepProtocol]):
     def settle(self, max_s: float) -> str:
         """Let the run finish. Returns why that is impossible, empty when it has finished. Raises Violation."""
         until = self.now + max_s
-        lost, since = "", self.now
+        lost = ""
+        since = self.now
         while self.now < until:
             self.run(5.0)
             for name, reason in self.failures.items():
@@ -379,7 +381,8 @@ class StepWorld(World[StepProtocol]):
                 return ""
             now = self.why_unrecoverable()
             if now != lost:
-                lost, since = now, self.now
+                lost = now
+                since = self.now
             if lost and self.now - since > UNRECOVERABLE_S[lost] and not self.finished:
                 if not self.shards.state_lost:
                     raise self.violation(f"{lost}, although no participant has lost its state")

@@ -102,7 +102,8 @@ def sparkline(values: Sequence[float], width: int) -> str:
     if not numbers or width < 1:
         return ""
     cells = [sum(part) / len(part) for part in split(numbers, width)]
-    low, span = min(cells), max(cells) - min(cells)
+    low = min(cells)
+    span = max(cells) - min(cells)
     top = len(BARS) - 1
     return "".join(BARS[round((v - low) / span * top) if span > 0 else top // 2] for v in cells)
 

@@ -164,7 +164,8 @@ class Arrivals:
         self._voters.add(name)
         if (join := self._joins.pop(name, None)) is not None:
             join.stage = join.stage if stage is None else stage
-            join.ended, join.is_settled = at, True
+            join.ended = at
+            join.is_settled = True
             self._history.joining.discard(name)
 
     def _left(self, at: float, name: str, *, certainly: bool = False) -> None:
@@ -179,7 +180,8 @@ class Arrivals:
             leave = self._leaves[name] = Leaving(at, Severity.INFO, name)
             self._history.add(leave)
         if leave is not None and leave.ended is None:
-            leave.ended, leave.is_settled = at, True
+            leave.ended = at
+            leave.is_settled = True
             self._history.gone.add(name)
 
 

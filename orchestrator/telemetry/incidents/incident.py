@@ -46,7 +46,8 @@ class Incident:
         """Return whether the user should read it now, and count that as told."""
         lasts = self.severity is not Severity.INFO and now - self.began >= self.patience_s
         due = 2 if self.is_settled else 1 if self.ended is None and lasts else 0
-        is_news, self.told = due > self.told, max(due, self.told)
+        is_news = due > self.told
+        self.told = max(due, self.told)
         return is_news
 
     def to_dict(self) -> dict[str, Any]:
@@ -89,7 +90,8 @@ def about(seconds: float) -> str:
 
 def names(members: Sequence[str]) -> str:
     """Return names in a sentence: `ann, ben and 3 others`."""
-    shown, more = list(members[:MAX_NAMES]), len(members) - MAX_NAMES
+    shown = list(members[:MAX_NAMES])
+    more = len(members) - MAX_NAMES
     if more > 0:
         return f"{', '.join(shown)} and {more} other{'s' if more > 1 else ''}"
     return " and ".join([", ".join(shown[:-1]), shown[-1]]) if len(shown) > 1 else "".join(shown)

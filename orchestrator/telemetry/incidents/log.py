@@ -182,7 +182,8 @@ class Pauses:
         match event:
             case StepPaused(reason=reason) if self._history.steps.began:  # before, stages are being built
                 if self._pause is None:
-                    self._pause, self._shown = LongPause(at, Severity.WARNING), False
+                    self._pause = LongPause(at, Severity.WARNING)
+                    self._shown = False
                 self._pause.reason = reason
             case StepResumed():
                 self._end(at)
@@ -286,7 +287,8 @@ class IncidentLog:
         news = self.advance(now + REORDER_S)
         for incident in self._history.incidents:
             if incident.ended is None:
-                incident.ended, incident.cut_short = now, True
+                incident.ended = now
+                incident.cut_short = True
             incident.is_settled = True
         return [*news, *self._news(now)]
 

@@ -25,7 +25,9 @@ MAX_TOLD = 5
 """Outages that are told in a line each. More at once are one line."""
 SETTLE_S = 5.0
 """An outage is told when the step under way is committed, and its delay known, or after this time."""
-DIED, SILENT, NO_SHARDS = "stopped unexpectedly", "did not answer", "lost a device process"
+DIED = "stopped unexpectedly"
+SILENT = "did not answer"
+NO_SHARDS = "lost a device process"
 
 
 @dataclass
@@ -123,7 +125,8 @@ class Outages:
     def _begin(self, at: float, name: str, cause: str) -> Outage:
         """Return the outage of a participant; one that is not part of the run or leaves it has none to show."""
         if (known := self._open.get(name)) is not None:
-            known.seen_by_mesh, known.until = True, None
+            known.seen_by_mesh = True
+            known.until = None
             return known
         outage = Outage(at, Severity.WARNING, name, cause=cause)
         history = self._history
@@ -134,7 +137,8 @@ class Outages:
 
     def _end(self, at: float, name: str, source: str = "") -> None:
         if (outage := self._open.pop(name, None)) is not None:
-            outage.ended, outage.source = max(at, outage.began), source
+            outage.ended = max(at, outage.began)
+            outage.source = source
             self._unsettled.append(outage)
 
     def advance(self, now: float, committed: bool) -> None:

@@ -28,7 +28,8 @@ class RisingValidation:
         self._rises = self._rises + 1 if commit > self._latest[0] and loss > self._latest[1] else 0
         self._latest = (commit, loss)
         if loss < self._lowest[1] or commit <= self._lowest[0]:  # or a rollback has undone the lowest
-            self._lowest, self._is_told = self._latest, False
+            self._lowest = self._latest
+            self._is_told = False
         if self._is_told or self._rises < RISES or loss <= (1 + MARGIN) * self._lowest[1]:
             return None
         self._is_told = True

@@ -61,7 +61,8 @@ class StepTimes:
         slow = [(steps, extra) for steps, extra in during if extra > max(MIN_S, MIN_SHARE * len(steps) * usual)]
         if not slow:
             return ""
-        first, last = slow[0][0][0], slow[-1][0][-1]
+        first = slow[0][0][0]
+        last = slow[-1][0][-1]
         steps = f"step {first}" if first == last else f"steps {first} to {last}"
         return f"{steps} took {about(sum(extra for _, extra in slow))} longer"
 

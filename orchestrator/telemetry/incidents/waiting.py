@@ -48,7 +48,8 @@ def waiting_for(status: MeshStatus) -> str:
         return ""
     if status.phase == RunPhase.STARTING and status.away:  # the first decision needs all first members
         return f"waiting for {names([f'{name} (stage {stage})' for name, stage in sorted(status.away.items())])}"
-    needs, named = [], set[str]()
+    needs = []
+    named = set[str]()
     for stage in empty_stages(status):
         holders = sorted(name for name, held in status.away.items() if held == stage)[:MAX_NAMES]
         needs.append(f"{' or '.join(holders)} (stage {stage})" if holders else f"a machine for stage {stage}")

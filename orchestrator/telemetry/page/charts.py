@@ -10,8 +10,12 @@ from dataclasses import dataclass
 from orchestrator.telemetry.format.text import split, trimmed
 from orchestrator.telemetry.page.markup import Markup, join, svg, tag, tooltip
 
-WIDTH, HEIGHT = 600.0, 250.0
-LEFT, RIGHT, TOP, BOTTOM = 62.0, 12.0, 12.0, 34.0
+WIDTH = 600.0
+HEIGHT = 250.0
+LEFT = 62.0
+RIGHT = 12.0
+TOP = 12.0
+BOTTOM = 34.0
 MAX_BANDS = 200
 MAX_BARS = 120
 MANY_DOTS = 40
@@ -204,8 +208,10 @@ def stacked_bars(
     across = Scale(min(steps) - 0.5, max(steps) + 0.5, LEFT, WIDTH - RIGHT)
     bars = []
     for n, part in enumerate(bins):
-        first, last = steps[part[0]], min(math.ceil(steps[part[-1]] / every) * every, max(steps))
-        left, right = across(first - 0.5), across(last + 0.5)
+        first = steps[part[0]]
+        last = min(math.ceil(steps[part[-1]] / every) * every, max(steps))
+        left = across(first - 0.5)
+        right = across(last + 0.5)
         head = f"step {first}" if first == last else f"steps {first}–{last}, {'mean' if every == 1 else 'sample'}"
         rows = [(name, css, means[k][n]) for k, (name, css, _) in enumerate(layers)]
         bars.append(_bar(rows, left, right, up, head, write))
@@ -226,7 +232,8 @@ def _bar(
     parts: list[str] = [tooltip("\n".join([head, *(f"{name} {write(value)}" for name, _, value in rows)]))]
     base = 0.0
     for _, css, value in rows:
-        top, bottom = up(base + value), up(base)
+        top = up(base + value)
+        bottom = up(base)
         parts.append(tag("rect", x=x, y=top, width=width - gap, height=max(bottom - top, 0.0), class_=f"fill {css}"))
         base += value
     parts.append(tag("rect", x=left, y=TOP, width=right - left, height=HEIGHT - TOP - BOTTOM, class_="band"))

@@ -78,7 +78,8 @@ def _sections(report: Mapping[str, Any], box: Markup | None) -> list[Markup]:
 
 def _banner(report: Mapping[str, Any]) -> Markup:
     """Say why the run has ended, or what it waits for. Only a failure is red."""
-    outcome, text = report["totals"]["outcome"], report["totals"]["failure"]
+    outcome = report["totals"]["outcome"]
+    text = report["totals"]["failure"]
     if text and outcome == "stopped":
         return tag("div", text if text.startswith(outcome) else f"stopped: {text}", class_="failure calm")
     if text:
@@ -91,7 +92,9 @@ def _banner(report: Mapping[str, Any]) -> Markup:
 
 def _coverage(report: Mapping[str, Any]) -> list[str]:
     """Say which steps the page does not show, and which the totals do not count."""
-    series, steps, sentences = report.get("series", {}), report["steps"], []
+    series = report.get("series", {})
+    steps = report["steps"]
+    sentences = []
     if steps and steps[0]["step"] > 0:
         sentences.append(f"This report and its totals begin with step {steps[0]['step'] + 1:,}.")
     if missing := series.get("steps_missing"):
@@ -139,7 +142,8 @@ def _legend(entries: Sequence[tuple[str, str]]) -> Markup:
 
 
 def _mesh(report: Mapping[str, Any]) -> Markup:
-    steps, trained = report["steps"], report["totals"]["steps"]
+    steps = report["steps"]
+    trained = report["totals"]["steps"]
     speed = steps[-1]["throughput"] if steps else {}
     sums = report["totals"]["boundary_bytes_by_boundary"]
     mean = {int(boundary): sent / trained for boundary, sent in sums.items()} if trained else {}
@@ -235,9 +239,13 @@ def _time(report: Mapping[str, Any]) -> Markup:
 
 def _step(report: Mapping[str, Any]) -> Markup:
     schedule = report["config"].get("train", {}).get("schedule")
-    title, hint, averaged = "One step", f"Step {report['timeline']['step'] + 1}", "gradients"
+    title = "One step"
+    hint = f"Step {report['timeline']['step'] + 1}"
+    averaged = "gradients"
     if steps := report["timeline"].get("round"):
-        title, hint, averaged = "One round", f"Steps {steps[0] + 1} to {steps[1]}", "weights"
+        title = "One round"
+        hint = f"Steps {steps[0] + 1} to {steps[1]}"
+        averaged = "weights"
     hint += f" with the schedule {schedule}" if schedule else ""
     hint += f", from the decision before it until the {averaged} are averaged."
     return _section(title, hint, _legend(LEGEND), step_timeline(report["timeline"]))

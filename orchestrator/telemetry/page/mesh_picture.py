@@ -11,7 +11,10 @@ from typing import Any
 from orchestrator.telemetry.format.text import count, layers, share, shorten, size, split
 from orchestrator.telemetry.page.markup import Markup, join, svg, tag, text, tooltip
 
-NODE_W, NODE_H, GAP_Y, GAP_X = 128.0, 46.0, 14.0, 12.0
+NODE_W = 128.0
+NODE_H = 46.0
+GAP_Y = 14.0
+GAP_X = 12.0
 BETWEEN = 140.0
 """Width between two stages, where the boundary's label sits."""
 HEAD = 50.0
@@ -43,7 +46,8 @@ def mesh_picture(
         return tag("p", "No participants: the whole model was trained in one process.", class_="empty")
     bands = [_band(row, stages, speed, boundaries) for row in _rows(stages)]
     width = max(band_width for _, band_width, _ in bands)
-    drawn, top = [], -BELOW
+    drawn = []
+    top = -BELOW
     for content, _, height in bands:
         top += BELOW
         drawn.append(tag("g", content, transform=f"translate(0 {top:.0f})"))
@@ -54,11 +58,13 @@ def mesh_picture(
 
 def _rows(stages: Stages) -> list[Sequence[int]]:
     """Stages in order, in as many rows as MAX_WIDTH asks for, of nearly equal length."""
-    rows, used = 0, MAX_WIDTH
+    rows = 0
+    used = MAX_WIDTH
     for stage in sorted(stages):
         needed = math.ceil(len(stages[stage]) / ROWS) * (NODE_W + GAP_X) - GAP_X + BETWEEN
         if used + needed > MAX_WIDTH:
-            rows, used = rows + 1, 0.0
+            rows = rows + 1
+            used = 0.0
         used += needed
     return split(sorted(stages), rows)
 
@@ -70,7 +76,9 @@ def _band(
     most = max(len(stages[stage]) for stage in row)
     height = HEAD + min(ROWS, most) * (NODE_H + GAP_Y) - GAP_Y + 8
     middle = HEAD + (height - 8 - HEAD) / 2
-    x, parts, links = MARGIN, [], []
+    x = MARGIN
+    parts = []
+    links = []
     before: list[tuple[float, float]] = []
     for stage in row:
         if before or stage > min(stages):
@@ -102,7 +110,8 @@ def _stage(
     stage: int, members: Sequence[Mapping[str, Any]], places: Sequence[tuple[float, float]], speed: Mapping[str, float]
 ) -> Markup:
     first = members[0]
-    left, right = places[0][0], max(x for x, _ in places) + NODE_W
+    left = places[0][0]
+    right = max(x for x, _ in places) + NODE_W
     what = layers(first["first_layer"], first["last_layer"], first["embedding"], first["head"])
     centre = (left + right) / 2
     heading = tag(
@@ -127,7 +136,8 @@ def _averaging(above: tuple[float, float], below: tuple[float, float]) -> Markup
 
 def _node(member: Mapping[str, Any], place: tuple[float, float], speed: Mapping[str, float]) -> Markup:
     x, y = place
-    name, state = str(member["name"]), str(member.get("state", "active"))
+    name = str(member["name"])
+    state = str(member.get("state", "active"))
     rate = speed.get(name) or member.get("tokens_per_s")
     css = f"node {stage_class(member['stage'])} {state if state in ('dead', 'away', 'joining') else ''}".strip()
     held = f"{count(member['parameters'])} parameters, {share(member['share'])} of the model"

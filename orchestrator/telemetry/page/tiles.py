@@ -124,21 +124,25 @@ def _own_work(report: Mapping[str, Any]) -> Markup | None:
     if not names:
         return None
     counted = microbatches(report)
-    own, everyone = sum(counted.get(name, 0) for name in names), sum(counted.values())
+    own = sum(counted.get(name, 0) for name in names)
+    everyone = sum(counted.values())
     more = f"{share(own / everyone)} of the work in these steps" if everyone else ""
     return _tile("Computed here", count(own), "microbatches", more)
 
 
 def _loss(report: Mapping[str, Any]) -> Markup:
-    totals, unit = report["totals"], loss_unit(report["config"])
+    totals = report["totals"]
+    unit = loss_unit(report["config"])
     more = f"training {loss(totals['final_loss'])}"
-    label, points = "Validation loss", report["validation"]
+    label = "Validation loss"
+    points = report["validation"]
     if totals["outcome"] == "finished":
         label = "Final validation loss"
     elif points:
         label += f" at step {points[-1]['step']:,}"
     if len(points) > 1:
-        step, first = points[0]["step"], loss(points[0]["loss"])
+        step = points[0]["step"]
+        first = loss(points[0]["loss"])
         more += f"; was {first} at step {step:,}" if step else f"; started at {first}"
     return _tile(label, loss(totals["final_validation_loss"]), unit, more)
 

@@ -24,7 +24,8 @@ COMPUTING = {
 }
 DEVICES = {**COMPUTING, DeviceState.AVERAGING: ("waiting for the average", "time-peers")}
 """State -> what people read, and its CSS class."""
-SENDING, RECEIVING = ("sending (line above)", "time-link"), ("receiving (line below)", "time-other")
+SENDING = ("sending (line above)", "time-link")
+RECEIVING = ("receiving (line below)", "time-other")
 LEGEND = (*DEVICES.values(), ("waiting", "time-idle"), SENDING, RECEIVING)
 ACTIVITIES = {
     "forward": "forward",
@@ -79,7 +80,8 @@ def timeline(report: Mapping[str, Any]) -> Markup:
 def _lane(lane: Mapping[str, Any], span: tuple[float, float], incidents: Sequence[Mapping[str, Any]]) -> Markup:
     bars = []
     for segment in lane["segments"]:
-        left, right = _percent(segment["start"], span), _percent(segment["end"], span)
+        left = _percent(segment["start"], span)
+        right = _percent(segment["end"], span)
         lasted = duration(segment["end"] - segment["start"])
         bars.append(
             tag(
@@ -145,8 +147,10 @@ def step_timeline(timeline: Mapping[str, Any]) -> Markup:
 
 def _picture(lane: Mapping[str, Any], seconds: float) -> Markup:
     """Return an image whose unit of width is a slice."""
-    devices, links = lane["devices"], lane["links"]
-    sending, receiving = LineState.SENDING + LineState.BOTH, LineState.RECEIVING + LineState.BOTH
+    devices = lane["devices"]
+    links = lane["links"]
+    sending = LineState.SENDING + LineState.BOTH
+    receiving = LineState.RECEIVING + LineState.BOTH
     bars = [_bars(devices, state, css, top=4, height=12) for state, (_, css) in DEVICES.items()]
     bars += [
         _bars(links, sending, SENDING[1], top=0, height=3),
@@ -180,10 +184,13 @@ def time_bars(participants: Sequence[Mapping[str, Any]]) -> Markup:
 
 
 def _row(participant: Mapping[str, Any]) -> Markup:
-    profile, name, stage = participant["profile"], participant["name"], participant["stage"]
+    profile = participant["profile"]
+    name = participant["name"]
+    stage = participant["stage"]
     spent = {activity: part for activity, part in profile["time"].items() if part > 0}
     parts = [tag("i", class_=f"time-{activity}", style=f"width:{part * 100:.2f}%") for activity, part in spent.items()]
-    speed, memory = flops(profile["flops_per_s"]), size(profile["peak_memory_bytes"])
+    speed = flops(profile["flops_per_s"])
+    memory = size(profile["peak_memory_bytes"])
     used = f"{share(profile['mfu'])} of the device's peak (MFU)" if profile["mfu"] is not None else ""
     lines = [f"{name}, stage {stage}", *(f"{share(part)} {ACTIVITIES[activity]}" for activity, part in spent.items())]
     return tag(

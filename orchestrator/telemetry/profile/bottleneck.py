@@ -133,7 +133,8 @@ def _measured_lines(workers: Mapping[str, StepProfile]) -> Iterator[_Use]:
                 down[receiver] += share
                 pairs[sender] = max(pairs.get(sender, (0.0, "")), (share, receiver))
     for sender, (_, receiver) in pairs.items():
-        sent, received = min(1.0, up[sender]), min(1.0, down[receiver])
+        sent = min(1.0, up[sender])
+        received = min(1.0, down[receiver])
         if min(sent, received) > CLEAR * max(sent, received):
             yield _Use(Limit.LINK, (sender, receiver), max(sent, received))
         elif sent > received:

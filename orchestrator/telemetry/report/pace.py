@@ -28,13 +28,15 @@ class Pace:
 
     def __init__(self) -> None:
         self._recent: list[_Decided] = []
-        self._earlier_steps, self._earlier_s = 0, 0.0
+        self._earlier_steps = 0
+        self._earlier_s = 0.0
         self._has_paused = False
 
     def add(self, record: CommitRecord) -> bool:
         """Take a step, and return whether it includes a pause. A step that is older than the last one is ignored."""
         first, end = record.round or (record.step, record.step + 1)
-        steps, recent = end - first, self._recent
+        steps = end - first
+        recent = self._recent
         new = _Decided((record.era, first), steps, steps * record.tokens, max(0.0, finite(record.seconds) or 0.0))
         if record.tokens and (not recent or new.first > recent[-1].first):
             if len(recent) == RECENT:

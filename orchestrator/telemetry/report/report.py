@@ -185,7 +185,9 @@ class Report:
         self.run_id = run_id
         self._command = command
         self._config: dict[str, Any] = plain(dict(config or {}))
-        self._clock, self._expected, self._total_steps = clock, participants, total_steps
+        self._clock = clock
+        self._expected = participants
+        self._total_steps = total_steps
         self.is_hosted = bool(self._config.get("mesh", {}).get("hosted"))
         self.clear()
 
@@ -237,7 +239,8 @@ class Report:
 
     def add_commit(self, record: CommitRecord, at: float | None = None) -> bool:
         """Add a record received at this Unix time, by default now. Return False if it is already known."""
-        time, is_new = self._clock() if at is None else at, self._series.lacks(record)
+        time = self._clock() if at is None else at
+        is_new = self._series.lacks(record)
         if not self._series.add(record, time):
             return False
         if self.newest is None or (record.era, record.step) >= (self.newest.era, self.newest.step):
@@ -350,7 +353,8 @@ class Report:
         """Set the outcome: finished, failed or stopped. Raises ValueError for any other."""
         if outcome not in OUTCOMES:
             raise ValueError(f"outcome {outcome!r} is not one of {', '.join(OUTCOMES)}")
-        self._outcome, self._failure = outcome, failure
+        self._outcome = outcome
+        self._failure = failure
         self._ended = self._clock()
         self._lanes.close(self._ended)
 
@@ -365,7 +369,8 @@ class Report:
     def to_dict(self) -> dict[str, Any]:
         """Return the content of the report as JSON types, without the user's folders and credentials."""
         series = self._series
-        steps, validation = series.steps(), series.validation()
+        steps = series.steps()
+        validation = series.validation()
         timed = series.records() if self._timeline is None else [self._timeline]
         bottleneck = self._profile.bottleneck
         document = {

@@ -131,8 +131,10 @@ class StepSeries:
 
     def add(self, record: CommitRecord, at: float) -> bool:
         """Add a record. Return False if it is already known, or a rollback has given it up."""
-        key, figures = (record.step, record.commit), StepFigures.of(record)
-        line, series = json.dumps(figures), self._steps if figures.trains else self._closing
+        key = (record.step, record.commit)
+        figures = StepFigures.of(record)
+        line = json.dumps(figures)
+        series = self._steps if figures.trains else self._closing
         kept = series.get(key)
         if _same(kept[0], record) if kept is not None else self._table.get(*key) == line:
             return False
@@ -227,7 +229,8 @@ def _same(one: CommitRecord, other: CommitRecord) -> bool:
     A record from the journal may have no profiles.
     """
     if not (one.profiles and other.profiles):
-        one, other = dataclasses.replace(one, profiles={}), dataclasses.replace(other, profiles={})
+        one = dataclasses.replace(one, profiles={})
+        other = dataclasses.replace(other, profiles={})
     return one == other or repr(one) == repr(other)
 
 

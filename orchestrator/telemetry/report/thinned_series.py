@@ -32,7 +32,8 @@ class ThinnedSeries(Generic[T]):
     """
 
     def __init__(self, peaks: Sequence[Measure[T]], extremes: Sequence[Measure[T]] = (), every: int = 1) -> None:
-        self._peaks, self._extremes = peaks, extremes
+        self._peaks = peaks
+        self._extremes = extremes
         self._points: dict[Key, T] = {}
         self.every = every
         """1 while the series has all points."""

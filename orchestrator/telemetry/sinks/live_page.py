@@ -88,7 +88,8 @@ class LivePage:
     """
 
     def __init__(self, report: Report, port: int = 0, clock: Callable[[], float] = time.monotonic) -> None:
-        self._report, self._clock = report, clock
+        self._report = report
+        self._clock = clock
         self._asked = threading.Event()
         self._is_current = threading.Event()
         """Set while the page has all that the report knows."""

@@ -51,8 +51,12 @@ class Recorder:
         clock: Callable[[], float] = time.monotonic,
         retry: RetryPolicy | None = None,
     ) -> None:
-        self._report, self._folder, self._clock, self._retry = report, folder, clock, retry or RetryPolicy()
-        self._lines, self._lines_since = 0, clock()
+        self._report = report
+        self._folder = folder
+        self._clock = clock
+        self._retry = retry or RetryPolicy()
+        self._lines = 0
+        self._lines_since = clock()
         self._closed = False
         self._count_at = 0.0
         self._written: object = None
@@ -65,7 +69,8 @@ class Recorder:
 
     def _open(self, resume: bool, events: Sequence[Event]) -> None:
         """Open the files, and write the events from before that."""
-        self._resumes, self._commits = resume, 0
+        self._resumes = resume
+        self._commits = 0
         self._reported = Ranges()
         """The slots of which the journal has all steps."""
         self._journal = Journal(self._folder, resume=resume)
@@ -165,7 +170,8 @@ class Recorder:
 
     def status(self, status: MeshStatus) -> None:
         """Count the requests, and write the report of a run that serves or waits. Raises OutputDelayedError."""
-        report, now = self._report, self._clock()
+        report = self._report
+        now = self._clock()
         if self._run is not None and now >= self._count_at:
             report.served = counted_requests(self._folder, self._run)
             self._count_at = now + max(COUNT_S, (self._clock() - now) / MAX_REPORT_SHARE)
@@ -182,7 +188,8 @@ class Recorder:
         if self._resumes and self._run is None:
             self._own_events.append(event)
         if (now := self._clock()) >= self._lines_since + EVENT_WINDOW_S:
-            self._lines, self._lines_since = 0, now
+            self._lines = 0
+            self._lines_since = now
         self._lines += 1
         if self._lines == MAX_EVENT_LINES + 1:
             hours = (self._lines_since + EVENT_WINDOW_S - now) / 3600
@@ -215,7 +222,8 @@ class Recorder:
         """Write the report, including what participants left in the journals. Raises OSError after some tries."""
         if self._closed:  # `Telemetry` closes an output that raises once more
             return
-        self._closed, failures = True, 0
+        self._closed = True
+        failures = 0
         try:
             while True:
                 try:

@@ -27,7 +27,10 @@ MAX_DETAILED = 3
 """With more replicas than this, a stage's line shows only their names, those that are not active first."""
 LINK_COLOURS = {"direct": "green", "punched": "green", "relayed": "yellow", "degraded": "yellow", "dialing": "yellow"}
 """Red in other states."""
-MAX_STAGES, MAX_LINKS, MAX_EVENTS, MAX_MEMBERS = 12, 16, 8, 24
+MAX_STAGES = 12
+MAX_LINKS = 16
+MAX_EVENTS = 8
+MAX_MEMBERS = 24
 MAX_ROWS = 24
 HANDSHAKE = "tls-handshake"
 
@@ -57,7 +60,8 @@ def stage_map(status: MeshStatus) -> Group:
 
 def _unfilled(status: MeshStatus) -> list[Text]:
     """Return lines for what the participants' rows lack: stages without anybody, and guests without a stage."""
-    shown, lines = {member.name for member in status.participants}, []
+    shown = {member.name for member in status.participants}
+    lines = []
     empty = [stage for stage in empty_stages(status) if stage not in _by_stage(status)]
     for stage in empty[:MAX_STAGES]:
         away = sorted(name for name, held in status.away.items() if held == stage and name not in shown)
@@ -350,9 +354,11 @@ def profile_lines(status: MeshStatus) -> list[RenderableType]:
         shares = (f"{share * 100:.0f}" for share in time_shares(profile).values())
         mfu = "–" if profile.mfu is None else f"{profile.mfu * 100:.0f} %"
         table.add_row(shorten(name, 40), *shares, flops(profile.flops_per_s), mfu, size(profile.peak_memory))
-    latest, codec = status.latest, asdict(status.codec) if status.codec is not None else None
+    latest = status.latest
+    codec = asdict(status.codec) if status.codec is not None else None
     averaging = latest.averaging_bytes if latest is not None else 0
     boundaries = sum(latest.boundary_bytes.values()) if latest is not None else 0
-    averaged, held = averaging / max(1, averaging + boundaries), layers_by_stage(status.participants)
+    averaged = averaging / max(1, averaging + boundaries)
+    held = layers_by_stage(status.participants)
     bottleneck = find_bottleneck(status.profiles, stages, codec, averaged, status.processor_waits, held)
     return [table, *([Text(bottleneck.sentence, "bold")] if bottleneck is not None else [])]

@@ -59,16 +59,22 @@ class LineProgress:
         is_plain: bool = False,
     ) -> None:
         self._is_plain = is_plain
-        self._console, self._verbose, self._clock = console, verbose, clock
+        self._console = console
+        self._verbose = verbose
+        self._clock = clock
         self._stats = ProgressStats(steps, codec, clock)
-        self._phase, self._phase_at = "", 0.0
-        self._waiting, self._waiting_since = "", 0.0
+        self._phase = ""
+        self._phase_at = 0.0
+        self._waiting = ""
+        self._waiting_since = 0.0
 
     def phase(self, text: str) -> None:
         """Print what is done before training starts. Who is awaited changes often, and is printed less often."""
-        what, now = text.partition(":")[0], self._clock()
+        what = text.partition(":")[0]
+        now = self._clock()
         if text != self._phase and (what != self._phase.partition(":")[0] or now - self._phase_at > WAIT_INTERVAL_S):
-            self._phase, self._phase_at = text, now
+            self._phase = text
+            self._phase_at = now
             self._print(f"· {text}")
 
     def go_on(self, report: Report) -> None:
@@ -163,10 +169,13 @@ class LiveProgress:
         is_plain: bool = False,
     ) -> None:
         self._is_plain = is_plain
-        self._run_id, self._phase, self._verbose = run_id, "starting", verbose
+        self._run_id = run_id
+        self._phase = "starting"
+        self._verbose = verbose
         self._stats = ProgressStats(steps, codec, clock)
         self._status: MeshStatus | None = None
-        self._clock, self._began = clock, clock()
+        self._clock = clock
+        self._began = clock()
         self._error: Exception | None = None
         self._closed = False
         self._weights = WeightBars()
@@ -228,7 +237,8 @@ class LiveProgress:
 
     def _check(self) -> None:
         if self._error is not None:
-            error, self._error = self._error, None
+            error = self._error
+            self._error = None
             raise error
 
     def _render(self) -> RenderableType:

@@ -32,7 +32,8 @@ class ProgressStats:
     def __init__(
         self, steps: int, codec: Mapping[str, Any] | None = None, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self.steps, self._clock = steps, clock
+        self.steps = steps
+        self._clock = clock
         self._profile = RunProfile(codec)
         self.last: CommitRecord | None = None
         self.validation: float | None = None
@@ -80,7 +81,8 @@ class ProgressStats:
     def go_on(self, report: Report) -> None:
         """Take over the steps of a report, which has those of earlier processes and those that this site has missed."""
         self.pauses_count = not report.is_hosted
-        records, sums = report.records(), report.sums
+        records = report.records()
+        sums = report.sums
         if not (trained := [one for one in records if one.tokens]):
             return
         if self.last is None:
@@ -96,7 +98,8 @@ class ProgressStats:
         """Take the complete steps of the round under way, if it follows on the last commit; return the new ones."""
         if not losses or (self.last is not None and min(losses) != self.committed_steps):
             return []
-        known, self.uncommitted = self.uncommitted, {**self.uncommitted, **losses}
+        known = self.uncommitted
+        self.uncommitted = {**self.uncommitted, **losses}
         return [step for step in losses if step not in known]
 
     def add_event(self, event: Event) -> None:

@@ -35,9 +35,7 @@ class WeightBars:
             table.add_column(no_wrap=True, ratio=ratio)
         for name, one in sorted(self._working.items())[:MAX_BARS]:
             left = f"  {duration(one.remaining_s)} left" if one.remaining_s else ""
-            bar, amount = (
-                ProgressBar(one.total_bytes, one.done_bytes),
-                f"{size(one.done_bytes)} of {size(one.total_bytes)}",
-            )
+            bar = ProgressBar(one.total_bytes, one.done_bytes)
+            amount = f"{size(one.done_bytes)} of {size(one.total_bytes)}"
             table.add_row(Text(f"{shorten(name, 20)} {one.work}"), bar, Text(amount + left))
         return [table] if table.rows else []

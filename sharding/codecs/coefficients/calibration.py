@@ -43,7 +43,8 @@ class Calibration:
     """
 
     def __init__(self, vocab_size: int, width: int) -> None:
-        self._parts, self._width = calibration_sums(vocab_size, width), width
+        self._parts = calibration_sums(vocab_size, width)
+        self._width = width
         self.sums_shape = torch.Size([sum(self._parts)])
         """Of what `observe` returns."""
         self.state = torch.zeros(1 + sum(self._parts))
@@ -57,9 +58,12 @@ class Calibration:
         """
         device = x_BTD.device
         x_BTD, g_BTD, ids = map(with_float64, (x_BTD, g_BTD, ids))
-        x_ND, g_ND = x_BTD[:, 1:].flatten(0, 1), g_BTD[:, 1:].flatten(0, 1)
+        x_ND = x_BTD[:, 1:].flatten(0, 1)
+        g_ND = g_BTD[:, 1:].flatten(0, 1)
         seen_N = g_ND.any(-1) & x_ND.any(-1) & g_ND.isfinite().all(-1) & x_ND.isfinite().all(-1)
-        x_ND, g_ND, rows_N = _integers(x_ND[seen_N]), _integers(g_ND[seen_N]), ids.flatten()[seen_N] % self._parts[0]
+        x_ND = _integers(x_ND[seen_N])
+        g_ND = _integers(g_ND[seen_N])
+        rows_N = ids.flatten()[seen_N] % self._parts[0]
         by_id_VD = x_ND.new_zeros(self._parts[0], self._width).index_add_(0, rows_N, x_ND)
         upper = self._upper(x_ND.device)
         products = torch.cat(((x_ND.T @ x_ND)[upper], (g_ND.T @ g_ND)[upper]))
@@ -75,7 +79,8 @@ class Calibration:
     def finish(self) -> None:
         """Replace the sums by what follows from them."""
         counts_V, by_id, digits = torch.split(self.state[1:].double(), self._parts)
-        counts_V1, by_id_VD = counts_V.clamp(min=0).unsqueeze(-1), by_id.view(-1, self._width)
+        counts_V1 = counts_V.clamp(min=0).unsqueeze(-1)
+        by_id_VD = by_id.view(-1, self._width)
         products_DD, gradients_DD = map(self._symmetric, _from_digits(digits).chunk(2))
         tokens = max(1.0, float(counts_V1.sum()))
         mean_1D = by_id_VD.sum(0, keepdim=True) / tokens
@@ -92,7 +97,8 @@ class Calibration:
 
     def load(self, state: Tensor) -> None:
         """Continue with the state of another calibration."""
-        self.state, self._tables = state.to("cpu", torch.float32).clone(), ()
+        self.state = state.to("cpu", torch.float32).clone()
+        self._tables = ()
 
     def tables(self, device: torch.device) -> tuple[Tensor, ...]:
         """Return the vectors of ids [V, D], the basis [D, D] and its inverse, and the weights [D] of the dual basis.
@@ -100,7 +106,8 @@ class Calibration:
         Before the calibration is finished, they change nothing.
         """
         if not self._tables:
-            rows, width = self._parts[0], self._width
+            rows = self._parts[0]
+            width = self._width
             found = torch.split(
                 self.state[1 : 1 + (rows + 2 * width + 1) * width].view(-1, width), [rows, width, width, 1]
             )
@@ -127,7 +134,8 @@ def _bases(activations_DD: Tensor, gradients_DD: Tensor) -> tuple[Tensor, Tensor
         directions_DD = gram_schmidt(turned_DD)
         turned_DD = exact_product(weighted_DD, directions_DD)
     variances_D, order_D = exact_product(directions_DD.T, turned_DD).diagonal().sort(descending=True, stable=True)
-    directions_DD, sizes_D = directions_DD[:, order_D], variances_D.sqrt()
+    directions_DD = directions_DD[:, order_D]
+    sizes_D = variances_D.sqrt()
     # The rotation of a row spreads its error evenly. That is smallest if values are divided by the root of their size.
     roots_D = torch.cat([(row / (math.fsum(row.tolist()) / len(row))).sqrt() for row in torch.split(sizes_D, ROW)])
     basis_DD = exact_product(lower_DD, directions_DD) / roots_D

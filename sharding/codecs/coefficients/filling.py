@@ -30,7 +30,8 @@ def filling(ids: Tensor, channels: int) -> Tensor:
         ids: [B, T - 1], of all tokens but the first.
         channels: that are filled.
     """
-    batch, tokens = len(ids), ids.shape[1] + 1
+    batch = len(ids)
+    tokens = ids.shape[1] + 1
     tables = fixed_signs(len(WEIGHTS) * (LISTED + 1), channels, ids.device).chunk(len(WEIGHTS))
     filled = tables[0].new_zeros(batch * tokens, channels)
     for distance, (weight, table_VF) in enumerate(zip(WEIGHTS, tables, strict=True)):

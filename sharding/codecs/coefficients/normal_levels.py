@@ -24,7 +24,8 @@ class NormalLevels:
     @property
     def error(self) -> float:
         """Mean squared error."""
-        normal, edges = NormalDist(), (-math.inf, *self.thresholds, math.inf)
+        normal = NormalDist()
+        edges = (-math.inf, *self.thresholds, math.inf)
         shares = [normal.cdf(high) - normal.cdf(low) for low, high in pairwise(edges)]
         return 1 - sum(share * level**2 for share, level in zip(shares, self.levels, strict=True))
 
@@ -32,7 +33,8 @@ class NormalLevels:
 @cache
 def normal_levels(bits: int) -> NormalLevels:
     """Return the levels for codes of this many bits."""
-    normal, count = NormalDist(), 1 << bits
+    normal = NormalDist()
+    count = 1 << bits
     # With many levels, the best density of levels is the cube root of that of the values.
     thresholds = [math.sqrt(3) * normal.inv_cdf(number / count) for number in range(1, count)]
     for _ in range(ROUNDS):

@@ -42,8 +42,11 @@ class Prediction:
     """
 
     def __init__(self, vocab_size: int, kept: int, rate: float) -> None:
-        self._ids, self._kept, self._rate = min(vocab_size, LISTED) + 1, kept, rate
-        self._table_VK, self._basis_KK = torch.zeros(2 * self._ids, kept), torch.eye(kept)
+        self._ids = min(vocab_size, LISTED) + 1
+        self._kept = kept
+        self._rate = rate
+        self._table_VK = torch.zeros(2 * self._ids, kept)
+        self._basis_KK = torch.eye(kept)
         self._parts = learned_sums(vocab_size, kept)
         self.sums_shape = torch.Size([sum(self._parts)])
         """Of what `observe` returns."""
@@ -55,7 +58,8 @@ class Prediction:
             z_BTK: the message: the difference from the prediction, in the basis.
             ids: [B, T + 1]. Each token is predicted from its place and the next one.
         """
-        z_NK, (before_N, after_N) = z_BTK.flatten(0, 1), self._rows_of(ids)
+        z_NK = z_BTK.flatten(0, 1)
+        (before_N, after_N) = self._rows_of(ids)
         rows = torch.cat((before_N, after_N))
         counts_V = z_NK.new_zeros(2 * self._ids).index_add_(0, rows, z_NK.new_ones(len(rows)))  # bincount would wait
         errors_VK = z_NK.new_zeros(self._table_VK.shape).index_add_(0, before_N, z_NK).index_add_(0, after_N, z_NK)
@@ -67,7 +71,8 @@ class Prediction:
         The result has the same bits on all machines, because replicas prove their state by its hash.
         """
         counts_V, errors, products = torch.split(sums.cpu().double().nan_to_num(0, 0, 0), self._parts)
-        basis_KK, products_KK = self._basis_KK.cpu().double(), products.view(self._kept, -1)
+        basis_KK = self._basis_KK.cpu().double()
+        products_KK = products.view(self._kept, -1)
         errors_VK = errors.view(-1, self._kept) / (counts_V.clamp(min=0) + PRIOR).unsqueeze(-1)
         self._table_VK = (self._table_VK.cpu() + self._rate * precise_product(errors_VK, basis_KK.T)).float()
         if not self._rate:

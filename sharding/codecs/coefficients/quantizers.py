@@ -59,7 +59,8 @@ def allocate_bits(sizes_RC: Tensor, total: int, least: int = 1) -> Tensor:
         total: sum of the bits in each sequence, unless all groups have MOST_BITS. At least `least` x C.
         least: 1, or 0 if small groups may be left out.
     """
-    device, sizes_RC = sizes_RC.device, with_float64(sizes_RC)
+    device = sizes_RC.device
+    sizes_RC = with_float64(sizes_RC)
     table = _bits_by_zero(least, sizes_RC.device)  # all zeros are tried at once: a search would wait for a GPU
     counts = table.new_zeros(len(sizes_RC), SIZES).scatter_add_(1, sizes_RC, table.new_ones(sizes_RC.shape))
     zero_R1 = (counts @ table > total).sum(-1, keepdim=True) + LOWEST_ZERO
@@ -123,7 +124,8 @@ def from_codes(codes_NM: Tensor, bits_N: Tensor) -> Tensor:
 def _cells(device: torch.device) -> tuple[Tensor, Tensor]:
     """Return for each number of bits and each cell how many thresholds are below it, and the next threshold."""
     starts = (torch.arange(CELLS) - CELLS // 2) / CELLS_PER_UNIT
-    below, following = [], []
+    below = []
+    following = []
     for bits in range(1, MOST_BITS + 1):
         thresholds = torch.tensor((*normal_levels(bits).thresholds, math.inf))
         below.append(torch.bucketize(starts, thresholds))
@@ -198,7 +200,8 @@ def encode_rows(z_TK: Tensor, planes: int) -> tuple[Tensor, Tensor]:
 
 def decode_rows(sizes_TG: Tensor, planes_PW: Tensor, width: int) -> Tensor:
     """Return the coefficients [T, K] with K = `width`, fp32."""
-    sizes, device = sizes_TG.reshape(-1, 1), sizes_TG.device
+    sizes = sizes_TG.reshape(-1, 1)
+    device = sizes_TG.device
     sent_N, bits_N, places_P = _allocation(sizes, len(planes_PW))
     rows = torch.zeros(len(sizes), ROW, device=device)
     if len(sent_N):
@@ -213,7 +216,8 @@ def _allocation(sizes: Tensor, planes: int) -> tuple[Tensor, Tensor, Tensor]:
     """Return the rows that are sent, their bits, and the places of their planes among eight for each of them."""
     rows = sizes.flatten().nonzero().flatten()
     bits = allocate_bits(sizes[rows].long().T, planes, least=0)[0] if len(rows) else rows
-    sent_N, bits_N = rows[bits > 0], bits[bits > 0]
+    sent_N = rows[bits > 0]
+    bits_N = bits[bits > 0]
     return sent_N, bits_N, (torch.arange(8, device=sizes.device) < bits_N.unsqueeze(-1)).flatten().nonzero().flatten()
 
 
@@ -230,6 +234,8 @@ def encode_rotated(z_RTK: Tensor, planes: int) -> tuple[Tensor, Tensor, Tensor]:
 
 def decode_rotated(sizes_RT: Tensor, planes_RPW: Tensor, weights_RK: Tensor) -> Tensor:
     """Return the coefficients [R, T, K], fp32."""
-    tokens, kept, device = sizes_RT.shape[1], weights_RK.shape[1], sizes_RT.device
+    tokens = sizes_RT.shape[1]
+    kept = weights_RK.shape[1]
+    device = sizes_RT.device
     signed_RTK = decode_matrix(sizes_RT, planes_RPW, kept) @ fixed_rotation(kept, device).T
     return signed_RTK * fixed_signs(tokens, kept, device) * from_logarithm(weights_RK).unsqueeze(1)
