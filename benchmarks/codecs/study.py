@@ -1,4 +1,4 @@
-"""`scripts/bench codecs`: what codecs at the boundaries between stages cost in loss; see docs/performance.md."""
+"""`scripts/bench codecs`: what codecs at the boundaries between stages cost in loss; see benchmarks/STUDIES.md."""
 
 from __future__ import annotations
 

@@ -157,7 +157,7 @@ def test_every_cell_can_be_read_in_a_terminal_of_80_columns() -> None:
 
 def test_the_documented_losses_are_those_of_the_kept_trainings() -> None:
     trainings = map(Training.read, sorted((ROOT / "benchmarks" / "data" / study.FULL.name).glob("*.json")))
-    _, documented, _ = split_page(ROOT / "docs" / "performance.md", study.FULL.name)
+    _, documented, _ = split_page(ROOT / "benchmarks" / "STUDIES.md", study.FULL.name)
     results = codec_results(trainings, 256)
     assert len(results) > 1
     for row in rows(results, {}):
