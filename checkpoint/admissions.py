@@ -135,8 +135,8 @@ class Admissions:
 
     @property
     def is_needed(self) -> bool:
-        """Whether the trustees admit, and not the host alone."""
-        return self._rules.admission == "trustees"
+        """Whether the trustees admit, and not the host alone. A club's config may be tried in a run that is no club."""
+        return self._rules.admission == "trustees" and bool(self._rules.club)
 
     def read(self, store: Store) -> bool:
         """Count the approvals that have come to the store, and return whether there were any. Raises StoreError."""
