@@ -19,7 +19,9 @@ def check_access(model: ModelConfig) -> bool:
     """
     from huggingface_hub import constants
 
-    if not model.pretrained or (constants.HF_HUB_OFFLINE and downloaded_bytes(model.pretrained)):
+    if not model.pretrained or Path(model.pretrained).expanduser().is_dir():
+        return False
+    if constants.HF_HUB_OFFLINE and downloaded_bytes(model.pretrained):
         return False
     files = WeightFiles.of(model.pretrained, model.revision)
     missing = [name for name in files.names if needs_download(model.pretrained, model.revision, name)]
