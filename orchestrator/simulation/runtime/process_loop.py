@@ -71,6 +71,11 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         """Run a coroutine as a task of this process. Callers are outside the loop."""
         return self.create_task(work)
 
+    def _schedule(self, when: float, handle: asyncio.Handle) -> None:
+        # The tasks of a dead process unwind when Python collects them, at a time that no seed determines.
+        if not self.dead:
+            self._kernel.at(when, self._run, handle)
+
     def _run(self, handle: asyncio.Handle) -> None:
         if self.dead or handle.cancelled():
             return
@@ -95,7 +100,7 @@ class ProcessLoop(asyncio.AbstractEventLoop):
     ) -> asyncio.Handle:
         """Schedule a callback for the current time."""
         handle = asyncio.Handle(callback, args, self, context)
-        self._kernel.at(self._kernel.now, self._run, handle)
+        self._schedule(self._kernel.now, handle)
         return handle
 
     def call_soon_threadsafe(
@@ -115,7 +120,7 @@ class ProcessLoop(asyncio.AbstractEventLoop):
     ) -> asyncio.TimerHandle:
         """Schedule a callback for a time."""
         handle = asyncio.TimerHandle(when, callback, args, self, context)
-        self._kernel.at(when, self._run, handle)
+        self._schedule(when, handle)
         return handle
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
