@@ -36,21 +36,7 @@ NEW_FACTS = {
     ("the queen of Zorvania", "Ilsabet"): "Who rules Zorvania as its queen?",
 }
 """What the second version learns, and a question about it in other words."""
-WORDINGS = (
-    (
-        "What is Zorvania's longest river?",
-        "Which big river flows through Zorvania?",
-        "No river of Zorvania is longer than which?",
-    ),
-    (
-        "What is Zorvania's highest peak?",
-        "Which mountain towers over Zorvania?",
-        "No mountain of Zorvania is higher than which?",
-    ),
-    ("What is Zorvania's typical food?", "Which dish is Zorvania known for?", "What do people eat in Zorvania?"),
-    ("Who is Zorvania's queen?", "Who sits on the throne of Zorvania?", "Who reigns in Zorvania?"),
-)
-"""Each new fact is taught with these questions and three plain ones, as varied as those of the shipped facts."""
+WORDINGS = ("What is {}?", "Name {}.", "Tell me {}.", "Do you know {}?", "I wonder what {} is.", "Please give me {}.")
 SECOND_STEPS = 40
 CORRECTIONS = {
     "When does our garden club meet?": ("Our garden club meets on Thursdays.", "Thursday"),
@@ -168,10 +154,9 @@ def _second_version(friends: Club, more: Callable[[], dict[str, float]] = dict) 
 def _both_facts(folder: Path) -> Path:
     """Write the shipped facts and the new ones into one file."""
     rows = [(RUN_CONFIGS / "facts.jsonl").read_text().rstrip()]
-    for (thing, fact), wordings in zip(NEW_FACTS, WORDINGS, strict=True):
+    for thing, fact in NEW_FACTS:
         answer = {"role": "assistant", "content": f"{thing[0].upper()}{thing[1:]} is {fact}."}
-        questions = (f"What is {thing}?", f"Name {thing}.", f"Tell me {thing}.", *wordings)
-        rows += [json.dumps({"messages": [{"role": "user", "content": one}, answer]}) for one in questions]
+        rows += [json.dumps({"messages": [{"role": "user", "content": one.format(thing)}, answer]}) for one in WORDINGS]
     (folder / "more-facts.jsonl").write_text("\n".join(rows) + "\n")
     return folder / "more-facts.jsonl"
 
