@@ -22,6 +22,7 @@ from orchestrator.config.validation import validated
 from orchestrator.data.fingerprint import has_same_tokens
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.stored.kept_tokens import ValidationSet
+from orchestrator.data.tokens.tokenizer import FURTHER_TEMPLATES
 from orchestrator.hosting.goals import Goal
 from orchestrator.hosting.notice import Notice
 from orchestrator.hosting.phase import Version, version_of
@@ -156,7 +157,9 @@ class NextVersion:
     def _keep_tokenizer(self, config: RunConfig) -> None:
         known = load_tokenizer(self._store, replace(config.data, tokenizer_hash=self.notice.data.tokenizer_hash))
         used = OpenTokens(config.data, config.train)().tokenizer
-        if (used.fingerprint, used.settings) != (known.tokenizer.fingerprint, known.tokenizer.settings):
+        # Only an export has the further templates, and a club of an older release has not stored them.
+        settings = [{**one.settings, FURTHER_TEMPLATES: None} for one in (used, known.tokenizer)]
+        if used.fingerprint != known.tokenizer.fingerprint or settings[0] != settings[1]:
             raise ConfigError(
                 f"All versions of {config.run_id} have one tokenizer and one chat template: set data.tokenizer and "
                 "data.chat_template back to train on."

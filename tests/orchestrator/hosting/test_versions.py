@@ -84,6 +84,15 @@ def test_the_next_version_has_the_same_stages_a_new_schedule_and_an_answering_pa
         finished.start_host("train.steps=5", continues=True)
 
 
+def test_a_club_trains_on_although_it_has_stored_other_templates_for_exports(finished):
+    stored = list(site_folder(finished.folders["Olga"]).rglob("tokenizer_config.json"))
+    assert stored
+    for file in stored:
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"further_chat_templates": {"rag": "{{ 1 }}"}}))
+    config, _ = finished.gather("train.steps=20", continues=True)
+    assert config.total_steps == 60
+
+
 def test_more_epochs_of_the_same_data_go_on_after_the_last_sample(finished):
     config, _ = finished.gather("train.epochs=1", "train.seq_len=auto", continues=True)
     assert config.total_steps == 40 + 8 and "train.seq_len=" not in finished.said().rpartition("Version 2 trains")[2]
