@@ -100,7 +100,7 @@ def parse(command: str) -> None:
             assert Path(options.config).exists()
         elif options.command == "serve":  # its model is on the Hub, or of a real training
             served_config(base_model("qwen2.5", num_hidden_layers=8), None, options.set)
-        elif hasattr(options, "dry_run"):
+        elif hasattr(options, "dry_run") and options.command != "contribute":  # that one needs a club's tokenizer
             assert main([*arguments, "--dry-run"]) == 0
     elif words[0] == "ray":
         parse_ray(words[1:])
