@@ -25,9 +25,10 @@ from tests.releases.clubs import PEOPLE, command_of, site_folder, unpack_club
 pytestmark = pytest.mark.system
 QUESTION = {"messages": [{"role": "user", "content": "Cook 3?"}], "temperature": 0, "max_tokens": 4, "logprobs": True}
 MORE = ["data.source=more.jsonl", "optimizer.lr=0.005", "optimizer.warmup_steps=2"]
-STOP_AT_FIRST_WORD = """() => {
+# A random model may write only bytes that are no text, so this does not wait for a word.
+STOP_AT_ONCE = """() => {
     const watcher = new MutationObserver(() => {
-        if (!document.querySelector('.writing .text')?.textContent) return;
+        if (!document.querySelector('.writing')) return;
         watcher.disconnect();
         document.getElementById('send').click();
     });
@@ -53,7 +54,7 @@ def use_the_page(club, first):
     with browser_at(ada.page) as tab:
         expect(tab.locator("#people .dot.good")).to_have_count(3)
         tab.route("**/api/answer", greedily)
-        tab.evaluate(STOP_AT_FIRST_WORD)
+        tab.evaluate(STOP_AT_ONCE)
         expect(ask(tab, "Cook 3?").locator(".note")).to_have_text("You have stopped this answer.")
         tab.get_by_role("button", name="Correct").click()
         tab.get_by_label("The right answer").fill("The cook 3 has a ladle.")

@@ -47,7 +47,7 @@ function answerView(exchange, answer, place) {
     if (isPair && answer.text && other.text && answer.text !== other.text) {
       actions.append(button('This one is better', () => judge(exchange, place, answer.text, other.text)));
     }
-    if (answer.text) actions.append(button('Correct', () => edit(view, exchange, place)));
+    actions.append(button('Correct', () => edit(view, exchange, place)));
     if (exchange === exchanges.at(-1) && place === exchange.answers.length - 1) {
       actions.append(button('Try again', () => ask(exchanges.pop().question)));
     }
