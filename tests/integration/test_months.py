@@ -49,8 +49,9 @@ def test_a_drawn_world_holds(seed):
     """In seeds 13 and 38, members once differed about whose store still fails, and nobody completed a checkpoint.
 
     In 480051, they waited for a restarted leader that was ahead of their ballots. In 771017, a restarted leader opened
-    a round again in which a sleeper had taken inner steps. In 771043, a leader waited for a checkpoint that had failed
-    while it was off. In 910005, a home with a full disk lacks the manifests of checkpoints that the others complete.
+    a round again in which a sleeper had taken inner steps, and a leader gave work to a voter that was ahead of it. In
+    771043, a leader waited for a checkpoint that had failed while it was off. In 910005, a home with a full disk lacks
+    the manifests of checkpoints that the others complete.
     """
     world = play(story_of(seed))
     assert world.step >= story_of(seed).steps or 0 < world.step == world.newest.best.last_commit

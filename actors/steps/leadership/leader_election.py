@@ -102,6 +102,10 @@ class LeaderElection(Part):
         if peer == self._context.leader.peer_id:
             self.watch()
 
+    def follower_lost(self) -> None:
+        """A voter has gone on to a higher ballot alone. It ignores this leader's plans, so others must do its work."""
+        self._leader.peers_changed()
+
     def restarted(self, peer: str) -> None:
         """A participant has started another process: if it was a voter, that vote is lost."""
         self._quorum.review()

@@ -102,8 +102,12 @@ class PaxosAcceptor(Part):
     @on_message(BallotRejected)
     def rejected(self, peer: str, message: BallotRejected) -> None:
         """A member has promised a higher ballot to another leader."""
-        self._context.paxos.on_rejected(peer, message)
+        paxos = self._context.paxos
+        was_ahead = peer in paxos.voters_ahead
+        paxos.on_rejected(peer, message)
         self._election.watch()
+        if peer in paxos.voters_ahead and not was_ahead:
+            self._election.follower_lost()
 
     def _answer(self, peer: str, answer: Promise | Accepted | Endorsed | BallotRejected | None) -> None:
         if isinstance(answer, Promise | Accepted | Endorsed) and peer != self._context.me.peer_id:

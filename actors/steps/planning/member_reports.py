@@ -99,8 +99,9 @@ class MemberReports:
         return works, peer in self.resetting, cut_off, works and self.reports[peer].data_ok
 
     def forget_unreachable(self) -> list[str]:
-        """Forget members that cannot be reached; returns them."""
-        lost = sorted(self.reports.keys() - self._context.peers.reachable)
+        """Forget members that orders cannot reach, also since they have promised a higher ballot; returns them."""
+        context = self._context
+        lost = sorted(self.reports.keys() - (context.peers.reachable - context.paxos.voters_ahead))
         for peer in lost:
             del self.reports[peer]
             self.counted.forget(peer)
