@@ -125,6 +125,8 @@ class StepProtocol:
         parts = (quorum, saver, decisions, leader, election, report, worker, origin, follower, stage_state, averaging)
         others = (LocalSnapshots(context), fetcher, provider, departure, acceptor, joiner_check, AbsentVoters(context))
         is_copy = vote is not None and vote.generation < me.generation
+        copied_vote = CopiedVote(context, leader, election, quorum, report, is_copy=is_copy)
+        copies = [copied_vote] if is_copy or setup.members_return else []
         more = (
             RunStop(context, saver, leader),
             weights,
@@ -133,7 +135,7 @@ class StepProtocol:
             EmptyStages(context),
             Upgrades(context, leader),
             *pauses,
-            *([CopiedVote(context, leader, election, quorum, report)] if is_copy else []),
+            *copies,
         )
         transfers = (RosterTransfer(context), DetailsTransfer(context))
         self.forwarder = Forwarder(context, signatures, RULES)

@@ -69,6 +69,7 @@ def test_the_original_of_a_moved_folder_has_no_vote_any_more():
         shutil.rmtree(olga.folder)
         original.rename(olga.folder)
         waits(world, olga, bo)
+        train(world, olga, ada, bo)  # until the others admit it in the place of the copy
 
 
 @pytest.mark.parametrize("layout", [(1, 1), (1, 1, 1), pytest.param((2, 3), marks=pytest.mark.long)])

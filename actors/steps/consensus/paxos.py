@@ -80,7 +80,7 @@ class PaxosInstance:
             self.remove_voters(frozenset(vote.removed))
 
     def resume_as(self, generation: int) -> None:
-        """Vote as an earlier generation again, of which this process has a copy; see `CopiedVote`."""
+        """Go on as another generation: an earlier one of which this process has a copy, or a new one."""
         self._generation = generation
         self.unsaved = True
 

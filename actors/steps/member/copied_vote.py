@@ -28,12 +28,20 @@ TURN_HEARTBEATS = 4
 
 
 class CopiedVote(Part):
-    """Only a process that has started with a copied vote has this part."""
+    """It acts only in a process that has started with a copied vote, or whose seat a later generation has taken."""
 
     def __init__(
-        self, context: StepContext, leader: Leader, election: LeaderElection, quorum: Quorum, self_report: SelfReport
+        self,
+        context: StepContext,
+        leader: Leader,
+        election: LeaderElection,
+        quorum: Quorum,
+        self_report: SelfReport,
+        *,
+        is_copy: bool = True,
     ) -> None:
         super().__init__(context)
+        self._is_copy = is_copy
         self._leader = leader
         self._election = election
         self._quorum = quorum
@@ -43,7 +51,13 @@ class CopiedVote(Part):
 
     def slot_begun(self) -> None:
         """Keep looking for as long as the view has the earlier generation of this participant."""
+        context = self._context
         self._stuck_since = math.inf
+        seat = context.view.member(context.me.peer_id)
+        if seat is not None and seat.generation > context.me.generation:
+            # A leader has granted a request from before `_resume`. Only a still later generation can replace that one.
+            self._is_copy = True
+            self._become(seat.generation + 1)
         self._look_later()
 
     def peer_lost(self, peer: str) -> None:
@@ -52,7 +66,7 @@ class CopiedVote(Part):
 
     def _look_later(self) -> None:
         context = self._context
-        if context.me.peer_id in context.restarted_voters():
+        if self._is_copy and context.me.peer_id in context.restarted_voters():
             context.timeouts.after(context.now, ("copied",), context.setup.heartbeat_s, "")
 
     @on_timer("copied")
@@ -82,15 +96,22 @@ class CopiedVote(Part):
             context.send(peer, DecisionRequest(slot))  # the true one comes last, since the peer remembers it
         return not unknown
 
+    def _become(self, generation: int) -> None:
+        context = self._context
+        context.me = replace(context.me, generation=generation)
+        context.paxos.resume_as(generation)
+
     def _resume(self) -> None:
         context = self._context
         seat = context.view.member(context.me.peer_id)
         assert seat is not None
-        context.me = replace(context.me, generation=seat.generation)
-        context.paxos.resume_as(seat.generation)
+        self._become(seat.generation)
         context.notify(VoteResumed(context.me.name))
-        # Every member takes a report of the seat's generation as the word that its vote is back.
-        context.send_members(ReportUpdate(context.paxos.slot, context.paxos.promised, self._self_report.report()))
+        # All who have its request for a seat take a report of the old generation as the word that its vote is back.
+        word = ReportUpdate(context.paxos.slot, context.paxos.promised, self._self_report.report())
+        context.send_members(word)
+        for peer in sorted(context.peers.reachable - context.view.peers):
+            context.send(peer, word)
         self._self_report.slot_begun()
         self._quorum.review()
         self._leader.continue_slot()
