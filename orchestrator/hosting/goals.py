@@ -175,6 +175,7 @@ def _later_goal(
         )
     is_same = notice.phase is Phase.SERVING and (notice.answering, notice.versions) == (answering, versions)
     is_same &= len(notice.charters) == len(standing.charters) and notice.relays == wish.relays
+    is_same &= any(one.name == notice.host for one in notice.founders)  # else she could only join it, as a guest does
     # Serving has no state. A new run begins at the newest level, where an old one would stay at its own.
     if is_same and standing.has_begun and notice.level >= NEWEST_LEVEL:
         return Resume(note)

@@ -56,6 +56,7 @@ from orchestrator.hosting.standing import (
     damaged_checkpoints,
     forget_damaged,
     keep_notice,
+    last_members,
     mark_damaged,
     mark_finished,
     newest_timeline,
@@ -357,6 +358,9 @@ class HostCommand:
         standing = standing_of(folder, folder / self._training.name, notice)
         if notice is None:
             return standing
+        members = last_members(folder / self._training.name, notice.run_id)
+        others = {peer: name for peer, name in members.items() if name != self._training.name}
+        standing = replace(standing, members=others)
         if standing.has_finished:  # the closing decision has the last loss
             publish(folder / self._training.name, store)
         last_commit = notice.versions[-1].last_commit
@@ -437,7 +441,10 @@ class HostCommand:
 
     def _site_config(self, notice: Notice) -> RunConfig:
         training = self._training
-        write_founders(self._folder, notice)
+        # She has founded every run but one that the members have begun while she was off.
+        founds = any(one.name == training.name for one in notice.founders)
+        if founds:
+            write_founders(self._folder, notice)
         revoked = [revocation(training.run_id, name, self._owner.sign) for name in training.revoked()]
         save_revocations(self._folder / training.name, revoked)
         started = as_noticed(self._config, notice)
@@ -450,6 +457,7 @@ class HostCommand:
             started.mesh,
             invitation_dir=str(self._folder),
             participants=[training.name],
+            joins=not founds,
             contacts=list(training.meeting_places),
             listen=join_address(bound_host(training, self._config.mesh), training.port),
             advertise=training.contacts[0],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import replace
 from enum import Enum, auto
 
@@ -11,9 +12,13 @@ from orchestrator.hosting.goals import Goal, Refusal, Resume, Wish, next_goal
 from orchestrator.hosting.notice import Notice
 from orchestrator.hosting.standing import Standing
 from orchestrator.planning.offers import Shortfall
+from orchestrator.telemetry.incidents.incident import names
 
 TELL_S = 10.0
 """The time that the founders have to fetch their notice. Whoever misses it gets it from the host's participant."""
+RETURN_S = 30.0
+"""After the first guest, the other members of the last run have this time to come. Only founders can serve a version
+while the host is off, and a run with few of them has few votes."""
 INSPECT_S = 5.0
 """The time between two looks at the folder, for a new charter or for a manifest that the host lacks."""
 FORKED = (
@@ -55,9 +60,11 @@ class HostLife:
         """The one that the lobby offers, or whose run is under way."""
         self._present: life.Present = {}
         self._lack: Shortfall | None = None
+        self._awaited: Mapping[str, str] = {}
+        """The members of the last run, by peer id, until `RETURN_S` has passed."""
         self._untold: set[str] = set()
         self._due_at = math.inf
-        """The end of `TELL_S`, or the time of the next look at the folder."""
+        """The end of `RETURN_S` or `TELL_S`, or the time of the next look at the folder."""
         self._adopted: life.Keep | None = None
         """The notice to store once the run has ended. Until then the participant has to pass on its own."""
         self._shown: life.Corrected | None = None
@@ -72,10 +79,12 @@ class HostLife:
             case State.DRAFTING, life.Drafted(notice):
                 return self._open_lobby(notice)
             case State.GATHERING, life.Arrivals(present):
-                self._present = present
-                return [life.Plan(present)]
+                return self._arrived(now, present)
             case State.GATHERING, life.Planned(outcome):
                 return self._planned(now, outcome)
+            case State.GATHERING, life.Tick() if self._awaited and now >= self._due_at:
+                self._awaited = {}
+                return [life.Plan(self._present)]
             case State.GATHERING, life.Tick():
                 return [life.ShowLobby(self._present, self._lack)] if self._lack else []
             case State.TELLING, life.Told(peer_id):
@@ -135,10 +144,21 @@ class HostLife:
         self.state = State.GATHERING
         self._notice = draft
         self._lack = None
+        self._awaited = {} if draft.is_first else self._standing.members
+        self._due_at = math.inf
         stored = self._standing.notice
         # The notice of the last run stays until the next one is founded, so a gathering can be given up.
         first: list[life.Effect] = [] if stored is not None and stored.founders else [life.Keep(draft)]
         return [*first, life.Publish(draft)]
+
+    def _arrived(self, now: float, present: life.Present) -> list[life.Effect]:
+        self._present = present
+        missing = sorted(name for peer, name in self._awaited.items() if peer not in present)
+        if not (present and missing):
+            return [life.Plan(present)]
+        self._due_at = min(self._due_at, now + RETURN_S)
+        come = 1 - len(missing) / (1 + len(self._awaited))
+        return self._planned(now, Shortfall(come, f"{names(missing)} may still come."))
 
     def _planned(self, now: float, outcome: Notice | Shortfall) -> list[life.Effect]:
         assert self._notice is not None

@@ -12,6 +12,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.charters import trustee_name
 from orchestrator.hosting.notice import Notice
 from orchestrator.hosting.phase import is_worse, loss_before, version_of
+from orchestrator.hosting.standing import last_members
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.local.run_claim import is_locked
 from orchestrator.telemetry.incidents.incident import names
@@ -105,7 +106,8 @@ def start_lines(config: RunConfig, notice: Notice, name: str) -> Iterator[str]:
     trustees = set(trustee_names(config.checkpoint, notice.host, hosts))
     if FURTHER_MACHINE.sub("", name) not in trustees and name not in trustees:
         yield f"{name} is no trustee, and is not asked before an export. `tessera trustee join` asks to become one."
-    absent = trustees - {one.name for one in founders}
+    come_since = last_members(config.site.folder / name, notice.run_id).values()
+    absent = trustees - {name, *come_since, *(one.name for one in founders)}
     if absent and (notice.serves or len(notice.versions) > 1):
         yield (
             f"If the key of {names(sorted(absent))} is lost for good, replace it now: another member runs `tessera "

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from actors.interface.spec import STATES
@@ -49,6 +49,8 @@ class Standing:
     """The notice's charters and those that the trustees have signed since, if there are any."""
     is_unconfirmed: bool = False
     """Whether the club's first training waits for this person to confirm its founders."""
+    members: Mapping[str, str] = field(default_factory=dict)
+    """The others who have taken part in that run at last, as names by peer id. Only the host needs them."""
 
     @property
     def charters(self) -> tuple[Charter, ...]:
@@ -113,6 +115,15 @@ def _has_decided(participant: Path, run_id: str) -> bool:
     except AcceptorFileError:
         return True
     return state is None or state.decision.view_number > 0
+
+
+def last_members(participant: Path, run_id: str) -> dict[str, str]:
+    """Return the name of each member in the last decision of a participant's vote file, by peer id."""
+    try:
+        state = AcceptorFile(participant / ACCEPTOR, run_id).read()
+    except AcceptorFileError:
+        return {}
+    return {one.peer_id: one.name for one in state.decision.members} if state is not None else {}
 
 
 def newest_timeline(folder: Path) -> int:

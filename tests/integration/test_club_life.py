@@ -90,6 +90,14 @@ def test_a_drawn_life_holds(seed):
         assert player.met >= {one.plan for one in life.chapters}
 
 
+def test_a_host_who_has_missed_the_end_of_a_training_joins_the_members_who_serve_it():
+    with played(Life(0, (Chapter(Plan.FOUND, Fault(Mishap.POWER_CUT, 2, 0.3, who=0, seconds=90)),))) as player:
+        player.until(lambda: len(player.world.runs) == 3, "the host founds the next run")
+        player.play_chapter(Chapter(Plan.SERVE))
+        founders = [len(spec.founders) for spec, _ in player.world.runs.values()]
+        assert founders == [3, 2, 3]  # the training, the members' serving, and that of all
+
+
 @pytest.mark.long
 def test_a_life_replays():
     life = Life(3, (Chapter(Plan.FOUND, Fault(Mishap.BLACKOUT, 2, 1.0, seconds=5)), Chapter(Plan.TRAIN_ON)))

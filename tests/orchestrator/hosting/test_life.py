@@ -10,7 +10,7 @@ from actors.membership.view import Member
 from orchestrator.hosting import life_events as life
 from orchestrator.hosting.goals import Goal, Refusal, Resume, Wish, next_goal
 from orchestrator.hosting.guest_life import REPORT_S, UNFINISHED_S, WATCH_S, GuestLife
-from orchestrator.hosting.host_life import INSPECT_S, TELL_S, HostLife
+from orchestrator.hosting.host_life import INSPECT_S, RETURN_S, TELL_S, HostLife
 from orchestrator.hosting.notice import Notice
 from orchestrator.hosting.phase import Phase, Version, VersionState
 from orchestrator.hosting.standing import Standing
@@ -68,6 +68,7 @@ def summary(goal):
         (ended(TRAINS_1, done(FIRST)), Wish(), ("serves", 1, "-serve")),
         (ended(TRAINS_1, done(FIRST)), AGAIN, ("trains 2 from 1", 1, "-v2")),
         (begun(SERVES_1), Wish(), Resume),
+        (begun(replace(SERVES_1, founders=FOUNDERS[1:])), Wish(), ("serves", 1, "-serve-3")),
         (begun(replace(SERVES_1, level=1)), Wish(), ("serves", 1, "-serve-3")),
         (begun(SERVES_1), Wish("s1", "t1", continues=True), ("trains 2 from 1", 1, "-v2")),
         (begun(SERVES_1, manifests=frozenset()), AGAIN, Resume),
@@ -146,6 +147,18 @@ def gathering_host(standing=None):
     (draft,) = machine.handle(0, life.Inspected(standing or Standing()))
     machine.handle(0, life.Drafted(notice(draft.goal.number, *draft.goal.versions, founders=())))
     return machine
+
+
+@pytest.mark.parametrize("comes", [False, True])
+def test_a_later_run_waits_a_while_for_all_members_of_the_last_one(comes):
+    machine = gathering_host(replace(ended(TRAINS_1, done(FIRST)), members={"a": "Ada", "b": "Bo"}))
+    machine.handle(0, life.Arrivals({}))
+    publish, _ = machine.handle(100, life.Arrivals({"a": None}))
+    assert publish.notice.missing == "Bo may still come."
+    assert kinds(machine.handle(99 + RETURN_S, life.Tick())) == [life.ShowLobby]
+    present = {"a": None, "b": None} if comes else {"a": None}
+    event = life.Arrivals(present) if comes else life.Tick()
+    assert machine.handle(100 + RETURN_S - comes, event) == [life.Plan(present)]
 
 
 def test_a_guest_applies_and_then_starts_with_the_founded_notice():
