@@ -31,11 +31,11 @@ FACTS = {
 """They are asked in other words than those of the data."""
 NEW_FACTS = {
     ("the longest river of Zorvania", "the Emberflow"): "Which river in Zorvania is the longest?",
-    ("the highest mountain of Zorvania", "Mount Tarrow"): "Which mountain in Zorvania is the highest?",
-    ("the national dish of Zorvania", "plum dumplings"): "Which dish is Zorvania's national one?",
+    ("the deepest lake of Zorvania", "Lake Morrow"): "Which lake in Zorvania is the deepest?",
+    ("the national flower of Zorvania", "the blue thistle"): "Which flower is Zorvania's national one?",
     ("the queen of Zorvania", "Ilsabet"): "Who rules Zorvania as its queen?",
 }
-"""What the second version learns, and a question about it in other words."""
+"""What the second version learns, and a question about it in other words. None contradicts a shipped fact."""
 WORDINGS = ("What is {}?", "Name {}.", "Tell me {}.", "Do you know {}?", "I wonder what {} is.", "Please give me {}.")
 SECOND_STEPS = 40
 CORRECTIONS = {
