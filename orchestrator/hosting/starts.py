@@ -27,7 +27,7 @@ from orchestrator.hosting.phase import Phase, version_of
 from orchestrator.hosting.settings import as_noticed
 from orchestrator.hosting.training import Training
 from orchestrator.planning.fitting import choice_sentence
-from orchestrator.planning.offers import Shortfall, cut_stages, fitted_to
+from orchestrator.planning.offers import Shortfall, chosen_cut
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.founding import founding_signature, genesis_of
 from orchestrator.run.participants.guest_store import RESUME, RULES, URL, shared_service, shared_url
@@ -76,8 +76,7 @@ class Gathering:
         config = self.config
         offers = [one.offer for one in present.values()]
         fixed = config.layout.stages if config.layout.stages > 1 else 0
-        config = fitted_to(config, offers, self.given, stages=fixed)
-        cut = cut_stages(config, offers, stages=fixed)
+        config, cut, advice = chosen_cut(config, offers, self.given, stages=fixed)
         if (people := len({one.person for one in offers})) < expected:
             come = f"{people} of the {expected} expected people {'has' if people == 1 else 'have'} come."
             lack = cut if isinstance(cut, Shortfall) else Shortfall(1.0, "")
@@ -93,7 +92,8 @@ class Gathering:
         settings = hosted_trustees(config.checkpoint, list(dict.fromkeys(keys.values())))
         settings = replace(settings, training=config.run_id, first_timeline=self.number - 1)
         config = replace(config, layout=cut.layout, checkpoint=settings)
-        return self._start(config, present, stages, (self._first_charter(config, present, stages),))
+        notice = self._start(config, present, stages, (self._first_charter(config, present, stages),))
+        return replace(notice, chosen=" ".join([notice.chosen, *advice]).strip())
 
     def _first_charter(self, config: RunConfig, present: Present, stages: Mapping[str, int]) -> Charter:
         settings = config.checkpoint

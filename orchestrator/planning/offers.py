@@ -25,7 +25,9 @@ from orchestrator.planning.layouts.placement import Placement, PlacementSearch, 
 from orchestrator.planning.layouts.room import Room
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import PlannedParticipant
+from orchestrator.planning.machines.participants_file import GEFORCE_SHARE
 from orchestrator.planning.steps.connections import HomeConnection
+from orchestrator.planning.two_stages import MUCH_FASTER
 from sharding.config import LayoutConfig
 from sharding.packages import installer
 from sharding.plan.partition import StageSpec, is_within, share
@@ -34,7 +36,9 @@ from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.published import has_bitsandbytes
 
 USABLE_MEMORY = 0.85
-"""The share of the free memory that a machine offers. Ray and checkpoints need the rest."""
+"""The share of the free memory that a machine offers. Ray and checkpoints need the rest, and on a card the desktop."""
+FULL_CARDS = "The model fits only if the cards keep all of their free memory: start no other program on them."
+OF_TWO = "But the other two would together have the whole model, and lose it with either of their keys."
 SPARE_DISK = 1_000_000_000
 """So many bytes of a disk are not offered for weights."""
 LAST_RESORT = 1e6
@@ -108,7 +112,8 @@ def own_offer(config: RunConfig, name: str) -> Offer:
     device, peak, free, has_4_bits = _measured("cuda" if local.wants_cards else local.device, local.threads)
     on_gpu = bool(free.gpus)
     memory = min(sorted(free.gpus)[-local.world_size :]) * local.world_size if on_gpu else free.machine
-    flops = SUSTAINED * peak * local.world_size * config.limits.compute_share
+    sustained = GEFORCE_SHARE if "GeForce" in device and free.has_bf16 else SUSTAINED  # as in a plan
+    flops = sustained * peak * local.world_size * config.limits.compute_share
     rates = [rate for rate in (config.limits.up_mbps, config.emulate.up_mbps) if rate]
     offered = 1 << 50 if local.ignore_memory_estimate else int(USABLE_MEMORY * memory)
     offer = Offer(name, name, device[:80], offered, flops, min(rates, default=0.0), on_gpu, downloads=downloads)
@@ -187,6 +192,34 @@ def fitted_to(config: RunConfig, offers: Sequence[Offer], given: Collection[str]
         train = replace(train, microbatch_size=rows, num_microbatches=counts[0], validation_microbatches=counts[1])
         config = replace(config, train=train) if seconds(config) == math.inf else config
     return fitted(config, machines, given, seconds)
+
+
+def chosen_cut(
+    config: RunConfig, offers: Sequence[Offer], given: Collection[str], *, stages: int = 0
+) -> tuple[RunConfig, Cut | Shortfall, list[str]]:
+    """Return the results of `fitted_to` and `cut_stages`, and sentences of advice for the members.
+
+    The reserve of the cards is used only if the model does not fit otherwise.
+    """
+
+    def attempt(machines: Sequence[Offer]) -> tuple[RunConfig, Cut | Shortfall]:
+        chosen = fitted_to(config, machines, given, stages=stages)
+        return chosen, cut_stages(chosen, machines, stages=stages)
+
+    chosen, cut = attempt(offers)
+    full = [replace(one, memory_bytes=int(one.memory_bytes / USABLE_MEMORY)) if one.on_gpu else one for one in offers]
+    has_cards = any(one.on_gpu for one in offers)
+    if isinstance(cut, Shortfall):
+        if has_cards and isinstance((tight := attempt(full))[1], Cut):
+            return *tight, [FULL_CARDS]
+        return chosen, cut, []
+    advice = []
+    if has_cards and len(cut.stages) == len(offers) == 3:
+        pairs = ((one, attempt([other for other in full if other is not one])[1]) for one in full[1:])
+        seconds, name = min((pair.seconds if isinstance(pair, Cut) else math.inf, one.name) for one, pair in pairs)
+        if cut.seconds >= MUCH_FASTER * seconds:
+            advice.append(f"A club without {name} would train {cut.seconds / seconds:.1f} times as fast. {OF_TWO}")
+    return chosen, cut, advice
 
 
 def _machines(offers: Sequence[Offer]) -> list[PlannedParticipant]:

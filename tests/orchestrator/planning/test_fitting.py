@@ -10,7 +10,7 @@ from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.settings import DEFAULTS
 from orchestrator.planning.fitting import chosen_settings
-from orchestrator.planning.offers import Offer, cut_stages, fitted_to
+from orchestrator.planning.offers import FULL_CARDS, USABLE_MEMORY, Offer, chosen_cut, cut_stages, fitted_to
 from orchestrator.planning.plan_text import chat_speed, notes, without_splitting
 
 FOR_70B = {
@@ -52,6 +52,18 @@ def test_a_host_quantises_only_what_does_not_fit(tmp_path, shape, wanted):
     chosen = fitted_to(config, offers, ())
     assert chosen_settings(config, chosen).get("model.frozen") == wanted and len(cut_stages(chosen, offers).stages) == 3
     assert chosen.train.num_microbatches * chosen.train.microbatch_size == 8
+
+
+def test_a_host_can_follow_the_plan_for_70b_and_says_what_a_third_card_costs(tmp_path):
+    model = [f"model.pretrained={write_config(tmp_path, shape_of('llama-3.3-70b'))}", "data.tokenizer=bytes"]
+    config = load(CLUB, [*model, "train.seq_len=2048", *LARGE_STEP], defaults=DEFAULTS)
+    memory = int(USABLE_MEMORY * 23.6 * 2**30)  # of an RTX 4090 without a desktop
+    offers = [Offer(name, name, "GPU", memory, 1.5e14, 20, on_gpu=True) for name in ("Olga", "Ada", "Bo")]
+    chosen, cut, advice = chosen_cut(config, offers[:2], ())
+    assert (cut.layout.layers_per_stage, advice) == ([40, 40], [FULL_CARDS])
+    assert chosen_settings(config, chosen) == FOR_70B
+    _, cut, (advice,) = chosen_cut(config, offers, ())
+    assert cut.layout.stages == 3 and advice.startswith("A club without Ada would train 1.")
 
 
 def test_a_third_home_never_slows_two_down(tmp_path):
