@@ -315,7 +315,11 @@ class Player:
         self.until(partial(self._has_copies, first), "the first checkpoint is kept")
         for machine in self._machines:
             machine.back_up()
-        self.until(partial(self._names_one_after, first), "a decision names the second checkpoint", 0.25)
+
+        def is_due() -> bool:
+            return self._names_one_after(first) or self._checkpoints(number) == 3
+
+        self.until(is_due, "a decision names the second checkpoint", 0.25)
         if self._checkpoints(number) == 3:  # no club survives the loss of both copies of its last checkpoint
             return
         if self.mishaps.strike_keepers(fault, self._saved(number)[-1], fault.who % self.life.stages):
