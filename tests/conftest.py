@@ -12,6 +12,7 @@ import pytest
 from hypothesis import settings
 
 from orchestrator.run.local.local_cluster import use_loopback, use_token
+from tests.durations import Recorder, file_of, recorded
 from tests.effort import VARIABLE, by_effort, is_selected
 
 pytest_plugins = ["tests.checkpoint.support.store_urls", "tests.checkpoint.support.seaweed"]
@@ -39,7 +40,7 @@ def pytest_ignore_collect(collection_path: Path) -> bool | None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out the tests of other tiers. Files marked `early` come first."""
+    """Leave out the tests of other tiers. The files that have taken longest come first."""
     effort = os.environ.get(VARIABLE, "usual")
     markers = {item: {mark.name for mark in item.iter_markers()} for item in items}
     for path in {item.path for item in items if is_selected("rest", markers[item])}:
@@ -47,7 +48,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             raise pytest.UsageError(f"No tier would run some tests of {path}. Write their markers in that file.")
     config.hook.pytest_deselected(items=[one for one in items if not is_selected(effort, markers[one])])
     items[:] = [one for one in items if is_selected(effort, markers[one])]
-    items.sort(key=lambda item: "early" not in markers[item])
+    seconds = recorded(effort)
+    items.sort(key=lambda item: -seconds.get(file_of(item.nodeid), 0))
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if os.environ.get("TESSERA_RECORD") and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(Recorder(os.environ.get(VARIABLE, "usual")))
 
 
 @pytest.hookimpl(wrapper=True)

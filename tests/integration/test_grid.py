@@ -16,7 +16,7 @@ from orchestrator.simulation.trace import Trace
 from tests.effort import by_effort
 from tests.integration.helpers import assert_trained, spec, voters
 
-pytestmark = [pytest.mark.slow, pytest.mark.early]
+pytestmark = pytest.mark.slow
 
 AT, STEPS = 1, 6
 COMPUTE_S = 3.0

@@ -23,8 +23,6 @@ from orchestrator.simulation.trace import Trace, Violation
 from tests.actors.steps.worlds.repairs import out_of_range
 from tests.effort import by_effort
 
-pytestmark = pytest.mark.early
-
 SEEDS = by_effort(quick=2, usual=3, long=500)
 REPAIRS = {"reset": (0.1, 0.25), "rerouted": (0.7, 1.6), "excluded": (0.25, 0.7), "damaged": (0.0, 0.0)}
 """How often each happens in a world; measured over 500 seeds."""

@@ -21,8 +21,6 @@ from tests.checkpoint.faults.faulty import Fault, FaultyFileSystem, Stopped
 from tests.checkpoint.support.small_checkpoint import IMPATIENT, assert_newest_is_whole, save
 from tests.effort import by_effort
 
-pytestmark = pytest.mark.early
-
 POLICY = RetentionPolicy(keep_last=1, grace_s=0.0)
 FIRST, SECOND, THIRD = CheckpointId(0, 10), CheckpointId(0, 20), CheckpointId(1, 15)
 

@@ -14,7 +14,7 @@ import torch
 from tests.sharding.support.ranks import ROOT
 from tests.sharding.support.tensor_parallel_worker import LAYOUTS, TWENTY_STEPS, UPDATED, Layout
 
-pytestmark = [pytest.mark.early, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 CASES = [
     pytest.param(layout, number, id=f"{layout.name}, ZeRO {zero}, {dtype}, {optimizer}")
     for layout in LAYOUTS

@@ -14,7 +14,7 @@ from tests.sharding.support.moves import ONE, donate, read, write
 from tests.sharding.support.ranks import run_ranks
 from tests.sharding.support.two_ranks_worker import CROSSED, MOVED
 
-pytestmark = [pytest.mark.early, pytest.mark.usefixtures("one_rank"), pytest.mark.slow]
+pytestmark = [pytest.mark.usefixtures("one_rank"), pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

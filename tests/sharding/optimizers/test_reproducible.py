@@ -17,8 +17,6 @@ from sharding.optimizers.builder import build_optimizer
 from tests.effort import by_effort
 from tests.sharding.support.updates import CONFIGS, digest, digests, gradients, parameters
 
-pytestmark = pytest.mark.early
-
 TORCH = {
     "adamw": lambda groups, c: torch.optim.AdamW(groups, lr=c.lr, betas=(c.beta1, c.beta2), eps=c.eps),
     "sgd": lambda groups, c: torch.optim.SGD(groups, lr=c.lr, momentum=c.momentum),

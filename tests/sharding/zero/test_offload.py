@@ -14,7 +14,7 @@ from tests.sharding.support.engines import state_bytes
 from tests.sharding.support.moves import ONE, Place, twenty_steps
 from tests.sharding.support.pipeline import STEPS, Pipeline, optimizer, reference
 
-pytestmark = [pytest.mark.usefixtures("one_rank"), pytest.mark.early]
+pytestmark = pytest.mark.usefixtures("one_rank")
 SOME = [(1, "adamw", "disk"), (2, "sgd", "cpu"), (3, "adamw", "cpu")]
 OTHERS = [(1, "adamw", "cpu"), (2, "sgd", "disk"), (3, "adamw", "disk"), (3, "sgd", "cpu"), (3, "sgd", "disk")]
 """They follow from `SOME`, as long as all places give the same bits."""

@@ -27,8 +27,6 @@ from orchestrator.simulation.trace import Trace, Violation
 from orchestrator.simulation.world import Condition, Node
 from tests.effort import by_effort
 
-pytestmark = pytest.mark.early
-
 WORKERS = MemberReports.workers
 SEEDS = by_effort(quick=8, usual=8, long=400)
 

@@ -32,8 +32,6 @@ from tests.actors.steps.worlds.repairs import out_of_range
 from tests.actors.steps.worlds.stories import OnlyTheLeaderKnows, Story, Stray
 from tests.effort import by_effort, some_seeds
 
-pytestmark = pytest.mark.early
-
 SEEDS = by_effort(quick=36, usual=36, long=3000)
 LAYOUTS = [[1], [3], [1, 1], [2, 1, 2], [2, 2, 2, 2], [1, 3, 1]]
 
