@@ -9,11 +9,12 @@ from rich.console import Console
 
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.charters import change_lines
+from orchestrator.hosting.consents import open_questions
 from orchestrator.hosting.governance import Governance, Question, ask
 from orchestrator.hosting.member import printable
 from orchestrator.hosting.membership import Membership, club_named
 from orchestrator.run.local.join_lock import running_join
-from orchestrator.trustee.command import has_export_request, trustee_command
+from orchestrator.trustee.command import trustee_command
 
 
 def club_rules_command(options: argparse.Namespace, console: Console) -> int:
@@ -24,15 +25,13 @@ def club_rules_command(options: argparse.Namespace, console: Console) -> int:
 
     if options.action in ("join", "remove", "rule"):
         return _propose(options, say)
-    if options.action != "approve" or options.key:
+    if options.action != "approve" or options.key or options.allow_unproven:
         return trustee_command(options, console)
     code = options.request.strip().lower()
     questions = _questions(options, code)
     if not questions:
         return trustee_command(options, console)
     agreed = [ask(question, console, is_confirmed=bool(code)) for question in questions]
-    if not code and has_export_request():
-        agreed.append(trustee_command(options, console) == 0)
     return 0 if any(agreed) else 1
 
 
@@ -41,8 +40,7 @@ def _questions(options: argparse.Namespace, code: str) -> list[Question]:
         if not (options.name and code and options.stage is not None):
             raise ConfigError("To admit somebody in advance, give her --name, her --stage, and her code as --request.")
         return [Governance(club_named(options.club)).in_advance(options.name, code, options.stage)]
-    clubs = [one for one in Membership.all(options.club) if one.notice.charters]
-    found = [question for club in clubs for question in Governance(club).questions() if code in ("", question.code)]
+    found = [one for club in Membership.all(options.club) for one in open_questions(club) if code in ("", one.code)]
     if code and len(found) > 1:
         raise ConfigError(f"Several requests have the code {code}. Choose one with --club, or with --name and --stage.")
     return found

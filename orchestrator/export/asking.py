@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -26,7 +27,7 @@ from orchestrator.trustee.consent import (
     pending_requests,
     read_approval,
 )
-from orchestrator.trustee.key_folder import KeyFolder, TrusteeError, local_keys
+from orchestrator.trustee.key_folder import OWNER, KeyFolder, TrusteeError, local_keys
 from orchestrator.trustee.members import kept_here
 from orchestrator.trustee.service import LOCAL_POLL_S, REMOTE_POLL_S
 
@@ -54,6 +55,8 @@ class Consent:
     """The store, if members keep it."""
     _is_connected: bool = False
     """Whether a participant of this machine copies its files."""
+    founder: str = OWNER
+    """The name of a club's first host, whose key is called `owner`."""
 
     def commit(self, place: str) -> int | None:
         """Return the commit that the approvals are for, as the run may have gone on. Raises ValueError, OSError."""
@@ -83,21 +86,25 @@ class Consent:
             pending.take(path)
         pending.answers.collect(store)
         if self.request or not (pending.answers.is_complete or self.approvals):
+            is_by_name = self._kept is not None and not self.request  # a club shows its trustees who asks
+            own_key = "" if is_by_name else f", and that your key is {pending.recipient.fingerprint}"
             self.say(
-                f"Checkpoint {manifest.id.folder} is sealed and needs {terms.needed}. Tell them the code of "
-                f"your request, {pending.request.code}, and that your key is {pending.recipient.fingerprint}."
+                f"Checkpoint {manifest.id.folder} is sealed and needs {self._named(terms.needed)}. Tell them the code "
+                f"of your request, {pending.request.code}{own_key}."
             )
-            if self._kept is not None and terms.owner in terms.trustees:
-                self.say("The trustee called owner is the host who has founded the club.")
             self._ask(pending, store)
         if not pending.answers.is_complete:
             raise SealedError(
-                f"Nothing was exported: {pending.answers}. The request stays open: repeat the command with --commit "
-                f"{manifest.id.commit}{' and all approvals' if self.approvals else ''}. --withdraw takes it back."
+                f"Nothing was exported: {self._named(pending.answers)}. The request stays open: repeat the command "
+                f"with --commit {manifest.id.commit}{' and all approvals' if self.approvals else ''}. --withdraw takes "
+                "it back."
             )
         if self._kept is not None:
             self._await_files(store, manifest)
         return pending.answers.keys()
+
+    def _named(self, about_trustees: object) -> str:
+        return re.sub(rf"(?<![\w-]){OWNER}(?![\w-])", self.founder, str(about_trustees))
 
     def _wish_for(self, store: Store, manifest: Manifest) -> KeyFolder | None:
         """Let the other members' files come while the trustees decide. Return this person's key in that training."""
@@ -143,14 +150,15 @@ class Consent:
         except StoreError as error:
             raise TrusteeError(f"The store takes no request: {error} Ask by files, with --request FILE.") from None
         command = "tessera trustee approve" + " KEY STORE" * (self._kept is None)
-        self.say(f"{pending.answers}. A trustee consents with `{command}`. Waiting up to {self.wait_s:g} s ...")
+        said = self._named(pending.answers)
+        self.say(f"{said}. A trustee consents with `{command}`. Waiting up to {self.wait_s:g} s ...")
         deadline = time.monotonic() + self.wait_s
-        said = str(pending.answers)
         while not pending.answers.is_complete and time.monotonic() < deadline:
             time.sleep(LOCAL_POLL_S if store.is_local else REMOTE_POLL_S)
             pending.answers.collect(store)
-            if str(pending.answers) != said:
-                self.say(f"{(said := str(pending.answers))}.")
+            if (now := self._named(pending.answers)) != said:
+                said = now
+                self.say(f"{said}.")
 
     def finish(self, form: str = "") -> None:
         """The model is exported. If it has an adapter, `form` says whether as `model` or as `adapter`."""

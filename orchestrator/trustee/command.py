@@ -53,11 +53,6 @@ def trustee_command(options: argparse.Namespace, console: Console) -> int:
     return min(_approve(key, url, options, say, console) for key, url in asked or kept[:1])
 
 
-def has_export_request() -> bool:
-    """Whether an export waits for this person in one of her clubs. Raises ValueError, OSError."""
-    return any(_has_request(Store.open(url), key.key.public, "") for key, url in kept_here())
-
-
 def _has_request(store: Store, trustee: PublicKey, code: str) -> bool:
     return any(code in ("", one.request.code) for one in open_requests(store, trustee, lambda line: None))
 

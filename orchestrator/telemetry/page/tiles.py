@@ -127,6 +127,8 @@ def _own_work(report: Mapping[str, Any]) -> Markup | None:
     own = sum(counted.get(name, 0) for name in names)
     everyone = sum(counted.values())
     more = f"{share(own / everyone)} of the work in these steps" if everyone else ""
+    if report["config"]["mesh"].get("hosted"):  # a member has one percentage, which also weighs stages and answers
+        more = "your page shows your credit"
     return _tile("Computed here", count(own), "microbatches", more)
 
 

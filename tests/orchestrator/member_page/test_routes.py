@@ -9,6 +9,7 @@ import pytest
 
 from checkpoint.sealing import mailbox
 from checkpoint.storage.store import Store
+from orchestrator.cli.main import main
 from orchestrator.config.run_config import RunConfig
 from orchestrator.gateway.errors import ApiError
 from orchestrator.gateway.keys import KeyFile
@@ -167,12 +168,14 @@ def test_a_request_is_approved_by_its_code_and_a_withdrawn_one_is_gone(page, cap
     homes = page.homes
     homes.at("Olga")
     code = homes.run(capsys, "trustee", "rule", "trustees").partition("Its code is ")[2].partition(".")[0]
-    homes.run(capsys, "export", "club", "out", "--request", "export.request")
+    said = homes.run(capsys, "export", "club", "out", "--request", "export.request")
+    assert "of the trustees Olga, " in said and "owner" not in said
     mailbox.post(Store.open(Membership.find("club").url), mailbox.REQUESTS, [("", pending_requests()[0].to_bytes())])
     copy_kept_files(homes)
     homes.at("Ada")
     rule, export = page.call("/api/club")[1]["questions"]
     assert rule["code"] == code and export["lines"][0].startswith("Olga asks for the whole model, as of version 1.")
+    assert main(["trustee", "approve"]) == 1 and export["lines"][0] in capsys.readouterr().out  # nobody can answer here
 
     homes.at("Olga")
     assert export["code"] in homes.run(capsys, "export", "club", "--withdraw") and not pending_requests()

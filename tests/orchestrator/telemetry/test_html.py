@@ -145,6 +145,8 @@ def test_the_page_of_a_home_shows_its_share_of_the_work() -> None:
     for step in report["steps"]:
         step["counted"] = {"ann": [0], "bob": [1], "cat": [0, 1]}
     assert re.search(r"Computed here2microbatches25\S*\s?% of the work", read(render_page(report)).text)
+    report["config"]["mesh"]["hosted"] = True
+    assert "of the work in these steps" not in read(render_page(report)).text
 
 
 def test_the_page_draws_the_newest_timelines_on_one_time_axis_also_from_a_journal() -> None:
