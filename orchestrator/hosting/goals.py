@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from actors.transport.wire.levels import NEWEST_LEVEL
+from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.charter import Charter
 from orchestrator.hosting.notice import Notice
 from orchestrator.hosting.phase import Phase, Version, VersionState, is_worse, version_of
@@ -159,8 +160,11 @@ def _later_goal(
     if takes_over:
         answering = newest.number
     answering = wish.serves or answering
-    number = notice.number + 1 + (notice.fallback is not None)  # the members may have used the next one meanwhile
-    goal = Goal(number, versions, answering, notice.first_timeline + 1, charters=standing.charters)
+    # The members may have begun to serve meanwhile, with the next number and the next timeline.
+    ahead = 1 if notice.fallback is None else 2
+    saved = (id.timeline for id in map(CheckpointId.parse, standing.manifests) if id is not None)
+    timeline = max([notice.first_timeline, *saved]) + ahead
+    goal = Goal(notice.number + ahead, versions, answering, timeline, charters=standing.charters)
     is_done = (has_just_ended and wish.is_restarted) or _has_trained(newest, wish)
     if wish.continues and not is_done:
         version = _new_version(newest.number + 1, wish.start or answering, wish)

@@ -208,7 +208,7 @@ class Application:
     """The public key with which its person would be a trustee."""
     offer: Offer
     timeline: int = 0
-    """The highest one of which it has a checkpoint. The next run begins above it."""
+    """The highest one of its checkpoints and of its last run. The next run begins above it."""
 
     def to_bytes(self) -> bytes:
         """Return the application as it is sent."""

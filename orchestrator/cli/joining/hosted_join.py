@@ -286,7 +286,10 @@ class HostedJoin:
         if not is_cut and (speed := measure_speed(self._greeter, [answer.address])):
             offer = replace(offer, up_mbps=min(speed.up_mbps, offer.up_mbps or speed.up_mbps))
         credential = RunCrypto(self._greeter.identity, self.ticket.run_id).credential
-        return Application(credential.hex(), str(member_key(name).key.public), offer, newest_timeline(self._folder))
+        timeline = newest_timeline(self._folder)
+        if (stored := self._inspect().notice) is not None and stored.founders:  # its votes must not pass for new ones
+            timeline = max(timeline, stored.first_timeline)
+        return Application(credential.hex(), str(member_key(name).key.public), offer, timeline)
 
     def config(self, notice: Notice, decision: str = "") -> RunConfig:
         """Return the config of this machine's site, with what a notice decides. Raises ConfigError, OSError."""

@@ -7,11 +7,12 @@ from dataclasses import replace
 import pytest
 
 from actors.membership.view import Member
+from checkpoint.format.names import CheckpointId
 from orchestrator.hosting import life_events as life
 from orchestrator.hosting.goals import Goal, Refusal, Resume, Wish, next_goal
 from orchestrator.hosting.guest_life import REPORT_S, UNFINISHED_S, WATCH_S, GuestLife
 from orchestrator.hosting.host_life import INSPECT_S, RETURN_S, TELL_S, HostLife
-from orchestrator.hosting.notice import Notice
+from orchestrator.hosting.notice import Fallback, Notice
 from orchestrator.hosting.phase import Phase, Version, VersionState
 from orchestrator.hosting.standing import Standing
 from orchestrator.planning.offers import Shortfall
@@ -104,6 +105,13 @@ def test_what_a_host_does_next(standing, wish, expected):
         draft = notice(goal.number, *goal.versions, founders=())
         assert draft.continues(standing.notice, has_decided=standing.has_decided)
         assert goal.number > standing.notice.number
+
+
+def test_a_host_skips_the_number_and_the_timeline_with_which_the_members_may_serve():
+    standing = ended(replace(TRAINS_1, fallback=Fallback({}, {})), done(FIRST))
+    after_rollback = CheckpointId(TRAINS_1.first_timeline + 1, 6)
+    goal = next_goal(replace(standing, manifests=frozenset({"c1", after_rollback.folder})), Wish())
+    assert (goal.number, goal.first_timeline) == (3, after_rollback.timeline + 2)
 
 
 def test_changed_data_wait_for_the_next_version():
