@@ -312,7 +312,7 @@ class Player:
     def _strike_keepers(self, fault: Fault, number: int) -> None:
         """Back up when the first checkpoint is kept, and strike when the second one is."""
         first = self._saved(number)[0]
-        self.until(partial(self._has_copies, first), "the first checkpoint is kept")
+        self.until(lambda: self._has_copies(first) or self._checkpoints(number) == 3, "the first checkpoint is kept")
         for machine in self._machines:
             machine.back_up()
 

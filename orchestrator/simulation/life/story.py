@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 
@@ -128,6 +128,8 @@ LOCAL_STEPS = ("averaging.interval=2", "averaging.growth=1.0")
 CHECKS = ("consensus.check_share=0.3",)
 NO_SNAPSHOTS = ("train.local_snapshot_interval=0",)
 ONE_CHECKPOINT = ("checkpoint.keep_last=1",)
+ABSENCES = (Mishap.POWER_CUT, Mishap.SHUTDOWN, Mishap.SLEEP, Mishap.PARTITION)
+LONG_S = 120.0
 
 
 def life_of(seed: int) -> Life:
@@ -138,7 +140,13 @@ def life_of(seed: int) -> Life:
     mishaps = {one.fault.mishap for one in chapters if one.fault is not None}
     if Mishap.TWO_RESTORED in mishaps and Mishap.LAST_COPY not in mishaps:  # the latter needs an older checkpoint
         settings += ONE_CHECKPOINT
-    return Life(seed, chapters, stages=rng.choice([2, 2, 3]), settings=settings)
+    life = Life(seed, chapters, stages=rng.choice([2, 2, 3]), settings=settings)
+    if rng.random() < 0.25:  # one absence is so long that the others give up waiting
+        away = rng.randrange(len(chapters))
+        fault = Fault(rng.choice(ABSENCES), rng.randrange(STEPS[chapters[away].plan]), 2 * rng.random(), seconds=LONG_S)
+        fault = replace(fault, who=rng.choice([0, rng.randrange(60)]))
+        life = replace(life, chapters=(*chapters[:away], replace(chapters[away], fault=fault), *chapters[away + 1 :]))
+    return replace(life, founders=4) if life.stages == 2 and rng.random() < 0.25 else life
 
 
 def _fault(rng: random.Random, plan: Plan) -> Fault:
