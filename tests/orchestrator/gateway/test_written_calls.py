@@ -117,6 +117,7 @@ def qwen(**values):
         ({"additionalProperties": {"type": "string"}}, "true", "true"),
         ({"patternProperties": {"^v": {"type": "string"}}}, "7", "7"),
         ({"properties": {"v": {"anyOf": [{"enum": ["auto"]}, {"type": "integer"}]}}}, "7", 7),
+        ({"properties": {"v": {"oneOf": [{"type": "string"}, {"type": "null"}]}}}, "12345", "12345"),
         ({"properties": {"v": {"allOf": [{"type": ["string", "integer"]}, {"type": "integer"}]}}}, "7", 7),
         ({"properties": {"v": {"type": ["string", "null"]}}}, "None", None),
         ({"properties": {"v": {"type": "string"}}}, "null", "null"),

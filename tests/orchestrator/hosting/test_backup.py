@@ -66,6 +66,7 @@ def test_a_host_who_has_started_anew_before_her_restore_gets_her_club_and_her_ke
     shutil.rmtree(state_folder())
     Training("club", "Olga").identity()
     new = KeyFolder.load_or_create(OWNER).key.public
+    assert "has a key that this machine lacks" in finished.run(capsys, "backup", file, code=2)  # under the same name
 
     finished.run(capsys, "restore", file)
     assert Membership.find("club").notice == known and KeyFolder.load(OWNER).key.public == new

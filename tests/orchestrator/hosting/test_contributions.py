@@ -12,7 +12,7 @@ from checkpoint.storage.bundles import TEXTS
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.samples.source import FirstSample, OpenTokens, tokens_opener
 from orchestrator.hosting import file_check
-from orchestrator.hosting.contributions import FOLDER, Contributions, State
+from orchestrator.hosting.contributions import FOLDER, Contributions, State, accepted_files
 from orchestrator.hosting.membership import Membership
 from tests.orchestrator.hosting.homes import Machines, copy_kept_files, write_chats
 from tests.releases.clubs import site_folder
@@ -55,6 +55,10 @@ def test_the_next_version_learns_a_file_that_the_host_has_seen_and_accepted(fini
     assert [(one.person, one.name) for one in notice.versions[-1].sources][1:] == [("Ada", "garden.jsonl")]
     finished.at("Bo")
     assert re.search(r"Version 2 has the data of (Olga|Ada) \(\d+%\), (Olga|Ada)", finished.run(capsys, "versions"))
+
+    finished.at("Olga")
+    finished.run(capsys, "contribute", "--decline", code)
+    assert not accepted_files(Membership.find("club"))  # although the newest version learns it
 
 
 @pytest.mark.parametrize(("who", "option"), [("Olga", "--decline"), ("Ada", "--withdraw")])

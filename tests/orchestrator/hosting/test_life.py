@@ -8,6 +8,7 @@ import pytest
 
 from actors.membership.view import Member
 from checkpoint.format.names import CheckpointId
+from checkpoint.sealing.charter import Charter
 from orchestrator.hosting import life_events as life
 from orchestrator.hosting.goals import Goal, Refusal, Resume, Wish, next_goal
 from orchestrator.hosting.guest_life import REPORT_S, UNFINISHED_S, WATCH_S, GuestLife
@@ -271,6 +272,16 @@ def test_a_host_who_lacks_a_manifest_trains_on_as_soon_as_she_has_it():
     assert machine.handle(INSPECT_S, life.Tick()) == [life.Inspect()]
     assert machine.handle(INSPECT_S, life.Inspected(begun(SERVES_1))) == [life.StopRun()]
     assert machine.handle(9, life.RunEnded("stopped")) == [life.End(restarts=True)]
+
+
+@pytest.mark.parametrize(
+    ("stored", "authority", "stops"), [(TRAINS_1, "hers", False), (TRAINS_1, "new", True), (SERVES_1, "hers", True)]
+)
+def test_a_new_charter_waits_for_the_end_of_a_training_unless_it_names_another_host(stored, authority, stops):
+    first = Charter("club", (), 1, "", "Olga", "hers")
+    standing = begun(replace(stored, charters=(first,)))
+    amended = replace(standing, amended=(first, replace(first, authority=authority, number=1)))
+    assert running_host(standing).handle(0, life.Inspected(amended)) == [life.StopRun()] * stops
 
 
 def test_damage_while_serving_starts_the_club_again_and_ctrl_c_does_not():
