@@ -30,7 +30,7 @@ def rule_of(request: Request) -> SamplingRule:
 
 
 def needs_extensions(request: Request) -> bool:
-    """Whether a member of the previous level would answer it wrongly."""
+    """Whether a member below `EXTENDED_LEVEL` would answer it wrongly."""
     is_special = request.min_p or request.grammar or request.score_from or request.is_base
     return bool(is_special or request.repetition_window or rule_of(request).changes_logits)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 FIRST_LEVEL = 10
 """The level of every decision and file that names none. It never changes."""
 NEWEST_LEVEL = 11
+"""It is released, with version 0.5.0. So the next change that members must agree on has to raise it."""
 
 
 def speaks(newest: int, level: int) -> bool:

@@ -18,6 +18,7 @@ from actors.serving.protocol import ServingProtocol
 from actors.serving.requests import RouteEnded
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.core import effects, events
+from actors.transport.wire.levels import NEWEST_LEVEL
 from sharding.generation.batch import BLOCK, NO_TOKEN, BatchResult, Score, blocks_for
 
 REGISTRY, VOCAB, BATCH_S, NOTICE_S = build_registry(), 1000, 0.02, 0.2
@@ -78,7 +79,7 @@ class Node:
 class World:
     """Participants are named `s1r0`. `delays`: of all that a participant sends or gets."""
 
-    def __init__(self, layout, *, delays=None, device="", level=11, row_s=0.0, draft_s=0.002, **settings):
+    def __init__(self, layout, *, delays=None, device="", level=NEWEST_LEVEL, row_s=0.0, draft_s=0.002, **settings):
         self.row_s, self.draft_s, self.acceptance, self._rng = row_s, draft_s, 0.8, random.Random(0)
         values = {"max_context": 2000, "cache_bytes": 10_000, "max_requests": 16} | settings
         self.setup = ServingSetup(len(layout), VOCAB, bytes_per_token=(1,) * len(layout), **values)
