@@ -1,1 +1,13 @@
-"""Generation through the stages: a pure protocol beside the step protocol. See docs/serving.md."""
+"""Generation through the stages: a pure protocol beside the step protocol. See docs/serving.md.
+
+An answer has a *route*, with one replica of each stage. Each of those is a *hop*. Its *entry* is the participant that
+the API server has asked. A token goes from the first hop to the last one, which chooses the next token and sends it to
+the first hop and to the entry. Read in this order:
+
+    protocol.py    `handle(now, event) -> effects`, which passes each event on
+    entry.py       chooses and opens a route, and replaces it after a failure
+    replica.py     a hop: caches, batches, and what it sends on
+    messages.py    what they tell each other
+
+The shards compute each batch in `sharding/generation/`.
+"""

@@ -38,16 +38,17 @@ class ServingProtocol:
         setup: what the protocol needs of the run config.
         me: peer id of this participant.
         round_trip: returns the measured seconds to a peer and back.
-        first_number: of its routes; above those of all earlier processes of this participant.
-        device: the same for participants that share their processors; empty if it shares none.
+        first_number: the number of the first route that it opens, above those of its earlier processes.
+        device: an id that participants on the same CPU or GPU share; empty if it shares none.
     """
 
     def __init__(
         self, setup: ServingSetup, me: str, round_trip: Callable[[str], float], first_number: int = 0, device: str = ""
     ) -> None:
         self.context = ServingContext(setup, me, device or me, round_trip, reachable={me})
-        self.entry, self.replica = Entry(self.context, first_number), Replica(self.context)
-        self._named: set[tuple[str, type]] = set()
+        self.entry = Entry(self.context, first_number)
+        self.replica = Replica(self.context)
+        self._reported: set[tuple[str, type]] = set()
         """Peers that were reported because of a message of this class."""
 
     def handle(self, now: float, event: Event) -> list[Effect]:
@@ -56,7 +57,7 @@ class ServingProtocol:
         context.now = now
         self._dispatch(event)
         while True:
-            while context.inbox:
+            while context.inbox:  # its messages to itself
                 self._receive(context.me, *context.inbox.popleft())
             self.replica.work()
             if not context.inbox:
@@ -102,8 +103,8 @@ class ServingProtocol:
             context.ignored["from a participant that is no member"] += 1
         elif wrong := self._handle(peer, message, tensors):
             context.ignored["a message that its sender may not send"] += 1
-            if (peer, type(message)) not in self._named:
-                self._named.add((peer, type(message)))
+            if (peer, type(message)) not in self._reported:
+                self._reported.add((peer, type(message)))
                 context.out.append(Notify(ClaimRefused(context.name(peer), type(message).__name__, wrong)))
 
     def _handle(self, peer: str, message: object, tensors: Tensors) -> str:
@@ -157,7 +158,8 @@ class ServingProtocol:
         return ""
 
     def _activations(self, peer: str, message: Activations, tensors: Tensors) -> str:
-        (ids_R, x_RW), row = tensors, 0
+        ids_R, x_RW = tensors  # R rows of all pieces, W the width of an encoded activation
+        row = 0
         for piece in message.pieces:
             rows = slice(row, row + piece.tokens)
             row = row + piece.tokens
@@ -173,15 +175,15 @@ class ServingProtocol:
         """This participant may be a route's first hop, or its entry, or both."""
         context = self.context
         for chosen in message.chosen:
-            hosted = self.replica.routes.get((chosen.entry, chosen.number))
-            asked = self.entry.route_of(chosen.number) if chosen.entry == context.me else None
-            if (opened := hosted.opened if hosted is not None else asked) is None:
+            as_hop = self.replica.routes.get((chosen.entry, chosen.number))
+            as_entry = self.entry.route_of(chosen.number) if chosen.entry == context.me else None
+            if (opened := as_hop.opened if as_hop is not None else as_entry) is None:
                 context.ignored[CLOSED] += 1
                 continue
             if wrong := rules.wrong_token(opened, peer, chosen, context.setup):
                 return wrong
-            if hosted is not None and hosted.stage == 0:
-                self.replica.chosen(hosted, chosen)
-            if asked is not None:
+            if as_hop is not None and as_hop.stage == 0:
+                self.replica.chosen(as_hop, chosen)
+            if as_entry is not None:
                 self.entry.chosen(chosen)
         return ""

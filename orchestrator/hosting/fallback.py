@@ -2,7 +2,8 @@
 
 Only the host can found a run. So with each training she signs, in advance, the settings that will serve its model, and
 each list of its other founders that covers all stages. The members take the list of those who have written the last
-checkpoint. Each of them works that out by herself, and all get the same notice.
+checkpoint, or that of all guests if the host has not signed it. Each of them works that out by herself, and all get the
+same notice.
 """
 
 from __future__ import annotations
@@ -33,10 +34,16 @@ MAX_CHOICE = 7
 
 
 def serving_after(config: RunConfig) -> RunConfig:
-    """Return the config that serves the model of a resolved training, apart from the choice of its checkpoint."""
+    """Return the config that serves the model of a training, apart from the choice of its checkpoint.
+
+    Args:
+        config: of the training, with all automatic values filled in.
+    """
+    # If the codec has replaced some channels during the training, it has to do so for the answers, too.
     kept = kept_channels(ParticipantSections(**ParticipantSections.taken_from(config)))
     channels = [kept.get(layer, 0) for layer in range(max(kept, default=-1) + 1)]
     serve = replace(with_codec(config.serve, config.codec), only=True, while_training=False, published="", versions=[])
+    # Serving reads the training's store, but it writes no checkpoint and has no position in any data.
     store = replace(config.checkpoint, url="", resume=config.checkpoint.url, first_sample=0, held_out="")
     return RunConfig(
         run_id=config.run_id,
@@ -84,5 +91,5 @@ def ending_of(notice: Notice, runs: StoredRuns) -> Ending | None:
     if chosen is None:
         return None
     answering = version_of(notice.versions, notice.answering)
-    waits = answering is not None and is_worse(version, answering)
-    return Ending(version.checkpoint, version.manifest, last.id.timeline + 1, chosen, waits)
+    is_held_back = answering is not None and is_worse(version, answering)
+    return Ending(version.checkpoint, version.manifest, last.id.timeline + 1, founders=chosen, is_worse=is_held_back)

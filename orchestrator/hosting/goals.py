@@ -17,11 +17,11 @@ class Wish:
     """What the host's command asks for. People repeat it every day, so asking twice must do nothing twice."""
 
     settings: str = ""
-    """See `Version`."""
+    """The hash of the command's settings."""
     text: str = ""
-    """See `Version`. It is empty if the data cannot be read."""
+    """The hash of its data. It is empty if they cannot be read."""
     data: str = ""
-    """See `Version`."""
+    """The names of their sources."""
     continues: bool = False
     """`--continue`: train the next version, unless the newest one has these settings and data."""
     start: int = 0
@@ -45,9 +45,11 @@ class Goal:
     versions: tuple[Version, ...]
     """As in its notice. If the last one is in training, the run trains it."""
     answering: int = 0
+    """The number of the version that answers requests, or 0 for none."""
     first_timeline: int = 0
-    """The lowest one that it may have."""
+    """The lowest one that it may have. A timeline is part of a checkpoint's name, so no two runs may share one."""
     report: str = ""
+    """Follows the run id in the name of its report, such as `-v2-serve`."""
     note: str = ""
     """A sentence for the host's person."""
     charters: tuple[Charter, ...] = ()
@@ -77,7 +79,11 @@ class Refusal:
 
 
 def next_goal(standing: Standing, wish: Wish) -> Goal | Resume | Refusal:
-    """Return what the host does at the start of her command."""
+    """Return what the host does at the start of her command.
+
+    A training that the host may have voted in (`has_begun`) goes on, unless the command asks for another. If it has
+    also made a decision (`has_decided`), only `--abandon` gives it up.
+    """
     notice = standing.notice
     versions = standing.versions
     training = versions[-1] if versions and versions[-1].state is VersionState.TRAINING else None
@@ -89,7 +95,7 @@ def next_goal(standing: Standing, wish: Wish) -> Goal | Resume | Refusal:
         if refusal := _why_not_abandoned(training, wish, has_decided=standing.has_decided):
             return refusal
         versions = (*versions[:-1], replace(training, state=VersionState.ABANDONED))
-    elif training is not None:  # its first decision needs the host, so nothing is lost
+    elif training is not None:  # it cannot have made a step without the host, so it can be dropped
         versions = versions[:-1]
     if notice is None or not versions:
         return _first_goal(notice, wish)
@@ -180,7 +186,7 @@ def _later_goal(
     is_same = notice.phase is Phase.SERVING and (notice.answering, notice.versions) == (answering, versions)
     is_same &= len(notice.charters) == len(standing.charters) and notice.relays == wish.relays
     is_same &= any(one.name == notice.host for one in notice.founders)  # else she could only join it, as a guest does
-    # Serving has no state. A new run begins at the newest level, where an old one would stay at its own.
+    # A serving run at an old level of the protocol is replaced, since nothing is lost by that.
     if is_same and standing.has_begun and notice.level >= NEWEST_LEVEL:
         return Resume(note)
     report = f"{f'-v{answering}' if answering > 1 else ''}-serve"
@@ -195,6 +201,7 @@ def _has_trained(newest: Version, wish: Wish) -> bool:
     """Whether the newest version is the one that `--continue` asks for."""
     if newest.number == 1 or newest.state is VersionState.ABANDONED or wish.start not in (0, newest.parent):
         return False
+    # If the data cannot be read, their names decide. A version lists the members' files after the host's.
     has_same_data = wish.text == newest.text if wish.text else newest.data.startswith(wish.data)
     return wish.settings == newest.settings and has_same_data
 

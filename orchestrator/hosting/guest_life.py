@@ -13,7 +13,9 @@ from orchestrator.hosting.standing import Standing
 WATCH_S = 10.0
 """The time between two questions of a guest whose run makes no progress."""
 UNFINISHED_S = 60.0
-"""If the others go on for this long with a training that has ended here, they need this machine to end it, too."""
+"""If the others go on for this long with a training that has ended here, this machine rejoins it to help them."""
+LOBBY_S = 60.0
+"""After the host's lobby has closed, she has this time to tell of her new run."""
 HOST_S = 45.0
 """The time that the host has to begin serving a training that has ended. Then the members begin without her."""
 REPORT_S = 120.0
@@ -34,7 +36,7 @@ class State(Enum):
     STOPPING = auto()
     """The end of a run that she has stopped, because the club is in another one."""
     FAILED = auto()
-    """Whether the others have refused her because the club is in another run."""
+    """Answers that show whether her run has failed only because the club is in another one."""
     REPORTING = auto()
     """That the host gathers people again, after she has told why she could not start."""
     ENDED = auto()
@@ -53,6 +55,7 @@ class GuestLife:
         """The time since which others have offered the notice whose training has ended here."""
         self._progress = 0
         self._watch_at = math.inf
+        self._draft_ends_at = math.inf
         self._fallback_at = math.inf
         self._has_warned = False
         self._failure = ""
@@ -103,7 +106,7 @@ class GuestLife:
         return [life.Ask(self._draft)]
 
     def _may_follow(self, answer: life.Answer) -> bool:
-        """Whether a notice is later than the stored one, and loses nothing of it."""
+        """Whether a notice replaces the stored one, and loses no training of it."""
         own = self._standing.notice
         offered = answer.notice
         if own is None:
@@ -111,7 +114,7 @@ class GuestLife:
         hosts = [one.authority for one in self._standing.charters]
         if offered.charters and offered.charters[-1].authority in set(hosts) - set(hosts[-1:]):
             return False  # a former host has signed it
-        # A host who has caught up leaves a run that she has founded in between, if that has decided nothing.
+        # A lower number counts if its run has a decision and ours has none: the host founded ours from an old folder.
         has_gone_back = bool(answer.decision) and offered != own and not self._standing.has_decided
         if own.founders and offered.number <= own.number and not has_gone_back:
             return False
@@ -128,10 +131,17 @@ class GuestLife:
         effects: list[life.Effect] = [life.Correct(one.address, self._standing.has_decided) for one in behind]
         if own is not None and not self._has_warned and any(one.notice.number > own.number for one in behind):
             self._has_warned = True
-            effects.append(life.Say(f"{OLD_FOLDER.format(host=own.host)} This machine keeps what it has, and says so."))
+            effects.append(
+                life.Say(f"{OLD_FOLDER.format(host=own.host)} This machine keeps what it has, and tells her.")
+            )
         return effects
 
     def _answered(self, now: float, answers: tuple[life.Answer, ...]) -> list[life.Effect]:
+        """Start the run of a later notice, or else apply to one without founders, or else go on with the stored one.
+
+        A stored run waits for a founder's confirmation. One whose training has ended waits for the host to serve it,
+        and after `HOST_S` tries without her.
+        """
         own = self._standing.notice
         newest = self._newest(answers)
         if newest is not None and newest.notice.founders:
@@ -164,8 +174,8 @@ class GuestLife:
 
     def _give_up_draft(self, now: float) -> list[life.Effect]:
         """The lobby has closed. Return to the stored run, unless the host soon tells of her new one."""
-        self._watch_at = min(self._watch_at, now + UNFINISHED_S)
-        if now >= self._watch_at:
+        self._draft_ends_at = min(self._draft_ends_at, now + LOBBY_S)
+        if now >= self._draft_ends_at:
             self._draft = None
         return [life.Wait("")]
 
@@ -173,7 +183,7 @@ class GuestLife:
         notice = draft.notice
         own = self._standing.notice
         is_known = self._draft is not None and replace(self._draft.notice, missing=notice.missing) == notice
-        self._watch_at = math.inf
+        self._draft_ends_at = math.inf
         if is_known:
             return [life.Wait(f"{notice.host} gathers the members of {notice.run_id}. {notice.missing}".rstrip(". "))]
         self._draft = draft
@@ -188,7 +198,7 @@ class GuestLife:
         return [life.StartRun(notice, answer)]
 
     def _report(self, now: float, answers: tuple[life.Answer, ...]) -> list[life.Effect]:
-        """Tell the host of the failure until she gathers people again. It could recur, so this machine stays out."""
+        """Tell the host of the failure until she gathers people again. This machine does not apply again by itself."""
         newest = self._newest(answers)
         if newest is not None or now >= self._report_until or any(one.decision for one in answers):
             self.state = State.ENDED

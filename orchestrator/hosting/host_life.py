@@ -15,10 +15,10 @@ from orchestrator.planning.offers import Shortfall
 from orchestrator.telemetry.incidents.incident import names
 
 TELL_S = 10.0
-"""The time that the founders have to fetch their notice. Whoever misses it gets it from the host's participant."""
+"""The time that the founders have to fetch their notice. Whoever misses it gets it from the host's run, later."""
 RETURN_S = 30.0
-"""After the first guest, the other members of the last run have this time to come. Only founders can serve a version
-while the host is off, and a run with few of them has few votes."""
+"""After the first guest, the other members of the last run have this time to come, and so to be founders of the next.
+Only its founders can serve the result of a training while the host is off."""
 INSPECT_S = 5.0
 """The time between two looks at the folder, for a new charter or for a manifest that the host lacks."""
 FORKED = (
@@ -66,9 +66,11 @@ class HostLife:
         self._due_at = math.inf
         """The end of `RETURN_S` or `TELL_S`, or the time of the next look at the folder."""
         self._adopted: life.Keep | None = None
-        """The notice to store once the run has ended. Until then the participant has to pass on its own."""
+        """The notice to store once the run has ended. Until then the participant must keep handing out the old one."""
         self._shown: life.Corrected | None = None
+        """A member's notice, or her report of a failure, that waits for the next look at the folder."""
         self._is_provisional = False
+        """See `Resume`."""
         self._has_warned = False
 
     def handle(self, now: float, event: life.Event) -> list[life.Effect]:
@@ -106,7 +108,7 @@ class HostLife:
                 if self._needs_another_run(standing):
                     self.state = State.STOPPING
                     return [life.StopRun()]
-            case State.STOPPING, life.Tick():  # a run that was still starting may have missed it
+            case State.STOPPING, life.Tick():  # a run that was still starting may have missed `StopRun`
                 return [life.StopRun()]
             case ((State.RUNNING | State.STOPPING), life.RunEnded() as end):
                 return self._ended(end)
@@ -127,7 +129,10 @@ class HostLife:
         return [*notes, life.Draft(goal)]
 
     def _needs_another_run(self, standing: Standing) -> bool:
-        """A new charter waits for the end of a training, unless it names another host."""
+        """Whether the run has to end now: for a new charter, or because a provisional run has fetched what it was for.
+
+        A new charter waits for the end of a training, unless it names another host.
+        """
         assert self._notice is not None
         is_amended = len(standing.charters) > len(self._notice.charters)
         if standing.has_new_host or (is_amended and self._notice.serves):
@@ -157,8 +162,8 @@ class HostLife:
         if not (present and missing):
             return [life.Plan(present)]
         self._due_at = min(self._due_at, now + RETURN_S)
-        come = 1 - len(missing) / (1 + len(self._awaited))
-        return self._planned(now, Shortfall(come, f"{names(missing)} may still come."))
+        share_present = 1 - len(missing) / (1 + len(self._awaited))
+        return self._planned(now, Shortfall(share_present, f"{names(missing)} may still come."))
 
     def _planned(self, now: float, outcome: Notice | Shortfall) -> list[life.Effect]:
         assert self._notice is not None
@@ -169,7 +174,7 @@ class HostLife:
         self.state = State.TELLING
         self._notice = outcome
         self._standing = Standing(outcome)
-        self._untold = {one.peer_id for one in outcome.founders[1:]}
+        self._untold = {one.peer_id for one in outcome.founders[1:]}  # the first one is the host
         self._due_at = now + TELL_S
         return [life.Keep(outcome), life.Publish(outcome), life.ShowLobby(self._present, None)]
 

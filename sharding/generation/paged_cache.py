@@ -2,7 +2,7 @@
 
 A sequence takes a block when it needs one. Attention gathers the blocks of many sequences and calls torch's kernel once
 for all of them. Gathering copies a whole cache for each token, so a sequence's blocks are kept consecutive while there
-is room for that. It can then attend by itself, where it lies.
+is room for that. Its attention then reads a view of the pool, without a copy. A *slot* is the id of a sequence.
 
 Legend: R rows, B sequences, T new tokens of a sequence, S its tokens so far, N query heads, K key/value heads, G query
 heads for each of those, H head size.
@@ -34,7 +34,7 @@ class AttentionCall:
     rows: slice | Tensor
     sequences: int
     stored: slice | Tensor
-    """Tokens of the pool if they are consecutive, and otherwise equally many blocks for each sequence."""
+    """A slice of the pool's tokens, or the indices of blocks, padded to the same number for each sequence."""
     mask: Tensor | None
     """It is added to the scores, [B, 1, T, S]."""
 
@@ -49,7 +49,10 @@ class AttentionPlan:
 
 
 class PagedCache:
-    """The pool doubles when it is full, up to `limit` tokens. Whoever makes the batches keeps them within that."""
+    """The pool doubles when it is full, but not beyond `limit` tokens unless a batch needs more.
+
+    The caller sets `limit`, where 0 means none, and keeps its batches within it.
+    """
 
     def __init__(self, layers: int, kv_heads: int, head_size: int, dtype: torch.dtype, device: str) -> None:
         self._pools = [torch.empty(0, 2 * kv_heads, head_size, dtype=dtype, device=device) for _ in range(layers)]
@@ -84,6 +87,7 @@ class PagedCache:
         groups: defaultdict[tuple[bool, int], list[Span]] = defaultdict(list)
         for span in spans:
             table = self._tables[span.slot]
+            # Sequences with one new token attend together if their lengths are within a power of two.
             is_joined = span.tokens == 1 and (self._device != "cpu" or len(table) <= SHORT_BLOCKS)
             places += (table[at // BLOCK] * BLOCK + at % BLOCK for at in range(span.first, len(span.ids)))
             groups[is_joined, ((len(table) - 1) // SHORT_BLOCKS).bit_length() if is_joined else span.slot].append(span)
@@ -94,10 +98,10 @@ class PagedCache:
         pool = self._pools[layer].index_copy_(0, plan.places, keys_and_values)
         if len(plan.calls) == 1:
             return self._attend(pool, plan.calls[0], q_RNH)
-        mixed = q_RNH.new_empty(q_RNH.shape).flatten(1)
+        output = q_RNH.new_empty(q_RNH.shape).flatten(1)
         for call in plan.calls:
-            mixed[call.rows] = self._attend(pool, call, q_RNH[call.rows])
-        return mixed
+            output[call.rows] = self._attend(pool, call, q_RNH[call.rows])
+        return output
 
     def _attend(self, pool: Tensor, call: AttentionCall, q_RNH: Tensor) -> Tensor:
         (rows, _, size), heads = q_RNH.shape, pool.shape[1] // 2
@@ -109,16 +113,16 @@ class PagedCache:
             stored = pool.view(self.blocks, -1).index_select(0, call.stored)
             first = 0
             length = call.stored.shape[0] * BLOCK // call.sequences
-        token = 2 * heads * size
-        layout = (call.sequences, heads, length, size), (length * token, size, token, 1)
-        k_BKSH, v_BKSH = (stored.as_strided(*layout, first * token + half) for half in (0, token // 2))
+        stride = 2 * heads * size
+        layout = (call.sequences, heads, length, size), (length * stride, size, stride, 1)
+        k_BKSH, v_BKSH = (stored.as_strided(*layout, first * stride + offset) for offset in (0, stride // 2))
         q_RKGH = q_RNH.view(rows, heads, -1, size)
         if rows == call.sequences:  # the query heads that share a key/value head take the place of tokens
             return scaled_dot_product_attention(q_RKGH, k_BKSH, v_BKSH, call.mask).reshape(rows, -1)
         # With a mask, CUDA's fused kernel needs equally many heads. Expanding gives them without a copy.
         k_KGSH, v_KGSH = (one.transpose(0, 1).expand(-1, q_RKGH.shape[2], -1, -1) for one in (k_BKSH, v_BKSH))
-        mixed_KGTH = scaled_dot_product_attention(q_RKGH.permute(1, 2, 0, 3), k_KGSH, v_KGSH, call.mask)
-        return mixed_KGTH.permute(2, 0, 1, 3).reshape(rows, -1)
+        output_KGTH = scaled_dot_product_attention(q_RKGH.permute(1, 2, 0, 3), k_KGSH, v_KGSH, call.mask)
+        return output_KGTH.permute(2, 0, 1, 3).reshape(rows, -1)
 
     def _call(self, spans: Sequence[Span]) -> AttentionCall:
         tables = [self._tables[span.slot] for span in spans]
@@ -165,6 +169,7 @@ class PagedCache:
         end = self.blocks + wanted
         usable = self._unused.union(table, range(self.blocks, min(end, self.limit // BLOCK or end)))
         ordered = sorted(usable)
+        # These blocks each begin a run of `wanted` consecutive ones.
         firsts = [one for one, last in zip(ordered, ordered[wanted - 1 :], strict=False) if last - one < wanted]
         if not firsts:
             return None

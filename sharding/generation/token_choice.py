@@ -6,7 +6,10 @@ twice, to choose a group of ids and then an id within it. That gives the same di
 numbers instead of one for each id, so the host can make them, and a seed means the same on all devices.
 
 The first draw is from all tokens, and stands if top-p and min-p allow its token. Otherwise, and always with top-k, a
-second draw is from the allowed tokens only. This is exact, too, and a CPU seldom has to sort.
+second draw is from the allowed tokens only. The result has exactly the filtered distribution, and a CPU seldom has to
+sort.
+
+The *odds* of a token are its probability divided by that of the likeliest one.
 
 Legend: R rows, V vocabulary, C candidates, G groups, S ids of a group.
 """
@@ -27,20 +30,20 @@ from sharding.generation.batch import NOT_FINITE, Array, SamplingRule
 
 GROUP = 128
 LIKELY = 256
-"""Deprecated, and not used."""
+"""Deprecated, and not used. It stays because a release has it."""
 LOWEST_TEMPERATURE = 1e-20
 LOWEST_SCORE = -80.0
 """The exponential of a lower score is slow on a CPU. No noise is large enough to let a token with this score win."""
 
 
 def choose_tokens(logits_RV: Tensor, rules: Sequence[SamplingRule], positions: Sequence[int]) -> list[int]:
-    """Return a token id for each row, or `NOT_FINITE`."""
+    """Return a token id for each row, or `NOT_FINITE`. Penalties must have been applied by `penalize`."""
     tokens: list[int] = chosen_on_device(logits_RV, rules, positions).tolist()
     return tokens
 
 
 def chosen_on_device(logits_RV: Tensor, rules: Sequence[SamplingRule], positions: Sequence[int]) -> Tensor:
-    """Do the same without waiting for the device. Penalties must have been applied by `penalize`."""
+    """Do the same, and return a tensor. It waits for no GPU, apart from those that lack float64."""
     if not logits_RV.is_cpu and accelerator(logits_RV.device).has_float64:
         return chosen_together(logits_RV.float(), rules, positions)
     size = logits_RV.shape[1]
@@ -58,7 +61,7 @@ def _is_greedy(rule: SamplingRule) -> bool:
 
 def _noise(seed: int, position: int, size: int) -> Array:
     """Return exponential noise for two draws, [2, S + G]. The raw stream is the same in all versions of numpy."""
-    bits = np.random.PCG64([position, seed % 2**64]).random_raw(GROUP - size // -GROUP).view(np.uint32)
+    bits = np.random.PCG64([position, seed % 2**64]).random_raw(GROUP + math.ceil(size / GROUP)).view(np.uint32)
     noise: Array = -np.log((bits + 0.5) * 2.0**-32).astype(np.float32)
     return noise.reshape(-1, 2).T
 
@@ -70,8 +73,8 @@ def chosen_together(logits_RV: Tensor, rules: Sequence[SamplingRule], positions:
         noise = on_device(np.stack([_noise(rules[row].seed, positions[row], size) for row in drawn], 1), device)
         rows = on_device(np.array(drawn), device)
         rules = [rules[row] for row in drawn]
-        figures = [(1 / min(one.temperature, 1e30), one.min_p, one.top_p, 0 < one.top_k < size) for one in rules]
-        factor_R1, least_R1, top_p_R1, has_top_k_R1 = on_device(np.array(figures, np.float32), device).chunk(4, 1)
+        settings = [(1 / min(one.temperature, 1e30), one.min_p, one.top_p, 0 < one.top_k < size) for one in rules]
+        factor_R1, least_R1, top_p_R1, has_top_k_R1 = on_device(np.array(settings, np.float32), device).chunk(4, 1)
         odds_RV = logits_RV[rows].sub_(highest_R[rows, None]).mul_(factor_R1).exp_()
         odds_RV = functional.pad(odds_RV, (0, -size % GROUP))
         if any(rule.top_k or rule.top_p < 1 for rule in rules):
@@ -107,6 +110,7 @@ def _chosen_alone(logits_V: Array, rule: SamplingRule, noise: Array | None, odds
         return scores.clamp_(min=LOWEST_SCORE).exp_()
 
     if 0 < rule.top_k < size:
+        # The k-th largest logit of the first ids is a lower bound for that of all, and spares a sort of all.
         bound = np.partition(logits_V[: GROUP * rule.top_k], -rule.top_k)[-rule.top_k]
         ids_C = np.flatnonzero(logits_V >= bound)
         odds_C = odds_of(logits_V[ids_C]).numpy()
@@ -116,7 +120,7 @@ def _chosen_alone(logits_V: Array, rule: SamplingRule, noise: Array | None, odds
     odds_V = odds_of(logits_V, odds[:size])
     token, total = _draw_row(odds, noise[0])
     own = float(odds.numpy()[token])
-    # If this token is refused, so are all that are not likelier. They can be erased.
+    # If this token is refused, so are all that are not likelier. So they are erased in place, for the second draw.
     likelier = float(torch.threshold_(odds_V, own, 0).sum()) if rule.top_p < 1 else 0.0
     if own >= rule.min_p and likelier < rule.top_p * total:
         return token
@@ -133,7 +137,7 @@ def _draw_row(odds: Tensor, noise: Array) -> tuple[int, float]:
 
 
 def _least_odds(odds_C: Array, rule: SamplingRule, total: float = 0.0) -> float:
-    """Return the lowest odds that min-p and top-p allow. `total` is the sum that top-p is a share of, if not theirs."""
+    """Return the lowest odds that min-p and top-p allow. Top-p is a share of `total`, or for 0 of all `odds_C`."""
     sorted_C = np.sort(odds_C)[::-1]
     sums_C = sorted_C.cumsum(dtype=np.float64)
     last = min(int(sums_C.searchsorted(rule.top_p * (total or sums_C[-1]))), len(sums_C) - 1)

@@ -6,7 +6,7 @@ from actors.run_events.planning import MembersReadmitted, NoMicrobatchDone
 from actors.steps.consensus.decision import Decision, MemberReport
 from actors.steps.consensus.messages import Promise
 from actors.steps.core.best_rules import beats_kept
-from actors.steps.durability.checkpoint_saver import LAST_SAVE_TIMEOUTS as LAST_SAVE_TIMEOUTS  # its released place
+from actors.steps.durability.checkpoint_saver import LAST_SAVE_TIMEOUTS as LAST_SAVE_TIMEOUTS  # a release had it here
 from actors.steps.durability.checkpoint_saver import CheckpointSaver, last_save_s
 from actors.steps.durability.messages import Halted, Validated
 from actors.steps.leadership.leader_phase import LeaderPhase, Phase
@@ -18,8 +18,10 @@ from actors.steps.view_change.view_change import lets_leave
 
 START_TIMEOUTS = 6.0
 """The first step waits for members that build their stage for this many minimum timeouts."""
+DONE_DEPTH = 4
+"""The leader waits this many times as long for a microbatch as a hop does, so that the hops report a fault first."""
 CHANGES_HEARTBEATS = 0.1
-"""Changes within this share of a heartbeat lead to one plan. With less, a leader of many falls behind their reports."""
+"""Changes within this share of a heartbeat lead to one plan. With less, a large mesh's reports pile up."""
 
 
 class WorkPhase(Phase):
@@ -35,7 +37,7 @@ class WorkPhase(Phase):
         self._switch_offs = SwitchOffs(slot, saver)
 
     def enter(self) -> LeaderPhase:
-        """Plan. In a large mesh that takes long, so a commit first leaves for the members, which can apply it."""
+        """Plan. In a large mesh that takes long, so it is put off by one event, in which the commit is sent."""
         context = self._context
         if context.is_large and context.now == context.times.decided_at:
             context.timeouts.after(context.now, ("changes",), 0.0, "")
@@ -94,16 +96,16 @@ class WorkPhase(Phase):
         context = self._context
         reports = self._slot.member_reports
         self._slot.pause(PauseReason.STOPPING, silent=True)
-        word = Halted(context.decision.slot, tuple(lost_stages(context, reports, reports.missing_stages())))
+        message = Halted(context.decision.slot, tuple(lost_stages(context, reports, reports.missing_stages())))
         for peer in sorted(context.peers.stopping & context.peers.reachable):
-            context.send(peer, word)
+            context.send(peer, message)
         return self.name
 
     def _reloads(self) -> bool:
         """Whether the step begins from a checkpoint. An early plan would use only the first replica to load."""
         context = self._context
-        returned = context.decision.resumed_from
-        return returned is not None and returned[1] == context.step and not context.plan.routes
+        _, resumed_at = context.decision.resumed_from or (None, None)
+        return resumed_at == context.step and not context.plan.routes
 
     def _still_building(self) -> bool:
         context = self._context
@@ -152,7 +154,7 @@ class WorkPhase(Phase):
         if not planner.planned:
             broadcast.send_order(planner.plan(broadcast.next(), left))
             text = f"step {planner.step}: no microbatch came through"
-            context.timeouts.start(context.now, ("done",), "done", text, 4, times=planner.timeout_factor)
+            context.timeouts.start(context.now, ("done",), "done", text, DONE_DEPTH, times=planner.timeout_factor)
         return self.name
 
     def _round_continues(self) -> bool:
@@ -164,7 +166,7 @@ class WorkPhase(Phase):
         return not (self._switch_offs.going or lets_leave(context, slot.admission_queue, slot.member_reports))
 
     def _best_is_saved(self) -> bool:
-        """Whether the step need not wait any longer for a checkpoint that is the best so far, or that says which is.
+        """Whether the step need not wait for the checkpoint with the best loss so far, or for the last, which names it.
 
         Without the wait, a later checkpoint could take the place of the best one before that is complete.
         """
@@ -185,7 +187,7 @@ class WorkPhase(Phase):
         is_over = saver.order(self._slot.member_reports.workers()) if can_order else saver.settled
         if is_over or context.now >= self._validated_at + self._save_limit_s():
             return True
-        context.timeouts.done(context.now, ("done",), 4)
+        context.timeouts.done(context.now, ("done",), DONE_DEPTH)
         if not context.timeouts.is_running(("saving",)):
             context.timeouts.after(context.now, ("saving",), setup.heartbeat_s, "")
         return False
@@ -198,7 +200,7 @@ class WorkPhase(Phase):
     def _last_is_saved(self) -> bool:
         """Whether the run's last checkpoint is complete, or was awaited for long enough.
 
-        A hosted run never ends without it: its members come back, and make room on their disks.
+        If leaders order checkpoints, as in a club, there is no time limit: members come back, and free their disks.
         """
         context = self._context
         if context.setup.orders_checkpoints and context.setup.checkpoint_interval:
@@ -222,14 +224,15 @@ class WorkPhase(Phase):
         reports = slot.member_reports
         is_large = self._context.is_large
         known = reports.known_of(sender)
-        counted = reports.counted.counted.get(sender)
+        before = reports.counted.counted.get(sender)
         reports.update(sender, report)
         if not is_large:
             slot.exclude_unreachable()
-        counts = reports.counted.counted.get(sender)
-        is_ahead = is_large and (counted or {}).keys() <= (counts or {}).keys()  # of the microbatches that are done
-        as_planned = slot.planner.follows_plan(sender, (counts or {}).keys() - (counted or {})) if is_ahead else False
-        if known != reports.known_of(sender) or not (counted == counts or as_planned):
+        after = reports.counted.counted.get(sender)
+        # In a large mesh, a report may name microbatches of the plan before the leader hears that they are done.
+        has_only_added = is_large and (before or {}).keys() <= (after or {}).keys()
+        as_planned = has_only_added and slot.planner.follows_plan(sender, (after or {}).keys() - (before or {}))
+        if known != reports.known_of(sender) or not (before == after or as_planned):
             slot.disruptions.count(sender)
         elif slot.paused is None:
             return self.name if slot.planner.is_under_way or not is_large else self.consider_soon()

@@ -1,11 +1,14 @@
-"""What a participant does whose vote is from a copied or restored folder.
+"""What a participant does whose vote, its stored Paxos state, is from a copied or restored folder.
+
+A *generation* numbers the processes of one key that share such a state. A *seat* in the view is for one generation.
 
 The copy may be older than what its owner has promised, and the original may still be in use. So it counts as a lost
 vote: the process is a new generation, which a quorum of the others admits.
 
 If too many folders are copies, there is no such quorum. A copy then takes its old seat again, but only while every
-voter is present and none knows a later decision. The copies do so in turn, and stop as soon as there is a quorum. That
-quorum needs every vote that is no copy, so it finds whatever one of those has accepted.
+voter is present and none knows a later decision. The copies do so in turn, and stop as soon as there is a quorum. Only
+as many copies return as are needed, so that quorum has every original vote, and finds whatever one of those has
+accepted. A decision that only copies have accepted, and that nobody knows any more, is lost with their originals.
 """
 
 from __future__ import annotations
@@ -55,7 +58,7 @@ class CopiedVote(Part):
         self._stuck_since = math.inf
         seat = context.view.member(context.me.peer_id)
         if seat is not None and seat.generation > context.me.generation:
-            # A leader has granted a request from before `_resume`. Only a still later generation can replace that one.
+            # The seat is that of a copy, or of this machine before `_resume`. Only a later generation can replace it.
             self._is_copy = True
             self._become(seat.generation + 1)
         self._look_later()
@@ -83,7 +86,10 @@ class CopiedVote(Part):
         self._look_later()
 
     def _is_stuck(self) -> bool:
-        """Whether no quorum can admit this participant, although nobody is missing who could know more."""
+        """Whether no quorum can admit this participant, although nobody is missing who could know more.
+
+        It asks the peers whose newest decision it does not know.
+        """
         context = self._context
         slot = context.decision.slot
         voters = {one.peer_id for one in context.view.voting} - context.view.removed
@@ -92,8 +98,8 @@ class CopiedVote(Part):
         others = (voters | (context.decision.assignments.keys() & context.peers.reachable)) - {context.me.peer_id}
         unknown = sorted(peer for peer in others if context.peers.slots.get(peer) != slot)
         for peer in unknown:
-            context.send(peer, DecisionRequest(slot + 1))  # one that has no later decision asks back, with its slot
-            context.send(peer, DecisionRequest(slot))  # the true one comes last, since the peer remembers it
+            context.send(peer, DecisionRequest(slot + 1))  # this makes the peer ask back, which shows its slot
+            context.send(peer, DecisionRequest(slot))  # the peer stores the last slot that it was asked with
         return not unknown
 
     def _become(self, generation: int) -> None:
@@ -107,11 +113,11 @@ class CopiedVote(Part):
         assert seat is not None
         self._become(seat.generation)
         context.notify(VoteResumed(context.me.name))
-        # All who have its request for a seat take a report of the old generation as the word that its vote is back.
-        word = ReportUpdate(context.paxos.slot, context.paxos.promised, self._self_report.report())
-        context.send_members(word)
+        # A report with the old generation withdraws the request for a new seat, which also non-members have got.
+        report = ReportUpdate(context.paxos.slot, context.paxos.promised, self._self_report.report())
+        context.send_members(report)
         for peer in sorted(context.peers.reachable - context.view.peers):
-            context.send(peer, word)
+            context.send(peer, report)
         self._self_report.slot_begun()
         self._quorum.review()
         self._leader.continue_slot()

@@ -1,4 +1,6 @@
-"""Serving a stage: compute what arrives, pass it on along its route, count every microbatch once.
+"""Training one stage: compute what arrives, pass it on along its route, and count every microbatch once.
+
+To *count* a microbatch is to add its gradient to the step's sum.
 
 The run's schedule decides the order of jobs, see `schedules.py`. The origins bound how many microbatches are in flight,
 and thereby stashed.
@@ -6,10 +8,11 @@ and thereby stashed.
 A microbatch whose route changes starts again at its origin. A stage that has counted it computes it again, but does not
 count it again.
 
-With local steps, a replica needs no order for its inner steps: each plan has microbatches of one step. Its step is
-over when it has counted those that pass it, or when work of another step arrives. It takes at most n inner steps for
-the round's n-th step. So repeats of a lost replica's microbatches join the open step of a replica that has come
-further, and one that begins anew goes through them step by step.
+With local steps, a replica takes its inner steps without an instruction from the leader: each plan has microbatches of
+one step. That step is over when the replica has counted those that pass it, or when work of another step arrives. It
+has at most n inner steps after the round's n-th step. Suppose that a replica is lost in step 3, and its microbatches
+of steps 1 and 2 are repeated. A replica with two inner steps already adds them all to its third one, while one that
+starts from the round's first weights takes an inner step for each.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ class InnerSteps:
 
     def __init__(self) -> None:
         self.plan: PlanNumber = (0, 0, 0)
-        """The newest plan of which something has arrived."""
+        """The newest plan of which something has arrived, as its slot, its ballot and its number."""
         self.place = -1
         """Place of that plan's step in the round, from 0 on; -1 before the first."""
         self.has_counted = False
@@ -57,7 +60,7 @@ class InnerSteps:
         self._has_gradient = False
         self._taken = 0
         self.was_exported = False
-        """Whether averaging has begun, which takes the inner step that is open."""
+        """Whether averaging has begun. The shards then take the open inner step, to export the change of weights."""
 
     @property
     def taken(self) -> int:
@@ -119,8 +122,10 @@ class StageWorker(Part):
         self._inner_steps = InnerSteps()
         self._plans: dict[int, PlanNumber] = {}
         """With local steps: job that may count a microbatch -> plan of the microbatch's route."""
-        self.passes, self.tally = 0, NO_TALLY
-        """See `ReadyToCommit`."""
+        self.passes = 0
+        """With local steps: a checksum of the counted microbatches and their plans; see `ReadyToCommit`."""
+        self.tally = NO_TALLY
+        """The sums of a preference tuning over the counted microbatches."""
         self._told_speed = 0.0
         self._tokens = 0
         self._busy = self._uploading = self._downloading = 0.0
@@ -131,7 +136,7 @@ class StageWorker(Part):
         """In another step, forget the last one; in the same step, continue."""
         if change.next_step or change.rolled_back:
             self.begin_step()
-        elif change.convicts:  # wrong values may have reached every stage
+        elif change.convicts:  # a member has cheated, and its wrong values may have reached every stage
             self.begin_step()
             if self._context.ready:
                 self._context.out.append(Discard())
@@ -168,7 +173,7 @@ class StageWorker(Part):
         self.tally = NO_TALLY
 
     def _forget(self, key: Key) -> None:
-        """Stop work on a microbatch. What the shards have begun is counted."""
+        """Stop work on a microbatch. A job that the shards have begun still adds its gradient."""
         entry = self._entries.pop(key)
         self._context.timeouts.cancel(("hop", *key))
         self._queue.cancel(entry.job)
@@ -394,13 +399,13 @@ class StageWorker(Part):
             self._downloading = 0.0
 
     def confirms(self, counted: Work) -> bool:
-        """Whether what was counted here has come from, and gone to, those who have counted it in the stages beside."""
+        """Whether the work that a decision credits agrees with the routes of what was counted here."""
         seen = self.seen_work()
         me = self._context.me.peer_id
         return seen is not None and all({*seen[peer]} <= {*counted.get(peer, ())} for peer in seen.keys() - {me})
 
     def seen_work(self) -> Work | None:
-        """Return what its receipt is about; None if it does not know the route of all that it has counted."""
+        """Return the work of this replica and its neighbours, for its signed receipt; None if it lacks a route."""
         if not self.counted.keys() <= self._passed.keys():
             return None
         me = self._context.me
@@ -439,6 +444,5 @@ class StageWorker(Part):
         self._queue.start()
 
     def _depth(self) -> int:
-        """Number of stages ahead. Timeouts are shorter closer to the last stage, so the participant next to a fault
-        reports it."""
+        """Return the number of stages from this one on. Timeouts grow with it, so a fault's neighbour reports it."""
         return self._context.last_stage - self._context.me.stage + 1
