@@ -49,6 +49,8 @@ UPLINK_FACTOR, SLOWEST_WRITER = 0.8, 62_500
 REWRITE_S = 6 * 3600.0
 """A checkpoint that is ordered again takes the parts of earlier attempts, since further copies would fill the disks.
 After this time they are written anew, in case one of them is damaged."""
+REPEAT_TIMEOUTS = 3.0
+"""In a club, progress is reported again after this many minimum timeouts, in case a message was lost."""
 MAX_EARLY = 256
 MAX_REASON = 400
 """Characters of a reason that is sent to others."""
@@ -311,6 +313,7 @@ class CheckpointSaver(Part):
             self._give_up(due)
             self._now, due.began = due, context.now
             self._await("parts")
+            self._repeat_later()
         self._write(due, due.writers.index(context.me.peer_id))
         self._take_over()
         early = self._reorder_buffer
@@ -323,6 +326,18 @@ class CheckpointSaver(Part):
         context = self._context
         text = f"not all {what} of the checkpoint of commit {context.step} are there (stage {context.me.stage})"
         context.timeouts.start(context.now, ("save",), what, text)
+
+    def _repeat_later(self) -> None:
+        setup = self._context.setup
+        if setup.orders_checkpoints and not self._context.is_large:
+            self._context.timeouts.after(self._context.now, ("repeat",), REPEAT_TIMEOUTS * setup.min_timeout_s, "")
+
+    @on_timer("repeat")
+    def repeat(self, timer: str, text: str) -> None:
+        """The checkpoint is still under way, and a club's training does not end without its last one."""
+        if self._now is not None:
+            self._report_progress(self._now)
+            self._repeat_later()
 
     @on_timer("save")
     def overdue(self, timer: str, text: str) -> None:
@@ -381,6 +396,7 @@ class CheckpointSaver(Part):
         """Forget the checkpoint under way."""
         self._now = None
         self._context.timeouts.cancel(("save",))
+        self._context.timeouts.cancel(("repeat",))
 
     # Writing
 
@@ -683,12 +699,15 @@ class CheckpointSaver(Part):
         now = self._now
         if now is None:
             return
+        self._report_progress(now)
+        self._take_over()
+        self._advance()
+
+    def _report_progress(self, now: CheckpointProgress) -> None:
         for part in sorted(now.mine):
             self._report_part(now, part)
         if (mine := now.stages.get(now.stage)) is not None and self._is_our_turn(now.writers):
             self._context.send_members(StageComplete(*now.place, now.stage, mine))
-        self._take_over()
-        self._advance()
 
 
 def _in_order(receipts: dict[int, bytes]) -> tuple[bytes, ...]:
