@@ -270,8 +270,8 @@ class ProcessorsShort(RunEvent):
     machine: str
     """Equal for the participants of one machine, so that a user reads it once for each."""
     template = (
-        "the machine of {participant} is short of processors, which slows the run down: end other programs there, or "
-        "start fewer participants"
+        "the machine of {participant} is short of processors, which slows the run down: end other programs or "
+        "participants there"
     )
 
 

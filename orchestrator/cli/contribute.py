@@ -33,9 +33,10 @@ def contribute_command(options: argparse.Namespace, console: Console) -> int:
     elif options.accept or options.decline:
         one = known.named(options.accept or options.decline)
         if options.accept and known.is_host:
-            show_contribution(club, known, one, options.samples, console)
+            show_contribution(club, known, one, options.samples, console)  # it is refused if it cannot be read
+            console.print()
         known.decide(one, is_accepted=bool(options.accept))
-        verdict = f"{_next_version(one)} learns" if options.accept else "No later version learns"
+        verdict = f"Accepted. {_next_version(one)} learns" if options.accept else "Declined. No later version learns"
         _say(console, f"{verdict} {one.file} of {one.person}.")
     else:
         _list(club, known, options.samples, console)

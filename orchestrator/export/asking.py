@@ -158,7 +158,7 @@ class Consent:
             pending.answers.collect(store)
             if (now := self._named(pending.answers)) != said:
                 said = now
-                self.say(f"{said}.")
+                self.say("Enough trustees have agreed." if pending.answers.is_complete else f"{said}.")
 
     def finish(self, form: str = "") -> None:
         """The model is exported. If it has an adapter, `form` says whether as `model` or as `adapter`."""

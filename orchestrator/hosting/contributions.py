@@ -214,7 +214,16 @@ class Contributions:
     def path(self, one: Contribution) -> Path | None:
         """Return the file on this machine, or None until all of it has arrived."""
         folder = self._club.folder / FOLDER / one.bundle.digest
-        return min(folder.iterdir()) if one.bundle.unpack(self._store, folder) else None
+        if not one.bundle.unpack(self._store, folder):
+            return None
+        # A bundle has no name, so that equal files are one. Summaries of the data should show the name all the same.
+        data = min(folder.iterdir())
+        stem = re.sub(r"[^\w-]", "_", one.file.partition(".")[0])[:60] or "data"
+        named = folder.with_suffix(".named") / f"{stem}{''.join(data.suffixes)}"
+        with contextlib.suppress(OSError):
+            named.parent.mkdir(exist_ok=True)
+            named.hardlink_to(data)
+        return named if named.exists() and named.samefile(data) else data
 
     def kept(self) -> list[Bundle]:
         """Return the files that this machine keeps or fetches, and delete what it has unpacked of the others."""
@@ -225,7 +234,7 @@ class Contributions:
             if (one.is_own and one.state is not State.WITHDRAWN) or (self.is_host and is_wanted):
                 kept.append(one)
         for folder in (self._club.folder / FOLDER).glob("[0-9a-f]*"):
-            if all(one.bundle.digest != folder.name for one in kept):
+            if all(one.bundle.digest != folder.stem for one in kept):
                 shutil.rmtree(folder, ignore_errors=True)
         return [one.bundle for one in kept]
 

@@ -50,16 +50,17 @@ class Question:
     code: str
     """Which she compares with the person who asks."""
     lines: tuple[str, ...]
+    """The last one tells her to do so."""
     agree: Callable[[], None]
     """Gives her consent. It raises ValueError and OSError."""
 
 
 def ask(question: Question, console: Console, *, is_confirmed: bool = False) -> bool:
     """Show a question, and give the consent if the person confirms. Return whether she has. Raises ValueError."""
-    for line in question.lines:
+    for line in question.lines[:-1] if is_confirmed else question.lines:
         console.print(printable(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
     if not is_confirmed and not can_ask(console):
-        text = f"To agree, run `tessera trustee approve --request {question.code}`."
+        text = f"Nothing is approved yet. To agree, run `tessera trustee approve --request {question.code}`."
         console.print(text, markup=False, highlight=False, soft_wrap=True)
         return False
     with contextlib.suppress(EOFError):

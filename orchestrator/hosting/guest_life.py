@@ -20,6 +20,9 @@ HOST_S = 45.0
 """The time that the host has to begin serving a training that has ended. Then the members begin without her."""
 REPORT_S = 120.0
 """For so long a founder who could not start tries to tell the host, whose participant may not listen yet."""
+APPLY_S = 5.0
+"""For so long, what the host says is missing may not count this machine yet."""
+FOLLOWS = "The club goes on with its next run. This machine follows by itself."
 CUT_AGAIN = "The club cuts its stages again. Mend the cause and repeat this command to take part."
 OLD_FOLDER = "{host} offers a notice that lacks a training which this machine knows, probably from an old backup."
 
@@ -55,6 +58,7 @@ class GuestLife:
         """The time since which others have offered the notice whose training has ended here."""
         self._progress = 0
         self._watch_at = math.inf
+        self._applied_at = math.inf
         self._draft_ends_at = math.inf
         self._fallback_at = math.inf
         self._has_warned = False
@@ -89,7 +93,7 @@ class GuestLife:
                 if self._newest(answers) is None:
                     return self._corrections(answers)
                 self.state = State.STOPPING
-                return [life.StopRun()]
+                return [life.Say(FOLLOWS), life.StopRun()]
             case State.STOPPING, life.Tick():  # a run that was still starting may have missed it
                 return [life.StopRun()]
             case ((State.RUNNING | State.STOPPING), life.RunEnded() as end):
@@ -153,7 +157,7 @@ class GuestLife:
                 return [keep, life.Inspect()]
             return [keep, *self._run(now, newest.notice, newest)]
         if newest is not None:
-            return self._apply(newest)
+            return self._apply(now, newest)
         if own is None or not own.founders:
             return [life.Wait("")]
         if self._draft is not None and not answers:
@@ -179,14 +183,16 @@ class GuestLife:
             self._draft = None
         return [life.Wait("")]
 
-    def _apply(self, draft: life.Answer) -> list[life.Effect]:
+    def _apply(self, now: float, draft: life.Answer) -> list[life.Effect]:
         notice = draft.notice
         own = self._standing.notice
         is_known = self._draft is not None and replace(self._draft.notice, missing=notice.missing) == notice
         self._draft_ends_at = math.inf
         if is_known:
-            return [life.Wait(f"{notice.host} gathers the members of {notice.run_id}. {notice.missing}".rstrip(". "))]
+            missing = notice.missing if now >= self._applied_at + APPLY_S else ""
+            return [life.Wait(f"{notice.host} gathers the members of {notice.run_id}. {missing}".rstrip(". "))]
         self._draft = draft
+        self._applied_at = now
         if own is None:  # other commands know a club by its stored notice
             return [life.Keep(notice, draft.signed), *self._ask()]
         return self._ask()

@@ -171,7 +171,7 @@ def replace_command(
     if running_join(training.folder) is None:
         return
     if HostCommand(config, training, options, console, lambda text: None, given).asks_for_another_run():
-        console.print("The command that hosts the club now ends first.", highlight=False)
+        console.print("Your earlier `tessera host` ends, and this one takes its place.", highlight=False)
         end_command(training.folder)
 
 
@@ -437,7 +437,8 @@ class HostCommand:
         if advice := self._silence.advice(time.monotonic(), awaited=len(awaited), present=len(guests)):
             missing = f"{missing} {advice}"
         named = base_name(model) if model.is_pretrained else "a new model"
-        self._display.show(LobbyView(training.run_id, named, training.contacts[0], arrivals, awaited, covered, missing))
+        view = LobbyView(training.run_id, named, training.contacts[0], arrivals, awaited, covered, missing)
+        self._display.show(replace(view, is_founded=self._gathering.config.checkpoint.resumed is not None))
 
     def _site_config(self, notice: Notice) -> RunConfig:
         training = self._training
@@ -464,9 +465,11 @@ class HostCommand:
             relay=training.address if training.is_relayed else "",
             relays=list(training.further_relays),
         )
-        for line in start_lines(started, notice, training.name):
+        for line in start_lines(started, notice, training.name, is_restarted=self._wish.is_restarted):
             self._say(line)
-        if self._gathering is None:
+        if self._gathering is not None and notice.is_first and started.checkpoint.admission == "trustees":
+            self._say(f"Your friends now confirm the list of founders. Its code is {notice.charters[0].code}.")
+        if self._gathering is None and not self._wish.is_restarted:
             self._say("If a friend's machine is lost for good, `tessera ticket --name NAME` lets somebody take over.")
         return replace(started, mesh=mesh)
 

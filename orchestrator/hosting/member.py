@@ -63,7 +63,8 @@ def version_lines(notice: Notice) -> Iterator[str]:
     if version is not None and version.parent:
         answers = f" Version {notice.answering} answers meanwhile." if notice.settings.get("serve.published") else ""
         steps = f"{version.steps:,} steps on from version {version.parent}"
-        yield printable(f"Version {version.number} trains {steps}, with {version.changes}.{answers}")
+        counted = f" They are steps {version.first_commit + 1:,} to {version.last_commit:,} of the model."
+        yield printable(f"Version {version.number} trains {steps}, with {version.changes}.{counted}{answers}")
     elif version is None and len(notice.versions) > 1:
         yield f"Version {notice.answering} answers. `tessera versions` lists all."
     newest = notice.versions[-1] if notice.versions else None
@@ -86,8 +87,11 @@ def version_lines(notice: Notice) -> Iterator[str]:
             )
 
 
-def start_lines(config: RunConfig, notice: Notice, name: str) -> Iterator[str]:
-    """Yield what a member should know at each start: who holds what, who can open the model, and how to go away."""
+def start_lines(config: RunConfig, notice: Notice, name: str, *, is_restarted: bool = False) -> Iterator[str]:
+    """Yield what a member should know at each start: who holds what, who can open the model, and how to go away.
+
+    A command that `is_restarted` for the club's next run says only what may be new.
+    """
     model = LayerShares.of(config.model, config.layout)
     founders = sorted(notice.founders, key=lambda one: one.stage)
     parts = [f"{one.name} (stage {one.stage}, {model.share(model.layers([one.stage])):.0%})" for one in founders]
@@ -98,14 +102,15 @@ def start_lines(config: RunConfig, notice: Notice, name: str) -> Iterator[str]:
     if notice.chosen:
         yield printable(notice.chosen)
     hosts = {one.owner: trustee_name(notice.charters, one.owner) for one in notice.charters}
-    yield who_can_open(config.checkpoint, notice.host, hosts)
-    if config.checkpoint.admission == "trustees":
-        yield f"A newcomer gets trained weights only if {config.checkpoint.trustees_needed} of them agree."
-    else:
-        yield f"{notice.host} alone admits newcomers, so she could collect all stages under false names."
     trustees = set(trustee_names(config.checkpoint, notice.host, hosts))
-    if FURTHER_MACHINE.sub("", name) not in trustees and name not in trustees:
-        yield f"{name} is no trustee, and is not asked before an export. `tessera trustee join` asks to become one."
+    if not is_restarted:
+        yield who_can_open(config.checkpoint, notice.host, hosts)
+        if config.checkpoint.admission == "trustees":
+            yield f"A newcomer gets trained weights only if {config.checkpoint.trustees_needed} of them agree."
+        else:
+            yield f"{notice.host} alone admits newcomers, so she could collect all stages under false names."
+        if FURTHER_MACHINE.sub("", name) not in trustees and name not in trustees:
+            yield f"{name} is no trustee, and is not asked before an export. `tessera trustee join` asks to become one."
     come_since = last_members(config.site.folder / name, notice.run_id).values()
     absent = trustees - {name, *come_since, *(one.name for one in founders)}
     if absent and (notice.serves or len(notice.versions) > 1):
@@ -113,4 +118,7 @@ def start_lines(config: RunConfig, notice: Notice, name: str) -> Iterator[str]:
             f"If the key of {names(sorted(absent))} is lost for good, replace it now: another member runs `tessera "
             f"trustee join`, and then anybody `tessera trustee remove {min(absent)}`."
         )
-    yield "Ctrl+C takes only this machine away, and the same command brings it back."
+    if not is_restarted:
+        yield "Ctrl+C takes only this machine away, and the same command brings it back."
+    elif notice.serves:
+        yield "Now is a good time for `tessera backup FILE`, in another terminal."

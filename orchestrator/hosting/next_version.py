@@ -56,7 +56,10 @@ OF_ONE_VERSION = (
     *(f"checkpoint.{name}" for name in ("first_", "resume", "held_out")),
 )
 """The settings that each start works out anew. For all others, what the planner has chosen at first stays."""
-TOLD = ("optimizer.lr", "train.objective", "train.seq_len", "train.num_microbatches", "train.microbatch_size")
+TOLD = (
+    "optimizer.lr",
+    *(f"train.{name}" for name in ("objective", "seq_len", "num_microbatches", "microbatch_size", "validate_every")),
+)
 """The members are told when one of these changes."""
 
 

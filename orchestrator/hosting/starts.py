@@ -126,7 +126,7 @@ class Gathering:
         if empty := [str(one) for one in range(config.layout.stages) if one not in stages.values()]:
             absent = sorted(set(self.training.invited()) - {one.offer.name for one in present.values()})
             what = "The next version" if config.site.trains else "The model is trained. Serving it"
-            who = f" Not ready to {'train' if config.site.trains else 'serve'}: {names(absent)}." if absent else ""
+            who = f" Still to come: {names(absent)}." if absent else ""
             sentence = f"{what} needs a machine for stage {names(empty)}.{who}"
             return Shortfall(model.share(model.layers(stages.values())), sentence)
         trustees = {present[peer].trustee for peer in stages} & set(config.checkpoint.trustees)

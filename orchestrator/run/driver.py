@@ -110,7 +110,9 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console, 
     """
     say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
     news: list[RunEvent] = []
-    config = with_store(resolve_config(config, console, news.append), say)
+    # A club's host has seen the model and the data of a training while she has gathered its members.
+    is_known = config.mesh.hosted and config.site.trains and not config.telemetry.verbose
+    config = with_store(resolve_config(config, None if is_known else console, news.append), say)
     start = resolve_checkpoint(config, news.append, say=say)
     config = dataclasses.replace(config, codec=start.codec)  # with the steps that calibrate, for the run's length
     if local:
@@ -258,7 +260,9 @@ class Driver:
             is_asked = INTERRUPTED.is_set() or self.telemetry.stop_requested
             if is_asked or any((self._site.folder / name).exists() for name in (LEAVE, LEFT_FOR_LIMIT)):
                 return "only on this machine"
-            return "stopped for all by its host" if self._config.mesh.hosted else "the run has ended for this machine"
+            if self._config.mesh.hosted:
+                return "stopped for all by its host. The same commands bring the club back"
+            return "the run has ended for this machine"
         return "its participants have left, and others continue the run" if self.is_outlived else "stopped by a user"
 
     def _show_end(self, outcome: str, failure: str) -> int:
@@ -271,7 +275,7 @@ class Driver:
             self._say(failure if failure.startswith(outcome) else f"{outcome}: {failure}" if failure else outcome)
         if outcome == "failed" and (log := self._folder / LIBRARY_LOG).exists() and log.stat().st_size:
             self._say(f"Log of Ray and the participants: {log}")
-        is_complete = show_report(telemetry, self._folder, console)
+        is_complete = show_report(telemetry, self._folder, console, has_curves=self._site.trains)
         events = telemetry.events()
         last = telemetry.last_commit
         goes_on = self.is_outlived
@@ -387,6 +391,8 @@ class Driver:
             if choice is OnSignal.STOP_RUN and not isinstance(interrupt, TerminatedError | StopRequestedError):
                 choice = self._ask_how_to_end()
             if choice is OnSignal.GO_AWAY:
+                if not isinstance(interrupt, StopRequestedError):
+                    self._say("This machine saves its state and goes away. Ctrl+C again ends at once.")
                 self._go_away(config, monitor, is_job=is_job)
                 return "stopped"
             if choice is OnSignal.LEAVE:
@@ -474,7 +480,6 @@ class Driver:
     def _go_away(self, config: RunConfig, monitor: RunMonitor, *, is_job: bool) -> None:
         """Let this site's participants save their state and end. `is_job` is as in `_stop`."""
         ignore_sigterm()  # a shutdown may repeat it
-        self._say("This machine saves its state and goes away. Ctrl+C again ends at once.")
         calls = [one.actor.leave.remote("its command was ended") for one in self._started]
         deadline = time.monotonic() + (stop_grace_s() - CLEAN_UP_S if is_job else last_checkpoint_limit_s(config))
         ray.wait(calls, num_returns=len(calls), timeout=0.5)

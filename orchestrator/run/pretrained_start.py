@@ -102,9 +102,11 @@ def start_lines(config: RunConfig) -> Iterator[str]:
     name = name if model.pretrained else "a pretrained one that this machine does not have"
     trained = "All are trained"
     if adapters:
-        targets = ", ".join(adapted_matrices(model))
-        trained = f"They are frozen; LoRA of rank {model.lora_rank} trains {count(adapters)} beside {targets}"
-    yield f"Starting from {name}, {count(own)} parameters. {trained}, at a rate of {config.optimizer.lr:g}."
+        is_plain = config.mesh.hosted and not config.telemetry.verbose
+        where = "further ones" if is_plain else f"beside {', '.join(adapted_matrices(model))}"
+        trained = f"They are frozen; LoRA of rank {model.lora_rank} trains {count(adapters)} {where}"
+    begins = "The base model is" if config.mesh.hosted else "Starting from"  # a later version starts from another
+    yield f"{begins} {name}, {count(own)} parameters. {trained}, at a rate of {config.optimizer.lr:g}."
     if model.adapter:
         yield f"It continues the adapter {model.adapter}, with its rank, targets and alpha={model.lora_alpha:g}."
     yield from architecture_lines(model)

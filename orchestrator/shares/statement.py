@@ -106,9 +106,10 @@ class Statement:
             did += [f"{requests:,} request{'s' * (requests != 1)}"] if requests or not run.stored.trains else []
             say(f"Run {run.stored.title}: {'; '.join(did) or 'no work'}.")
         rule = self.rule
-        data = f", data {rule.data_weight:g}" * bool(rule.data_weight)
-        weights = f"training {rule.training_weight:g}, serving {rule.serving_weight:g}{data}"
-        say(f"Rule: {weights}, stages by {rule.stage_cost}.")
+        weights = f"a trained token counts {rule.training_weight:g} and a served one {rule.serving_weight:g}"
+        data = f" Data have the weight {rule.data_weight:g}." * bool(rule.data_weight)
+        stages = "in every stage" if rule.stage_cost == "equal" else f"times the stage's part of the {rule.stage_cost}"
+        say(f"Rule: {weights}, {stages}.{data}")
         for table in (self._table() if self.shares else None, usage_table(self._keys())):
             if table is not None:
                 console.print()

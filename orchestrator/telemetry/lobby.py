@@ -20,6 +20,7 @@ from orchestrator.telemetry.sinks.live_page import PageServer
 
 COLUMNS = ("name", "device", "memory", "speed", "uplink")
 HOW_TO_INVITE = "In another terminal, `tessera ticket --name Ada` prints the command for a friend."
+FOLLOW = "The members' commands follow into the next run by themselves."
 
 
 @dataclass(frozen=True)
@@ -54,6 +55,8 @@ class LobbyView:
     """The share of the model that the machines can hold."""
     missing: str
     """A sentence; empty when the run starts."""
+    is_founded: bool = False
+    """Whether the club has its stages already, and gathers its members for a later run."""
 
     @property
     def rows(self) -> list[tuple[str, ...]]:
@@ -63,7 +66,8 @@ class LobbyView:
     @property
     def state(self) -> str:
         """What the host waits for."""
-        return f"{self.covered:.0%} of the model is covered. {self.missing or 'The run starts.'}"
+        missing = self.missing or "The run starts."
+        return missing if self.is_founded else f"These machines can hold {self.covered:.0%} of the model. {missing}"
 
 
 def lobby_page(view: LobbyView) -> str:
@@ -122,14 +126,15 @@ class LobbyDisplay:
             return
         known = {one.name for one in before.arrivals} if before else set()
         for name, device, memory, speed, uplink in (one.cells for one in view.arrivals if one.name not in known):
-            self._say(f"{name} is here: {device}, {memory}, {speed}, uplink {uplink}.")
+            machine = "" if view.is_founded else f": {device}, {memory}, {speed}, uplink {uplink}"
+            self._say(f"{name} is here{machine}.")
         for name in sorted(known - {one.name for one in view.arrivals}):
             self._say(f"{name} has gone.")
         if before is None or view.state != before.state:
             self._say(view.state)
 
     def _begin(self, view: LobbyView) -> None:
-        self._say(f"Hosting {view.run_id} at {view.address}. {HOW_TO_INVITE}")
+        self._say(f"Hosting {view.run_id} at {view.address}. {FOLLOW if view.is_founded else HOW_TO_INVITE}")
         if self._config.live_page:
             try:
                 self._server = PageServer(self.port, lambda: lobby_page(self._view or view).encode())

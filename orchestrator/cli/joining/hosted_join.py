@@ -153,8 +153,10 @@ class HostedJoin:
             with self._reporting_refusals():
                 config = self.config(notice, answer.decision if answer else "")
             clock = WorkClock()
-            for line in (*start_lines(config, notice, self.ticket.name), WHAT_IS_SENT):
+            for line in start_lines(config, notice, self.ticket.name, is_restarted=not by_user):
                 self._say(line)
+            if by_user:
+                self._say(WHAT_IS_SENT)
             watcher = runs.command_watcher(config, self.console)
             self._stop = watcher.stop
             page.run_now = lambda: RunNow.of(watcher.telemetry)

@@ -222,11 +222,13 @@ def _explain(ticket: Ticket, profile: str) -> None:
     """Say on standard error what the ticket is, so that standard output has only the command."""
     until = f"if it is first used by {ticket.expiry:%Y-%m-%d}" if ticket.use_by else f"until {ticket.expiry:%Y-%m-%d}"
     lines = [
-        f"Whoever runs this command first joins run {ticket.run_id} as {ticket.name}. It works on that one "
+        f"Whoever runs this command first joins {ticket.run_id} as {ticket.name}. It works on that one "
         f"machine, again and again, {until}. Send it like a password."
     ]
     if all(on_loopback(address) for _, address in ticket.addresses):
-        why = "See mesh.listen." if lan_host() else "This machine is in no network."
+        why = (
+            "`tessera config mesh.listen` says how to change that." if lan_host() else "This machine is in no network."
+        )
         lines.append(f"The participants of this run listen on this machine only, so the command works only here. {why}")
     elif profile != "wan":
         lines.append("This run has the timeouts of a local network. For the internet, start it with mesh.profile=wan.")

@@ -136,7 +136,8 @@ class RunGateway:
         with contextlib.suppress(OSError):  # the line below has the same
             write_atomic(self._folder / NOTE, json.dumps({"url": url, "model": names[0]}) + "\n")
         where = f" and port {port} of all addresses" if is_wildcard(host) else ""
-        self._say(f"API: {url}{where} (model {names[0]}{'; it needs a key' * guard.needs_key})")
+        on_page = ". The address of your page with /v1 leads there, too, and never changes." * self._config.mesh.hosted
+        self._say(f"API: {url}{where} (model {names[0]}{'; it needs a key' * guard.needs_key}){on_page}")
         if guard.needs_key and isinstance(self._keys, OwnKeys) and not self._keys.valid():
             option = f" --file {self._keys.file.path}" if serve.keys_file else ""
             self._say(f"There is no API key yet. Make one with `tessera keys new NAME{option}`.")

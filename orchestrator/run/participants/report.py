@@ -80,16 +80,18 @@ def check_not_finished(config: RunConfig, folder: Path) -> None:
         )
 
 
-def show_report(telemetry: Telemetry, folder: Path, console: Console) -> bool:
+def show_report(telemetry: Telemetry, folder: Path, console: Console, *, has_curves: bool = True) -> bool:
     """Print where the report is, or why it is missing or incomplete; return whether it is complete."""
     if telemetry.report_problem:
         text = f"[bold red]The report in {escape(str(folder))} is not complete:[/] {escape(telemetry.report_problem)}"
     else:
         text = f"Report: {escape(str(folder / 'report.html'))}"
     console.print(text, highlight=False, soft_wrap=True)
-    if any((folder / "wandb").glob("offline-run-*")):
+    if has_curves and any((folder / "wandb").glob("offline-run-*")):
         command = f"wandb sync {shlex.quote(str(folder / 'wandb'))}/offline-run-*"
-        console.print(f"To upload the curves: {command}", highlight=False, markup=False, soft_wrap=True)
+        console.print(
+            f"To upload the curves to Weights & Biases: {command}", highlight=False, markup=False, soft_wrap=True
+        )
     return not telemetry.report_problem
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 import itertools
 from collections import deque
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -52,6 +53,8 @@ SUBJECTS = ("participant", "peer", "name", "leader")
 """Fields that say who reports, not what."""
 WAITS = ("TrusteesAwaited", "KeepersAwaited")
 """The events that hold only until their participant has its state."""
+USUAL_IN_A_CLUB = ("CorpusMissing", "CorpusReadable", "CodecChecked")
+"""Its members see these events only with `--verbose`."""
 MIN_PAUSE_S = 5.0
 """Shorter pauses are part of what caused them."""
 FOLLOWED: dict[str, type[RunEvent]] = {
@@ -74,8 +77,9 @@ MAX_WAITING = 4096
 class Notices:
     """Shows events that are not part of a larger incident, each only once."""
 
-    def __init__(self, history: RunHistory) -> None:
+    def __init__(self, history: RunHistory, hidden: Collection[str] = ()) -> None:
         self._history = history
+        self._hidden = hidden
         self._known: dict[object, Notice] = {}
         self._unsettled: deque[Notice] = deque(maxlen=MAX_KNOWN)
         self._loading: dict[str, list[Notice]] = {}
@@ -87,6 +91,8 @@ class Notices:
         self._follow_partition(event)
         if event.name in (SnapshotRestored.__name__, StateFetched.__name__):
             self._end_waits(at, event.participant)
+        if event.name in self._hidden:
+            return
         if event.severity == Severity.DETAIL or (_is_refusal(event) and self._is_expected(event)):
             return
         self._shares_cores |= event.name == CoresShared.__name__
@@ -202,7 +208,7 @@ class Pauses:
 
     def _rollback(self, step: int, commit: int) -> str:
         stages = ", ".join(map(str, self._lost_stages))
-        why = f"All replicas of stage {stages} were lost, so the run" if stages else "The run"
+        why = f"No machine had the newest state of stage {stages}, so the run" if stages else "The run"
         steps = f"step {step} is" if step == commit + 1 else f"steps {commit + 1} to {step} are"
         repeated = f"; {steps} trained again" if step > commit else ""
         return f"{why} went back to the state before step {commit + 1}{repeated}"
@@ -236,7 +242,7 @@ class IncidentLog:
         self._waiting: list[tuple[float, int, Event | StepTime]] = []
         self._count = itertools.count()
         self._history = RunHistory()
-        self._notices = Notices(self._history)
+        self._notices = Notices(self._history, USUAL_IN_A_CLUB if hosted else ())
         self._arrivals = Arrivals(self._history, began, expected)
         self._outages = Outages(self._history)
         self._pauses = Pauses(self._history)

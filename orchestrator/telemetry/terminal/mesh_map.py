@@ -90,9 +90,9 @@ def render_status(status: MeshStatus, *, is_plain: bool = False) -> RenderableTy
 
     is_plain: it is for a member of a club, and ends before the figures of the protocol.
     """
-    parts: list[RenderableType] = [_headline(status)]
+    parts: list[RenderableType] = [_headline(status, is_plain=is_plain)]
     if status.latest is not None:
-        parts.append(_latest(status.latest))
+        parts.append(_latest(status.latest, is_plain=is_plain))
     if status.failure:
         parts.append(Text(shorten(status.failure, 500), "bold red"))
     parts += vote_lines(status)
@@ -115,7 +115,7 @@ def render_status(status: MeshStatus, *, is_plain: bool = False) -> RenderableTy
         parts.append(Text(f"fewest people who together have held every layer: {status.fewest_people}", "dim"))
     if warning := only_way(status):
         parts.append(Text(shorten(warning, 400), "yellow"))
-    if status.without_stand_in:
+    if status.without_stand_in and not is_plain:
         stages = _first([str(stage) for stage in status.without_stand_in])
         parts.append(Text(f"because of the share limit, only a newcomer could take over stage {stages}", "dim"))
     parts += [*_copies(status), *device_lines(status)]
@@ -169,22 +169,22 @@ def status_json(status: MeshStatus) -> dict[str, Any]:
     return clean | {"waiting": waiting_for(status)}
 
 
-def _headline(status: MeshStatus) -> Text:
+def _headline(status: MeshStatus, *, is_plain: bool) -> Text:
     colour = {"failed": "red", "finished": "green"}.get(status.phase, "cyan")
     phase = "waiting" if status.hosted and waiting_for(status) else status.phase
     line = Text(shorten(status.run_id, 40), "bold").append("  ").append(phase, f"bold {colour}")
     line.append(f"  step {status.step}/{status.total_steps}" if status.total_steps else "")  # none if it only serves
-    line.append(f"  commit {status.commit}")
+    line.append("" if is_plain else f"  commit {status.commit}")
     return line.append(f"  reported by {shorten(status.observer, 30)}", "dim")
 
 
-def _latest(latest: CommitRecord) -> Text:
+def _latest(latest: CommitRecord, *, is_plain: bool) -> Text:
     speed = latest.tokens / latest.seconds if latest.seconds > 0 else None
     validation = "" if latest.validation_loss is None else f"validation {loss(latest.validation_loss)}, "
     line = f"loss {loss(latest.loss)}, {validation}{count(speed)} tokens/s, "
     line += f"{duration(latest.seconds)} per step"
     sent = "  ".join(f"{b}→{b + 1} {size(n)}" for b, n in sorted(latest.boundary_bytes.items()))
-    return Text(line + (f"\nboundaries {sent}" if sent else ""))
+    return Text(line + (f"\nboundaries {sent}" if sent and not is_plain else ""))
 
 
 def _participants(status: MeshStatus) -> Table:

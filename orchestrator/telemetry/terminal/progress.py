@@ -30,6 +30,8 @@ WAIT_INTERVAL_S = 20.0
 """Between lines that say for whom a run waits."""
 WAIT_TOLD_S = 3.0
 """A shorter wait of a hosted run gets no line."""
+PLAIN_PHASES = ("waiting", "building")
+"""After its first line, a member of a club reads only of these phases of a start. The others take a moment."""
 COLOURS = {Severity.INFO: "", Severity.WARNING: "yellow", Severity.ERROR: "bold red"}
 MAX_BOUNDARIES = 4
 """With more boundaries than this their mean and range are shown instead of each."""
@@ -70,6 +72,8 @@ class LineProgress:
 
     def phase(self, text: str) -> None:
         """Print what is done before training starts. Who is awaited changes often, and is printed less often."""
+        if self._is_plain and self._phase and not text.startswith(PLAIN_PHASES):
+            return
         what = text.partition(":")[0]
         now = self._clock()
         if text != self._phase and (what != self._phase.partition(":")[0] or now - self._phase_at > WAIT_INTERVAL_S):
@@ -82,7 +86,7 @@ class LineProgress:
         before = self._stats.committed_steps
         self._stats.go_on(report)
         if (done := self._stats.committed_steps) != before:
-            self._print(f"· the records go on after step {done}, at a loss of {loss(self._stats.loss)}")
+            self._print(f"· the last step that this machine knows is {done}, with a loss of {loss(self._stats.loss)}")
 
     def commit(self, record: CommitRecord) -> None:
         """Print a step, unless that was done during its round of local steps."""
@@ -143,7 +147,7 @@ class LineProgress:
 
     def close(self, outcome: str = "", failure: str = "") -> None:
         """Print the summary."""
-        for line in self._stats.summary(outcome, failure):
+        for line in self._stats.summary(outcome, failure, is_plain=self._is_plain):
             self._print(line)
 
     def _print(self, line: str) -> None:
@@ -232,7 +236,7 @@ class LiveProgress:
             return
         self._closed = True
         self._live.stop()
-        for line in self._stats.summary(outcome, failure):
+        for line in self._stats.summary(outcome, failure, is_plain=self._is_plain):
             self._live.console.print(line, highlight=False, markup=False)
 
     def _check(self) -> None:

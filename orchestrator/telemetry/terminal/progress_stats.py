@@ -142,8 +142,8 @@ class ProgressStats:
         losses = [*self.losses, *list(self.uncommitted.values())[:: self._stride]]
         return losses[:: max(1, len(losses) // max_points)]
 
-    def summary(self, outcome: str, failure: str) -> list[str]:
-        """Return the last lines of a display."""
+    def summary(self, outcome: str, failure: str, *, is_plain: bool = False) -> list[str]:
+        """Return the last lines of a display. If it `is_plain`, only the report names the bottleneck."""
         lines = []
         if self.last is not None:
             seconds = max(self._seconds, self._ended - self._began)  # with pauses, as in the report
@@ -154,7 +154,7 @@ class ProgressStats:
             took = duration(seconds) + " of training" * (not self.pauses_count)
             lines.append(f"{steps} steps, {count(self._tokens)} tokens in {took}, {speed} tokens/s")
             lines.append(f"loss {loss(self.last.loss)}, validation {loss(self.validation)}{self.margins}")
-        if (bottleneck := self._profile.bottleneck) is not None:
+        if not is_plain and (bottleneck := self._profile.bottleneck) is not None:
             lines.append(bottleneck.sentence)
         if outcome:
             lines.append(failure if failure.startswith(outcome) else f"{outcome}: {failure}" if failure else outcome)

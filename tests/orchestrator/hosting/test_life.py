@@ -11,7 +11,7 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.charter import Charter
 from orchestrator.hosting import life_events as life
 from orchestrator.hosting.goals import Goal, Refusal, Resume, Wish, next_goal
-from orchestrator.hosting.guest_life import REPORT_S, UNFINISHED_S, WATCH_S, GuestLife
+from orchestrator.hosting.guest_life import FOLLOWS, REPORT_S, UNFINISHED_S, WATCH_S, GuestLife
 from orchestrator.hosting.host_life import INSPECT_S, RETURN_S, TELL_S, HostLife
 from orchestrator.hosting.notice import Fallback, Notice
 from orchestrator.hosting.phase import Phase, Version, VersionState
@@ -201,7 +201,7 @@ def test_a_guest_asks_only_while_her_run_stands_still_and_follows_a_later_notice
     assert machine.handle(WATCH_S, life.Tick(3)) == []
     assert machine.handle(2 * WATCH_S, life.Tick(3)) == [life.Inspect()]
     assert machine.handle(2 * WATCH_S, life.Inspected(begun(TRAINS_1))) == [life.Ask()]
-    assert machine.handle(2 * WATCH_S, answer(SERVES_2)) == [life.StopRun()]
+    assert machine.handle(2 * WATCH_S, answer(SERVES_2)) == [life.Say(FOLLOWS), life.StopRun()]
     assert machine.handle(3 * WATCH_S, life.RunEnded("stopped")) == [life.End(restarts=True)]
 
 

@@ -184,8 +184,8 @@ def test_a_pause_and_the_return_to_an_earlier_step() -> None:
     assert lines(events, 40, slow={6: 0}) == [
         f"training is paused: {waits}",
         f"training was paused for 21 s: {waits}",
-        "All replicas of stage 1 were lost, so the run went back to the state before step 3; steps 3 to 5 are trained "
-        "again",
+        "No machine had the newest state of stage 1, so the run went back to the state before step 3; steps 3 to 5 are "
+        "trained again",
     ]
 
 
