@@ -21,6 +21,7 @@ from orchestrator.planning.layouts.forecasts import LayoutForecasts
 from orchestrator.planning.plan_text import settings
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.simulation.network import Quality
+from orchestrator.simulation.runtime import numpy_shards
 from orchestrator.simulation.runtime.numpy_model import base_spec
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from sharding.config import AveragingConfig
@@ -56,10 +57,11 @@ async def _no_weights(weights: StageWeights) -> Prepared:
     return Prepared(weights._spec)
 
 
-def virtual_error(plan: RunPlan) -> float:
+def virtual_error(plan: RunPlan, *, is_uneven: bool = False) -> float:
     """Let whole participants send messages of the true sizes, with devices that take the planned time.
 
     The adapter is tiny, so this checks the pipeline, and not what the plan adds for the average of a real adapter.
+    With `is_uneven`, each pass takes up to 30 % more or less than planned, as in the other worlds.
     """
     layout, config, replicas = plan.best.layout, plan.chosen, plan.best.step.replicas
     spec, home = base_spec(layout.stages, layout.replicas), plan.participants[0].connection
@@ -72,6 +74,7 @@ def virtual_error(plan: RunPlan) -> float:
     spec = replace(spec, model=model, train=train, layout=cut, codec=config.codec, mesh=config.mesh)
     quality = Quality(home.delay_s, 0.0, up_bytes_per_s=home.up)
     with (
+        patch.object(numpy_shards, "UNEVEN", numpy_shards.UNEVEN if is_uneven else (1.0, 1.0)),
         patch.object(StageWeights, "frozen", _no_weights),
         patch.object(CodecSteps, "checks", lambda steps, step: False),  # only the first step would
         RuntimeWorld(0, [len(group) for group in layout.groups], spec, quality, 1.0, engine=SizedEngine) as world,
@@ -106,4 +109,5 @@ def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
         "tokens_per_s_70b_16_homes_short_rows": short.best.tokens_per_s,
         "efficiency_70b_16_homes_short_rows": short.best.tokens_per_s / short_unlimited.best.tokens_per_s,
         "plan_virtual_error": max(map(virtual_error, (three, medium))),
+        "plan_virtual_error_uneven": virtual_error(three, is_uneven=True),
     }

@@ -34,6 +34,8 @@ from sharding.generation.batch import NO_TOKEN, Batch, BatchResult, Computed, co
 
 T = TypeVar("T")
 Array = npt.NDArray[Any]
+UNEVEN = (0.7, 1.3)
+"""Each pass takes a share of its mean time that is drawn from this range."""
 BUILD_S, EXPORT_S, UPDATE_S, WRITE_S = 2.0, 0.02, 0.05, 0.05
 """Longest time to build a stage; times to export a vector, to update, and to write one tensor."""
 UPDATES = (effects.ApplyUpdate, effects.LoadState, effects.LoadSnapshot, effects.FetchCheckpoint)
@@ -162,7 +164,7 @@ class NumpyShardGroup:
 
     def run(self, job: Job, tensors: tuple[Array, ...]) -> Awaitable[JobResult]:
         """Start a job."""
-        seconds = self._compute_s * schedule_of(self._spec.train).cost(job.kind) * self._rng.uniform(0.7, 1.3)
+        seconds = self._compute_s * schedule_of(self._spec.train).cost(job.kind) * self._rng.uniform(*UNEVEN)
         busy = seconds * self._slowness
 
         def compute() -> JobResult:
