@@ -12,6 +12,8 @@ from orchestrator.hosting.standing import Standing
 
 WATCH_S = 10.0
 """The time between two questions of a guest whose run makes no progress."""
+SLOW_WATCH_S = 120.0
+"""The same while it does. A host who is back with an old folder waits to be shown the newest notice."""
 UNFINISHED_S = 60.0
 """If the others go on for this long with a training that has ended here, this machine rejoins it to help them."""
 LOBBY_S = 60.0
@@ -58,6 +60,7 @@ class GuestLife:
         """The time since which others have offered the notice whose training has ended here."""
         self._progress = 0
         self._watch_at = math.inf
+        self._asks_at = math.inf
         self._applied_at = math.inf
         self._draft_ends_at = math.inf
         self._fallback_at = math.inf
@@ -84,7 +87,10 @@ class GuestLife:
                 is_stalled = progress == self._progress
                 self._progress = progress
                 self._watch_at = now + WATCH_S
-                return [life.Inspect()] if is_stalled else []
+                if not is_stalled and now < self._asks_at:
+                    return []
+                self._asks_at = now + SLOW_WATCH_S
+                return [life.Inspect()]
             case State.RUNNING, life.Inspected(standing):  # it may have seen a decision since
                 self._standing = standing
                 return self._ask()
@@ -201,6 +207,7 @@ class GuestLife:
         self.state = State.RUNNING
         self._draft = None
         self._watch_at = now + WATCH_S
+        self._asks_at = now + SLOW_WATCH_S
         return [life.StartRun(notice, answer)]
 
     def _report(self, now: float, answers: tuple[life.Answer, ...]) -> list[life.Effect]:

@@ -57,7 +57,7 @@ class AdmissionQueue:
         return max(join.report.generation if join is not None else -1, enlist.generation if enlist is not None else -1)
 
     def receive(self, sender: str, message: AdmissionRequest | StageRequest | LeaveRequest | StateAttestation) -> bool:
-        """Add a request; returns whether it is valid. A sender with another run config is told to stop."""
+        """Add a request; returns whether it is valid. A sender with another run config is refused."""
         if sender in self._context.decision.convicted:
             self._context.send(sender, RequestDenied("the run has removed this participant for wrong work", True))
             return False
@@ -99,11 +99,14 @@ class AdmissionQueue:
 
     def _same_config(self, sender: str, config_hash: str) -> bool:
         context = self._context
-        if config_hash != context.setup.config_hash:
-            context.send(
-                sender, Abort(f"the run of {context.me.name} has another config: start with the same config file")
-            )
-        return config_hash == context.setup.config_hash
+        if config_hash == context.setup.config_hash:
+            return True
+        if context.setup.members_return:  # the sender must go on listening, to be shown the club's newest notice
+            context.send(sender, RequestDenied(f"{context.me.name} is in another run of the club", False))
+        else:
+            reason = f"the run of {context.me.name} has another config: start with the same config file"
+            context.send(sender, Abort(reason))
+        return False
 
     def begin_slot(self) -> None:
         """Remove requests that the last decision has granted."""

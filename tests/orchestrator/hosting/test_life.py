@@ -11,7 +11,7 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.charter import Charter
 from orchestrator.hosting import life_events as life
 from orchestrator.hosting.goals import Goal, Refusal, Resume, Wish, next_goal
-from orchestrator.hosting.guest_life import FOLLOWS, REPORT_S, UNFINISHED_S, WATCH_S, GuestLife
+from orchestrator.hosting.guest_life import FOLLOWS, REPORT_S, SLOW_WATCH_S, UNFINISHED_S, WATCH_S, GuestLife
 from orchestrator.hosting.host_life import INSPECT_S, RETURN_S, TELL_S, HostLife
 from orchestrator.hosting.notice import Fallback, Notice
 from orchestrator.hosting.phase import Phase, Version, VersionState
@@ -193,6 +193,13 @@ def test_a_guest_shows_her_notice_to_a_host_with_an_old_folder_and_keeps_it(offe
 def test_a_guest_leaves_a_start_that_has_decided_nothing_when_the_host_has_gone_back():
     machine = guest(Standing(notice(2, replace(FIRST, run="restart"))))
     assert kinds(machine.handle(0, answer(TRAINS_1, "decision"))) == [life.Keep, life.StartRun]
+
+
+def test_a_guest_whose_run_goes_on_asks_now_and_then():
+    machine = guest(begun(TRAINS_2))
+    machine.handle(0, life.Answered(()))
+    asked = [step for step in range(1, 30) if machine.handle(step * WATCH_S, life.Tick(step))]
+    assert asked == [SLOW_WATCH_S / WATCH_S, 2 * SLOW_WATCH_S / WATCH_S]
 
 
 def test_a_guest_asks_only_while_her_run_stands_still_and_follows_a_later_notice():
