@@ -188,7 +188,10 @@ class Governance:
         assert self.own_key is not None
         known = {one.key: one.layers for one in seats}
         if stranger := next((one for one in proposal.seats if not one.layers <= known.get(one.key, frozenset())), None):
-            raise ConfigError(f"The proposal gives {stranger.name} layers that this machine knows no admission for.")
+            raise ConfigError(
+                f"The proposal gives {stranger.name} layers that this machine knows no admission for. If it has just "
+                "come back, try again when it has caught up."
+            )
         post_consent(self._store, proposal, self.own_key.key)
 
     # Proposals

@@ -130,8 +130,12 @@ class LifeWorld(MachineWorld):
         with machine.in_use():
             questions = [one for one in Governance(club_named(CLUB)).questions() if one.code == code]
             for question in questions[:1]:
-                question.agree()
-                self.tell(machine, f"approves: {question.lines[0]}")
+                try:
+                    question.agree()
+                    self.tell(machine, f"approves: {question.lines[0]}")
+                except ValueError as error:  # the command prints it, and the person tries again
+                    machine.refusal = str(error)
+                    self.tell(machine, f"cannot approve: {error}")
         return bool(questions)
 
     def is_on(self, machine: Machine) -> bool:
