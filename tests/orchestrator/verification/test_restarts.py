@@ -106,7 +106,7 @@ def test_report_ledger_and_progress_go_on_after_a_restart(host, asked):
     host.drive(1, 4)
     started = host.report["started"]
     printed = host.drive(3, 11)
-    assert "go on after step 3" in printed and "step 2/6" not in printed and "step 4/6" in printed
+    assert "machine knows is 3" in printed and "step 2/6" not in printed and "step 4/6" in printed
     assert asked("verify", host, "decisions", "steps", "behind") == [11, 6, []]
     assert host.report["started"] == started and len(host.report["participants"][0]["segments"]) == 2
     assert not list(host.folder.glob("*.1.jsonl"))
