@@ -36,7 +36,7 @@ def restore_command(file: str, console: Console) -> int:
     with _bar("Reading the backup", console) as progress:
         restored = backup.restore_backup(absolute_path(file, "FILE"), progress)
     if restored.keys:
-        say(f"Restored the key{'s' * (len(restored.keys) > 1)} of {', '.join(restored.keys)}.")
+        say(f"Restored the trustee key{'s' * (len(restored.keys) > 1)} of {', '.join(restored.keys)}.")
     for folder, count in restored.added.items():
         has = f"It has got {count:,} files that only the backup had" if count else "The backup adds nothing to it"
         say(f"This machine is {folder.name} in {folder.parent.name} already, and keeps what it has. {has}.")

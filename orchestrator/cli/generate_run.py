@@ -96,6 +96,7 @@ async def write_answer(
     finally:
         if not last.endswith("\n"):
             console.file.write("\n")
+    console.file.flush()  # In a pipe, the route would otherwise come before the answer.
     way = ", then ".join(" > ".join(route) for route in routes)
     sys.stderr.write(f"Route: {visible(way)} (commit {piece.commit}).\n")
     if piece.finish is Finish.LENGTH and not options.max_tokens and most == DEFAULT_TOKENS:

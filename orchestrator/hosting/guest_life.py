@@ -179,7 +179,8 @@ class GuestLife:
         if self._standing.has_finished:
             self._heard_since = min(now, self._heard_since) if same else math.inf
             if now - self._heard_since < UNFINISHED_S:
-                return [life.Wait(f"the model is trained, and {own.host} has yet to begin serving it")]
+                otherwise = "" if own.fallback is None else "; if the host is off, the members soon begin by themselves"
+                return [life.Wait(f"the model is trained, and {own.host} has yet to begin serving it{otherwise}")]
         return self._run(now, own, same)
 
     def _give_up_draft(self, now: float) -> list[life.Effect]:

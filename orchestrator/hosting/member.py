@@ -116,7 +116,8 @@ def start_lines(config: RunConfig, notice: Notice, name: str, *, is_restarted: b
     if absent and (notice.serves or len(notice.versions) > 1):
         yield (
             f"If the key of {names(sorted(absent))} is lost for good, replace it now: another member runs `tessera "
-            f"trustee join`, and then anybody `tessera trustee remove {min(absent)}`."
+            f"trustee join`, and then anybody `tessera trustee remove {min(absent)}`. If the machine is only off, "
+            "or has a backup, there is nothing to do."
         )
     if not is_restarted:
         yield "Ctrl+C takes only this machine away, and the same command brings it back."

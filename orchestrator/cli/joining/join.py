@@ -266,7 +266,8 @@ def _own_address(ticket: Ticket) -> str:
 def with_corpus_if_there(config: RunConfig, console: Console) -> RunConfig:
     """Return the config without a corpus if this machine does not have that of the run. It then only computes."""
     if config.data.source == NO_CORPUS and config.data.kept_tokens:
-        console.print("This machine keeps the training's text as tokens, so that it needs no host.", highlight=False)
+        text = "This machine keeps the training's text as tokens, so training goes on while the host is off."
+        console.print(text, highlight=False)
     try:
         resolve_data(dataclasses.replace(config, data=dataclasses.replace(config.data, kept_tokens="")))
     except ValueError as error:
