@@ -34,10 +34,11 @@ def test_an_interrupted_training_ends_with_the_same_losses(arm, tmp_path, monkey
     assert losses[0] == losses[1] and [tokens for tokens, _ in losses[0]] == [64, 160]
 
 
-def test_the_readme_has_the_loss_of_stored_trainings_with_the_shipped_settings():
+def test_the_studies_have_the_loss_of_stored_trainings_with_the_shipped_settings():
     results = Results(SMALL, stored(STORED, SMALL))
     figures = results.figures()
     assert figures["frozen_loss_excess"] > figures["home_loss_excess"] and figures["tokens_in_full_rounds"] > 0.5
-    assert f"| {100 * figures['home_loss_excess']:.1f} % | `quality` |" in (ROOT / "README.md").read_text()
+    (row,) = (one for one in (ROOT / "benchmarks/STUDIES.md").read_text().splitlines() if "| `home_loss_excess`" in one)
+    assert f"| **{100 * figures['home_loss_excess']:.1f} %**" in row
     assert figures["trainings_missing"] == 0 and figures["home_loss_excess"] < 0.02
     assert "frozen" in results.plot()
