@@ -100,6 +100,18 @@ def test_a_host_who_has_missed_the_end_of_a_training_joins_the_members_who_serve
         assert founders == [3, 2, 3]  # the training, the members' serving, and that of all
 
 
+def test_a_club_goes_through_a_reboot_a_night_and_a_restore_and_trains_on_while_its_host_is_off():
+    chapters = (
+        Chapter(Plan.FOUND, Fault(Mishap.BLACKOUT, 2, 1.0, seconds=5)),
+        Chapter(Plan.REST, days=1),
+        Chapter(Plan.SERVE, Fault(Mishap.RESTORED, seconds=5, is_oldest=True)),
+        Chapter(Plan.TRAIN_ON, Fault(Mishap.POWER_CUT, 1, 0.3, who=0, seconds=120)),
+    )
+    with played(Life(0, chapters, founders=4)) as player:
+        assert player.met >= {Mishap.BLACKOUT, Plan.REST, Mishap.RESTORED, Mishap.POWER_CUT}
+        assert (player.answering, sorted(player.finished)) == (2, [1, 2])
+
+
 @pytest.mark.long
 def test_a_life_replays():
     life = Life(3, (Chapter(Plan.FOUND, Fault(Mishap.BLACKOUT, 2, 1.0, seconds=5)), Chapter(Plan.TRAIN_ON)))
@@ -119,7 +131,6 @@ def test_a_club_trains_on_after_a_year_and_goes_back_to_its_first_version():
         assert player.world.rested_s > 365 * 86_400
 
 
-@pytest.mark.long
 def test_a_club_outlives_all_its_founders():
     """The audit opens each version with the keys of the last members, and compares their records with all work."""
     replaces = (Plan.ADMIT, Plan.NEW_TRUSTEE, Plan.DEPART)
@@ -133,7 +144,7 @@ def test_a_club_outlives_all_its_founders():
         assert credit(world.machines["Cy"], player.finished[2]).keys() >= {"Olga", "Ada", "Bo", "Cy", "Di"}
 
 
-@pytest.mark.parametrize("is_training", [long(True), False])
+@pytest.mark.parametrize("is_training", [True, False])
 def test_a_host_gets_nothing_under_a_false_name_until_a_friend_approves(is_training, monkeypatch):
     """Olga's programs admit everybody. Cy is her second machine, and asks for the stage that Olga lacks."""
     admits = Admissions.admits
