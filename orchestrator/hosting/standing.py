@@ -11,6 +11,7 @@ from actors.interface.spec import STATES
 from actors.participant.storage.acceptor_file import AcceptorFile, AcceptorFileError
 from actors.participant.storage.stable_storage import ACCEPTOR, BEGAN, has_begun
 from actors.participant.storage.state_dir import KEPT
+from actors.steps.consensus.decision import Decision
 from actors.transport.tunnel.relay_pass import RelayPass
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.sealing.charter import Charter, followed, stored_charters
@@ -108,22 +109,25 @@ def mark_confirmed(folder: Path, charter: Charter) -> None:
         file.write(charter.digest.encode())
 
 
-def _has_decided(participant: Path, run_id: str) -> bool:
-    """A vote that is lost or cannot be read may have had a decision."""
+def _last_decision(participant: Path, run_id: str) -> Decision | None:
+    """Return that of a participant's vote file; None if the file is lost or cannot be read."""
     try:
         state = AcceptorFile(participant / ACCEPTOR, run_id).read()
     except AcceptorFileError:
-        return True
-    return state is None or state.decision.view_number > 0
+        return None
+    return None if state is None else state.decision
+
+
+def _has_decided(participant: Path, run_id: str) -> bool:
+    """A vote that is lost or cannot be read may have had a decision."""
+    decision = _last_decision(participant, run_id)
+    return decision is None or decision.view_number > 0
 
 
 def last_members(participant: Path, run_id: str) -> dict[str, str]:
     """Return the name of each member in the last decision of a participant's vote file, by peer id."""
-    try:
-        state = AcceptorFile(participant / ACCEPTOR, run_id).read()
-    except AcceptorFileError:
-        return {}
-    return {one.peer_id: one.name for one in state.decision.members} if state is not None else {}
+    decision = _last_decision(participant, run_id)
+    return {} if decision is None else {one.peer_id: one.name for one in decision.members}
 
 
 def newest_timeline(folder: Path) -> int:
