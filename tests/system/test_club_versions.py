@@ -68,7 +68,8 @@ def use_the_page(club, first):
         club.wait(lambda: olga.has_said("Ada offers corrections.jsonl"), "the correction at the host")
         export = olga.spawn(["export", "club", "my-model"], "export.txt")
         expect(tab.locator("#questions")).to_contain_text("Olga asks for the whole model, as of version 2.")
-        assert tab.locator("#questions .code").inner_text() in olga.said("export.txt")
+        code = tab.locator("#questions .code").inner_text()
+        club.wait(lambda: code in olga.said("export.txt"), "the same code at the host")
         screenshot(tab, "club-wide")
         tab.get_by_role("button", name="approve").click()
         assert export.wait(600) == 0

@@ -23,7 +23,8 @@ def test_markup_of_the_model_a_question_and_a_file_stays_text_on_wide_and_narrow
         expect(tab.locator("#files")).to_contain_text(MARKUP)
         answer = ask(tab, MARKUP)
         expect(answer).to_contain_text(f"{MARKUP} is text.")
-        assert answer.locator("strong").count() == answer.locator("pre code").count() == 1
+        expect(answer.locator("strong")).to_have_count(1)
+        expect(answer.locator("pre code")).to_have_count(1)
 
         page.stages.pause_at = 5
         send(tab, "And then?")
@@ -45,7 +46,8 @@ def test_markup_of_the_model_a_question_and_a_file_stays_text_on_wide_and_narrow
 
         tab.reload()
         expect(tab.locator(".exchange")).to_have_count(2)
-        assert tab.locator("img").count() == 0 and MARKUP in tab.locator("#history").inner_text()
+        expect(tab.locator("#history")).to_contain_text(MARKUP)  # the list comes after the conversation
+        expect(tab.locator("img")).to_have_count(0)
         tab.set_viewport_size(NARROW)
         screenshot(tab, "markup-narrow")
         tab.get_by_role("button", name="Club").click()
