@@ -1,4 +1,4 @@
-"""Runs the state machine of a host or a guest in real time."""
+"""Runs the state machine of a host or a guest."""
 
 from __future__ import annotations
 
@@ -28,11 +28,15 @@ class LifeDriver:
     Args:
         life: the state machine.
         execute: carries out an effect, and returns the event that answers it, if any.
+        clock: returns the time in seconds, in place of the machine's.
     """
 
-    def __init__(self, life: Life, execute: Callable[[Effect], Event | None]) -> None:
+    def __init__(
+        self, life: Life, execute: Callable[[Effect], Event | None], clock: Callable[[], float] | None = None
+    ) -> None:
         self._life = life
         self._execute = execute
+        self._clock = clock or time.monotonic
         self._lock = threading.Lock()
 
     def tell(self, event: Event) -> None:
@@ -40,7 +44,7 @@ class LifeDriver:
         events = [event]
         while events:
             with self._lock:  # not around the effects, which may wait for the network
-                effects = self._life.handle(time.monotonic(), events.pop(0))
+                effects = self._life.handle(self._clock(), events.pop(0))
             events += filter(None, map(self._execute, effects))
 
     @contextlib.contextmanager

@@ -84,6 +84,13 @@ class Gathering:
         if isinstance(cut, Shortfall):
             return cut
         stages = {peer: cut.stages[one.offer.name] for peer, one in present.items() if one.offer.name in cut.stages}
+        outcome = self.start_with_stages(replace(config, layout=cut.layout), present, stages)
+        if isinstance(outcome, Shortfall):
+            return outcome
+        return replace(outcome, chosen=" ".join([outcome.chosen, *advice]).strip())
+
+    def start_with_stages(self, config: RunConfig, present: Present, stages: Mapping[str, int]) -> Notice | Shortfall:
+        """Found the first training with the machines that have a stage, by peer id. Their people are its trustees."""
         keys: dict[str, str] = {}
         for peer in stages:
             keys.setdefault(present[peer].offer.person, present[peer].trustee)
@@ -91,9 +98,8 @@ class Gathering:
             return Shortfall(1.0, "Its checkpoints need a second person to keep them.")
         settings = hosted_trustees(config.checkpoint, list(dict.fromkeys(keys.values())))
         settings = replace(settings, training=config.run_id, first_timeline=self.number - 1)
-        config = replace(config, layout=cut.layout, checkpoint=settings)
-        notice = self._start(config, present, stages, (self._first_charter(config, present, stages),))
-        return replace(notice, chosen=" ".join([notice.chosen, *advice]).strip())
+        config = replace(config, checkpoint=settings)
+        return self._start(config, present, stages, (self._first_charter(config, present, stages),))
 
     def _first_charter(self, config: RunConfig, present: Present, stages: Mapping[str, int]) -> Charter:
         settings = config.checkpoint

@@ -6,41 +6,38 @@ import random
 import shutil
 from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import asdict, dataclass, replace
-from datetime import UTC, datetime
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
-
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from actors.interface.config import MeshConfig
 from actors.interface.spec import ParticipantSpec
 from actors.interface.status import RunPhase
 from actors.participant.storage.state_dir import KEPT
-from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
-from actors.transport.security.identity import Owner
 from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.format.manifest import Manifest
 from checkpoint.kept import missing_bytes
+from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.store import Store
 from orchestrator.config.given import from_file
+from orchestrator.config.loading import config_hash
 from orchestrator.config.validation import validated
+from orchestrator.hosting.charters import with_charter
 from orchestrator.hosting.settings import DEFAULTS, KEEPERS, kept_url
 from orchestrator.installation.run_configs import RUN_CONFIGS
-from orchestrator.ledger.genesis import Genesis, founding_text, settings_hash
+from orchestrator.run.participants.founding import genesis_of
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
+from orchestrator.simulation.runtime.founding import HOST_ADDRESS, config_of, found
 from orchestrator.simulation.runtime.home import EPOCH, Home
 from orchestrator.simulation.runtime.numpy_model import base_spec
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.trustee.key_folder import KeyFolder
-from orchestrator.trustee.members import hosted_trustees
 from orchestrator.trustee.rules import Policy
 from orchestrator.trustee.service import Trustee
-from orchestrator.trustee.stored_runs import StoredRuns, endorsement_text, post_genesis
+from orchestrator.trustee.stored_runs import StoredRuns, post_genesis
 
-HOST_ADDRESS = "memory:1"
 ANSWER_S = 2.0
 """The time between two looks of a trustee while somebody loads a checkpoint."""
 
@@ -60,17 +57,6 @@ def club_spec(stages: int, steps: int, file: str = "club.yaml") -> ParticipantSp
         mesh=MeshConfig(profile=shipped.mesh.profile, hosted=True, contacts=[HOST_ADDRESS]),
         checkpoint=replace(shipped.checkpoint, keepers=KEEPERS, trustees=[], training=tiny.run_id, admission="host"),
     )
-
-
-def _seeded_owner(folder: Path, seed: int) -> Owner:
-    """Create the same authority for the same seed. Its certificate is in the genesis, whose hash names a file."""
-    key = Ed25519PrivateKey.from_private_bytes(random.Random(f"authority {seed}").randbytes(32))
-    with (
-        patch.object(Ed25519PrivateKey, "generate", lambda: key),
-        patch("cryptography.x509.random_serial_number", lambda: 1),
-        patch("actors.transport.security.identity.datetime", Mock(now=lambda zone: datetime.fromtimestamp(EPOCH, UTC))),
-    ):
-        return Owner.create(folder)
 
 
 @dataclass
@@ -111,7 +97,7 @@ class ClubWorld(RuntimeWorld):
 
     def _start(self, home: Home, first: tuple[str, ...]) -> None:
         if not self._people:
-            self._found()
+            self._gather()
         settings = replace(self.spec.checkpoint, url=self.spec.checkpoint.url or kept_url(home.folder))
         home.spec = replace(home.spec, checkpoint=settings)
         if person := self._people.get(home.peer):
@@ -119,23 +105,26 @@ class ClubWorld(RuntimeWorld):
             person.trustee = Trustee(person.key, runs, self._policy, lambda line: self.say(home, line))
         super()._start(home, (HOST_ADDRESS,))
 
-    def _found(self) -> None:
-        """Do what the host's lobby does."""
+    def _gather(self) -> None:
+        """Let the homes found their club, and give each the settings and the genesis of its notice."""
         homes = list(self.homes.values())
-        self._people = {one.peer: _Person(KeyFolder.load_or_create(f"{one.folder}/{one.name}")) for one in homes}
-        keys = [person.key.key for person in self._people.values()]
-        spec = replace(self.spec, checkpoint=hosted_trustees(self.spec.checkpoint, [str(one.public) for one in keys]))
-        shared = {name: asdict(getattr(spec, name)) for name in ("model", "layout", "checkpoint")}
-        shared["checkpoint"]["url"] = ""  # the name of a temporary folder would make each replay another world
-        self.spec, self._policy = replace(spec, config_hash=settings_hash(shared)), Policy(frozenset({keys[0].public}))
-        authority = _seeded_owner(self.folder / "authority", self.seed)
-        members = tuple(Voter(home.peer, 0, home.name, home.spec.stage.index) for home in homes)
-        signature = authority.sign(founding_text(spec.run_id, members)).hex()
-        genesis = self.genesis = Genesis(spec.run_id, members, authority.ca_pem.decode(), signature, shared)
-        founders = tuple((one.peer_id, one.stage) for one in members)
+        store = replace(self.spec.checkpoint, url=self.spec.checkpoint.url or kept_url(homes[0].folder))
+        config = config_of(replace(self.spec, checkpoint=store))
+        founders = found(homes, config, self.seed)
+        notice = founders[homes[0].peer].notice
+        config = replace(config, checkpoint=with_charter(self.spec.checkpoint, notice.charters))
+        genesis = genesis_of(config, notice.founders, notice.charters[0].authority.encode(), notice.founding)
+        assert genesis is not None
+        assert notice.sealed is not None
+        self.genesis = genesis
+        self.spec = replace(self.spec, checkpoint=config.checkpoint, config_hash=config_hash(config))
+        self._policy = Policy(frozenset({PublicKey.parse(config.checkpoint.owner)}))
         for home in homes:
-            home.spec = replace(home.spec, config_hash=self.spec.config_hash, founders=founders)
-            post_genesis(self.store(home), genesis, keys[0].sign(endorsement_text(spec.run_id, genesis.authority)))
+            founder = founders[home.peer]
+            self._people[home.peer] = _Person(founder.key)
+            stages = tuple((one.peer_id, one.stage) for one in founder.notice.founders)
+            home.spec = replace(home.spec, config_hash=self.spec.config_hash, founders=stages)
+            post_genesis(self.store(home), genesis, bytes.fromhex(notice.sealed["sealed"]["endorsement"]))
 
     def _answer(self) -> None:
         if any(home.participant and home.participant.context.timeouts.is_running(("fetch",)) for home in self.up()):
