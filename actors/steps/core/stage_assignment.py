@@ -97,6 +97,8 @@ def groups_error(setup: StepSetup, before: Decision, after: Decision) -> str:
             return f"it changes the group of peer {peer[:12]}"
     for peer, stages in after.assignments.items():
         added = stages[len(before.assignments.get(peer, ())) :]
+        if not all(setup.admits(peer, stage) for stage in added):
+            return f"the trustees' approval of peer {peer[:12]} has not arrived here"
         if not all(within_share(setup, after, peer, stage) for stage in added):
             return f"the group of peer {peer[:12]} would have held more of the model than one participant may"
     return ""

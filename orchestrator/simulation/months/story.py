@@ -34,6 +34,7 @@ class Feature(StrEnum):
     PREFERENCE = "preference tuning"
     FROZEN = "frozen weights"
     """Only the first replica of each stage has the pretrained model. The others fetch it, and prove it by its hash."""
+    ADMISSION = "admission by trustees"
 
 
 class Trouble(StrEnum):
@@ -53,7 +54,7 @@ class Trouble(StrEnum):
     """All homes begin with the release before, and change it one after another. The host then raises the level."""
 
 
-APART = (Feature.PATIENCE, Feature.PACKING, Feature.PREFERENCE, Feature.FROZEN)
+APART = (Feature.PATIENCE, Feature.PACKING, Feature.PREFERENCE, Feature.FROZEN, Feature.ADMISSION)
 """Each of these is drawn by itself, so that adding one leaves the rest of every seed's story as it is."""
 LAST_STEP = "fault at the last step"
 NAMES = (*CONFIGS, *Feature, *Trouble, LAST_STEP)
@@ -96,6 +97,7 @@ class Story:
         has = self.features.__contains__
         interval = max(4, spec.averaging.interval) if has(Feature.LOCAL_STEPS) else 1
         store = replace(spec.checkpoint, url=bucket, keepers=0) if has(Feature.BUCKET) else spec.checkpoint
+        store = replace(store, admission="trustees" if has(Feature.ADMISSION) else "host")
         train = replace(spec.train, validate_every=3, patience=2) if has(Feature.PATIENCE) else spec.train
         train = replace(train, num_microbatches=MICROBATCHES, validation_microbatches=1)
         if has(Feature.PACKING):

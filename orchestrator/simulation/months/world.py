@@ -18,7 +18,9 @@ from actors.run_events.checks import WorkDisputed
 from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.core import effects
 from actors.transport.wire.levels import NEWEST_LEVEL
+from checkpoint.admissions import Approval, spans_of
 from checkpoint.catalog import checkpoint_ids
+from checkpoint.sealing.charter import machine_code
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.store import Store
 from orchestrator.simulation.faults import WorldFault
@@ -33,11 +35,14 @@ from orchestrator.simulation.runtime.frozen_model import write_frozen
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.world import SHM
 from orchestrator.simulation.trace import Trace, Violation
+from sharding.plan.layer_shares import LayerShares
 
 COMPUTE_S = 0.5
 SPEEDUP = 40.0
 STALL_S = 300.0
 """Without a fault, the next step has to follow within this time."""
+APPROVE_S = 10.0
+"""The time that a trustee takes to approve a newcomer."""
 KILL_S = 90.0
 """A shutdown kills the processes that have not ended after this time."""
 NEWCOMER = "new"
@@ -241,8 +246,7 @@ class MonthsWorld(ClubWorld):
             case Trouble.WIPED_DISK if len(self.founders) > 2 and self._has_kept_checkpoint():
                 self.wipe(home := self.founders[number or 1])  # the host's disk has the authority, and is needed
                 assert self.newest is not None
-                mesh = replace(self.spec.mesh, stage=self.newest.assignments[home.peer][-1])
-                self._later(seconds, partial(self.arrive, NEWCOMER, mesh=mesh))
+                self._later(seconds, partial(self._take_over, self.newest.assignments[home.peer][-1]))
             case Trouble.PARTITION:
                 begin(self, WorldFault(self.now, "partition", (home.name,), seconds))
             case Trouble.LOST_SHARD if runtime:
@@ -252,6 +256,19 @@ class MonthsWorld(ClubWorld):
         self._later(seconds)
         self.say(home, f"{trouble} at commit {self.step}, for {seconds:.0f} s")
         self.met |= {trouble, LAST_STEP} if self.step >= self.story.steps else {trouble}
+
+    def _take_over(self, stage: int) -> None:
+        newcomer = self.arrive(NEWCOMER, mesh=replace(self.spec.mesh, stage=stage))
+        if Feature.ADMISSION in self.story.features:
+            rules = self.spec.checkpoint
+            layers = LayerShares.of(self.spec.model, self.spec.layout).layers([stage])
+            approval = Approval(rules.club, machine_code(newcomer.peer), NEWCOMER, "", spans_of(layers))
+            for home in self.founders[1:]:
+                self._later(APPROVE_S, partial(self._approve, home, approval))
+
+    def _approve(self, home: Home, approval: Approval) -> None:
+        if home in self.survivors:
+            approval.post(self.store(home), self.spec.checkpoint.training, self._people[home.peer].key.key)
 
     def _has_kept_checkpoint(self) -> bool:
         return any(home.participant.context.saved.manifests for home in self.up() if home.participant)

@@ -76,7 +76,7 @@ def _seeded_owner(folder: Path, seed: int) -> Owner:
 
 
 class _Members:
-    """Carries out the effects of all homes in memory."""
+    """Carries out the effects of all homes in memory. Everybody has confirmed the list of founders in advance."""
 
     def __init__(
         self, training: Training, config: RunConfig, homes: Sequence[Home], keys: Mapping[str, KeyFolder]
@@ -99,6 +99,7 @@ class _Members:
         self._gathering: Gathering | None = None
         self._published: Notice | None = None
         self._present: dict[str, Application] = {}
+        self._kept: dict[str, Notice] = {}
         self._started: dict[str, Notice] = {}
 
     def gather(self) -> dict[str, Notice]:
@@ -115,6 +116,10 @@ class _Members:
 
     def _execute(self, peer: str, effect: life.Effect) -> life.Event | None:
         match effect:
+            case life.Inspect():
+                return life.Inspected(Standing(self._kept.get(peer)))
+            case life.Keep(notice):
+                self._kept[peer] = notice
             case life.Draft(goal):
                 self._gathering = Gathering(self._training, goal.number, self._config, goal=goal)
                 return life.Drafted(self._gathering.draft())

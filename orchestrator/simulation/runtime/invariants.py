@@ -156,7 +156,7 @@ class RunInvariants:
         """Check an effect that a participant is about to carry out."""
         decision = participant.context.decision
         if decision.slot >= 0 and self.decisions.get(decision.slot) is not decision:
-            self._decided(decision, participant)
+            self._decided(decision, participant, is_saved=isinstance(effect, effects.SaveAcceptorState))
         if participant not in self._told:
             self._newest_process_at = max(self.decisions, default=0)
             is_guess = decision.slot == 0 < self._newest_process_at  # a founder without its disk is a newcomer
@@ -220,7 +220,7 @@ class RunInvariants:
 
     # --- decisions and steps -----------------------------------------------------------------------------------------
 
-    def _decided(self, decision: Decision, participant: StepProtocol) -> None:
+    def _decided(self, decision: Decision, participant: StepProtocol, *, is_saved: bool) -> None:
         """A decision is unique in its slot, and a quorum of the view before it has accepted it."""
         name = self._name(participant)
         slot = decision.slot
@@ -245,6 +245,9 @@ class RunInvariants:
                 voters = {
                     (peer, generation) for peer, generation in accepted_by if before.view.is_voter(peer, generation)
                 }
+        me = participant.context.me
+        if is_saved and before.view.is_voter(me.peer_id, me.generation):
+            voters.add((me.peer_id, me.generation))  # a leader that votes last saves the decision in place of its vote
         own = before.view.number == 0 or before.view.quorum == 1  # then the leader's own vote is in no message
         if len(voters) < before.view.quorum - own:
             self._broken(f"{name} takes decision {slot} with {len(voters)} votes of {before.view.quorum}")
