@@ -100,6 +100,12 @@ def test_a_host_who_has_missed_the_end_of_a_training_joins_the_members_who_serve
         assert founders == [3, 2, 3]  # the training, the members' serving, and that of all
 
 
+def test_a_host_whose_backup_is_of_an_earlier_run_accuses_nobody():
+    restored = Fault(Mishap.HOST_RESTORED, step=1, delay_s=3, seconds=10)
+    with played(Life(1, (FOUND, Chapter(Plan.TRAIN_ON, restored)))) as player:
+        assert Mishap.HOST_RESTORED in player.met
+
+
 def test_a_club_goes_through_a_reboot_a_night_and_a_restore_and_trains_on_while_its_host_is_off():
     chapters = (
         Chapter(Plan.FOUND, Fault(Mishap.BLACKOUT, 2, 1.0, seconds=5)),

@@ -57,7 +57,10 @@ class DecisionCheck:
             self._unproven = None
             context.timeouts.cancel(("newcomer",))
             return True
-        if message.proof.view_number <= reached.number:
+        if message.proof.view_number <= reached.number and context.setup.members_return:
+            # Honest members of the club's other runs send these too, since their votes are for other settings.
+            context.ignore("a decision that no quorum of this run has signed")
+        elif message.proof.view_number <= reached.number:
             context.notify(DecisionRefused(context.named(peer), message.decision.slot))
         elif message.continues:  # what others agree on counts only for their newest decisions
             context.ignore("a page that does not follow on the known view")

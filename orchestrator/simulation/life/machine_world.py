@@ -11,6 +11,7 @@ from typing import Any, cast
 from actors.interface.spec import ParticipantSpec
 from actors.participant.notice_answer import notice_answer
 from actors.run_events.checks import WorkDisputed
+from actors.run_events.leadership import DecisionRefused
 from actors.steps.consensus.timeline import timeline_of
 from actors.steps.core import effects
 from actors.transport.security.credentials import RunCrypto
@@ -116,8 +117,8 @@ class MachineWorld(RuntimeWorld):
         assert home.participant is not None
         if isinstance(effect, effects.Notify):
             self.say(home, effect.event)
-            if isinstance(effect.event, WorkDisputed):
-                self.problems.append(f"honest work is disputed: {effect.event.sentence}")
+            if isinstance(effect.event, WorkDisputed | DecisionRefused):
+                self.problems.append(f"an honest member is accused: {effect.event.sentence}")
         self.watch(home, effect)
         self.runs[home.spec.config_hash][1].before(home.peer, effect, home.participant)
 
