@@ -9,6 +9,7 @@ import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 from benchmarks.testbed.netlab.club import Club, Friend, club, from_guide, say
@@ -16,10 +17,13 @@ from benchmarks.testbed.netlab.lab import unavailable
 from orchestrator.installation.run_configs import RUN_CONFIGS
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+LARGE_MODEL = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 MACHINES = {"Olga": 1.0, "Ada": 0.8, "Bo": 0.5, "Cy": 0.8}
 """Each person, and the share of the time in which their machine computes."""
-UP_MBPS, INTERVAL = 20.0, 20
-"""The second is `checkpoint.interval` of the shipped config."""
+FILES = ["*.json", "*.safetensors", "*.txt"]
+UP_MBPS = 20.0
+INTERVAL = 20
+"""`checkpoint.interval` of the shipped config."""
 SHUTDOWN, POWER_CUT, WIPE, STEPS = 63, 73, 92, 100
 """The steps at which things happen. No snapshot or checkpoint is due at the first three."""
 FACTS = {
@@ -56,6 +60,7 @@ def options(command: argparse.ArgumentParser) -> None:
     command.add_argument("--output", metavar="FOLDER", help="keep the machines' files and terminals in this new folder")
     text = "a first version without faults, and then a second one with new facts, a guest's corrections, or both"
     command.add_argument("--only", nargs="+", default=[], choices=("versions", "feedback"), help=text)
+    command.add_argument("--large", action="store_true", help=f"only tune {LARGE_MODEL} in nf4, serve and export it")
 
 
 def run(given: argparse.Namespace) -> dict[str, float]:
@@ -64,12 +69,15 @@ def run(given: argparse.Namespace) -> dict[str, float]:
 
     if why := unavailable(nat=True):
         raise SystemExit(f"This benchmark {why}.")
-    base = Path(snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors", "*.txt"]))
+    is_large = getattr(given, "large", False)
+    base = Path(snapshot_download(LARGE_MODEL if is_large else MODEL, allow_patterns=FILES))
     with tempfile.TemporaryDirectory(prefix="tessera-bench-") as temp:
         with club(Path(given.output or temp).absolute(), list(MACHINES), UP_MBPS) as friends:
             for one in friends.friends:  # their networks do not reach the Hub
                 cache = one.folder / ".cache" / "huggingface" / "hub" / base.parents[1].name
                 shutil.copytree(base.parents[1], cache, symlinks=True)
+            if is_large:
+                return _large_story(friends)
             if given.only:
                 return _short_story(friends, given.only)
             figures = _story(friends)
@@ -226,6 +234,28 @@ def _short_story(friends: Club, parts: Sequence[str]) -> dict[str, float]:
     friends.train_on("--continue")
     figures = {"version_2_took_over": float(friends.await_trained(2))}
     return figures | learned() | {"largest_model_share": _largest_share(friends)}
+
+
+def _large_story(friends: Club) -> dict[str, float]:
+    """The planner takes nf4 only for machines that are short of memory, so the host names it."""
+    _, ada, bo, _ = friends.friends
+    say("three friends tune the large model")
+    friends.begin(f"model.pretrained={LARGE_MODEL}", "model.frozen=nf4")
+    for one in (ada, bo):
+        friends.invite(one)
+    friends.await_version(1)
+    steps = friends.steps()
+    figures = {
+        "steps": len(steps),
+        "step_s": median(one["seconds"] for one in steps),
+        "largest_model_share": friends.report()["max_group_share"],
+        "facts_known_served": _share_known(FACTS, [_answer(ada, question) for question in FACTS]),
+    }
+    say("the host exports the model, with Ada's consent")
+    exported = friends.export(ada)
+    for one in friends.friends:  # transformers needs their memory
+        one.cut_power()
+    return figures | {"facts_known": _facts_known(exported)}
 
 
 def _largest_share(friends: Club) -> float:
