@@ -49,9 +49,11 @@ from sharding.train_config import TrainConfig
 if TYPE_CHECKING:
     from sharding.engine.engine import StageEngine
 
-INTERVAL, STEPS = 3, 12
+INTERVAL = 3
+STEPS = 12
 STEP_S = 10.0
-MICROBATCHES, TOKENS = 4, 32
+MICROBATCHES = 4
+TOKENS = 32
 SETTINGS = [
     "model.hidden_size=768",
     "model.num_layers=16",
@@ -125,7 +127,9 @@ def _alone(url: Path, settings: list[str]) -> dict[str, float]:
 
 def _write_start(store: Store, config: RunConfig, trustees: list[PrivateKey]) -> None:
     """Write a sealed checkpoint of a new model, in place of that of a run."""
-    keys, id, stages = tuple(str(key.public) for key in trustees), CheckpointId(0, 0), []
+    keys = tuple(str(key.public) for key in trustees)
+    id = CheckpointId(0, 0)
+    stages = []
     seal = SealTerms(keys[0], "bench", "bench", keys, 2, LayerShares.of(config.model, config.layout).shares, 0.5)
     for stage in range(4):
         engine = _engine(config, 4, stage)
@@ -138,13 +142,16 @@ def _write_start(store: Store, config: RunConfig, trustees: list[PrivateKey]) ->
 def _engine(config: RunConfig, stages: int, stage: int) -> StageEngine:
     from sharding.engine.engine import EngineSpec, StageEngine
 
-    part, train = partition(config.model, stages)[stage], TrainConfig(steps=STEPS)
+    part = partition(config.model, stages)[stage]
+    train = TrainConfig(steps=STEPS)
     return StageEngine(EngineSpec(model=config.model, stage=part, optimizer=config.optimizer, train=train))
 
 
 def measure_alone(url: str, settings: list[str]) -> dict[str, float]:
     """Write and read one stage of the newest checkpoint in this process."""
-    config, store, trustees = load(None, [*settings, "model.vocab_size=256"]), Store.open(url), _trustees(Path(url))[:2]
+    config = load(None, [*settings, "model.vocab_size=256"])
+    store = Store.open(url)
+    trustees = _trustees(Path(url))[:2]
     if not store.folders():
         _write_start(store, config, _trustees(Path(url)))
     manifest, _ = newest_good(store)
@@ -225,7 +232,10 @@ class PeakMemory:
     """Measures the peak memory of this process while it writes, relative to its memory before."""
 
     def __init__(self) -> None:
-        self._process, self._before, self._peak, self.ratio = psutil.Process(), 0, 0, 1.0
+        self._process = psutil.Process()
+        self._before = 0
+        self._peak = 0
+        self.ratio = 1.0
         self._measuring = self._ended = False
 
     def __enter__(self) -> PeakMemory:

@@ -12,7 +12,8 @@ from benchmarks.testbed.cpu_usage import CpuUsage
 
 LINK_MBPS = 80.0
 STEP_S = 60.0
-MICROBATCHES, TOKENS = 8, 64
+MICROBATCHES = 8
+TOKENS = 64
 SETTINGS = [
     "model.hidden_size=512",
     "model.num_layers=10",
@@ -49,7 +50,8 @@ def join(given: argparse.Namespace) -> dict[str, float]:
 
 def _figures(report: dict[str, Any]) -> dict[str, float]:
     fetched = next(event for event in report["events"] if event["kind"] == "fetched")
-    megabytes, seconds = fetched["data"]["size_bytes"] / 1e6, fetched["data"]["seconds"]
+    megabytes = fetched["data"]["size_bytes"] / 1e6
+    seconds = fetched["data"]["seconds"]
     donors = len(fetched["data"]["providers"])
     newcomer = fetched["participant"]
     views = [event for event in report["events"] if event["kind"] == "view"]

@@ -31,7 +31,9 @@ SMALL = (
     "checkpoint.interval=16",
 )
 """They shrink the shipped config to what two cores can run five times."""
-STEPS, SECOND_STEPS, HOST_STEPS = 96, 48, 16
+STEPS = 96
+SECOND_STEPS = 48
+HOST_STEPS = 16
 CONFIG = "my-runs/new_model_club.yaml"
 
 

@@ -22,7 +22,8 @@ FAULTS = (
     "one-way {} 3s",
     "kill {}",
 )
-FIRST_FAULT_S, FAULT_INTERVAL_S = 10.0, 5.0
+FIRST_FAULT_S = 10.0
+FAULT_INTERVAL_S = 5.0
 STEP_S = 0.9
 
 Sample = tuple[int, dict[int, int]]

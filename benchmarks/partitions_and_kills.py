@@ -17,7 +17,8 @@ from benchmarks.testbed.verify import find_problems, relative_error
 
 FAST = ["optimizer.lr=0.03", "emulate.tokens_per_s=300", "train.num_microbatches=9"]
 """About 1.5 s per step."""
-PARTITION_S, PARTITION_AT_S = 30, 15
+PARTITION_S = 30
+PARTITION_AT_S = 15
 
 
 def partitions(given: argparse.Namespace) -> dict[str, float]:
@@ -76,7 +77,8 @@ def kills(given: argparse.Namespace) -> dict[str, float]:
         journal = bench.folder / "killed" / "metrics.jsonl"
         while run.poll() is None and not (journal.exists() and journal.read_text().count("\n") > 3):
             time.sleep(0.5)
-        count, end = 0, time.monotonic() + 60 * given.kills
+        count = 0
+        end = time.monotonic() + 60 * given.kills
         while time.monotonic() < end and bench.actors():
             time.sleep(rng.uniform(5, 15))
             count += _kill_any(

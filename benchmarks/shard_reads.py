@@ -28,7 +28,8 @@ URL = "s3://corpus/shards"
 
 def bytes_read_ratio(source: Path, tokenizer: str) -> float:
     """Return the worst ratio of `LENGTHS`, for one of two origins."""
-    data, ratios = DataConfig(source=str(source), tokenizer=tokenizer, cache=str(source.parent / "cache")), []
+    data = DataConfig(source=str(source), tokenizer=tokenizer, cache=str(source.parent / "cache"))
+    ratios = []
     with _server() as sent:
         width = write_shards(data, URL).shards.ids.dtype.itemsize
         for length in LENGTHS:

@@ -21,7 +21,8 @@ def mass_losses(seed: int = 1, hours: float = 24.0, losses: int = 6, *, nasty: b
     The first loss takes all that a replay with the default seed gives the first stage. In a `nasty` trace, up to
     three more losses follow each within minutes, until as few as two machines are left.
     """
-    rng, names = random.Random(seed), [f"node{number}" for number in range(MACHINES)]
+    rng = random.Random(seed)
+    names = [f"node{number}" for number in range(MACHINES)]
     lines = [TraceLine(0.0, True, name) for name in names]
     stages = {name: one.stage for name, one in zip(names, trace_world(TraceSetting(), MACHINES).members, strict=True)}
     back_at = dict.fromkeys(names, 0.0)

@@ -75,7 +75,8 @@ def _join(bench: BenchCluster, *, install: bool) -> dict[str, float]:
     home = {**os.environ, "XDG_STATE_HOME": str(bench.folder / "home")}
     home.pop("RAY_ADDRESS", None)
     settings = ["data.source=none", "emulate.delay_ms=10", f"telemetry.output={bench.folder / 'joined'}"]
-    began, command = time.time(), [*TESSERA, "join"]
+    began = time.time()
+    command = [*TESSERA, "join"]
     if install:
         subprocess.run(["git", "clone", "--quiet", ROOT, bench.folder / "clone"], check=True)
         command = [str(bench.folder / "clone" / "scripts" / "join")]

@@ -70,7 +70,8 @@ class SealedPartWriter(PartWriter):
     def _send(self) -> None:
         assert self._encryptor is not None
         self._encryptor.finish()
-        self._encryptor, self._filled = None, self._buffer.tell()
+        self._encryptor = None
+        self._filled = self._buffer.tell()
         super()._send()
 
     def _write(self, path: str, data: bytes | memoryview) -> None:

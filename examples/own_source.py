@@ -12,7 +12,8 @@ def sums() -> Iterator[str]:
     """Yield texts. A source may instead yield conversations (lists of messages), or sequences of token ids."""
     numbers = random.Random(0)
     for _ in range(20_000):
-        first, second = numbers.randrange(10_000), numbers.randrange(10_000)
+        first = numbers.randrange(10_000)
+        second = numbers.randrange(10_000)
         yield f"{first}+{second}={first + second}"
 
 

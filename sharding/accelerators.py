@@ -182,7 +182,10 @@ class _Apple(Accelerator):
         return False
 
 
-CPU, NVIDIA, AMD, APPLE = Accelerator(), _Nvidia(), _Amd(), _Apple()
+CPU = Accelerator()
+NVIDIA = _Nvidia()
+AMD = _Amd()
+APPLE = _Apple()
 
 
 def accelerator(device: str | torch.device) -> Accelerator:

@@ -177,7 +177,8 @@ class TallyBook:
             self.full.add(tally.signer)
             return False
         self.changes += 1
-        self._pages[tally.signer, tally.page], self._rows[tally.signer] = (self.changes, tally), rows
+        self._pages[tally.signer, tally.page] = (self.changes, tally)
+        self._rows[tally.signer] = rows
         return True
 
     def since(self, changes: int = 0) -> list[Tally]:

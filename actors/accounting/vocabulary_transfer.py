@@ -38,7 +38,9 @@ class VocabularyTransfer:
         sends = self._request(now)
         if self.packed or self._download or not self.is_wanted or not founders or now < self._due:
             return sends
-        self._source, self._due, self._turn = founders[self._turn % len(founders)], now + ANSWER_S, self._turn + 1
+        self._source = founders[self._turn % len(founders)]
+        self._due = now + ANSWER_S
+        self._turn = self._turn + 1
         return [Send(self._source, VocabularyWanted())]
 
     def take(self, now: float, peer: str, part: VocabularyOffer | ChunkPage) -> list[Send]:

@@ -215,7 +215,8 @@ class PortMapping:
                     log.warning("The router has not renewed port %d (%s). It is asked again.", self.outside, error)
                 self._is_lost = True
             else:
-                self._is_lost, self._lease_s = False, given.lease_s
+                self._is_lost = False
+                self._lease_s = given.lease_s
 
     def end(self) -> None:
         """Close the port."""

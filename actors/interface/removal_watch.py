@@ -59,7 +59,9 @@ class RemovalWatch:
         if view_number <= 0 or view_number < self._view:  # founders are awaited for as long as they need
             return None
         if view_number > self._view:
-            self._view, self._since, self._signed = view_number, None, set()
+            self._view = view_number
+            self._since = None
+            self._signed = set()
         if now - self._looked_at > MAX_GAP_S:
             self._since = None
         self._looked_at = now

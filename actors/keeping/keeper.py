@@ -143,7 +143,8 @@ class Keeper:
         if self._own is None or (event.files, event.is_full) != (own.files, own.is_full):
             if own.is_full and not event.is_full:
                 self._retry_at.clear()
-            self.disks[self._me], self.progress_at = replace(own, files=event.files, is_full=event.is_full), now
+            self.disks[self._me] = replace(own, files=event.files, is_full=event.is_full)
+            self.progress_at = now
             before = self._own_listings
             (root, self._own_listings) = listings(event.files)
             self._sources = {blob.digest: data for blob, data in (before | self._own_listings).items()}

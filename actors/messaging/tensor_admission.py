@@ -65,7 +65,8 @@ class TensorAdmission:
 
     def serve(self, spec: ParticipantSpec) -> None:
         """This participant serves another stage, whose lengths are not known yet."""
-        self._spec, self._serving = spec, ServingAdmission(spec)
+        self._spec = spec
+        self._serving = ServingAdmission(spec)
         self.gradient_length = self.state_length = 0
 
     def check(self, peer_id: str, message: object, specs: tuple[TensorSpec, ...], step_id: int) -> str | None:

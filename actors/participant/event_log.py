@@ -227,7 +227,8 @@ class EventLog:
 
     def never_began(self, reason: str, *, stopped: bool = False) -> None:
         """The run ends here before it has begun; stopped: a user wants it."""
-        self._failure, self._stopped = reason, self._stopped or stopped
+        self._failure = reason
+        self._stopped = self._stopped or stopped
         self._end(RunStopped(reason) if stopped else RunFailed(reason))
 
     def failed(self, reason: str, *, stopped: bool, damaged_checkpoint: tuple[int, int] | None = None) -> None:

@@ -195,7 +195,8 @@ class ParticipantProcess:
         transport.relayed.forwarding.budget = self._relay_budget
         transport.gossip.speed_tests.allowed = not (spec.limits.up_mbps or spec.limits.gb_per_day)
         transport.gossip.notice = self._notice
-        transport.on_renewal, self._tcp = self._take_renewal, transport
+        transport.on_renewal = self._take_renewal
+        self._tcp = transport
         transport.relayed.hidden = not self._endpoint.address
         self._waits_for_ticket = is_loopback(host) and spec.address.host == spec.address.advertised_host == AUTO
         for relay in dict.fromkeys(filter(None, (spec.mesh.relay, *spec.mesh.relays))):

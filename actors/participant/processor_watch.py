@@ -107,7 +107,8 @@ class ProcessorWatch:
             self._previous = (seconds, waited)
         else:
             self._add(seconds + self._previous[0], waited + self._previous[1])
-            self._previous, self.share = (0.0, 0.0), waited / seconds
+            self._previous = (0.0, 0.0)
+            self.share = waited / seconds
 
     def _add(self, seconds: float, waited: float) -> None:
         if not self._short_s:

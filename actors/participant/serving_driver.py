@@ -74,7 +74,8 @@ class ServingDriver:
         self.protocol = ServingProtocol(
             serving_setup(spec), parts.transport.peer_id, self._round_trip, first_number, device
         )
-        self.protocol.context.tokenizer, self.protocol.context.spent = parts.tokenizer, StoredSpentScores()
+        self.protocol.context.tokenizer = parts.tokenizer
+        self.protocol.context.spent = StoredSpentScores()
         self._events: deque[serving.Event] = deque()
         self._busy = False
         self._keys = count(1)

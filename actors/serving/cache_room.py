@@ -54,13 +54,15 @@ class CacheRoom:
         if needed > self._obtainable():
             return False
         if (source := self.parked.get(key)) is not None and self._may_reuse(opened, source):
-            route.source, route.cached = source.slot, min(opened.reuse, source.tokens)
+            route.source = source.slot
+            route.cached = min(opened.reuse, source.tokens)
             can_copy = needed <= (self._unused() if opened.replaces else self._obtainable() - source.nbytes)
             del self.parked[key]
             if can_copy or source.slot in self._awaited():
                 self.parked[key] = source
             else:
-                route.slot, route.nbytes = source.slot, max(route.nbytes, source.nbytes)
+                route.slot = source.slot
+                route.nbytes = max(route.nbytes, source.nbytes)
         self._evict(route.nbytes)  # the source is now the last in line, and there is room before it is reached
         return True
 

@@ -38,7 +38,8 @@ class Acceptance:
         """Compare drafts with the tokens that were chosen in their place."""
         results = [draft == token for draft, token in zip(drafts, chosen, strict=False)]
         right = [*results, False].index(False)
-        self._right, self._trials = MEMORY * self._right + right, MEMORY * self._trials + min(right + 1, len(results))
+        self._right = MEMORY * self._right + right
+        self._trials = MEMORY * self._trials + min(right + 1, len(results))
 
     def best(self, most: int, cost: float) -> tuple[float, int]:
         """Return the highest speed-up and its number of drafts, if each costs this share of a plain trip."""
@@ -123,11 +124,13 @@ class DraftPolicy:
         if trip.is_probe:  # it goes on while the model still reads the prompt, and while it pays for itself
             cost_s = trip.drafting_s + self._row_cost * self.plain_s * len(trip.drafts)
             has_paid = len(chosen) > 1 and trip.draft_s + self._row_cost * self.plain_s < self.plain_s
-            self._probing_s, self._probes_again = self._probing_s - cost_s * (not has_paid), has_paid or not trip.drafts
+            self._probing_s = self._probing_s - cost_s * (not has_paid)
+            self._probes_again = has_paid or not trip.drafts
         if trip.drafts and self.plain_s:
             measured = min(1.0, (seconds / self.plain_s - 1) / len(trip.drafts))
             self._row_cost = max(0.01, self._row_cost + 0.15 * (measured - self._row_cost))
             self._since_plain += 1
         else:  # a cost that has stopped all drafts is never measured again, so it is slowly forgotten
             self._plain.append(seconds)
-            self._since_plain, self._row_cost = 0, self._row_cost + 0.01 * (ROW_COST - self._row_cost)
+            self._since_plain = 0
+            self._row_cost = self._row_cost + 0.01 * (ROW_COST - self._row_cost)

@@ -187,7 +187,10 @@ class Entry:
     def _try_queue(self) -> None:
         """There may be room now. If the oldest answer is refused for good, the next one tries."""
         while (answer := self._first_in_queue()) is not None and answer.is_waiting:
-            answer.is_waiting, answer.since, answer.attempts, answer.round = False, self._context.ticks, 0, 0
+            answer.is_waiting = False
+            answer.since = self._context.ticks
+            answer.attempts = 0
+            answer.round = 0
             answer.refusals.clear()
             self._place(answer)
             if answer.key in self.answers:
@@ -223,7 +226,9 @@ class Entry:
             if is_queued and replicas.missing_stage():  # those behind it have waited for that stage just as long
                 for other in self.answers.values():
                     if other.is_waiting:
-                        other.is_waiting, other.queued_at, other.since = False, None, answer.since
+                        other.is_waiting = False
+                        other.queued_at = None
+                        other.since = answer.since
                         other.refusals.clear()
         elif route:
             if answer.ids or not awaited - replicas.unresponsive or waited >= GRACE_TICKS:
@@ -409,7 +414,8 @@ class Entry:
             text = "The answer cannot follow this schema: it is too complex, or does not suit the model's tokenizer."
             self._refuse(answer, RefusedError(Reason.INVALID, text))
         elif chosen.token == NO_TOKEN and len(attempt.scores) <= scores:
-            attempt.progress_at, attempt.passed = self._context.ticks, max(attempt.passed, chosen.position)
+            attempt.progress_at = self._context.ticks
+            attempt.passed = max(attempt.passed, chosen.position)
         elif chosen.position - len(chosen.agreed) != position or len(attempt.scores) != scores:
             self._reroute(answer)  # a message was lost with a link
         else:
@@ -425,7 +431,9 @@ class Entry:
         scores = tuple(attempt.scores[shown])
         attempt.scores = []
         answer.ids += tokens[shown]
-        answer.attempts, attempt.progress_at, attempt.passed = 0, context.ticks, chosen.position
+        answer.attempts = 0
+        attempt.progress_at = context.ticks
+        attempt.passed = chosen.position
         attempt.new_tokens += len(tokens)
         update = Update(tokens[shown], attempt.hops, step_of(opened.version), finish, scores, cached)
         context.out.append(Answered(answer.key, update, opened.version))

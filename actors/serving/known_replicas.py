@@ -84,7 +84,8 @@ class KnownReplicas:
     def take(self, peer: str, status: ReplicaStatus) -> None:
         """A replica has answered."""
         if peer in self._unanswered:
-            self.statuses[peer], self._unanswered[peer] = status, 0
+            self.statuses[peer] = status
+            self._unanswered[peer] = 0
         else:
             self._context.ignored["a status that was not asked for"] += 1
 

@@ -240,7 +240,8 @@ class Replica:
         batch = self._batch_of(routes)
         given = tuple((route, route.waiting.popleft()[0]) for route in routes)
         for route, ids in given:
-            route.given, route.turn = route.given + len(ids), self._batches
+            route.given = route.given + len(ids)
+            route.turn = self._batches
         self.room.freed = []
         self._running = RunningBatch(self._batches, batch.version, given, context.now, context.ticks)
         context.out.append(ComputeBatch(self._batches, batch))
@@ -290,7 +291,8 @@ class Replica:
         running = self._running
         if running is None or running.number != event.number:
             return
-        self._running, seconds = None, context.now - running.began
+        self._running = None
+        seconds = context.now - running.began
         self._longest_s = max(self._longest_s, seconds)
         result = BatchResult.of(event.result)
         pieces = []
@@ -300,7 +302,8 @@ class Replica:
             ids = given
             if result.drafts and (trip := route.trip) is not None:
                 trip.drafts += (drafts := result.drafts[number])
-                trip.drafting_s, trip.draft_s = result.drafting_s, result.draft_s
+                trip.drafting_s = result.drafting_s
+                trip.draft_s = result.draft_s
                 ids = token_array((*given, *drafts))
                 route.received = route.given = route.given + len(drafts)
             route.confirmed = route.done + (1 if route.done >= route.opened.prompt_tokens else len(ids))
@@ -354,7 +357,10 @@ class Replica:
             elif neighbour := self._lost_neighbour(route.opened, route.stage):
                 self._give_up(route, Obstacle.NO_NEIGHBOUR, neighbour)
         if not context.situation.is_built:
-            self.room.freed, self.room.parked, self._running, self._has_tokenizer = [], {}, None, False
+            self.room.freed = []
+            self.room.parked = {}
+            self._running = None
+            self._has_tokenizer = False
         self._update_versions()
         for entry, lease in self._leases.items():
             is_awaited = lease.request.versions or min(lease.told[0], self._weights[0]) < 0

@@ -172,7 +172,8 @@ class DirectChannel(asyncio.BufferedProtocol):
             self._resolve(data[LENGTH.size : end])
 
     def _begin_buffer(self, data: memoryview, size: int) -> None:
-        self._buffer, self._filled = bytearray(size), len(data)
+        self._buffer = bytearray(size)
+        self._filled = len(data)
         self._buffer[: len(data)] = data
 
     def _resolve(self, data: memoryview) -> None:

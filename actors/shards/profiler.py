@@ -200,7 +200,8 @@ class StepProfiler:
     def begin_step(self, step: int) -> None:
         """The step before this one is decided."""
         self.begin(averaging=False, step=step)
-        self._step, has_timeline = step, is_due(TIMELINE_EVERY, step - 1, self._interval)
+        self._step = step
+        has_timeline = is_due(TIMELINE_EVERY, step - 1, self._interval)
         timeline = self._timeline = TimelineRecorder(self._clock()) if has_timeline else None
         for line, state in zip(self._lines, (LineState.SENDING, LineState.RECEIVING), strict=True):
             line.watch = None if timeline is None else partial(timeline.add, state)

@@ -456,8 +456,11 @@ class Shard:
         url = spec.checkpoint.resume if operation.first else spec.checkpoint.url
         self._detach()
         try:
-            place, stage, stages = (url, timeline, commit), spec.stage.index, spec.layout.stages
-            named, keys = operation.manifest, operation.keys
+            place = (url, timeline, commit)
+            stage = spec.stage.index
+            stages = spec.layout.stages
+            named = operation.manifest
+            keys = operation.keys
             load_checkpoint(self._engine, place, stage, stages, reads=self._rank == 0, named=named, keys=keys)
         except StoreError as error:
             return events.CheckpointUnusable(timeline, commit, f"the store fails: {error}", damaged=False)

@@ -133,7 +133,8 @@ class ShardActor:
             self._drafting = Drafting(self._generator, small, spec.model.vocab_size)
         engine = self._engine
         keep_small_heap(stage_parameters(spec.model, spec.stage))
-        self._shard, self._stopwatch = Shard(spec, self._rank, engine), engine.stopwatch
+        self._shard = Shard(spec, self._rank, engine)
+        self._stopwatch = engine.stopwatch
         state = tuple(TensorSlice.of(one) for one in engine.state_inventory())
         length = engine.gradient_length
         hash_ = engine.parameter_hash()
@@ -252,7 +253,8 @@ class ShardActor:
     @ray.method(concurrency_group="control")
     def slow_down(self, factor: float, seconds: float) -> None:
         """Fault injection: for `seconds`, jobs take `factor` times as long."""
-        self._slow, self._slow_until = factor, time.monotonic() + seconds
+        self._slow = factor
+        self._slow_until = time.monotonic() + seconds
 
     @ray.method(concurrency_group="watch")
     def watch(self) -> None:

@@ -41,7 +41,8 @@ class Pace:
 
     def remaining_s(self, total: int) -> float:
         """Return the time that is left after the last report."""
-        (began, first), (at, done) = self._reports[0], self._reports[-1]
+        began, first = self._reports[0]
+        at, done = self._reports[-1]
         return (at - began) * (total - done) / max(1, done - first)
 
 
@@ -76,7 +77,8 @@ class SourceWeights:
     def _downloaded(self, now: Download) -> None:
         self._advance("downloads", now.here_bytes, now.total_bytes)
         if self._lines.is_due(now.here_bytes, now.total_bytes) or now.file != self._file:
-            self._file, sizes = now.file, (now.here_bytes, now.total_bytes)
+            self._file = now.file
+            sizes = (now.here_bytes, now.total_bytes)
             self._add_event(WeightsDownloading(self._spec.name, now.file, now.number, now.files, *sizes))
 
     def _advance(self, work: str, done: int, total: int) -> None:

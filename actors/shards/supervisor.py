@@ -148,7 +148,8 @@ class ShardSupervisor:
         """Return False if this site has no corpus. One that cannot be used is reported."""
         try:
             tokens = None if self._spec.serve.only else await asyncio.to_thread(self._spec.tokens)
-            steps, first = self._spec.codec_steps, self._spec.checkpoint.first_commit
+            steps = self._spec.codec_steps
+            first = self._spec.checkpoint.first_commit
             self._samples = None if tokens is None else StepSamples(tokens, self._spec.train, steps, first)
             self._data_ok = tokens is not None and tokens.fingerprint == self._spec.fingerprint
             if getattr(tokens, "may_wait", False):

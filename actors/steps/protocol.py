@@ -309,7 +309,9 @@ def _begin(
     )
     if vote is not None:
         context.paxos.restore(vote)
-        proofs.newest, proofs.view_changes, proofs.removals = vote.proof, vote.view_changes, vote.removals
+        proofs.newest = vote.proof
+        proofs.view_changes = vote.view_changes
+        proofs.removals = vote.removals
     context.peers.reachable.add(me.peer_id)
     context.times.decided_at = now
     return context

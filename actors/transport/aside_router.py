@@ -147,7 +147,8 @@ class AsideRouter:
             return
         try:
             self.envelopes.check(envelope)
-            from_sender, source = source == envelope.sender, envelope.sender
+            from_sender = source == envelope.sender
+            source = envelope.sender
             passes = envelope.to != self.table.own_id
             if passes and not envelope.hops_left:  # it must not count for a copy that can still arrive
                 return

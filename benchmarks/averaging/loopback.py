@@ -34,7 +34,8 @@ CASES = ((64, 2), (16, 8))
 """MiB of the vector, and replicas."""
 ROUNDS = 7
 """The median of so many counts. Another one before them is not measured."""
-RUN_ID, TIMEOUT_S = "bench", 120.0
+RUN_ID = "bench"
+TIMEOUT_S = 120.0
 
 Span = tuple[float, float]
 """Begin and end of a round at one replica, by the machine's monotonic clock."""
@@ -81,7 +82,8 @@ def _gloo_replica(folder: Path, rank: int, length: int, barrier: Barrier) -> lis
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     torch.set_num_threads(1)
     dist.init_process_group("gloo", f"file://{folder / 'gloo'}", rank=rank, world_size=barrier.parties)
-    spans, values = [], torch.empty(length)
+    spans = []
+    values = torch.empty(length)
     for _ in range(1 + ROUNDS):
         values.fill_(rank)
         barrier.wait()
@@ -96,7 +98,9 @@ class _Replica:
     """The transport, send queues and all-reduce of a participant. Implements `TransportEvents`."""
 
     def __init__(self, folder: Path, rank: int, barrier: Barrier) -> None:
-        self._folder, self._rank, self._barrier = folder, rank, barrier
+        self._folder = folder
+        self._rank = rank
+        self._barrier = barrier
         self._up: asyncio.Queue[str] = asyncio.Queue()
         self._slices: asyncio.Queue[tuple[str, GradientSlice, Array]] = asyncio.Queue()
         self._tasks: list[asyncio.Task[None]] = []
@@ -113,7 +117,9 @@ class _Replica:
         for _ in peers[1:]:
             await asyncio.wait_for(self._up.get(), TIMEOUT_S)
         queues = SendQueues(transport, lambda payload: payload, self._spawn, lambda peer, reason: None)  # type: ignore[arg-type, return-value]
-        group, spans, values = sorted(peer.peer_id for peer in peers), [], np.empty(length, np.float32)
+        group = sorted(peer.peer_id for peer in peers)
+        spans = []
+        values = np.empty(length, np.float32)
         for _ in range(1 + ROUNDS):
             values.fill(self._rank)
             await asyncio.to_thread(self._barrier.wait)

@@ -11,7 +11,10 @@ from benchmarks.codecs.picture import COLOURS, GRID, INK, LINE_HEIGHT, axis, tex
 from orchestrator.telemetry.page.charts import Scale, padded, ticks
 from orchestrator.telemetry.page.markup import Markup, join, tag
 
-WIDTH, HEIGHT, TOP, BOTTOM = 900, 380, 32, 332
+WIDTH = 900
+HEIGHT = 380
+TOP = 32
+BOTTOM = 332
 LEFT, RIGHT = (56, 340), (500, 790)
 """Edges of the two charts."""
 Styles = Mapping[str, tuple[str, str]]

@@ -138,7 +138,8 @@ def over_home_links(config: RunConfig, rounds: Rounds, losses: Sequence[tuple[in
     participants, layout = configured_run(config, lambda count: 0.0)
     planned = LayoutForecasts(config, participants).forecast(layout)
     step = planned.forecast
-    step_s, round_s = step.seconds - step.averaging_s, step.averaging_s * planned.step.round_steps
+    step_s = step.seconds - step.averaging_s
+    round_s = step.averaging_s * planned.step.round_steps
     ends = [one.stop for one in rounds.starting_at(0)]
     return [(steps * step_s + sum(end <= steps for end in ends) * round_s, loss) for steps, loss in losses]
 

@@ -94,7 +94,9 @@ def trained(task: Task, config: RunConfig, folder: Path, label: str, advance: Ca
 
 
 def _train(task: Task, config: RunConfig, advance: Callable[[int], None]) -> Training:
-    began, train, losses = time.process_time(), config.train, list[tuple[int, float]]()
+    began = time.process_time()
+    train = config.train
+    losses = list[tuple[int, float]]()
     learner: Learner
     if config.averaging.has_local_steps:
         learner = ReplicatedModel(config, random_routes(config))
@@ -116,7 +118,8 @@ def _train(task: Task, config: RunConfig, advance: Callable[[int], None]) -> Tra
 
 def random_routes(config: RunConfig) -> Iterator[RoundRoutes]:
     """In a mesh, each hop chooses the next replica, so a microbatch does not keep to one copy of the model."""
-    chance, names = random.Random(config.train.seed), [str(number) for number in range(config.layout.replicas)]
+    chance = random.Random(config.train.seed)
+    names = [str(number) for number in range(config.layout.replicas)]
 
     def routes() -> list[tuple[str, ...]]:
         return list(zip(*(chance.sample(names, len(names)) for _ in range(config.layout.stages)), strict=True))

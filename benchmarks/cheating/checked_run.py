@@ -51,7 +51,8 @@ def _text() -> Any:
 class SourceCode:
     """Implements `TokenSource`: bytes of Python's standard library, of which the last tenth is held out."""
 
-    fingerprint, every_token_counts = FINGERPRINT, True
+    fingerprint = FINGERPRINT
+    every_token_counts = True
 
     def __init__(self, spec: ParticipantSpec) -> None:
         self._train = spec.train
@@ -74,7 +75,8 @@ class SourceCode:
         return self.held_out(index + 1)[-self._train.microbatch_size :]
 
     def _drawn(self, seed: list[int], count: int, begin: float, end: float) -> Any:
-        text, length = _text(), self._train.seq_len + 1
+        text = _text()
+        length = self._train.seq_len + 1
         bounds = int(begin * len(text)), int(end * len(text)) - length
         starts = np.random.default_rng([self._train.seed, len(seed), *seed]).integers(*bounds, count)
         return np.stack([text[start : start + length] for start in starts])

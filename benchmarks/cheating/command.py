@@ -34,8 +34,11 @@ def run(given: argparse.Namespace) -> dict[str, float]:
     share = given.share or shipped.consensus.check_share
     import_deepspeed("cpu")
     gc.freeze()  # DeepSpeed collects garbage for each engine
-    began, ranks, runs = time.process_time(), Ranks(), given.repeats
-    figures, wrong = dict[str, float](), 0.0
+    began = time.process_time()
+    ranks = Ranks()
+    runs = given.repeats
+    figures = dict[str, float]()
+    wrong = 0.0
     parts: dict[str, tuple[int, Callable[[study.Advance], study.Figures]]] = {
         "cost": (1, lambda advance: study.cost(share, advance)),
         "cheats": (len(CHEATS) * (runs + 1), lambda advance: study.cheated(share, runs, advance)),

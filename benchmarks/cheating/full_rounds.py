@@ -32,7 +32,8 @@ class EightSamples(SourceCode):
 
 class _UnequalRun(CheckedRun):
     def _start(self, home: Home, first: tuple[str, ...]) -> None:
-        self.speeds, home.spec = SPEEDS, replace(home.spec, tokens=lambda: EightSamples(self.spec))
+        self.speeds = SPEEDS
+        home.spec = replace(home.spec, tokens=lambda: EightSamples(self.spec))
         super()._start(home, first)
 
 
@@ -48,10 +49,14 @@ def cheated(shipped: RunConfig, share: float, runs: int, advance: Advance) -> Fi
 
     Each cheat begins early in the second round, so it has the longest time until the weights are equal again.
     """
-    length, figures, every, wrong = shipped.averaging.interval, Figures(), list[float](), 0
+    length = shipped.averaging.interval
+    figures = Figures()
+    every = list[float]()
+    wrong = 0
     for place, lie in enumerate(CHEATS):
         for number in range(runs):
-            name, run = f"s{(place + number) % STAGES}r0", CheckedRun(100 * place + number, _spec(shipped, share))
+            name = f"s{(place + number) % STAGES}r0"
+            run = CheckedRun(100 * place + number, _spec(shipped, share))
             run.cheat(name, lie, length + 2)
             convicted = run.play((1 + PATIENCE_ROUNDS) * length).convicted
             every.append(convicted[name] // length if name in convicted else math.inf)

@@ -52,7 +52,8 @@ class Ranks:
     def __init__(self) -> None:
         self._folder = tempfile.TemporaryDirectory()
         self._connections: list[Connection] = []
-        fork, self._processes = multiprocessing.get_context("fork"), []
+        fork = multiprocessing.get_context("fork")
+        self._processes = []
         for rank in range(RANKS):
             ours, theirs = fork.Pipe()
             process = fork.Process(
@@ -84,7 +85,8 @@ class SplitEngine:
     """Looks like an engine of one rank, in runs without joins and snapshots."""
 
     def __init__(self, ranks: Ranks, spec: EngineSpec) -> None:
-        self._ranks, self._number = ranks, ranks.engines
+        self._ranks = ranks
+        self._number = ranks.engines
         ranks.engines += 1
         self.checks = self.calibration = self
         self._first("build", spec)

@@ -43,7 +43,8 @@ Advance = Callable[[], None]
 def _cheated(lie: Lie, number: int, spec: ParticipantSpec) -> tuple[Seen, str]:
     """Return a run up to the conviction, and the cheater's name. Its stage and its place change with the number."""
     seed = 100 * CHEATS.index(lie) + number
-    name, run = f"s{seed % STAGES}r{number // STAGES % 3}", CheckedRun(seed, spec)
+    name = f"s{seed % STAGES}r{number // STAGES % 3}"
+    run = CheckedRun(seed, spec)
     run.cheat(name, lie, BEGINS)
     return run.play(BEGINS + PATIENCE), name
 
@@ -77,7 +78,9 @@ def _unchecked_loss(spec: ParticipantSpec, lie: Lie | None = None, stage: int = 
 
 def cheated(share: float, runs: int, advance: Advance) -> Figures:
     """Return the median of so many runs for each cheat, and the loss of the one in which it is caught last."""
-    spec, figures, wrong = spec_of(STEPS, share), Figures(), 0
+    spec = spec_of(STEPS, share)
+    figures = Figures()
+    wrong = 0
     loss = _unchecked_loss(spec)
     for lie in CHEATS:
         found = []
@@ -97,7 +100,8 @@ def cheated(share: float, runs: int, advance: Advance) -> Figures:
 
 def cheated_in_rounds(share: float, runs: int, advance: Advance) -> Figures:
     """Return how soon each cheat is caught with local steps and rounded averages."""
-    figures, wrong = Figures(), 0
+    figures = Figures()
+    wrong = 0
     for lie in CHEATS:
         found = [_cheated(lie, number, spec_of(STEPS, share, LOCAL)) for number in range(runs)]
         figures[f"steps_until_caught_local_{lie}"], innocent = _caught(found)

@@ -24,7 +24,8 @@ class ResidualBottleneck(nn.Module):
 
     def __init__(self, width: int, kept: int, generator: torch.Generator) -> None:
         super().__init__()
-        self.kept, inner = kept, max(4 * kept, 64)
+        self.kept = kept
+        inner = max(4 * kept, 64)
         self.encoder, self.decoder = (
             nn.Sequential(nn.Linear(inputs, inner, bias=False), nn.SiLU(), nn.Linear(inner, outputs, bias=False))
             for inputs, outputs in ((width, kept), (kept, width))
@@ -41,7 +42,8 @@ class ResidualBottleneck(nn.Module):
 
 def insert_bottlenecks(whole: StageModule, model: ModelConfig, size: StudySize, ratio: float) -> StatelessCodec:
     """Add the widest bottlenecks that take `ratio` times fewer bytes than bf16. They need no token ids."""
-    kept, generator = int(model.hidden_size / ratio), torch.Generator().manual_seed(0)
+    kept = int(model.hidden_size / ratio)
+    generator = torch.Generator().manual_seed(0)
     for stage in partition(model, STAGES)[:-1]:
         block = whole.layers[str(stage.last_layer - 1)]
         block.add_module("bottleneck", ResidualBottleneck(model.hidden_size, kept, generator))

@@ -21,8 +21,10 @@ from sharding.model.interface import StageModule
 from sharding.plan.partition import partition
 
 DENSE_NAME = "dense"
-SUBSPACE, SUBSPACE_QUANTIZED = "subspace-16x", "subspace-quantized-16x"
-BOTTLENECK, DENSE_WITH_IDS = "bottleneck-16x", "dense-with-ids"
+SUBSPACE = "subspace-16x"
+SUBSPACE_QUANTIZED = "subspace-quantized-16x"
+BOTTLENECK = "bottleneck-16x"
+DENSE_WITH_IDS = "dense-with-ids"
 CONTROLS = frozenset({BOTTLENECK, DENSE_WITH_IDS, SUBSPACE, SUBSPACE_QUANTIZED})
 """What runs cannot use, for comparison."""
 
@@ -33,7 +35,8 @@ class ConfiguredCodec:
     def __init__(
         self, whole: StageModule, model: ModelConfig, size: StudySize, codec: CodecConfig, ids_count: bool = True
     ) -> None:
-        ids, dense = np.dtype(token_dtype(model.vocab_size)).itemsize, 2 * 2 * model.hidden_size
+        ids = np.dtype(token_dtype(model.vocab_size)).itemsize
+        dense = 2 * 2 * model.hidden_size
         if ids_count:
             codec = dataclasses.replace(codec, ratio=dense / (dense / codec.ratio - ids))
         self._crossings = Crossings(whole, partition(model, STAGES), build_boundaries(codec, model, STAGES))

@@ -11,11 +11,15 @@ from benchmarks.codecs.results import CodecResult
 from orchestrator.telemetry.page.charts import Scale, padded, ticks
 from orchestrator.telemetry.page.markup import Markup, join, tag
 
-WIDTH, HEIGHT, TOP, BOTTOM = 900, 380, 32, 332
+WIDTH = 900
+HEIGHT = 380
+TOP = 32
+BOTTOM = 332
 FINAL, DURING = (56, 300), (350, 730)
 """Left and right edge of the two charts. They share the vertical axis."""
 LINE_HEIGHT = 14
-INK, GRID = "#57606a", "#d0d7de"
+INK = "#57606a"
+GRID = "#d0d7de"
 COLOURS = ("#0969da", "#bc4c00", "#1a7f37", "#8250df", "#cf222e", "#9a6700", "#1b7c83", "#bf3989")
 
 
@@ -27,7 +31,8 @@ def draw_results(results: Sequence[CodecResult]) -> Markup:
     parts = [tag("rect", width=WIDTH, height=HEIGHT, fill="white")]
     parts.append(text("validation loss above that of dense", 8, 16, "start"))
     for value in ticks(up.low, up.high):
-        y, colour = up(value), GRID if value else INK
+        y = up(value)
+        colour = GRID if value else INK
         parts += [tag("line", x1=left, x2=right, y1=y, y2=y, stroke=colour) for left, right in (FINAL, DURING)]
         parts.append(text(f"{100 * value:.3g} %", FINAL[0] - 8, y + 4, "end"))
     if shown:
@@ -49,7 +54,8 @@ def _final(shown: Sequence[tuple[CodecResult, str]], up: Scale) -> list[Markup]:
     whole = range(math.ceil(across.low), math.floor(across.high) + 1)
     parts = axis("fewer bytes than bf16", across, {power: f"{2.0**power:g}x" for power in whole})
     for (one, colour), power in zip(shown, powers, strict=True):
-        x, (low, high) = across(power), _bar(one)
+        x = across(power)
+        low, high = _bar(one)
         parts.append(tag("line", x1=x, x2=x, y1=up(low), y2=up(high), stroke=colour))
         fill = "white" if one.codec in CONTROLS else colour
         parts.append(tag("circle", cx=x, cy=up(one.excess), r=4, fill=fill, stroke=colour))

@@ -58,7 +58,8 @@ def compare(
         split_page(page, size.name)  # fails now, and not after hours
     folder = folder / size.name
     folder.mkdir(parents=True, exist_ok=True)
-    console, deadline = Console(), time.monotonic() + 60 * minutes
+    console = Console()
+    deadline = time.monotonic() + 60 * minutes
     names = dict.fromkeys([DENSE_NAME, *(codecs or SELECTED)])
     files = {
         (name, seed): folder / f"{name}-{seed}.json"
@@ -99,12 +100,14 @@ def _train(
 ) -> None:
     """Do these trainings until the deadline, except those of other processes."""
     for number, ((name, seed), path) in enumerate(files.items(), 1):
-        lock, progress = FileLock(path.with_suffix(".lock")), Progress(path.with_suffix(".unfinished"), deadline)
+        lock = FileLock(path.with_suffix(".lock"))
+        progress = Progress(path.with_suffix(".unfinished"), deadline)
         try:
             if lock.acquire() and not path.exists():
                 training = train_with(name, CODECS[name], size, seed, threads, progress)
                 training.write(path)
-                loss, minutes = training.losses[-1][1], training.seconds / 60
+                loss = training.losses[-1][1]
+                minutes = training.seconds / 60
                 console.print(f"{number} of {len(files)}: {name}, seed {seed}: loss {loss:.4f} after {minutes:.1f} min")
         except UnfinishedError:
             console.print(f"{name}, seed {seed}: {progress.step} of {size.steps} steps. The same command continues.")

@@ -48,7 +48,8 @@ class SubspaceEmbedding(nn.Module):
 
     def __init__(self, fixed_VD: Tensor, basis_DK: Tensor) -> None:
         super().__init__()
-        self.fixed_VD, self.basis_DK = fixed_VD.detach().clone(), basis_DK
+        self.fixed_VD = fixed_VD.detach().clone()
+        self.basis_DK = basis_DK
         self.weight = nn.Parameter(torch.zeros(len(fixed_VD), basis_DK.shape[1]))
         self.fixed_BTD = torch.empty(0)
         """The fixed part of the microbatch that is computed."""
@@ -75,7 +76,8 @@ class SubspaceCodec(StatelessCodec):
     def __init__(
         self, whole: StageModule, model: ModelConfig, size: StudySize, bits: float | None, ratio: float
     ) -> None:
-        budget, ids = 2 * 2 * model.hidden_size / ratio, np.dtype(token_dtype(model.vocab_size)).itemsize
+        budget = 2 * 2 * model.hidden_size / ratio
+        ids = np.dtype(token_dtype(model.vocab_size)).itemsize
         formats = {count: _format(count, bits) for count in range(1, model.hidden_size)}
         sizes = {
             count: sum(array.nbytes for array in one.arrays((size.seq_len, count))) / size.seq_len

@@ -207,7 +207,9 @@ class Progress:
         if self.path.exists():
             saved = torch.load(self.path, weights_only=True)
             training.load_state_dict(saved)
-            self.step, self.seconds, self.losses = saved["step"], saved["seconds"], saved["losses"]
+            self.step = saved["step"]
+            self.seconds = saved["seconds"]
+            self.losses = saved["losses"]
 
     def store(self, training: Resumable) -> None:
         """Write the state in one piece."""
@@ -238,7 +240,8 @@ def train_with(
     """
     torch.set_num_threads(threads)
     tokens = open_corpus(size, seed)
-    model, train = size.model(tokens.description.vocab_size), size.train(seed)
+    model = size.model(tokens.description.vocab_size)
+    train = size.train(seed)
     whole = whole_model(model, seed)
     inserted = insert(whole, model, size)
     updates = build_whole_optimizer(dict(whole.named_parameters()), OPTIMIZER)
@@ -250,7 +253,8 @@ def train_with(
     def on_step(step: ReferenceStep) -> None:
         if step.validation_loss is not None:
             done.losses.append((step.step * per_step, step.validation_loss))
-        done.step, done.seconds = step.step + 1, done.seconds + step.seconds
+        done.step = step.step + 1
+        done.seconds = done.seconds + step.seconds
         is_late = time.monotonic() > done.deadline
         if progress and step.tokens and (is_late or step.validation_loss is not None):
             inserted.begin_step(done.step)

@@ -26,7 +26,8 @@ STAGES = {"1b": 4, "8b": 16}
 """Others have 4."""
 NEEDED_GB: dict[PresetName, int] = {"1b": 20, "8b": 60}
 """Free memory of a card from which a preset is measured by default. Attention without a fused kernel takes most."""
-TOKENS, BATCH = 2048, 4
+TOKENS = 2048
+BATCH = 4
 ROUNDS = 5
 
 

@@ -39,7 +39,8 @@ def figures(device: DeviceKind, cards: int, *, pretended: bool) -> Iterator[tupl
     if cards > 1:
         layouts["_two_data_ranks"] = replace(one, data_parallel=2, zero_stage=3)
         layouts["_two_tensor_ranks"] = replace(one, tensor_parallel=2)
-    settings, wrong = RankSettings(MODEL, batch=2, tokens=32), []
+    settings = RankSettings(MODEL, batch=2, tokens=32)
+    wrong = []
     with Ranks("proof", settings) as cpu:
         (expected,) = cpu.round()
         for suffix, local in layouts.items():
@@ -68,7 +69,8 @@ def results(settings: RankSettings, rank: int) -> dict[str, Any]:
         file = Path(settings.rendezvous).with_name(f"{name}-{rank}.npy")
         np.save(file, _updated(settings, rank, name))
         found[name] = str(file)
-    engine, losses = _engine(settings, rank, UPDATES["adamw"], AveragingConfig()), []
+    engine = _engine(settings, rank, UPDATES["adamw"], AveragingConfig())
+    losses = []
     ids = np.random.default_rng(0).integers(0, MODEL.vocab_size, (settings.batch, settings.tokens), dtype=np.int32)
     for step in range(STEPS):  # all ranks have the same samples
         losses.append(engine.loss((step, 0), ids, ids, 1 / settings.local.data_parallel).loss)
@@ -80,7 +82,9 @@ def _updated(settings: RankSettings, rank: int, name: str) -> np.ndarray[Any, An
     """Return the weights after random averages. Gradients of passes may differ between devices; updates may not."""
     is_outer = name == "outer_step"
     engine = _engine(settings, rank, UPDATES[name], AveragingConfig(interval=2 if is_outer else 1))
-    rng, own, count = np.random.default_rng(5), len(engine.export_gradient()), engine.parameters_count
+    rng = np.random.default_rng(5)
+    own = len(engine.export_gradient())
+    count = engine.parameters_count
     for step in range(STEPS):
         average = (rng.normal(size=count) * 10.0 ** rng.integers(-8, 0, count)).astype(np.float32)
         part = average[-own:] if rank else average[:own]

@@ -39,8 +39,10 @@ def estimate_error(local: LocalConfig) -> float:
 @cache
 def pretended_gpu(offload: OffloadPlace = "none") -> dict[str, float]:
     """Return bytes a parameter of a stage in bf16 with AdamW: see `tasks.pretended_step`, and their estimates."""
-    local, model = LocalConfig(device="cuda", dtype="bf16", offload=offload), replace(LARGE, num_layers=24)
-    settings, stage = RankSettings(model, stages=3, local=local, batch=1, tokens=4, in_flight=1), partition(model, 3)[1]
+    local = LocalConfig(device="cuda", dtype="bf16", offload=offload)
+    model = replace(LARGE, num_layers=24)
+    settings = RankSettings(model, stages=3, local=local, batch=1, tokens=4, in_flight=1)
+    stage = partition(model, 3)[1]
     work = Microbatches(settings.batch, settings.tokens, settings.in_flight)
     estimate = estimate_memory(model, stage, OptimizerConfig(), local, work, on_gpu=True)
     with Ranks("pretended_step", settings) as ranks:

@@ -35,7 +35,8 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
-DEVICE, APPLE_DEVICE = torch.device("cuda", 0), torch.device("mps", 0)
+DEVICE = torch.device("cuda", 0)
+APPLE_DEVICE = torch.device("mps", 0)
 ARITHMETIC = {"add", "sub", "mul", "div", "sqrt"}
 SIZED_BY_VALUES = {"_local_scalar_dense", "nonzero", "bincount", "masked_select", "equal", "_unique2", "unique_dim"}
 """Operators for whose result the host has to wait."""
@@ -269,7 +270,8 @@ class _Target(threading.local):
     @contextmanager
     def set(self, on_device: bool, *, is_named: bool) -> Iterator[None]:
         before = self.on_device, self.is_named
-        self.on_device, self.is_named = on_device, is_named
+        self.on_device = on_device
+        self.is_named = is_named
         try:
             yield
         finally:
@@ -281,14 +283,17 @@ class _Operators(TorchDispatchMode):
 
     def __init__(self, gpu: PretendedGpu, target: _Target) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self._gpu, self._target = gpu, target
+        self._gpu = gpu
+        self._target = target
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
         return False  # else torch imports its compiler
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        gpu, kwargs, name = self._gpu, kwargs or {}, func._opname
+        gpu = self._gpu
+        kwargs = kwargs or {}
+        name = func._opname
         operands = list(_tensors((*args, *kwargs.values())))
         places = [gpu.holds(one) for one in operands]
         if func.namespace == "c10d":
@@ -298,7 +303,8 @@ class _Operators(TorchDispatchMode):
         if self._target.is_named or not operands or name == "lift_fresh":
             on_device = self._target.on_device
         elif name == "copy_" and places[0] != places[1]:
-            host, non_blocking = operands[places[0]], bool(args[2:] and args[2])
+            host = operands[places[0]]
+            non_blocking = bool(args[2:] and args[2])
             gpu.copy(operands[0].nbytes, to_device=places[0], pinned=gpu.is_pinned(host), non_blocking=non_blocking)
             return func(*args, **kwargs)
         elif on_device := any(places):
@@ -331,7 +337,8 @@ class _Operators(TorchDispatchMode):
         if name in SIZED_BY_VALUES or (name in INDEXING and any(one.dtype is torch.bool for one in operands[1:])):
             gpu.wait()
         if name == "_int_mm":
-            (rows, inner), columns = operands[0].shape, operands[1].shape[1]
+            rows, inner = operands[0].shape
+            columns = operands[1].shape[1]
             if rows <= 16 or inner % 8 or columns % 8 or not (operands[0].stride(1) == operands[1].stride(0) == 1):
                 raise RuntimeError("_int_mm needs over 16 rows, other sizes in eights, and b in column-major order")
         elif name in PRODUCTS and not operands[-1].is_floating_point():
@@ -369,10 +376,13 @@ class _Calls(TorchFunctionMode):
 
     def __init__(self, gpu: PretendedGpu, target: _Target) -> None:
         super().__init__()
-        self._gpu, self._target = gpu, target
+        self._gpu = gpu
+        self._target = target
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        gpu, kwargs, name = self._gpu, dict(kwargs or {}), getattr(func, "__name__", "")
+        gpu = self._gpu
+        kwargs = dict(kwargs or {})
+        name = getattr(func, "__name__", "")
         match name:
             case "__get__":
                 answers = {"device": gpu.card.device, f"is_{gpu.card.device.type}": True, "is_cpu": False}
@@ -399,7 +409,8 @@ class _Calls(TorchFunctionMode):
                 gpu.attend(args[0], masked=mask is not None, grouped=kwargs.get("enable_gqa", False))
                 if mask is not None and args[0].requires_grad and gpu.card.backend == "cuda":
                     args = (self._with_mask(args[0], mask), *args[1:])
-        pins, device = kwargs.pop("pin_memory", False), kwargs.get("device")
+        pins = kwargs.pop("pin_memory", False)
+        device = kwargs.get("device")
         if device is None:
             on_device = any(map(gpu.holds, _tensors((*args, *kwargs.values()))))
         elif name == "as_tensor":
@@ -455,7 +466,8 @@ def pretend(card: Card = Card()) -> PretendedGpu:
     if "deepspeed" in sys.modules:
         raise RuntimeError("a GPU must be pretended before DeepSpeed is imported; use a new process")
     os.environ["DS_ACCELERATOR"] = "cuda"
-    gpu, target = PretendedGpu(card), _Target()
+    gpu = PretendedGpu(card)
+    target = _Target()
     _replace_cuda(gpu)
     _replace_nccl(gpu)
     _replace_speed(gpu)
@@ -555,7 +567,8 @@ def _replace_speed(gpu: PretendedGpu) -> None:
 
 
 def _replace_nccl(gpu: PretendedGpu) -> None:
-    start, form = dist.init_process_group, dist.new_group
+    start = dist.init_process_group
+    form = dist.new_group
 
     def start_gloo(backend: str, **options: Any) -> None:
         gpu.backend = backend
@@ -586,7 +599,8 @@ def _watch_all_code(gpu: PretendedGpu, operators: Callable[[], _Operators], call
 
     hooks: Any = torch.autograd.graph.saved_tensors_hooks
     threads: Any = threading.Thread
-    make_hooks, run_thread = hooks.__init__, threads._bootstrap_inner
+    make_hooks = hooks.__init__
+    run_thread = threads._bootstrap_inner
 
     def run_watched(thread: threading.Thread) -> None:
         with operators(), calls():

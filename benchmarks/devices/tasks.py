@@ -57,9 +57,12 @@ class EngineDriver:
     """
 
     def __init__(self, engine: StageEngine, settings: RankSettings) -> None:
-        self.engine, self._stage, self._step = engine, served_stage(settings), 0
+        self.engine = engine
+        self._stage = served_stage(settings)
+        self._step = 0
         x = random_activation(settings)
-        self._input, self._gradient = encoded(x, settings), encoded(x * 1e-4, settings)
+        self._input = encoded(x, settings)
+        self._gradient = encoded(x * 1e-4, settings)
         self._ids = np.zeros(x.shape[:2], np.int32)
 
     def run(self, index: int = 0) -> None:
@@ -156,7 +159,8 @@ def stage_speed(settings: RankSettings, rank: int) -> Round:
         torch.backends.cuda.enable_mem_efficient_sdp(False)
         torch.backends.cuda.enable_cudnn_sdp(False)
     engine = build_engine(settings, rank)
-    batches, peak = EngineDriver(engine, settings), engine.peak_flops()
+    batches = EngineDriver(engine, settings)
+    peak = engine.peak_flops()
     flops = (1 + BACKWARD_COST) * settings.batch * forward_flops(settings.model, engine.spec.stage, settings.tokens)
     batches.run()
     count = 8 if settings.local.device == "cuda" else 1

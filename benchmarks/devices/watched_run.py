@@ -30,11 +30,13 @@ async def watch(file: Path) -> None:
     began = written = time.monotonic()
     longest = late = 0.0
     while True:
-        before, used = time.monotonic(), time.process_time()
+        before = time.monotonic()
+        used = time.process_time()
         await asyncio.sleep(INTERVAL_S)
         now = time.monotonic()
         delay = min(now - before - INTERVAL_S, time.process_time() - used)
-        longest, late = max(longest, delay), late + (delay if delay > LATE_S else 0.0)
+        longest = max(longest, delay)
+        late = late + (delay if delay > LATE_S else 0.0)
         if now > written + 0.5:
             written = now
             await asyncio.to_thread(_write, file, longest_s=longest, late_s=late, seconds=now - began)

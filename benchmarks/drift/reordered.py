@@ -31,7 +31,8 @@ from sharding.model.stage import whole_model
 from sharding.plan.partition import partition
 
 COMPARED = ("dense", "int8", "int4", "transform-16x")
-STAGES, SEEDS = 3, 5
+STAGES = 3
+SEEDS = 5
 MODEL = ModelConfig(hidden_size=64, num_layers=3, num_heads=4, num_kv_heads=2, intermediate_size=96)
 OPTIMIZER = OptimizerConfig(lr=3e-3, schedule="constant", warmup_steps=5)
 TRAIN = TrainConfig(steps=20, num_microbatches=4, microbatch_size=4, seq_len=32, validate_every=0)
@@ -59,8 +60,10 @@ class _RecordedBoundary(Boundary):
 
 class _Reordered:
     def __init__(self, tokens: TokenSource, order: list[int]) -> None:
-        self._tokens, self._order = tokens, order
-        self.fingerprint, self.validation = tokens.fingerprint, tokens.validation
+        self._tokens = tokens
+        self._order = order
+        self.fingerprint = tokens.fingerprint
+        self.validation = tokens.validation
 
     def microbatch(self, step: int, index: int) -> Int32:
         return self._tokens.microbatch(step, self._order[index])
@@ -70,7 +73,8 @@ def _train(codec: CodecConfig, train: TrainConfig, order: list[int]) -> list[tup
     """Return the loss of each step, and the bytes of its messages in an order that does not depend on `order`."""
     tokens = OpenTokens(DataConfig(), train)()
     model = dataclasses.replace(MODEL, vocab_size=tokens.description.vocab_size)
-    whole, steps = whole_model(model, train.seed), list[tuple[float, Array]]()
+    whole = whole_model(model, train.seed)
+    steps = list[tuple[float, Array]]()
     boundaries = [_RecordedBoundary(one.forward, one.backward) for one in build_boundaries(codec, model, STAGES)]
     crossings = Crossings(whole, partition(model, STAGES), boundaries)
 
@@ -107,11 +111,13 @@ def _figures(name: str) -> dict[str, float]:
 
     The share is that of the steps up to the first with a difference: before it, only the order can cause one.
     """
-    largest, shares = 0.0, list[float]()
+    largest = 0.0
+    shares = list[float]()
     for seed in range(SEEDS):
         drift = measure_drift(CONFIGURED[name], dataclasses.replace(TRAIN, seed=seed))
         first = next((step for step, share in enumerate(drift.shares) if share), TRAIN.steps)
-        largest, shares = max(largest, *drift.losses), shares + drift.shares[1 : first + 1]
+        largest = max(largest, *drift.losses)
+        shares = shares + drift.shares[1 : first + 1]
         sys.stderr.write(
             f"{name}, seed {seed}: equal messages in {first} of {TRAIN.steps} steps, "
             f"{drift.shares[-1]:.0%} other bytes in the last one; losses differ by up to {max(drift.losses):.1e}\n"

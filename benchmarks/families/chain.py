@@ -33,7 +33,8 @@ class Chain:
     """One replica of each stage of a resolved config."""
 
     def __init__(self, config: RunConfig) -> None:
-        self._config, self._step = config, 0
+        self._config = config
+        self._step = 0
         stages = partition(config.model, config.layout.stages, config.layout.layers_per_stage)
         self.engines = [StageEngine(EngineSpec(**Sections.taken_from(config), stage=stage)) for stage in stages]
 
@@ -42,7 +43,8 @@ class Chain:
         *earlier, last = self.engines
         results = {}
         for index, (ids, labels) in enumerate(microbatches):
-            key, x = (self._step, index), tuple[Any, ...]([ids.numpy()])
+            key = (self._step, index)
+            x = tuple[Any, ...]([ids.numpy()])
             for engine in earlier:
                 x = engine.forward(key, x, True, labels.numpy())
             results[key] = last.loss(key, x, labels.numpy(), 1 / len(microbatches))
@@ -58,7 +60,9 @@ class Chain:
 
     def saved(self, folder: Path) -> SavedModel:
         """Write a checkpoint, and open it."""
-        store, id, receipts = Store.open(str(folder)), CheckpointId(0, self._step), []
+        store = Store.open(str(folder))
+        id = CheckpointId(0, self._step)
+        receipts = []
         for stage, engine in enumerate(self.engines):
             inventory = engine.state_inventory()
             part = write_part(store, PartPlace(id, stage, 0, 1, "chain"), inventory, engine.named_state())
@@ -77,7 +81,8 @@ class Chain:
 
 def answer(engines: Sequence[ServingEngine], prompt: Sequence[int], tokens: int) -> list[int]:
     """Return the greedy answer of a chain of engines."""
-    text, done = list(prompt), 0
+    text = list(prompt)
+    done = 0
     while len(text) < len(prompt) + tokens:
         opened = () if done else (NewSequence(0, len(prompt), len(prompt) + tokens),)
         piece = np.array(text[done : done + PIECE], np.int32)

@@ -31,7 +31,8 @@ LORA = ("model.lora_rank=4", "model.lora_targets=all-linear", "optimizer.lr=0.00
 FULL = ("optimizer.lr=0.0001",)
 SAMPLES = torch.randint(3, 256, (5, 2, 2, 13), generator=torch.Generator().manual_seed(0))
 STEPS = [[(sample[:, :-1].contiguous(), sample[:, 1:].contiguous()) for sample in step] for step in SAMPLES]
-IDS, ANSWER_TOKENS = STEPS[0][0][0], 6
+IDS = STEPS[0][0][0]
+ANSWER_TOKENS = 6
 BOUNDS = {"logit_error": 1e-5, "lora_loss_error": 1e-5, "full_loss_error": 1e-5, "export_error": 1e-5}
 BOUNDS |= {"other_tokens": 0, "changed_tensors": 0}
 """Errors of logits are relative to the largest logit, and those of losses are in nats."""
@@ -87,7 +88,8 @@ def compare(family: str, folder: Path) -> Outcome:
 
 
 def _compare_lora(config: RunConfig, source: Path, outcome: Outcome) -> None:
-    chain, folder = Chain(config), source.parent
+    chain = Chain(config)
+    folder = source.parent
     export_model(chain.saved(folder / "lora"), folder / "first adapter", adapter=True)
     theirs = plain.with_adapter(source, folder / "first adapter")
     unlearned = [
@@ -99,8 +101,10 @@ def _compare_lora(config: RunConfig, source: Path, outcome: Outcome) -> None:
     outcome.errors["lora_loss_error"] = _largest_difference(losses, plain.plain_losses(theirs, config.optimizer, STEPS))
     outcome.learned = _largest_difference(losses, unlearned)
 
-    saved, prompt = chain.saved(folder / "lora"), IDS[0, :8].tolist()
-    ours, wanted = replace(load_model(saved), end_ids=()), plain.greedy(theirs, prompt, ANSWER_TOKENS)
+    saved = chain.saved(folder / "lora")
+    prompt = IDS[0, :8].tolist()
+    ours = replace(load_model(saved), end_ids=())
+    wanted = plain.greedy(theirs, prompt, ANSWER_TOKENS)
     written = [*answer(chain.serving(), prompt, ANSWER_TOKENS), *ours.tokens(prompt, ANSWER_TOKENS, GREEDY)]
     outcome.errors["other_tokens"] = sum(one != other for one, other in zip(written, wanted * 2, strict=True))
 
@@ -116,7 +120,10 @@ def _compare_lora(config: RunConfig, source: Path, outcome: Outcome) -> None:
 
 
 def _compare_full(config: RunConfig, source: Path, outcome: Outcome) -> None:
-    chain, folder, theirs, x = Chain(config), source.parent, plain.fully_trained(source), IDS
+    chain = Chain(config)
+    folder = source.parent
+    theirs = plain.fully_trained(source)
+    x = IDS
     for engine in chain.engines:
         x = build_stage(config.model, engine.spec.stage, 0)(x)
     outcome.errors["logit_error"] = relative_error(x, plain.logits_of(theirs, IDS))

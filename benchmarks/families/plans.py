@@ -33,7 +33,8 @@ MOST_CARDS = 12
 
 def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
     """Return the fewest RTX 3060 at 20 Mbit/s for which there is a layout, and its predicted speed."""
-    figures, homes = {}, folder / "homes.yaml"
+    figures = {}
+    homes = folder / "homes.yaml"
     for name, shape in SHAPES.items():
         (folder / "config.json").write_text(json.dumps(shape))
         config = load(None, [f"model.pretrained={folder}", *SETTINGS])

@@ -41,9 +41,11 @@ def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
 
 
 def _of_model(cluster: BenchCluster, settings: list[str], folder: Path) -> dict[str, float]:
-    store, config = str(folder / "store"), resolve_config(load(None, settings))
+    store = str(folder / "store")
+    config = resolve_config(load(None, settings))
     report = cluster.run("simulate", [*settings, KILL, f"checkpoint.url={store}"], folder.name)
-    tokens, microbatches = OpenTokens(config.data, config.train)(), range(config.train.num_microbatches)
+    tokens = OpenTokens(config.data, config.train)()
+    microbatches = range(config.train.num_microbatches)
     steps = [[batch_of(tokens.microbatch(step, index)) for index in microbatches] for step in range(config.train.steps)]
     ids = steps[0][0][0]
     with served(cluster, f"{folder.name}-served", store, "layout.stages=3") as run:
@@ -51,8 +53,10 @@ def _of_model(cluster: BenchCluster, settings: list[str], folder: Path) -> dict[
 
     export_model(Chain(config).saved(folder / "start"), folder / "first adapter", adapter=True)
     theirs = plain.with_adapter(config.model.pretrained, folder / "first adapter")
-    untrained, losses = plain.logits_of(theirs, ids), plain.plain_losses(theirs, config.optimizer, steps)
-    trained, wanted = plain.logits_of(theirs, ids), plain.greedy(theirs, ids[0, :8].tolist(), ANSWER_TOKENS)
+    untrained = plain.logits_of(theirs, ids)
+    losses = plain.plain_losses(theirs, config.optimizer, steps)
+    trained = plain.logits_of(theirs, ids)
+    wanted = plain.greedy(theirs, ids[0, :8].tolist(), ANSWER_TOKENS)
     export_model(open_saved_model(store), folder / "merged")
     return {
         "kills": sum(event["kind"] == "fault" for event in report["events"]),

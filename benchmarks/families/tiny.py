@@ -16,7 +16,8 @@ from sharding.generic.library import quietly
 from sharding.generic.version import installed_version
 from sharding.pretrained.families import CLASSES
 
-BEGIN, END = "<!-- scripts/bench families --only tiny --table docs/models.md -->", "<!-- end of the table -->"
+BEGIN = "<!-- scripts/bench families --only tiny --table docs/models.md -->"
+END = "<!-- end of the table -->"
 
 
 def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
@@ -28,7 +29,8 @@ def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
         errors = ", ".join(f"{name} {value:.1g}" for name, value in one.errors.items() if value)
         get_console().print(f"{family}: {_result(one)}; {one.refusal or errors}", markup=False, soft_wrap=True)
     if options.table:
-        page, table = Path(options.table), "\n".join([BEGIN, *_table(outcomes), END])
+        page = Path(options.table)
+        table = "\n".join([BEGIN, *_table(outcomes), END])
         text, found = re.subn(f"(?s){BEGIN}.*{END}", lambda _: table, page.read_text() if page.exists() else "")
         page.write_text(text if found else f"{text}{table}\n")
     accepted = [one for one in outcomes.values() if not one.refusal]

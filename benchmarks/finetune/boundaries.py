@@ -100,7 +100,9 @@ def _frozen(folder: Path, text: str, codec: str) -> tuple[list[float], list[Tens
 
     def measure() -> tuple[list[float], list[Tensor]]:
         config = _config(folder, text, codec)
-        whole, losses, gradients = _model(folder, text, config).requires_grad_(False), [], []
+        whole = _model(folder, text, config).requires_grad_(False)
+        losses = []
+        gradients = []
         first = [whole.get_parameter(name).requires_grad_() for name in _names(config, 0)]
         for number, ids in enumerate(track(_held_out(config), f"{text}, {codec}")):
             with torch.set_grad_enabled(number < GRADIENTS * SEQUENCES):
@@ -117,8 +119,10 @@ def _finetuned(folder: Path, codec: str) -> list[float]:
     """Return the loss of each held-out sequence after fine-tuning, export and loading by transformers."""
 
     def measure() -> list[float]:
-        config, work = _config(folder, "prose", codec, *TUNING), folder / f"run-{codec}"
-        whole, steps = _model(folder, "prose", config), iter(track(range(config.train.steps + 1), f"tuning, {codec}"))
+        config = _config(folder, "prose", codec, *TUNING)
+        work = folder / f"run-{codec}"
+        whole = _model(folder, "prose", config)
+        steps = iter(track(range(config.train.steps + 1), f"tuning, {codec}"))
         tokens = OpenTokens(config.data, config.train)()
         train_whole_model(whole, config.optimizer, config.train, tokens, lambda _: None, lambda _: _advance(steps))
         shutil.rmtree(work, ignore_errors=True)
@@ -142,11 +146,13 @@ def _config(folder: Path, text: str, codec: str, *more: str) -> RunConfig:
 
 def _model(folder: Path, text: str, config: RunConfig) -> StageModule:
     """Return the model with the codecs at its boundaries, calibrated with the first samples as in a run."""
-    whole, train = whole_model(config.model, 0), config.train
+    whole = whole_model(config.model, 0)
+    train = config.train
     crossings = Crossings(whole, partition(config.model, STAGES), build_boundaries(config.codec, config.model, STAGES))
 
     def calibrate() -> list[Tensor]:
-        tokens, trained = OpenTokens(config.data, train)(), [one for one in whole.parameters() if one.requires_grad]
+        tokens = OpenTokens(config.data, train)()
+        trained = [one for one in whole.parameters() if one.requires_grad]
         for one in trained[1:]:  # one gradient suffices to pass all boundaries
             one.requires_grad_(False)
         for step in track(range(calibration_length(config.codec, config.model, train)), f"{text}, calibration"):
@@ -175,7 +181,8 @@ def _loss(whole: StageModule, ids: Tensor) -> float:
 
 
 def _held_out(config: RunConfig) -> list[Tensor]:
-    tokens, count = OpenTokens(config.data, config.train)(), config.train.validation_microbatches
+    tokens = OpenTokens(config.data, config.train)()
+    count = config.train.validation_microbatches
     assert tokens.description.validation_windows >= count
     return [torch.from_numpy(tokens.validation(index)).long() for index in range(count)]
 
@@ -194,11 +201,14 @@ def _names(config: RunConfig, stage: int) -> list[str]:
 
 def _save(whole: StageModule, config: RunConfig, url: str) -> None:
     """Write the checkpoint that the stages of a run would write, without the optimizer's state."""
-    store, id, receipts = Store.open(url), CheckpointId(0, config.train.steps), []
+    store = Store.open(url)
+    id = CheckpointId(0, config.train.steps)
+    receipts = []
     for stage in range(STAGES):
         state = {f"model.{name}": whole.get_parameter(name).detach() for name in _names(config, stage)}
         slices = [TensorSlice(name, "float32", (*one.shape,), (0, 0), (*one.shape,)) for name, one in state.items()]
-        place, sizes = PartPlace(id, stage, 0, 1, "bench"), WriteSizes(1 << 24, 1 << 22, 1 << 16, 1)
+        place = PartPlace(id, stage, 0, 1, "bench")
+        sizes = WriteSizes(1 << 24, 1 << 22, 1 << 16, 1)
         part = write_part(store, place, slices, list(zip(slices, state.values(), strict=True)), sizes)
         receipts.append(finalize_stage(store, id, stage, [part], slices))
     save_tokenizer(store, config)

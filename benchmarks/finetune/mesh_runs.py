@@ -74,7 +74,8 @@ def logits() -> dict[str, float]:
 
     ids = torch.tensor([AutoTokenizer.from_pretrained(MODEL)(prose_documents()[5]).input_ids[:LOGIT_TOKENS]])
     with torch.no_grad():
-        ours, theirs = whole_model(load(None, COMMON).model, 0)(ids), their_model(MODEL)
+        ours = whole_model(load(None, COMMON).model, 0)(ids)
+        theirs = their_model(MODEL)
         fused = theirs(ids).logits
         theirs.set_attn_implementation("eager")
         eager = theirs(ids).logits
@@ -88,7 +89,8 @@ def losses_and_export(folder: Path) -> dict[str, float]:
     """Train all weights in 4 stages; compare the losses, and export the result."""
     settings = [*COMMON, *EXACT, f"data.source={write_prose(folder)}"]
     store = folder / "checkpoints"
-    ours, theirs = simulated([*settings, f"checkpoint.url={store}"], folder, "exact")["steps"], _peer(settings)["steps"]
+    ours = simulated([*settings, f"checkpoint.url={store}"], folder, "exact")["steps"]
+    theirs = _peer(settings)["steps"]
     model = load(None, settings).model
     largest = 4 * max(stage_parameters(model, stage) for stage in partition(model, 4))
     export = "import sys; from orchestrator.cli.main import main; assert not main(sys.argv[1:]); "

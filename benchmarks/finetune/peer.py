@@ -75,7 +75,8 @@ def train(theirs: Any, optimizer: OptimizerConfig, steps: Sequence[Sequence[Batc
     ]
     updates = torch.optim.AdamW(groups, betas=(optimizer.beta1, optimizer.beta2), eps=optimizer.eps, fused=True)
     for step, batches in enumerate(steps):
-        counted, total = sum(int((labels != IGNORED).sum()) for _, labels in batches), 0.0
+        counted = sum(int((labels != IGNORED).sum()) for _, labels in batches)
+        total = 0.0
         for ids, labels in batches:
             given = {"labels": labels, "shift_labels": labels.contiguous(), "num_items_in_batch": counted}
             loss = theirs(input_ids=ids, use_cache=False, **given).loss
@@ -97,7 +98,8 @@ def batch_of(sample: Any) -> Batch:
 
 def losses_of(config: RunConfig) -> Iterable[float]:
     """Return the losses of a resolved config's training, on its samples. Each step is trained when it is asked for."""
-    tokens, microbatches = OpenTokens(config.data, config.train)(), range(config.train.num_microbatches)
+    tokens = OpenTokens(config.data, config.train)()
+    microbatches = range(config.train.num_microbatches)
     steps = [[batch_of(tokens.microbatch(step, index)) for index in microbatches] for step in range(config.train.steps)]
     return train(trainable(config.model, config.train.seed), config.optimizer, steps)
 

@@ -19,7 +19,8 @@ from orchestrator.simulation.membership.nat_world import NatWorld
 
 PUBLIC = ""
 SHARES = {PUBLIC: 0.10, FULL_CONE: 0.10, PORT_RESTRICTED: 0.63, SYMMETRIC: 0.17}
-QUIET_S, SETTLE_S = 30.0, 600.0
+QUIET_S = 30.0
+SETTLE_S = 600.0
 DEAD_SHARE = 0.1
 """Of the relays, which lose power at the same moment."""
 STAGES = 32

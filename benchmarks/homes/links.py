@@ -19,7 +19,9 @@ from benchmarks.testbed.netlab.lab import sent_and_received, unavailable
 from benchmarks.testbed.netlab.nat import PORT_RESTRICTED, SYMMETRIC
 from benchmarks.testbed.netlab.router import SiteConfig
 
-MBPS, HOME_MS, HUB_MS = 80.0, 15.0, 1.0
+MBPS = 80.0
+HOME_MS = 15.0
+HUB_MS = 1.0
 FAST_MBPS = 1e4
 LOSS = 0.001
 IDLE_S, QUIET_S = 40.0, 12.0

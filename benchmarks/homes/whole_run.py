@@ -40,7 +40,9 @@ HOMES = {
     "eve": SYMMETRIC,
     "fay": SYMMETRIC,
 }
-OWNER, RELAY, SEVENTH = "owner", "relay", "gus"
+OWNER = "owner"
+RELAY = "relay"
+SEVENTH = "gus"
 RUN = [*SMALL_MODEL, "layout.stages=2", "layout.replicas=1", "optimizer.lr=0.01", "train.num_microbatches=12"]
 EVERYWHERE = ["emulate.tokens_per_s=150", "telemetry.wandb=disabled", "telemetry.ray_metrics=false"]
 PATIENCE_S = 300.0
@@ -90,7 +92,8 @@ class HomeRun:
 
     def wait_for_work(self, figure: str, sites: Collection[str]) -> None:
         """Measure the seconds until all these sites have counted microbatches in a step that has not begun yet."""
-        under_way, names = self.newest()["step"] + 1, {self.participant(site) for site in sites}
+        under_way = self.newest()["step"] + 1
+        names = {self.participant(site) for site in sites}
 
         def all_work() -> bool:
             step = self.newest()
@@ -130,7 +133,8 @@ def _lose_machines(run: HomeRun) -> None:
 
 
 def _cut(run: HomeRun) -> None:
-    sites, stages = {home: run.machines[home].site for home in HOMES}, run.newest()["stages"]
+    sites = {home: run.machines[home].site for home in HOMES}
+    stages = run.newest()["stages"]
     two = {stages[run.participant(home)]: home for home in HOMES}.values()  # the last one of each stage
     four = [home for home in HOMES if home not in two]
     with cut_between([sites[home] for home in four], [sites[home] for home in two]):
@@ -144,7 +148,8 @@ def _cut(run: HomeRun) -> None:
 
 
 def _sites() -> list[SiteConfig]:
-    tag, kinds = f"tsr{os.getpid() % 100000}", {OWNER: "", RELAY: "", **HOMES, SEVENTH: PORT_RESTRICTED}
+    tag = f"tsr{os.getpid() % 100000}"
+    kinds = {OWNER: "", RELAY: "", **HOMES, SEVENTH: PORT_RESTRICTED}
     return [
         SiteConfig(
             name, f"{tag}-{name}", f"10.77.4.{n}", 80, 80, 1 if name == RELAY else 15, 0, nat, (f"10.77.4.{100 + n}",)
@@ -165,7 +170,8 @@ def measure_run(folder: Path) -> dict[str, float]:
         _cut(run)
         run.join(SEVENTH)
         run.wait_for_work("seventh_joins_s", [*HOMES, SEVENTH])
-    records, steps = run.steps(), run.newest()["step"] + 1
+    records = run.steps()
+    steps = run.newest()["step"] + 1
     reference = BenchCluster("", 0, folder).run("reference", [*RUN, f"train.steps={steps}"], "homes")
     return run.figures | {
         "steps": steps,

@@ -28,7 +28,8 @@ ABORT = struct.pack("ii", 1, 0)
 def client_hello() -> bytes:
     """Return the first bytes of a TLS handshake."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     out = ssl.MemoryBIO()
     with contextlib.suppress(ssl.SSLWantReadError):
         context.wrap_bio(ssl.MemoryBIO(), out).do_handshake()
@@ -37,10 +38,13 @@ def client_hello() -> bytes:
 
 def main() -> None:
     """Connect until the process is killed."""
-    address, rate, sources = split_address(sys.argv[1]), float(sys.argv[2]), int(sys.argv[3])
+    address = split_address(sys.argv[1])
+    rate = float(sys.argv[2])
+    sources = int(sys.argv[3])
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(most, 4096), most))
-    hello, opened = client_hello(), deque[socket.socket]()
+    hello = client_hello()
+    opened = deque[socket.socket]()
     began = time.monotonic()
     for number in itertools.count():
         time.sleep(max(0.0, began + number / rate - time.monotonic()))

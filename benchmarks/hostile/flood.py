@@ -47,7 +47,8 @@ class Flood:
 
     def __init__(self, folder: Path, address: str, bytes_per_s: float) -> None:
         self._identity = Identity.load_or_create(folder)
-        self._address, self._rate = split_address(address), bytes_per_s
+        self._address = split_address(address)
+        self._rate = bytes_per_s
         self.step_id: int | None = None
         """The step under way; None while it rests."""
         self._gossip_at = 0
@@ -56,7 +57,8 @@ class Flood:
     def _signed(self) -> list[bytes]:
         """Return gossip messages with statements that the receiver has to verify."""
         crypto = RunCrypto(self._identity, RUN)
-        signer, me = StatementSigner(RUN, crypto, crypto.credential), self._identity.peer_id
+        signer = StatementSigner(RUN, crypto, crypto.credential)
+        me = self._identity.peer_id
         wires = [
             signer.sign_failure(f"{number:064x}", number, FailureState.SUSPECT, Evidence.SILENT, me).wire
             for number in range(STATEMENTS)
@@ -77,7 +79,8 @@ class Flood:
 
     def _bulk(self) -> bytes:
         """Slices of the next step, which are kept, and of a step long ago."""
-        values, step_id = np.zeros(4096, np.float32), self.step_id or 0
+        values = np.zeros(4096, np.float32)
+        step_id = self.step_id or 0
         later = GradientSlice(step_id + 1, step_id + 1, 9, 9, AllReducePhase.SCATTER, 0)
         return _wire(later, values) + _wire(GradientSlice(0, 0, 0, 0, AllReducePhase.SCATTER, 0), values[:10]) * 20
 

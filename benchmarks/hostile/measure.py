@@ -34,11 +34,13 @@ WINDOW_S, WINDOWS = 10.0, 4
 """The flood is on in each window, and off in another one before it."""
 CONNECTS_PER_S = 1000
 ROUND_TRIP_S = 0.3
-DIALS, MAX_DIAL_S = 5, 15.0
+DIALS = 5
+MAX_DIAL_S = 15.0
 HOARD_MBIT_PER_S, HOARD_S = 2000.0, 30.0
 """An hour of the flood has 36 GB. Most of it is not kept, so a short time at the highest speed shows what is."""
 START_S = 60.0
-HANDSHAKES, TICKETS = 10_000, 1_000_000
+HANDSHAKES = 10_000
+TICKETS = 1_000_000
 
 
 class Child:
@@ -87,7 +89,8 @@ class Attacked:
     """
 
     def __init__(self, folder: Path) -> None:
-        self.folder, self.owner = folder, Owner.create(folder / "owner")
+        self.folder = folder
+        self.owner = Owner.create(folder / "owner")
         self.participants: list[Child] = []
 
     def start(self) -> None:
@@ -159,7 +162,8 @@ def run(given: argparse.Namespace) -> dict[str, float]:
 @contextlib.contextmanager
 def _member_floods(attacked: Attacked, mbit_per_s: float) -> Iterator[Child]:
     """Let a member join the mesh, and prepare its flood."""
-    identity, address = attacked.first_identity("eve"), attacked.victim.lines[0]["address"]
+    identity = attacked.first_identity("eve")
+    address = attacked.victim.lines[0]["address"]
     command = [sys.executable, "-m", "benchmarks.testbed.mesh_process", str(identity.folder), RUN, "local", "0"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, text=True) as member:
         assert member.stdin is not None
@@ -212,7 +216,8 @@ def _proofs(attacked: Attacked) -> dict[str, float]:
 
 def _dials(attacked: Attacked) -> dict[str, float]:
     """Measure how long a newcomer needs that is far away, while strangers connect."""
-    newcomer, address = attacked.identity("newcomer"), attacked.victim.lines[0]["address"]
+    newcomer = attacked.identity("newcomer")
+    address = attacked.victim.lines[0]["address"]
     figures = {}
     for name, sources in (("newcomer_dial_s", 1), ("newcomer_dial_256_addresses_s", 256)):
         strangers = Child("connects", address, CONNECTS_PER_S, sources)
@@ -227,13 +232,16 @@ def _dials(attacked: Attacked) -> dict[str, float]:
 
 def _mutations(attacked: Attacked) -> dict[str, float]:
     """Attack a participant with mutated handshakes, and read mutated tickets."""
-    victim, own = attacked.victim, psutil.Process()
+    victim = attacked.victim
+    own = psutil.Process()
     mallory = Mallory(attacked.owner, attacked.folder / "mallory", RUN)
-    before, first = median(line["memory"] for line in victim.lines[-5:]), victim.lines[-1]["step"]
+    before = median(line["memory"] for line in victim.lines[-5:])
+    first = victim.lines[-1]["step"]
     for number in range(HANDSHAKES):
         mallory.attack(victim.lines[0]["address"], number)
     time.sleep(WINDOW_S / 2)
-    after, last = median(line["memory"] for line in victim.lines[-5:]), victim.lines[-1]["step"]
+    after = median(line["memory"] for line in victim.lines[-5:])
+    last = victim.lines[-1]["step"]
     read_mutated_tickets(attacked.owner, RUN, TICKETS // 10)
     empty = own.memory_info().rss
     found = read_mutated_tickets(attacked.owner, RUN, TICKETS)

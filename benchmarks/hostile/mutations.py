@@ -52,7 +52,9 @@ def read_mutated_tickets(owner: Owner, run_id: str, count: int) -> Counter[str]:
     voucher = Voucher.issue(owner, "amber-otter", run_id, 9)
     text = Ticket(run_id, "amber-otter", {}, RunData("f", 256, ""), places, authority, voucher).encode()
     raw = base64.urlsafe_b64decode(text.removeprefix(PREFIX) + "==")
-    content, rng, found = zlib.decompress(raw[CHECKSUM_BYTES:]), random.Random(1), Counter[str]()
+    content = zlib.decompress(raw[CHECKSUM_BYTES:])
+    rng = random.Random(1)
+    found = Counter[str]()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # of the library for certificates
         for number in range(count):
@@ -86,7 +88,8 @@ class Mallory:
         record = StatementSigner(run_id, crypto, crypto.credential).sign_record(
             LocalMember(identity.peer_id, "mallory"), 1, 1
         )
-        self._context, self._rng = client_context(identity, gossip=True), random.Random(2)
+        self._context = client_context(identity, gossip=True)
+        self._rng = random.Random(2)
         self._hello = LINK_MESSAGES.encode(Hello(PROTOCOL, SOFTWARE, run_id, Lane.CONTROL, "mallory", "", 0, ""))
         self._first = encode(Sync(0, False, (record.wire,)))
         self._client_hello = client_hello()
@@ -98,7 +101,8 @@ class Mallory:
                 plain.sendall(mutated(self._client_hello, self._rng))
                 return
             with self._context.wrap_socket(plain) as connection:
-                hello, first = self._hello, self._first
+                hello = self._hello
+                first = self._first
                 if number % 3 == 1:
                     hello = mutated(hello, self._rng)
                 else:

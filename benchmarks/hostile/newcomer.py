@@ -30,7 +30,8 @@ class DistantRoute:
     """
 
     def __init__(self, address: str, round_trip_s: float) -> None:
-        self._address, self._round_trip_s = address, round_trip_s
+        self._address = address
+        self._round_trip_s = round_trip_s
         self._tasks: list[asyncio.Task[None]] = []
 
     async def open(self) -> asyncio.Server:
@@ -70,7 +71,9 @@ async def dial_s(identity: Identity, address: str, round_trip_s: float, timeout_
     route = DistantRoute(address, round_trip_s)
     server = await route.open()
     host, port = server.sockets[0].getsockname()
-    began, pause, taken = time.monotonic(), MIN_PAUSE_S, timeout_s
+    began = time.monotonic()
+    pause = MIN_PAUSE_S
+    taken = timeout_s
     while taken == timeout_s and time.monotonic() - began < timeout_s:
         with contextlib.suppress(OSError, asyncio.IncompleteReadError):  # TimeoutError and SSLError are OSErrors
             async with asyncio.timeout(timeout_s):

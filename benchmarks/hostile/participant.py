@@ -46,9 +46,11 @@ def make_shards(spec: ParticipantSpec, on_lost: Callable[[str], None], number: i
 
 async def take_part(folder: Path, name: str, stage: int) -> None:
     """Listen, learn the addresses of the others, and train until the process is killed."""
-    spec, identity = attacked_spec(folder, name, stage), Identity.load_or_create(folder)
+    spec = attacked_spec(folder, name, stage)
+    identity = Identity.load_or_create(folder)
     log = EventLog(name)
-    receiver, profile = Receiver(log.add), PROFILES[spec.profile]
+    receiver = Receiver(log.add)
+    profile = PROFILES[spec.profile]
     transport = TcpTransport(
         identity,
         spec.run_id,

@@ -60,13 +60,15 @@ class SignedSteps:
         return replace(decision, receipts=dict.fromkeys(range(len(names)), bytes(64)))
 
     def _proven(self, step: int) -> ProvenDecision:
-        decision, voters = self._commit(step), list(self._keys)[: self._view.quorum]
+        decision = self._commit(step)
+        voters = list(self._keys)[: self._view.quorum]
         votes = {peer: self._proofs[peer].sign(self._view, 1, decision) for peer in voters}
         return ProvenDecision(decision, self._proofs[voters[0]].prove(self._view, 1, votes))
 
     def seconds(self) -> float:
         """Return the processor time for which a voter signs vote and receipt, and checks the proof, in one step."""
-        taken, (_, mine) = [], next(iter(self._proofs.items()))
+        taken = []
+        _, mine = next(iter(self._proofs.items()))
         for step in range(STEPS):
             proven = self._proven(step)
             received = replace(proven, decision=self._commit(step))  # its digest is not known yet

@@ -9,7 +9,8 @@ from actors.interface.spec import ParticipantSpec
 from orchestrator.simulation.runtime.numpy_model import CountingTokens, base_spec
 from sharding.plan.partition import partition
 
-STAGES, REPLICAS = 2, 2
+STAGES = 2
+REPLICAS = 2
 COMPUTE_S = 0.02
 """Time of a microbatch at one stage. It passes without use of the processor."""
 

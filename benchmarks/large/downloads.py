@@ -32,8 +32,10 @@ def stage_digest(source: str, pin: str) -> str:
 
 def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
     """Return the bytes that the server has sent over those of the stage, and what whole files would have taken."""
-    saved, stage = write_model(folder / "model", MODEL, FILE_BYTES), partition(MODEL, 3)[1]
-    files, needed = WeightFiles.of(str(saved), ""), 2 * stage_parameters(MODEL, stage)
+    saved = write_model(folder / "model", MODEL, FILE_BYTES)
+    stage = partition(MODEL, 3)[1]
+    files = WeightFiles.of(str(saved), "")
+    needed = 2 * stage_parameters(MODEL, stage)
     with serving(saved) as hub:
         command = [sys.executable, "-m", __name__, NAME, files.pin()]
         environment = {name: value for name, value in os.environ.items() if not name.startswith("HF_")}

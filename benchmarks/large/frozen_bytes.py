@@ -18,9 +18,12 @@ from sharding.zero.heap import trim_heap
 
 def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
     """Return the bytes for each parameter, without adapters."""
-    model, blocks = shape_of("llama-3.2-1b", num_layers=2, vocab_size=256), StageSpec(1, 3, 0, 2, False, False)
+    model = shape_of("llama-3.2-1b", num_layers=2, vocab_size=256)
+    blocks = StageSpec(1, 3, 0, 2, False, False)
     model = replace(model, pretrained=str(write_model(folder / "model", model)), frozen="nf4")
-    count, stages, resident = stage_parameters(model, blocks), [], []
+    count = stage_parameters(model, blocks)
+    stages = []
+    resident = []
     with mock.patch("huggingface_hub.constants.HF_ASSETS_CACHE", str(folder)):
         for _ in range(2):  # the first one also imports libraries
             stages.append(build_stage(model, blocks, 0))

@@ -21,7 +21,8 @@ def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
     The difference between bf16 and peft's NF4 is the control: it shows what a wrong quantisation would give.
     """
     settings = lora_settings(folder, MODEL, *TRAINING, *VALIDATION)
-    theirs, figures = list(peer.losses_of(resolve_config(load(None, settings)))), {}
+    theirs = list(peer.losses_of(resolve_config(load(None, settings))))
+    figures = {}
     with own_cluster(folder) as cluster:
         for frozen, ending in (("nf4", ""), ("int8", "_of_int8"), ("bf16", "_of_bf16")):
             report = finished_run(cluster, [*settings, f"model.frozen={frozen}"], frozen)

@@ -15,7 +15,8 @@ from benchmarks.large.shapes import shape_of, write_model
 from orchestrator.config.loading import load
 from orchestrator.run.resolve import resolve_config
 
-MICROBATCHES, TOKENS = 6, 64
+MICROBATCHES = 6
+TOKENS = 64
 TIMED = ("data.tokenizer=bytes", f"train.num_microbatches={MICROBATCHES}", f"train.seq_len={TOKENS}")
 LAYOUT = ("layout.stages=2", "layout.layers_per_stage=[10,6]", "train.local_snapshot_interval=0")
 """The head computes as much as four layers."""
@@ -27,11 +28,15 @@ def measure(folder: Path, options: argparse.Namespace, **sizes: int) -> dict[str
     torch.set_num_threads(peer.THREADS)
     theirs = iter(peer.losses_of(resolve_config(load(None, [*settings, f"train.steps={options.repeats + 1}"]))))
     next(theirs)
-    ratios, processor_ratios, seconds = [], [], []
+    ratios = []
+    processor_ratios = []
+    seconds = []
     for pair in range(options.repeats):
-        began, used = time.time(), time.process_time()
+        began = time.time()
+        used = time.process_time()
         next(theirs)
-        their_s, their_processor_s = time.time() - began, time.process_time() - used
+        their_s = time.time() - began
+        their_processor_s = time.process_time() - used
         with Usage() as usage, own_cluster(folder) as cluster:
             steps = finished_run(cluster, [*settings, "train.steps=2"], f"pair{pair}")["steps"]
         seconds.append(steps[1]["time"] - steps[0]["time"])

@@ -73,7 +73,8 @@ def memory_of(gpu: PretendedGpu, model: ModelConfig, case: Case) -> Memory:
     """Build a stage, fill it with microbatches, and take one backward pass and an update."""
     model = replace(model, frozen=case.frozen, lora_targets=list(case.targets))
     stage = partition(model, 3, [model.num_layers // 3] * 3)[case.stage]
-    settings, ids = RankSettings(model, batch=1, tokens=case.tokens), np.zeros((1, case.tokens), np.int32)
+    settings = RankSettings(model, batch=1, tokens=case.tokens)
+    ids = np.zeros((1, case.tokens), np.int32)
     x = encoded(random_activation(settings), settings)
     gc.collect()
     before = gpu.used_bytes
@@ -98,7 +99,8 @@ def memory_of(gpu: PretendedGpu, model: ModelConfig, case: Case) -> Memory:
 
 
 def _ratios(folder: Path) -> dict[str, float]:
-    model, gpu = saved_model(folder), pretend()
+    model = saved_model(folder)
+    gpu = pretend()
     found = {name: memory_of(gpu, model, case) for name, case in CASES.items()}
     return {f"memory_estimate_ratio_{name}": one.estimate / one.peak for name, one in found.items()}
 

@@ -24,7 +24,8 @@ from sharding.train_config import TrainConfig
 
 MODEL = ModelConfig(vocab_size=256, hidden_size=576, num_layers=2, num_heads=9, num_kv_heads=3, intermediate_size=1536)
 """Two layers of SmolLM2-135M's shape."""
-LENGTH, CONVERSATIONS = 512, 32
+LENGTH = 512
+CONVERSATIONS = 32
 
 
 @dataclass(frozen=True)
@@ -45,16 +46,17 @@ def _epoch(data: DataConfig, *, trims: bool) -> _Epoch:
     spec = replace(base_spec(2, 1), model=MODEL, train=train)
     samples = StepSamples(OpenTokens(data, train)(), train)
     first, last = (Shard(one, 0, StageEngine(settings_of(one))) for one in map(spec.serving, range(2)))
-    loss, sent, began = 0.0, 0, time.process_time()
+    loss = 0.0
+    sent = 0
+    began = time.process_time()
     for index in range(found.samples):
-        job, tensors = (
-            Job(JobKind.FORWARD, 0, index, Purpose.TRAIN, ()),
-            samples.tensors(0, index, Purpose.TRAIN, "uint8"),
-        )
+        job = Job(JobKind.FORWARD, 0, index, Purpose.TRAIN, ())
+        tensors = samples.tensors(0, index, Purpose.TRAIN, "uint8")
         activation, _ = first.compute(job, trimmed(tensors) if trims else tensors)
         gradient, own = last.compute(replace(job, kind=JobKind.LOSS), activation)
         first.compute(replace(job, kind=JobKind.BACKWARD), gradient)
-        loss, sent = loss + own / found.samples, sent + sum(one.nbytes for one in (*activation, *gradient))
+        loss = loss + own / found.samples
+        sent = sent + sum(one.nbytes for one in (*activation, *gradient))
     return _Epoch(loss, sent, time.process_time() - began, found.tokens)
 
 

@@ -63,8 +63,11 @@ def virtual_error(plan: RunPlan, *, is_uneven: bool = False) -> float:
     The adapter is tiny, so this checks the pipeline, and not what the plan adds for the average of a real adapter.
     With `is_uneven`, each pass takes up to 30 % more or less than planned, as in the other worlds.
     """
-    layout, config, replicas = plan.best.layout, plan.chosen, plan.best.step.replicas
-    spec, home = base_spec(layout.stages, layout.replicas), plan.participants[0].connection
+    layout = plan.best.layout
+    config = plan.chosen
+    replicas = plan.best.step.replicas
+    spec = base_spec(layout.stages, layout.replicas)
+    home = plan.participants[0].connection
     train = replace(layout.applied_to(config.train), steps=STEPS, validate_every=0, local_snapshot_interval=0)
     model = replace(config.model, lora_rank=1, lora_targets=["q_proj"])
     small = replace(config, model=model, averaging=AveragingConfig())
@@ -89,7 +92,8 @@ def virtual_error(plan: RunPlan, *, is_uneven: bool = False) -> float:
 
 def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
     """Return the figures. All are predictions, apart from their difference to the runs in virtual time."""
-    large, medium = _fewest(folder, "llama-3.3-70b"), _fewest(folder, "qwen3-32b")
+    large = _fewest(folder, "llama-3.3-70b")
+    medium = _fewest(folder, "qwen3-32b")
     three = planned(folder, "llama-3.3-70b", 3, *LARGE_STEP)
     limited, unlimited, short, short_unlimited = (
         planned(folder, "llama-3.3-70b", MOST_HOMES, *step, link=link)

@@ -22,7 +22,8 @@ TIME_OUTS = ("overdue", "slow", "dead")
 
 def measure(folder: Path, options: argparse.Namespace, **sizes: int) -> dict[str, float]:
     """Return the memory of all processes, Ray's among them, and how long each part takes."""
-    model, store = write_model(folder / "model", shape_of("llama-3.1-8b", **sizes)), str(folder / "checkpoints")
+    model = write_model(folder / "model", shape_of("llama-3.1-8b", **sizes))
+    store = str(folder / "checkpoints")
     with Usage() as usage, own_cluster(folder) as cluster:
         began = time.time()
         report = finished_run(cluster, lora_settings(folder, model, *SHORT, f"checkpoint.url={store}"), "trained")

@@ -56,7 +56,8 @@ class Usage:
         """In this one, it counts for each of them."""
         self._seconds: dict[int, float] = {}
         self._samples: list[tuple[float, float]] = []
-        self._ended, self._thread = threading.Event(), threading.Thread(target=self._sample)
+        self._ended = threading.Event()
+        self._thread = threading.Thread(target=self._sample)
 
     def __enter__(self) -> Usage:
         self._thread.start()
@@ -73,7 +74,9 @@ class Usage:
 
     def _sample(self) -> None:
         while not self._ended.wait(SAMPLE_S):
-            processes, resident, proportional = psutil.Process().children(recursive=True), 0, 0
+            processes = psutil.Process().children(recursive=True)
+            resident = 0
+            proportional = 0
             for one in processes:
                 with contextlib.suppress(psutil.Error):
                     resident += one.memory_info().rss
@@ -83,4 +86,5 @@ class Usage:
                 for one in processes:
                     with contextlib.suppress(psutil.Error):
                         proportional += one.memory_full_info().pss
-                self.peak_resident_bytes, self.peak_bytes = resident, max(self.peak_bytes, proportional)
+                self.peak_resident_bytes = resident
+                self.peak_bytes = max(self.peak_bytes, proportional)

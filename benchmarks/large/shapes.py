@@ -59,7 +59,8 @@ def write_model(folder: Path, model: ModelConfig, file_bytes: int = 5_000_000_00
 
 def _random_pieces(seed: int, shape: tuple[int, ...]) -> Iterator[Floats]:
     """Yield random windows of one normal sample: drawing billions of numbers would take minutes."""
-    generator, pieces = np.random.default_rng(seed), row_ranges(shape)
+    generator = np.random.default_rng(seed)
+    pieces = row_ranges(shape)
     most = len(pieces[0]) * math.prod(shape[1:])
     sample = generator.normal(1.0 if len(shape) == 1 else 0.0, DEVIATION, 2 * most).astype(np.float32)
     for rows in pieces:

@@ -81,7 +81,9 @@ def measure(folder: Path, nodes: int, kill: int, profile: str, seconds: float, r
     with MeshLab(folder, profile) as lab:
         _say(f"forming a mesh of {nodes}")
         lab.start_mesh(names)
-        joins, kills, pause_times = [], [], []
+        joins = []
+        kills = []
+        pause_times = []
         for repeat in range(repeats):
             _say(f"repetition {repeat + 1} of {repeats}: kill, join, pause")
             victims = random.Random(repeat).sample(names, kill)
@@ -111,7 +113,8 @@ def partition_in_halves(folder: Path, nodes: int, profile: str, seconds: float) 
         _say(f"forming a mesh of {nodes}")
         lab.start_mesh(names)
         time.sleep(SETTLE_S)
-        one, other = lab.alive[: nodes // 2], lab.alive[nodes // 2 :]
+        one = lab.alive[: nodes // 2]
+        other = lab.alive[nodes // 2 :]
         _say(f"partition for {seconds:.0f} s; the first member is killed meanwhile")
         since = lab.partition(one, other)
 
@@ -177,7 +180,8 @@ def _idle_bytes(lab: MeshLab, nodes: int, seconds: float = 60.0) -> float:
     """Return the bytes per second and member on the loopback interface, headers included."""
     _say(f"idle for {seconds:.0f} s")
     time.sleep(SETTLE_S)
-    before, began = _loopback_bytes(), time.monotonic()
+    before = _loopback_bytes()
+    began = time.monotonic()
     time.sleep(seconds)
     return (_loopback_bytes() - before) / (time.monotonic() - began) / nodes
 
@@ -196,7 +200,8 @@ def _stress(lab: MeshLab, names: list[str], seconds: float) -> tuple[int, int]:
     busy = [
         subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(2 * len(os.sched_getaffinity(0)))
     ]
-    since, pauses = time.monotonic(), 0
+    since = time.monotonic()
+    pauses = 0
     try:
         while time.monotonic() - since < seconds:
             victim = lab.members[rng.choice(names)]

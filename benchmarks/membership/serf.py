@@ -15,7 +15,8 @@ from statistics import median
 TIMEOUT_S = 60.0
 SETTLE_S = 10.0
 IDLE_S = 60.0
-_GOSSIP_PORT, _RPC_PORT = 17946, 18946
+_GOSSIP_PORT = 17946
+_RPC_PORT = 18946
 
 
 class Agent:
@@ -25,7 +26,8 @@ class Agent:
         self.name = f"n{number:02}"
         self.logged: dict[tuple[str, str], float] = {}
         """(event, member) -> time of the last one."""
-        self._number, self._profile = number, profile
+        self._number = number
+        self._profile = profile
         self._start()
 
     def _start(self) -> None:
@@ -64,7 +66,9 @@ def measure(nodes: int, kill: int, profile: str, repeats: int, loopback: Callabl
     agents = [Agent(number, profile) for number in range(nodes)]
     try:
         _wait_for_event(agents, "Join", [agent.name for agent in agents], 0.0)
-        kills, pauses, joins = [], [], []
+        kills = []
+        pauses = []
+        joins = []
         for repeat in range(repeats):
             victims = random.Random(repeat).sample(agents[1:], kill)
             time.sleep(SETTLE_S)

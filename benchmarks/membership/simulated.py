@@ -17,8 +17,10 @@ from orchestrator.simulation.world import Condition, Node
 
 HOMES = Quality(delay_s=0.02, jitter_s=0.06, loss=0.02)
 """Each direction. Lost messages are not repeated."""
-PAUSED_SHARE, PAUSED_S = 0.05, 10.0
-DEATHS, UPDATES = 10, 20
+PAUSED_SHARE = 0.05
+PAUSED_S = 10.0
+DEATHS = 10
+UPDATES = 20
 IDLE_S = 60.0
 
 
@@ -86,8 +88,10 @@ def _plan(
     """Schedule deaths, updates and pauses; return the times of deaths and of updates by member."""
     members = list(world.nodes.values())
     rng.shuffle(members)
-    victims, members = members[: DEATHS * kill], members[DEATHS * kill :]
-    paused, updated = members[: round(PAUSED_SHARE * len(world.nodes))], members[-UPDATES:]
+    victims = members[: DEATHS * kill]
+    members = members[DEATHS * kill :]
+    paused = members[: round(PAUSED_SHARE * len(world.nodes))]
+    updated = members[-UPDATES:]
     quiet = 60.0
     deaths = {}
     for number, node in enumerate(victims):

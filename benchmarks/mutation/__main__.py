@@ -44,7 +44,8 @@ class Run:
     """One run, in a temporary folder."""
 
     def __init__(self, options: argparse.Namespace, folder: Path) -> None:
-        self._options, self._folder = options, folder
+        self._options = options
+        self._folder = folder
         self._tree = folder / "tree"
         copies.copy_files(ROOT, copies.project_files(ROOT), self._tree)
         self._targets = target_files(self._tree)

@@ -68,7 +68,8 @@ class Chooser:
         return Choice(batches, len(tests), len(tests) - len(quick) - len(rest))
 
     def _reaching(self, mutant: Mutant) -> set[str]:
-        source, node = mutant.point.source, mutant.point.spot.node
+        source = mutant.point.source
+        node = mutant.point.spot.node
         statement = source.statement(node)
         if statement is None:
             return set()

@@ -26,7 +26,8 @@ class Closures:
 
     def of(self, file: str) -> list[str]:
         """Return a file, all files that it imports directly or indirectly, and the conftest files above it."""
-        queue, seen = [file, *self._conftests(file)], set()
+        queue = [file, *self._conftests(file)]
+        seen = set()
         while queue:
             one = queue.pop()
             if one not in seen:

@@ -119,7 +119,8 @@ class Keeper:
         return found
 
     def _held(self, file: str, answer: dict[str, Any], places: Places) -> dict[str, Any]:
-        tests, broken = [], []
+        tests = []
+        broken = []
         for event in answer["events"]:
             if event["event"] == "test":
                 reached = places.named(set(event["numbers"]))

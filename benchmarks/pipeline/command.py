@@ -66,7 +66,8 @@ def run(options: argparse.Namespace) -> dict[str, float]:
     config = resolve_config(load(None, settings))
     if config.train.steps < 2:
         raise SystemExit("train.steps must be 2 or more, because the first step is not measured.")
-    model, names = config.model, [*(name for name in OTHERS if name in options.only), MESH]
+    model = config.model
+    names = [*(name for name in OTHERS if name in options.only), MESH]
     if model.is_pretrained or model.block or model.family != "llama":
         names = [name for name in names if LAYERS.get(name) != "transformers"]
     importlib.import_module("torch")  # now, and not while the mesh is stopped
@@ -99,7 +100,9 @@ def _take_turns(contenders: Sequence[Contender], config: RunConfig) -> float:
     import torch
 
     torch.set_num_threads(config.layout.stages * config.layout.replicas * config.local.threads)
-    matrix, product, seconds = torch.rand(MATRIX, MATRIX), torch.zeros(MATRIX, MATRIX), []
+    matrix = torch.rand(MATRIX, MATRIX)
+    product = torch.zeros(MATRIX, MATRIX)
+    seconds = []
     with Progress(transient=True, auto_refresh=False) as progress:
         task = progress.add_task("Steps", total=config.train.steps * len(contenders))
         while True:
@@ -118,8 +121,11 @@ def figures_of(
     seconds: Mapping[str, Sequence[float]], losses: Mapping[str, Sequence[float]], config: RunConfig, peak: float
 ) -> dict[str, float]:
     """Compare each contender with the mesh. `_error` is the standard error of a ratio, from those of single steps."""
-    model, train, ours = config.model, config.train, fmean(seconds[MESH])
-    sequences, whole = train.num_microbatches * train.microbatch_size, whole_stage(model)
+    model = config.model
+    train = config.train
+    ours = fmean(seconds[MESH])
+    sequences = train.num_microbatches * train.microbatch_size
+    whole = whole_stage(model)
     flops = sequences * forward_flops(model, whole, train.seq_len) * (1 + backward_cost(model, whole, train.seq_len))
     figures = {}
     for name in (name for name in seconds if name != MESH):

@@ -71,7 +71,9 @@ class TransformersStage(nn.Module):
 
 def train(module: nn.Module, config: RunConfig) -> Iterator[float]:
     """Train this process's stage; yield the loss of each step, which only the last stage knows."""
-    optimizer, count, stages = config.optimizer, config.train.num_microbatches, dist.get_world_size()
+    optimizer = config.optimizer
+    count = config.train.num_microbatches
+    stages = dist.get_world_size()
     stage = PipelineStage(module, dist.get_rank(), stages, torch.device("cpu"))
     schedule = (Schedule1F1B if count >= stages else ScheduleGPipe)(stage, count, loss_fn=mean_cross_entropy)
     trained = [one for one in module.parameters() if one.requires_grad]
@@ -99,7 +101,9 @@ def train(module: nn.Module, config: RunConfig) -> Iterator[float]:
 
 def main() -> None:
     """Train with the arguments of the command line."""
-    layers, rank, folder = sys.argv[1], int(sys.argv[2]), Path(sys.argv[3])
+    layers = sys.argv[1]
+    rank = int(sys.argv[2])
+    folder = Path(sys.argv[3])
     config = resolve_config(load(None, sys.argv[4:]))
     torch.set_num_threads(config.local.threads)
     stages = partition(config.model, config.layout.stages, config.layout.layers_per_stage)

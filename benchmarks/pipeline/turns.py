@@ -39,7 +39,8 @@ class Contender:
     """
 
     def __init__(self, commands: Sequence[Sequence[str]], folder: Path) -> None:
-        self._metrics, self._log = folder / "metrics.jsonl", folder.with_suffix(".log")
+        self._metrics = folder / "metrics.jsonl"
+        self._log = folder.with_suffix(".log")
         with self._log.open("w") as log:
             self._roots = [subprocess.Popen([sys.executable, *one], stdout=log, stderr=log) for one in commands]
         self._stopped: list[psutil.Process] = []
@@ -54,7 +55,8 @@ class Contender:
 
     def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
         self.resume()
-        processes, deadline = self._processes(), time.monotonic() + EXIT_S
+        processes = self._processes()
+        deadline = time.monotonic() + EXIT_S
         for root in self._roots if error else ():
             root.terminate()
         for root in self._roots:
@@ -109,9 +111,11 @@ class Contender:
     def steps(self) -> list[dict[str, Any]]:
         """Return the steps that it has trained. Raises SystemExit if it has failed, or hangs."""
         lines = self._metrics.read_text().split("\n")[:-1] if self._metrics.exists() else []
-        steps, now = [step for step in map(json.loads, lines) if step["loss"] is not None], time.time()
+        steps = [step for step in map(json.loads, lines) if step["loss"] is not None]
+        now = time.time()
         if len(steps) > self._known:
-            self._known, self._progressed = len(steps), now
+            self._known = len(steps)
+            self._progressed = now
         waited = running_seconds([*self._turns, (self._began or now, now)], self._progressed, now)
         if waited > STEP_TIMEOUT_S or any(root.poll() for root in self._roots):
             raise SystemExit(f"{self._log.stem} failed after {len(steps)} steps:\n{self._log.read_text()}")

@@ -41,7 +41,8 @@ def _gap(chance: random.Random) -> float:
 
 def _cost(stage: StageSpec) -> StageCost:
     """Blocks cost 1, the head 1.5. The ends send and receive half."""
-    blocks, neighbours = len(stage.layers), 2.0 - stage.embedding - stage.head
+    blocks = len(stage.layers)
+    neighbours = 2.0 - stage.embedding - stage.head
     return StageCost(blocks + 1.5 * stage.head, blocks + stage.embedding + stage.head, neighbours, neighbours)
 
 

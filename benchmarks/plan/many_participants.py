@@ -16,7 +16,8 @@ SETTINGS += ["local.activation_checkpointing=true", "local.dtype=bf16"]
 
 def search_seconds(participants: int) -> float:
     """Return the processor time for a model of 8 billion parameters on random graphics cards for games."""
-    chance, config = random.Random(0), load(None, SETTINGS)
+    chance = random.Random(0)
+    config = load(None, SETTINGS)
     homes = [
         PlannedParticipant(
             str(number),

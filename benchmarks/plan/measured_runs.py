@@ -138,7 +138,9 @@ def measured_seconds(report: dict[str, Any]) -> float:
 
 def compare(only: str) -> dict[str, float]:
     """Run all simulations whose name contains `only`, and return the figures."""
-    found, reports, cpu = dict[str, ComparedStep](), [], CpuUsage()
+    found = dict[str, ComparedStep]()
+    reports = []
+    cpu = CpuUsage()
     with bench_cluster() as bench:
         for number, (name, settings) in enumerate((name, one) for name, one in RUNS.items() if only in name):
             settings = [*COMMON, *settings]
@@ -147,5 +149,6 @@ def compare(only: str) -> dict[str, float]:
             reports.append(report)
             run = found[name] = ComparedStep(predicted_seconds(settings), measured_seconds(report))
             sys.stderr.write(f"{name}: {run}\n")
-    errors, busy = [run.error for run in found.values()], cpu.busy_share_in_steps(reports)
+    errors = [run.error for run in found.values()]
+    busy = cpu.busy_share_in_steps(reports)
     return {"plan_error_p50": median(errors), "plan_error_max": max(errors), "cpu_busy_share": busy}

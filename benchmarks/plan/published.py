@@ -48,7 +48,8 @@ class PublishedStep:
 
     def stage_seconds(self) -> float:
         """Return the compute time of a stage with which the prediction is right."""
-        low, high = 0.0, self.seconds
+        low = 0.0
+        high = self.seconds
         while high - low > 1e-3:
             middle = (low + high) / 2
             low, high = (low, middle) if self.predict(middle) > self.seconds else (middle, high)

@@ -21,7 +21,9 @@ from orchestrator.simulation.runtime.numpy_model import base_spec
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 
-MICROBATCHES, SIZE, LENGTH = 12, 2, 2048
+MICROBATCHES = 12
+SIZE = 2
+LENGTH = 2048
 UPDATE_S = 0.07
 """Time in these worlds to export a gradient and to apply an update."""
 
@@ -51,7 +53,8 @@ class VirtualRun:
 
     def predict(self) -> float:
         """Return the duration of a step that the planner expects."""
-        model, codec = (spec := base_spec(len(self.replicas), 1)).model, spec.codec
+        model = (spec := base_spec(len(self.replicas), 1)).model
+        codec = spec.codec
         home = HomeConnection(up=self.up or float("inf"), delay_s=self.delay_s)
         sizes = (float(SIZE * LENGTH * boundary_bytes_per_token(codec, model, way)) for way in Direction)
         replicas = [

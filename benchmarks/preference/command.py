@@ -44,7 +44,8 @@ def beside_trl(folder: Path, common: Sequence[str], changed: Sequence[str]) -> d
     first = config.train.scoring_length
     kill = f"faults=[kill stage-1/0 at step {first + 4} averaging]"
     report = simulated(["--config", CLUB, *common, *EXACT, kill], folder, "exact")
-    ours, theirs = [one["loss"] for one in report["steps"][first:]], [one["loss"] for one in trl_steps(config)]
+    ours = [one["loss"] for one in report["steps"][first:]]
+    theirs = [one["loss"] for one in trl_steps(config)]
     return {
         "dpo_loss_error_vs_trl": max(abs(one - other) for one, other in zip(ours, theirs, strict=True)),
         "dpo_loss_error_without_training": max(abs(one - math.log(2)) for one in theirs),

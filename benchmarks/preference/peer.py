@@ -23,7 +23,9 @@ def trl_steps(config: RunConfig) -> list[dict[str, float]]:
 
     TRL gets from Tessera only the order of the rows and the adapters' initial values.
     """
-    model, train, optimizer = config.model, config.train, config.optimizer
+    model = config.model
+    train = config.train
+    optimizer = config.optimizer
     assert (optimizer.schedule, optimizer.warmup_steps) == ("constant", 0)
     rows = [json.loads(line) for line in Path(config.data.source).read_text().splitlines()]
     source: Any = OpenTokens(config.data, train)()

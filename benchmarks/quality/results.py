@@ -21,7 +21,8 @@ class Results:
     """Compares the trainings of a study. Those whose seed has no reference yet are left out."""
 
     def __init__(self, size: Size, trainings: Trainings) -> None:
-        self._size, self._trainings = size, trainings
+        self._size = size
+        self._trainings = trainings
         self.arms = [arm for arm in trainings if self._seeds(arm, EXACT)]
 
     def figures(self) -> dict[str, float]:
@@ -49,7 +50,8 @@ class Results:
         table = Table("training", "seed", "loss", "above exact", "halfway", "hours at home", title=self._size.name)
         for arm in self.arms:
             for seed in self._seeds(arm, EXACT):
-                excess, (seconds, loss) = self._excess(arm, seed), self._timed(arm, seed)[-1]
+                excess = self._excess(arm, seed)
+                seconds, loss = self._timed(arm, seed)[-1]
                 gaps = f"{excess[-1][1]:.2%}", f"{_at(excess, self._size.steps / 2):.2%}"
                 table.add_row(arm.name, str(seed), f"{loss:.4f}", *gaps, f"{seconds / 3600:.2f}")
         return table

@@ -52,7 +52,8 @@ def train_missing(folder: Path, size: Size, arms: Sequence[Arm], deadline: float
         tasks = {(arm, seed): bars.add_task(f"{arm.name}, seed {seed}", total=size.steps) for arm, seed in missing}
         for (arm, seed), bar in tasks.items():
             path = paths[arm, seed]
-            lock, progress = FileLock(path.with_suffix(".lock")), Progress(path.with_suffix(".unfinished"), deadline)
+            lock = FileLock(path.with_suffix(".lock"))
+            progress = Progress(path.with_suffix(".unfinished"), deadline)
             try:
                 if lock.acquire() and not path.exists():
                     train_arm(arm, size, seed, progress, partial(show, bar)).write(path)

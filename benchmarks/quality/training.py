@@ -70,7 +70,8 @@ def train_arm(arm: Arm, size: Size, seed: int, progress: Progress, show: Callabl
             progress.losses.append((done * step.tokens, _validation_loss(learner, held_out)))
         is_late = done in ends[:-1] and time.monotonic() > progress.deadline
         if is_late or done in validated:
-            progress.step, progress.seconds = done, time.process_time() - began
+            progress.step = done
+            progress.seconds = time.process_time() - began
             progress.store(state)
         if is_late:
             raise UnfinishedError
@@ -94,7 +95,8 @@ def _validation_steps(size: Size) -> set[int]:
 def _validation_loss(learner: Learner, samples: torch.Tensor) -> float:
     total = 0.0
     for some in torch.split(samples, VALIDATED_AT_ONCE):
-        inputs, labels = some[:, :-1].contiguous(), some[:, 1:].contiguous()
+        inputs = some[:, :-1].contiguous()
+        labels = some[:, 1:].contiguous()
         total += len(some) * mean_cross_entropy(learner.logits(inputs, labels, Coding.CODEC, None), labels).item()
     return total / len(samples)
 
@@ -103,7 +105,8 @@ def _learner(arm: Arm, config: RunConfig) -> tuple[Learner, Resumable]:
     if config.averaging.has_local_steps:
         replicated = ReplicatedModel(config, random_routes(config))
         return replicated, replicated
-    model, size = config.model, StudySize("", config.train.steps, 1, seq_len=config.train.seq_len)
+    model = config.model
+    size = StudySize("", config.train.steps, 1, seq_len=config.train.seq_len)
     whole = whole_model(model, config.train.seed)
     if arm.frozen:
         assert whole.embedding is not None

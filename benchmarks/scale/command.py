@@ -35,7 +35,8 @@ from benchmarks.scale.world import AVERAGING, ScaleWorld, StepCosts
 from orchestrator.simulation.membership.world import MembershipWorld
 from orchestrator.simulation.network import Quality
 
-SIZES, ON_PAPER = (16, 64, 256, 1000), 10_000
+SIZES = (16, 64, 256, 1000)
+ON_PAPER = 10_000
 EXTRAPOLATED: dict[str, Callable[[float], float]] = {
     "control_kb_per_participant_step": float,
     "cpu_ms_per_participant_step": float,
@@ -51,7 +52,8 @@ MAX_STEP_S, GOSSIP_S = 600.0, 60.0
 
 def options(parser: argparse.ArgumentParser) -> None:
     """Add the options."""
-    parser.description, parser.formatter_class = __doc__, argparse.RawDescriptionHelpFormatter
+    parser.description = __doc__
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--participants", type=_at_least(4), nargs="+", default=SIZES, metavar="N")
     parser.add_argument("--steps", type=_at_least(1), metavar="N", help="steps to measure: 4, and 2 from 500 on")
     parser.add_argument("--no-gossip", action="store_true", help="leave out the bytes of gossip")
@@ -100,7 +102,8 @@ def measure(participants: int, steps: int) -> dict[str, float]:
         gc.enable()
     if not any(admitted):
         raise SystemExit(f"No newcomer was admitted within {steps} steps, so a join is not measured. Raise --steps.")
-    costs, each = world.costs[1 : steps + 1], steps * participants
+    costs = world.costs[1 : steps + 1]
+    each = steps * participants
     _show(f"{participants} participants in {world.setup.stages} stages, each in a step", costs, each)
     sys.stderr.write(
         f"{sum(admitted)} of {len(admitted)} newcomers were admitted; {time.process_time() - began:.0f} s\n"

@@ -87,7 +87,8 @@ class _Key:
     """Implements `Signatures`. Nothing is checked before the measurement: the first view has a vote of everybody."""
 
     def __init__(self, world: ScaleWorld) -> None:
-        self._world, self._key = world, Ed25519PrivateKey.from_private_bytes(world.kernel.rng.randbytes(32))
+        self._world = world
+        self._key = Ed25519PrivateKey.from_private_bytes(world.kernel.rng.randbytes(32))
         self.peer_id = self._key.public_key().public_bytes_raw().hex()
 
     def sign(self, body: bytes) -> bytes:
@@ -144,7 +145,8 @@ class ScaleWorld(World[StepProtocol]):
     def _begin(self, keys: list[_Key]) -> None:
         stages = self.setup.stages
         members = tuple(sorted(Voter(key.peer_id, 0, f"home-{n:04}", n % stages) for n, key in enumerate(keys)))
-        by_id, names = {key.peer_id: key for key in keys}, {one.peer_id: one.name for one in members}
+        by_id = {key.peer_id: key for key in keys}
+        names = {one.peer_id: one.name for one in members}
         for one in members:
             node = self._start(Voter(one.peer_id, 1, one.name, one.stage), members, by_id[one.peer_id])
             known = node.core.context.peers  # an event for each pair would take longer than all steps
@@ -169,7 +171,8 @@ class ScaleWorld(World[StepProtocol]):
         return StepProfile(**figures, arriving={"home-0000": 0.5}, peak_flops=4e13, peak_memory=1 << 33)
 
     def _churn(self) -> None:
-        rng, key = self.kernel.rng, _Key(self)
+        rng = self.kernel.rng
+        key = _Key(self)
         lost = rng.choice([node for node in self.up() if node not in self.newcomers])
         self.crash(lost, machine=True)
         others = self.up()
@@ -205,7 +208,8 @@ class ScaleWorld(World[StepProtocol]):
 
     def _spend(self, node: Participant, kind: str, seconds: float) -> None:
         if self.commits:
-            costs, machine = self.costs[-1], self._machines[node.peer]
+            costs = self.costs[-1]
+            machine = self._machines[node.peer]
             costs.seconds[node.peer] += seconds * (kind not in AVERAGING)
             costs.work[kind] += seconds
             machine.processor = max(machine.processor, self.now) + seconds
@@ -221,7 +225,9 @@ class ScaleWorld(World[StepProtocol]):
         return self._links[pair]
 
     def _send(self, node: Participant, to: str, message: Any, payload: Any) -> None:
-        costs, machine, target = self.costs[-1], self._machines[node.peer], self.nodes[to]
+        costs = self.costs[-1]
+        machine = self._machines[node.peer]
+        target = self.nodes[to]
         costs.peers[node.peer].add(to)
         costs.peers[to].add(node.peer)
         if message.channel is not Channel.CONTROL or not self.commits:
@@ -234,7 +240,8 @@ class ScaleWorld(World[StepProtocol]):
         if self._encoded[0] is not message:  # the product encodes for each receiver: that is counted, not repeated
             began = clock()
             self._encoded = (message, self._registry.encode(message), clock() - began)
-        kind, (_, data, seconds) = type(message).__name__, self._encoded
+        kind = type(message).__name__
+        _, data, seconds = self._encoded
         self._spend(node, kind, seconds)
         nbytes = len(data) + FRAME_BYTES
         costs.sent[node.peer] += nbytes
@@ -287,7 +294,8 @@ class ScaleWorld(World[StepProtocol]):
         self._tell(node, 0.5, events.ShardsReady(_hash(node, 0), 1, True, length, length))
 
     def _use_shards(self, node: Participant, effect: Any) -> None:
-        machine, seconds = self._machines[node.peer], 0.02
+        machine = self._machines[node.peer]
+        seconds = 0.02
         answer: events.Event
         match effect:
             case effects.Compute(job):

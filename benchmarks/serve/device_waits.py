@@ -20,9 +20,13 @@ def waits_of_a_batch(gpu: PretendedGpu, sequences: int = 32) -> tuple[int, int]:
 
     model = ModelConfig(vocab_size=96, hidden_size=32, num_layers=2, num_heads=4, num_kv_heads=2, intermediate_size=32)
     specs = [EngineSpec(model=model, stage=stage, local=LocalConfig(device="cuda")) for stage in partition(model, 2)]
-    rule, slots = SamplingRule(0.8, 0.9, 40, min_p=0.01, presence_penalty=0.5), range(sequences)
+    rule = SamplingRule(0.8, 0.9, 40, min_p=0.01, presence_penalty=0.5)
+    slots = range(sequences)
     opened = tuple(NewSequence(slot, 1, 2, rule, score_from=int(not slot)) for slot in slots)
-    pieces, ids, inputs, found = tuple((slot, 1) for slot in slots), np.ones(sequences, np.int32), None, []
+    pieces = tuple((slot, 1) for slot in slots)
+    ids = np.ones(sequences, np.int32)
+    inputs = None
+    found = []
     for engine in (ServingEngine(spec, {}) for spec in specs):
         engine.generate(Batch(0, (), opened, pieces, ids, inputs))
         with gpu.counting() as counts:

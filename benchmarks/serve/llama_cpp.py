@@ -58,7 +58,8 @@ def write_gguf(path: Path) -> int:
 
     transformers.logging.disable_progress_bar()
     model = transformers.AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
-    config, writer = model.config, gguf.GGUFWriter(path, "llama")
+    config = model.config
+    writer = gguf.GGUFWriter(path, "llama")
     writer.add_context_length(config.max_position_embeddings)
     writer.add_embedding_length(config.hidden_size)
     writer.add_feed_forward_length(config.intermediate_size)
@@ -113,9 +114,11 @@ def llama_server(model: Path) -> Iterator[LlamaServer]:
 def read_s(nbytes: int) -> float:
     """Return the shortest time in which all cores have read so many bytes, by a sum or by either kind of product."""
     torch.set_num_threads(THREADS)
-    shape, times = (THREADS, nbytes // (4 * 1024 * THREADS), 1024), []
+    shape = (THREADS, nbytes // (4 * 1024 * THREADS), 1024)
+    times = []
     memory = torch.from_numpy(np.ones(shape, np.float32))  # numpy takes huge pages, as a shard does
-    row, column = torch.ones(THREADS, 1, memory.shape[1]), torch.ones(THREADS, 1, 1024)
+    row = torch.ones(THREADS, 1, memory.shape[1])
+    column = torch.ones(THREADS, 1, 1024)
     reads: list[Callable[[], object]] = [memory.sum, lambda: row @ memory, lambda: column @ memory.mT]
     for read in reads * 3:
         began = time.perf_counter()

@@ -36,10 +36,14 @@ from sharding.generation.batch import SamplingRule
 from sharding.generation.token_choice import choose_tokens
 
 T = TypeVar("T")
-TOKENS, STAGES, DELAY_MS = 48, 4, 20
+TOKENS = 48
+STAGES = 4
+DELAY_MS = 20
 KILLED_AFTER = 8
 """Tokens of an answer."""
-REQUESTS, WARM_UP, CLIENTS = 2000, 200, 8
+REQUESTS = 2000
+WARM_UP = 200
+CLIENTS = 8
 PLAIN: dict[str, object] = {"cache_prompt": False, "max_drafts": 0}
 """The same prompts are asked again and again, so a figure of plain speed must not profit from these."""
 
@@ -55,7 +59,10 @@ def _gaps(answer: Completion) -> list[float]:
 
 def speed(cluster: BenchCluster, repeats: int) -> dict[str, float]:
     """Return tokens/s with prompts included, ours over those of `generate`, with one client and with eight."""
-    prompts, theirs, figures, equal = chat_prompts(), Transformers(), {}, list[bool]()
+    prompts = chat_prompts()
+    theirs = Transformers()
+    figures = {}
+    equal = list[bool]()
     with served(cluster, "speed", MODEL) as run:
         run.options = PLAIN
         for name, batch in (("single_stream", prompts[:1]), ("throughput", prompts)):
@@ -76,7 +83,8 @@ def speed(cluster: BenchCluster, repeats: int) -> dict[str, float]:
 
 def turns(cluster: BenchCluster, repeats: int) -> dict[str, float]:
     """Return the time to the first token of a chat's second turn over that of its first, which has 1,000 tokens."""
-    prompts, rounds = chat_prompts(), []
+    prompts = chat_prompts()
+    rounds = []
 
     def ask(prompt: list[int], **options: object) -> tuple[list[int], float]:
         began = time.perf_counter()
@@ -89,7 +97,8 @@ def turns(cluster: BenchCluster, repeats: int) -> dict[str, float]:
             first = [100 + number, *(token for prompt in prompts * 4 for token in prompt)][:1000]
             answer, first_s = ask(first)
             second = [*first, *answer, *prompts[1][-20:]]
-            (cached, cached_s), (plain, plain_s) = ask(second), ask(second, **PLAIN)
+            cached, cached_s = ask(second)
+            plain, plain_s = ask(second, **PLAIN)
             rounds.append((cached_s / first_s, plain_s / first_s, first_s, cached_s, cached == plain))
     *times, equal = zip(*rounds, strict=True)
     names = ("second_turn_ratio", "second_turn_ratio_without_cache", "first_turn_s", "second_turn_s")
@@ -100,7 +109,9 @@ def turns(cluster: BenchCluster, repeats: int) -> dict[str, float]:
 
 def _draft_figures(cluster: BenchCluster, repeats: int, name: str, draft_model: str) -> dict[str, float]:
     """Ask each question with and without drafts, in changing order. Every third answer is sampled."""
-    prompts, seconds, equal = chat_prompts(), {0: 0.0, 8: 0.0}, []
+    prompts = chat_prompts()
+    seconds = {0: 0.0, 8: 0.0}
+    equal = []
     with served(cluster, name, LARGER_MODEL, "emulate.delay_ms=25", f"serve.draft_model={draft_model}") as run:
         run.complete(prompts[-1], 16)
         for number in range(repeats):
@@ -131,8 +142,10 @@ def useless_drafts(cluster: BenchCluster, repeats: int) -> dict[str, float]:
 def sampling(cluster: BenchCluster, repeats: int) -> dict[str, float]:
     """Return the sampler's time with top-p, also for nearly equal logits, and that of torch's plain draw."""
     torch.set_num_threads(THREADS)
-    flat, rules = torch.randn(32, 152_000, generator=torch.Generator().manual_seed(0)), [SamplingRule(0.8, 0.9)] * 32
-    peaked, figures = 4 * flat, {}
+    flat = torch.randn(32, 152_000, generator=torch.Generator().manual_seed(0))
+    rules = [SamplingRule(0.8, 0.9)] * 32
+    peaked = 4 * flat
+    figures = {}
     for name, logits in (("sampling_ms_per_token", peaked), ("flat_sampling_ms_per_token", flat)):
         times = [
             _timed(partial(choose_tokens, logits, rules, range(32 * n, 32 * n + 32)))[1] for n in range(5 * repeats)
@@ -145,7 +158,8 @@ def sampling(cluster: BenchCluster, repeats: int) -> dict[str, float]:
 
 def llama_cpp(cluster: BenchCluster, repeats: int) -> dict[str, float]:
     """Return the speed of two stages over that of llama.cpp, if it is on the path, and over that of reading memory."""
-    prompts, nbytes = chat_prompts(), write_gguf(model := cluster.folder / "model.gguf")
+    prompts = chat_prompts()
+    nbytes = write_gguf(model := cluster.folder / "model.gguf")
     found: defaultdict[str, list[float]] = defaultdict(list)
     peer = llama_server(model) if shutil.which(PROGRAM) else contextlib.nullcontext()
     with peer as theirs, served(cluster, "two-stages", MODEL, "layout.stages=2") as run:
@@ -175,7 +189,9 @@ def llama_cpp(cluster: BenchCluster, repeats: int) -> dict[str, float]:
 
 def latency(cluster: BenchCluster, repeats: int) -> dict[str, float]:
     """Return the time of a token over that of its four links and of the whole model in one process."""
-    prompt, alone, pairs = chat_prompts()[0], OneStage(), []
+    prompt = chat_prompts()[0]
+    alone = OneStage()
+    pairs = []
     with served(cluster, "latency", MODEL, f"emulate.delay_ms={DELAY_MS}") as run:
         run.options = PLAIN
         for _ in range(repeats):
@@ -216,7 +232,8 @@ def memory(cluster: BenchCluster, repeats: int) -> dict[str, float]:
     """Return the growth of the process that grows most: the driver with the gateway, a MeshActor or a shard."""
 
     def ask(number: int) -> None:
-        prompt, hangs_up = [number % 1000 + 3] * (16 + number % 48), number % 2
+        prompt = [number % 1000 + 3] * (16 + number % 48)
+        hangs_up = number % 2
         run.complete(prompt, 200 if hangs_up else 4, lambda answer: hangs_up)
 
     def after(requests: int) -> list[int]:
@@ -226,5 +243,6 @@ def memory(cluster: BenchCluster, repeats: int) -> dict[str, float]:
 
     with served(cluster, "memory", tiny_model(cluster.folder / "tiny"), "layout.max_model_share=1") as run:
         processes = [psutil.Process(run.process.pid), *cluster.actors()]
-        before, then = after(WARM_UP), after(REQUESTS)
+        before = after(WARM_UP)
+        then = after(REQUESTS)
     return {"memory_growth_ratio": max(late / early for early, late in zip(before, then, strict=True))}

@@ -90,11 +90,10 @@ class OneStage:
 
     def token_s(self, prompt: Sequence[int], tokens: int) -> float:
         """Return the median time of a token."""
-        opened, ids = (NewSequence(0, len(prompt), len(prompt) + tokens),), np.array(prompt, np.int32)
-        ids, seconds = (
-            BatchResult.of(self._engine.generate(Batch(opened=opened, pieces=((0, len(ids)),), ids=ids))).values,
-            [],
-        )
+        opened = (NewSequence(0, len(prompt), len(prompt) + tokens),)
+        ids = np.array(prompt, np.int32)
+        ids = BatchResult.of(self._engine.generate(Batch(opened=opened, pieces=((0, len(ids)),), ids=ids))).values
+        seconds = []
         for _ in range(tokens - 1):
             began = time.perf_counter()
             ids = BatchResult.of(self._engine.generate(Batch(pieces=((0, 1),), ids=ids))).values

@@ -20,7 +20,8 @@ import psutil
 
 from benchmarks.testbed.cluster import BenchCluster
 
-START_S, ANSWER_S = 900.0, 300.0
+START_S = 900.0
+ANSWER_S = 300.0
 SETTINGS = ("telemetry.wandb=disabled", "telemetry.progress=lines", "layout.stages=4")
 
 

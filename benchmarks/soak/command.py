@@ -46,7 +46,8 @@ def run(given: argparse.Namespace) -> dict[str, float]:
     if given.steps < YOUNG:
         raise SystemExit(f"--steps must be at least {YOUNG}, the step with which the last one is compared.")
     with tempfile.TemporaryDirectory(prefix="tessera-bench-") as name:
-        young, old = Processes(Path(name) / "young"), Processes(Path(given.output or Path(name) / "old"))
+        young = Processes(Path(name) / "young")
+        old = Processes(Path(given.output or Path(name) / "old"))
         for one, steps in ((young, YOUNG), (old, given.steps)):
             for step in track(range(1, steps - TIMED + 1), f"{steps:,} steps", console=Console(stderr=True)):
                 one.step(writes_report=step % UNTIMED_WRITE_EVERY == 0)
@@ -82,7 +83,9 @@ def _ratios(name: str, before: Mapping[str, int], after: Mapping[str, int]) -> d
 
 def reachable_bytes(root: object) -> int:
     """Return the size of all Python objects that can be reached from one, without classes, functions and modules."""
-    seen, waiting, size = {id(root)}, [root], 0
+    seen = {id(root)}
+    waiting = [root]
+    size = 0
     while waiting:
         one = waiting.pop()
         size += sys.getsizeof(one)

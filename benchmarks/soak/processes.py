@@ -50,10 +50,14 @@ class Processes:
     """
 
     def __init__(self, folder: Path) -> None:
-        self.folder, self._recorded = folder, RecordedRun()
-        self._clock, self._write_clock = RunClock(), RunClock()
+        self.folder = folder
+        self._recorded = RecordedRun()
+        self._clock = RunClock()
+        self._write_clock = RunClock()
         self._log = EventLog("amber-otter0", Clock(self._clock.monotonic, self._clock.wall))
-        self._order, self._event, self._slot = CommitOrder(0), 0, 0
+        self._order = CommitOrder(0)
+        self._event = 0
+        self._slot = 0
         self._terminal = Path(os.devnull).open("w")  # noqa: SIM115  `close` closes it
         report = Report("soak", "scripts/bench soak", clock=self._clock.wall)
         self._telemetry = Telemetry(report, clock=self._clock.wall)
@@ -72,7 +76,10 @@ class Processes:
 
     def step(self, *, writes_report: bool) -> None:
         """Commit a step; `writes_report`: the interval between two writes of the report has passed."""
-        step, log, order, telemetry = self._recorded.next(), self._log, self._order, self._telemetry
+        step = self._recorded.next()
+        log = self._log
+        order = self._order
+        telemetry = self._telemetry
         self._clock.now += STEP_S
         self._write_clock.now += MIN_REPORT_INTERVAL_S * writes_report
         with self._timed("participant"):

@@ -16,10 +16,15 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import Proof, ProvenDecision
 
-MEMBERS, STAGES, MICROBATCHES = 16, 4, 32
+MEMBERS = 16
+STAGES = 4
+MICROBATCHES = 32
 REPLICAS = MEMBERS // STAGES
 STEP_S = 1.0
-VALIDATE_EVERY, CHECKPOINT_EVERY, OUTAGE_EVERY, SPIKE_EVERY = 10, 100, 500, 7919
+VALIDATE_EVERY = 10
+CHECKPOINT_EVERY = 100
+OUTAGE_EVERY = 500
+SPIKE_EVERY = 7919
 OUTAGE_STEPS = 5
 TIMELINE = StepTimeline(0.004, "FFFBBBW." * 32, "ss..rrb." * 32)
 
@@ -49,7 +54,9 @@ class RecordedRun:
 
     def next(self) -> RecordedStep:
         """Return the next step."""
-        step, chance, record = self.step, self._chance, self._record()
+        step = self.step
+        chance = self._chance
+        record = self._record()
         self.step += 1
         ids = tuple(member.peer_id for member in self._members)
         averages = {stage: chance.randbytes(16).hex() for stage in range(STAGES)}
@@ -72,7 +79,9 @@ class RecordedRun:
         return RecordedStep(record, ProvenDecision(decision, proof), tuple(events), status)
 
     def _record(self) -> CommitRecord:
-        step, chance, names = self.step, self._chance, self._names
+        step = self.step
+        chance = self._chance
+        names = self._names
         level = 2.0 + 4.0 / math.sqrt(1 + step / 2000)
         hashes = [chance.randbytes(16).hex() for _ in range(STAGES)]
         return CommitRecord(

@@ -82,7 +82,8 @@ class BenchCluster:
 
     def wait_for_report(self, name: str, seconds: float, output: str = "") -> dict[str, Any]:
         """Return the report of a run that may have lost its driver, once it has an outcome or after `seconds`."""
-        until, path = time.monotonic() + seconds, self.folder / name / "report.json"
+        until = time.monotonic() + seconds
+        path = self.folder / name / "report.json"
         while time.monotonic() < until and not (path.exists() and _has_ended(path)):
             time.sleep(0.5)
         return self.read_report(name, output)

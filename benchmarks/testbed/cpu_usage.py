@@ -43,7 +43,8 @@ class CpuUsage:
     def _sample(self, before: Any) -> None:
         has_left = False
         while not has_left:
-            has_left, after = self._left.wait(SAMPLE_S), psutil.cpu_times()
+            has_left = self._left.wait(SAMPLE_S)
+            after = psutil.cpu_times()
             spent = {name: getattr(after, name) - getattr(before, name) for name in after._fields}
             self.intervals.append(CpuInterval(time.time(), spent["idle"] + spent.get("iowait", 0), sum(spent.values())))
             before = after

@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-NAME, COMMIT = "owner/tiny", "c0" * 20
+NAME = "owner/tiny"
+COMMIT = "c0" * 20
 
 
 class LocalHub(ThreadingHTTPServer):
@@ -63,23 +64,35 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _begin(self) -> tuple[str, bytes]:
         """Send status and headers, and return the file's name and the body."""
-        hub, (_, _, model, _, revision, name) = self.server, [*self.path.split("/", 5), *[""] * 5][:6]
+        hub = self.server
+        _, _, model, _, revision, name = [*self.path.split("/", 5), *[""] * 5][:6]
         error = {"tiny": "", "gated": "GatedRepo"}.get(model, "RepoNotFound")
         error = error or ("" if revision in ("main", COMMIT) else "RevisionNotFound")
         error = error or ("" if name in hub.files else "EntryNotFound")
         if hub.is_limited(name):
-            status, headers, body = 429, {"Retry-After": "7"}, b""
+            status = 429
+            headers = {"Retry-After": "7"}
+            body = b""
         elif hub.is_forbidden(name):
-            status, headers, body = 403, {}, b""
+            status = 403
+            headers = {}
+            body = b""
         elif hub.download_server is not None and self.command == "GET" and not error:
-            status, headers, body = 302, {"Location": hub.download_server.url + self.path}, b""
+            status = 302
+            headers = {"Location": hub.download_server.url + self.path}
+            body = b""
         elif error:
-            status, headers, body = 401 if model == "gated" else 404, {"X-Error-Code": error}, b""
+            status = 401 if model == "gated" else 404
+            headers = {"X-Error-Code": error}
+            body = b""
         else:
-            status, headers, body = 200, {"ETag": f'"{hub.hashes[name]}"'}, hub.files[name]
+            status = 200
+            headers = {"ETag": f'"{hub.hashes[name]}"'}
+            body = hub.files[name]
             if hub.knows_ranges and (asked := re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))):
                 headers["Content-Range"] = f"bytes {asked[1]}-{asked[2]}/{len(body)}"
-                status, body = 206, body[int(asked[1]) : int(asked[2]) + 1]
+                status = 206
+                body = body[int(asked[1]) : int(asked[2]) + 1]
         self.send_response(status)
         for key, value in (headers | {"X-Repo-Commit": COMMIT, "Content-Length": str(len(body))}).items():
             self.send_header(key, value)

@@ -42,7 +42,8 @@ class LabMember:
         for line in self.process.stdout:
             message = json.loads(line)
             if message["event"] == "listening":
-                self.address, self.peer = message["address"], message["peer"]
+                self.address = message["address"]
+                self.peer = message["peer"]
             self.messages.append(message)
             self._inbox.put(self.name)
 
@@ -103,7 +104,9 @@ class MeshLab:
     """The members of one run. Leaving the context ends their processes."""
 
     def __init__(self, folder: Path, profile: str, run_id: str = "mesh-lab") -> None:
-        self._folder, self._profile, self._run_id = folder, profile, run_id
+        self._folder = folder
+        self._profile = profile
+        self._run_id = run_id
         self._owner = Owner.create(folder / "owner")
         self._inbox: queue.Queue[str] = queue.Queue()
         self.members: dict[str, LabMember] = {}

@@ -37,8 +37,12 @@ class MeshProcess:
 
     def __init__(self, folder: Path, run_id: str, profile: str, stage: int) -> None:
         self._identity = Identity.load_or_create(folder)
-        self._folder, self._run_id, self._profile, self._stage = folder, run_id, profile, stage
-        self._gossip, registry = GossipReceiver(), build_registry()
+        self._folder = folder
+        self._run_id = run_id
+        self._profile = profile
+        self._stage = stage
+        self._gossip = GossipReceiver()
+        registry = build_registry()
         self._transport = TcpTransport(self._identity, run_id, registry, self, PROFILES[profile], gossip=self._gossip)
         self._mesh: GossipDriver | None = None
 

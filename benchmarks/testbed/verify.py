@@ -16,7 +16,8 @@ def relative_error(ours: Report, reference: Report, figure: str = "loss") -> flo
     theirs = {step["step"]: step[figure] for step in reference["steps"]}
     worst = 0.0
     for step in ours["steps"]:
-        wanted, found = theirs.get(step["step"]), step[figure]
+        wanted = theirs.get(step["step"])
+        found = step[figure]
         if wanted is None or found is None:
             return float("inf")
         worst = max(worst, abs(found - wanted) / max(abs(wanted), 1e-12))

@@ -9,7 +9,8 @@ from actors.steps.core import effects
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.world import RuntimeWorld
 
-STEPS, WARM_UP = 8, 2
+STEPS = 8
+WARM_UP = 2
 
 
 @dataclass(frozen=True)

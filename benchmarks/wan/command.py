@@ -25,7 +25,8 @@ class ComparedRuns:
     """
 
     def __init__(self, runs: RealRuns | VirtualRuns, settings: Sequence[str]) -> None:
-        self._runs, self._settings = runs, settings
+        self._runs = runs
+        self._settings = settings
         self._done: dict[str, WanRun] = {}
         self.replicas = ReplicaRuns(runs.rounds, settings, REAL_STEPS if isinstance(runs, RealRuns) else 0)
         self.virtual_replicas = ReplicaRuns(VirtualRuns().rounds, settings)

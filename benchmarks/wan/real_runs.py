@@ -30,7 +30,8 @@ class RealRuns:
     def measure(self, settings: Sequence[str]) -> WanRun:
         """Make a run of single steps."""
         report = self._run(settings)
-        seconds, tokens = fmean(step_durations(report, skip=0)), sum(step["tokens"] for step in report["steps"])
+        seconds = fmean(step_durations(report, skip=0))
+        tokens = sum(step["tokens"] for step in report["steps"])
         return WanRun(
             seconds,
             sum(step["boundary_bytes"] for step in report["steps"]) / tokens / (STAGES - 1),

@@ -38,7 +38,9 @@ class ReplicaRuns:
     def __init__(
         self, make: Callable[[Sequence[str]], list[Round]], settings: Sequence[str], most_steps: int = 0
     ) -> None:
-        self._make, self._settings, self._most_steps = make, [*COMMON, *home_averaging(), *settings], most_steps
+        self._make = make
+        self._settings = [*COMMON, *home_averaging(), *settings]
+        self._most_steps = most_steps
         self._rounds = cache(self._run)
 
     def _run(self, name: str, *settings: str) -> list[Round]:

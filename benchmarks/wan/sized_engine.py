@@ -21,11 +21,15 @@ class SizedEngine:
     """Implements `ShardEngine` and `RoundEngine` for runs without joins. Its hash is that of the last average."""
 
     def __init__(self, spec: ParticipantSpec, seed: int) -> None:
-        self._spec, self._layout = spec, gradient_layout(spec.model, spec.stage, spec.codec)
-        self._rng, self._hash = np.random.default_rng(seed), "initial"
+        self._spec = spec
+        self._layout = gradient_layout(spec.model, spec.stage, spec.codec)
+        self._rng = np.random.default_rng(seed)
+        self._hash = "initial"
         self.parameters_count = self._layout.length
         self.counted: set[Key] = set()
-        self.measures, self.received_size, self.received_turn = False, -1.0, -1.0
+        self.measures = False
+        self.received_size = -1.0
+        self.received_turn = -1.0
 
     def forward(self, key: Key, x: Arrays, keep: bool, labels_BT: Array | None = None) -> Arrays:
         """Return an activation's message."""

@@ -34,7 +34,8 @@ def heterogeneous_efficiency(settings: Sequence[str]) -> float:
 
 def efficiency(settings: Sequence[str], seed: int) -> float:
     """Return the tokens/s of one set of machines over its bound."""
-    chance, config = random.Random(seed), load(None, settings)
+    chance = random.Random(seed)
+    config = load(None, settings)
     mbps = [chance.uniform(20, 300) * SCALE for _ in range(STAGES * REPLICAS)]
     speeds = [TOKENS_PER_S / (1 if number % 2 else 4) for number in range(len(mbps))]
     sent = both_ways(config.codec, config.model) / 2

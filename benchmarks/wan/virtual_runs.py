@@ -60,11 +60,14 @@ def both_ways(codec: CodecConfig, model: ModelConfig) -> float:
 
 def virtual_run(config: RunConfig, seed: int = 1) -> WanRun:
     """Simulate a run with the devices and connections that a config emulates."""
-    train, emulate, layout = config.train, config.emulate, config.layout
+    train = config.train
+    emulate = config.emulate
+    layout = config.layout
     sizes = {name: getattr(train, name) for name in ("num_microbatches", "microbatch_size", "seq_len", "max_in_flight")}
     quiet = {"steps": STEPS, "validate_every": 0, "local_snapshot_interval": 0}
     spec = base_spec(layout.stages, layout.replicas, schedule=train.schedule, **sizes, **quiet)
-    tokens, token_bytes = train.microbatch_size * train.seq_len, both_ways(config.codec, config.model)
+    tokens = train.microbatch_size * train.seq_len
+    token_bytes = both_ways(config.codec, config.model)
     if emulate.up_mbps or emulate.overrides:
         width = 2 * round(token_bytes / 16)  # it sends fp32, in both directions
         spec = dataclasses.replace(spec, model=dataclasses.replace(spec.model, hidden_size=width))
@@ -96,8 +99,11 @@ def _world(
     config: RunConfig, spec: ParticipantSpec, seed: int, engine: type[SizedEngine] | None = None
 ) -> RuntimeWorld:
     """Return a world with the devices and connections that a config emulates."""
-    train, emulate, layout = config.train, config.emulate, config.layout
-    delay_s, compute_s = emulate.delay_ms / 1e3, train.microbatch_size * train.seq_len / emulate.tokens_per_s
+    train = config.train
+    emulate = config.emulate
+    layout = config.layout
+    delay_s = emulate.delay_ms / 1e3
+    compute_s = train.microbatch_size * train.seq_len / emulate.tokens_per_s
     world = RuntimeWorld(seed, [layout.replicas] * layout.stages, spec, Quality(delay_s, 0.0), compute_s, engine=engine)
     for home in world.homes.values():
         own = settings_of(emulate, "", home.spec.stage.index, home.spec.replica)

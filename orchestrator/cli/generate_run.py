@@ -88,7 +88,8 @@ async def write_answer(
             async for piece in pieces:
                 if not routes and console.is_terminal and not chat:
                     console.out(without_control_codes(prompt), style="dim", end="", highlight=False)
-                routes[piece.route], text = None, without_control_codes(piece.text)
+                routes[piece.route] = None
+                text = without_control_codes(piece.text)
                 console.file.write(text)
                 last = text or last
                 if not has_reader(console):

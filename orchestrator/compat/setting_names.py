@@ -50,7 +50,8 @@ def with_old_names(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return a config that also has each renamed setting under its old name, for programs that read reports."""
     found = {name: dict(value) if isinstance(value, Mapping) else value for name, value in config.items()}
     for old, new in NEW_NAMES.items():
-        (section, name), (new_section, new_name) = old.split("."), new.split(".")
+        section, name = old.split(".")
+        new_section, new_name = new.split(".")
         if section in found and new_name in found.get(new_section, {}):
             found[section][name] = found[new_section][new_name]
     return found

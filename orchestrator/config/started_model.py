@@ -59,7 +59,8 @@ def resumed_model(config: RunConfig) -> Given:
         return {}
     try:
         saved = yaml.safe_load(newest_good(Store.open(config.checkpoint.resume))[0].config)
-        model, tokenizer = saved["model"], saved["data"]["tokenizer"]
+        model = saved["model"]
+        tokenizer = saved["data"]["tokenizer"]
         if model["lora_rank"] or Path(model["pretrained"]).name != Path(config.model.pretrained).name:
             return {}
     except (ValueError, LookupError, TypeError, yaml.YAMLError):  # the user is told why the model is missing

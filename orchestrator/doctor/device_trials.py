@@ -109,7 +109,8 @@ def _samples(rows: int = 2, tokens: int = 32) -> tuple[Array, Array]:
 def _training(replica: Replica, result: TrialResult, dtype: ComputeType, limit: float, **sections: Any) -> None:
     """Both compute the same microbatch, and apply the mean of their gradients or of their rounds."""
     first, last = engines = [StageEngine(spec) for spec in replica.specs(dtype, **sections)]
-    (tokens, labels), interval = _samples(), first.spec.averaging.interval
+    tokens, labels = _samples()
+    interval = first.spec.averaging.interval
     for step in range(STEPS):
         # Both go on with the device's messages, so that a codec's rounding does not count as a difference.
         _, sent = replica.exchange(first.forward((step, 0), tokens, True, labels))

@@ -198,7 +198,8 @@ def _merged(saved: SavedModel, name: str, frozen: Weight, shapes: Mapping[str, t
         return with_changed_rows(frozen, model.trained_tokens, _changed_rows(saved, layer))
     if f"{layer}.lora_A.weight" not in shapes:
         return frozen
-    (outputs, inputs), rank = shapes[name], model.lora_rank
+    outputs, inputs = shapes[name]
+    rank = model.lora_rank
 
     def pieces() -> Iterator[Floats]:
         down = np.concatenate([*saved_tensor(saved, f"model.{layer}.lora_A.weight", (rank, inputs))])

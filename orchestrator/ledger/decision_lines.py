@@ -31,7 +31,8 @@ from actors.transport.wire.levels import NEWEST_LEVEL
 from actors.transport.wire.schema import MAX_HEADER, pack, unpack
 from orchestrator.ledger.genesis import LedgerError
 
-_PROVEN, _CHANGE = converter_for(ProvenDecision), converter_for(RosterChange)
+_PROVEN = converter_for(ProvenDecision)
+_CHANGE = converter_for(RosterChange)
 
 
 class _RosterMissingError(Exception):

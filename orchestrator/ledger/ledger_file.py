@@ -51,7 +51,8 @@ class LedgerFile:
 
     def _take_beginning(self, line: Mapping[str, Any]) -> None:
         if not _continues(line):
-            self._slots, self._lines = Ranges(), LineWriter()
+            self._slots = Ranges()
+            self._lines = LineWriter()
         self._beginning = line
 
     def is_of_other_run(self, genesis: Genesis) -> bool:

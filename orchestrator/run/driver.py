@@ -426,7 +426,8 @@ class Driver:
         choices = {"c": OnSignal.DETACH}
         stop = "Stop the run (s, Enter)"
         if not self._site.starts_all:
-            choices["l"], stop = OnSignal.LEAVE, "Stop the run at all sites (s, Enter), leave it to the others (l),"
+            choices["l"] = OnSignal.LEAVE
+            stop = "Stop the run at all sites (s, Enter), leave it to the others (l),"
         with contextlib.suppress(KeyboardInterrupt, EOFError):
             answer = self._console.input(f"{stop} or let it continue in the background (c)? ")
             return choices.get(answer.strip().lower()[:1], OnSignal.STOP_RUN)

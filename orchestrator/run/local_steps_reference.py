@@ -54,7 +54,8 @@ class _Replica:
 
     def __init__(self, stage: StageModule, optimizer: OptimizerConfig, weights: Tensor) -> None:
         self.stage = copy.deepcopy(stage, {id(one): one for one in stage.parameters() if not one.requires_grad})
-        self._config, self._masters = optimizer, MasterWeights(self.stage.named_parameters())
+        self._config = optimizer
+        self._masters = MasterWeights(self.stage.named_parameters())
         self._parameters = list(self._masters.by_name.values())
         self._updates = build_whole_optimizer(self._masters.by_name, optimizer)
         self.dropout: AdapterDropout | None = None
@@ -161,7 +162,8 @@ class ReplicatedModel:
             replica.dropout = replica.dropout or self._new_dropout(replica.stage)
             x = replica.dropout.run(partial(replica.stage, x, context=context), id, range(len(x)), x.shape[1])
             if crossing is not None:
-                crossing.coding, crossing.collects = coding, collects_sums(self._averaging, self._step)
+                crossing.coding = coding
+                crossing.collects = collects_sums(self._averaging, self._step)
                 x = crossing(x, known)
         return x
 

@@ -154,7 +154,8 @@ class RunMonitor:
         self._answered_at = time.monotonic()
         self._order = CommitOrder(first_commit)
         if after is not None:
-            self._order.era, self._order.step = after.era, after.step + 1
+            self._order.era = after.era
+            self._order.step = after.step + 1
         self._looked_at = time.monotonic()
         self._status_at = 0.0
         self._step_s = 0.0

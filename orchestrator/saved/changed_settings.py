@@ -173,7 +173,8 @@ def _means_the_same(model: ModelConfig, key: str, old: Any) -> bool:
 
 def _check_architecture(manifest: Manifest, before: dict[str, Any], model: ModelConfig) -> None:
     """The two implementations have other names for their parameters, and so may two versions of transformers."""
-    old, new = parse_architecture(text) if (text := before.get("architecture")) else None, model.generic
+    old = parse_architecture(text) if (text := before.get("architecture")) else None
+    new = model.generic
     if (old and (old.model_type, old.kinds, old.layers)) != (new and (new.model_type, new.kinds, new.layers)):
         what = f"{old.model_type} in transformers {before.get('transformers_version')}" if old else "the own decoder"
         raise ConfigError(

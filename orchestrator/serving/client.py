@@ -52,7 +52,9 @@ class EntryConnection:
         streams: tuple[asyncio.StreamReader, asyncio.StreamWriter],
         has_others: Callable[[], bool],
     ) -> None:
-        self.access, (self._reader, self._writer), self._has_others = access, streams, has_others
+        self.access = access
+        self._reader, self._writer = streams
+        self._has_others = has_others
         self.is_open = True
         self._keys = count(1)
         self._queues: dict[int, asyncio.Queue[Message | None]] = {}

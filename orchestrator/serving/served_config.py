@@ -108,8 +108,10 @@ def _of_checkpoint(found: Found, given_base: str, given: Collection[str]) -> dic
     manifest = found.manifest
     saved = saved_settings(found.manifest)
     try:
-        model, codec = TypeAdapter(ModelConfig).validate_python(saved["model"]), saved["codec"]
-        layout, seq_len = TypeAdapter(LayoutConfig).validate_python(saved["layout"]), saved["train"]["seq_len"]
+        model = TypeAdapter(ModelConfig).validate_python(saved["model"])
+        codec = saved["codec"]
+        layout = TypeAdapter(LayoutConfig).validate_python(saved["layout"])
+        seq_len = saved["train"]["seq_len"]
         boundaries = model_boundaries(model, TypeAdapter(CodecConfig).validate_python(codec), layout)
         data = {key: value for key, value in saved["data"].items() if key in TOKENIZER}
     except (ValidationError, ValueError, KeyError):

@@ -120,7 +120,8 @@ def shares_of(
     if not (total := sum(one.share for one in found.values())):
         return []
     for share in found.values():
-        share.training, share.serving = share.training / total, share.serving / total
+        share.training = share.training / total
+        share.serving = share.serving / total
         share.data /= total
     return sorted(found.values(), key=lambda one: (-one.share, one.name, min(one.peer_ids, default="")))
 

@@ -141,7 +141,8 @@ class Telemetry:
 
     def commit(self, record: CommitRecord) -> None:
         """Take a committed step."""
-        self._expected, self.last_commit = None, record.commit
+        self._expected = None
+        self.last_commit = record.commit
         self._report.waiting = ""
         if self._report.add_commit(record):
             self._each(lambda sink: sink.commit(record))

@@ -115,7 +115,8 @@ def announce(config: RunConfig, genesis: Genesis | None) -> None:
         endorsement = _roster(config)["endorsement"]
     for url in _stores(config.checkpoint):
         try:
-            store, resumed = Store.open(url), config.checkpoint.resumed
+            store = Store.open(url)
+            resumed = config.checkpoint.resumed
             is_own = url == config.checkpoint.url or config.checkpoint.keepers
             if is_own or (resumed is not None and load_manifest(store, resumed).seal):
                 post_genesis(store, genesis, endorsement)

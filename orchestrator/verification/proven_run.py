@@ -50,7 +50,8 @@ class DecisionChain:
             with_founding_committee(self.view, decision.liars) if is_of_few else self.view, proven
         ):
             return f"decision {decision.slot} is not signed by a quorum of its voters"
-        self.slot, self.view = decision.slot, decision.view
+        self.slot = decision.slot
+        self.view = decision.view
         return ""
 
     def misses_view(self, proven: ProvenDecision) -> bool:

@@ -22,7 +22,9 @@ from sharding.plan.partition import StageSpec
 class _Crossing(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x_BTD: Tensor, crossing: Crossing, known: Known) -> Tensor:
-        ctx.crossing, ctx.known, ctx.sent = crossing, known, x_BTD.detach()
+        ctx.crossing = crossing
+        ctx.known = known
+        ctx.sent = x_BTD.detach()
         codec = crossing.boundary.using(crossing.coding).forward
         ctx.arrays = codec.encode(x_BTD, known)
         return codec.decode(ctx.arrays, str(x_BTD.device), known)

@@ -59,7 +59,8 @@ class StageChecks:
         self._direction = UsualDirection()
         self.distort: Callable[[Array, bool], Array] | None = None
         """Fault injection: changes what leaves the stage. Its second argument says whether that is a gradient."""
-        passes.arriving, passes.leaving = self._measure, self._leaving
+        passes.arriving = self._measure
+        passes.leaving = self._leaving
 
     def _measure(self, x_BTD: Tensor, codec: Codec | None, is_gradient: bool) -> None:
         if codec is None or not self.measures:

@@ -38,5 +38,11 @@ class FormerMembers:
     """A base class of `StageEngine`."""
 
     export_calibration = _Moved("calibration", CalibrationStep)
-    recompute, values_of, copy_weights, using_weights = _Moved(), _Moved(), _Moved(), _Moved()
-    measures, received_size, received_turn, distort = _Moved(), _Moved(), _Moved(), _Moved()
+    recompute = _Moved()
+    values_of = _Moved()
+    copy_weights = _Moved()
+    using_weights = _Moved()
+    measures = _Moved()
+    received_size = _Moved()
+    received_turn = _Moved()
+    distort = _Moved()

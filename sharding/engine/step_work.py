@@ -23,4 +23,6 @@ class StepWork:
 
     def clear(self) -> None:
         """Forget all microbatches."""
-        self.in_flight, self.counted, self.stepped = {}, set(), 0
+        self.in_flight = {}
+        self.counted = set()
+        self.stepped = 0

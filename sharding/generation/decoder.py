@@ -61,7 +61,8 @@ def follow(sequences: dict[int, CachedSequence], batch: Batch) -> list[Span]:
         sequence = sequences[slot]
         first = batch.starts[number] if batch.starts else sequence.tokens
         assert first <= len(sequence.recent)
-        sequence.recent[first:], sequence.tokens = ids[row : row + tokens], first + tokens
+        sequence.recent[first:] = ids[row : row + tokens]
+        sequence.tokens = first + tokens
         spans.append(Span(slot, slice(row, row + tokens), first, sequence.recent))
         row += tokens
     return spans

@@ -104,7 +104,8 @@ class PagedCache:
         return output
 
     def _attend(self, pool: Tensor, call: AttentionCall, q_RNH: Tensor) -> Tensor:
-        (rows, _, size), heads = q_RNH.shape, pool.shape[1] // 2
+        rows, _, size = q_RNH.shape
+        heads = pool.shape[1] // 2
         if isinstance(call.stored, slice):
             stored = pool
             first = call.stored.start

@@ -68,7 +68,9 @@ def _noise(seed: int, position: int, size: int) -> Array:
 
 def chosen_together(logits_RV: Tensor, rules: Sequence[SamplingRule], positions: Sequence[int]) -> Tensor:
     """Choose for all rows at once, and never branch on a value. This is the form for a GPU."""
-    (highest_R, tokens_R), size, device = logits_RV.max(1), logits_RV.shape[1], str(logits_RV.device)
+    highest_R, tokens_R = logits_RV.max(1)
+    size = logits_RV.shape[1]
+    device = str(logits_RV.device)
     if drawn := [row for row, rule in enumerate(rules) if not _is_greedy(rule)]:
         noise = on_device(np.stack([_noise(rules[row].seed, positions[row], size) for row in drawn], 1), device)
         rows = on_device(np.array(drawn), device)
@@ -162,5 +164,6 @@ def penalize(logits_RV: Tensor, rows: Sequence[tuple[int, SamplingRule, Sequence
         flat = logits_RV.view(-1)
         device = str(logits_RV.device)
         places_C = on_device(np.concatenate(places), device)
-        (factor_C, added_C), old_C = on_device(np.concatenate(changes, 1), device).unbind(), flat[places_C]
+        factor_C, added_C = on_device(np.concatenate(changes, 1), device).unbind()
+        old_C = flat[places_C]
         flat[places_C] = torch.where(old_C > 0, old_C / factor_C, old_C * factor_C).add_(added_C)

@@ -64,7 +64,8 @@ def free_memory_share(device: str) -> float:
     """Return which share of a GPU's memory this process could still allocate; 1 on a CPU."""
     if device == "cpu":
         return 1.0
-    (free, total), (used, reserved) = accelerator(device).memory(), accelerator(device).own_memory()
+    free, total = accelerator(device).memory()
+    used, reserved = accelerator(device).own_memory()
     return (free + reserved - used) / total
 
 

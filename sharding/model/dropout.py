@@ -55,7 +55,8 @@ class AdapterDropout:
         return torch.frombuffer(bytearray(data), dtype=torch.int32).to(self._device)
 
     def _drop(self, keys_D: Tensor, adapter: nn.Module, inputs: tuple[Tensor]) -> Tensor:
-        (x,), keys_BT = inputs, self._keys_BT
+        (x,) = inputs
+        keys_BT = self._keys_BT
         if keys_BT is None:
             return x
         rows = len(keys_BT)

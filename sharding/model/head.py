@@ -130,7 +130,9 @@ class _MeanLoss(torch.autograd.Function):
         x_ND = x_BTD.flatten(0, -2)
         needed = zip((x_ND, weight), ctx.needs_input_grad, strict=False)
         ctx.gradients = [one.new_empty(one.shape) if is_needed else None for one, is_needed in needed]
-        ctx.shape, ctx.tokens, ctx.take = x_BTD.shape, len(x_ND), head.take if head.trained_rows is None else None
+        ctx.shape = x_BTD.shape
+        ctx.tokens = len(x_ND)
+        ctx.take = head.take if head.trained_rows is None else None
         return head.add_losses(x_ND, labels_BT.flatten(), ctx.gradients[0], ctx.gradients[1], weights_N) / len(x_ND)
 
     @staticmethod

@@ -71,7 +71,8 @@ def _turn(x: Tensor, cos_H: Tensor, sin_H: Tensor, direction: int) -> Tensor:
     fp32 = x.float()
     sines = sin_H[..., : x.shape[-1] // 2]
     y = fp32 * cos_H
-    (first, second), (y_first, y_second) = fp32.chunk(2, dim=-1), y.chunk(2, dim=-1)
+    first, second = fp32.chunk(2, dim=-1)
+    y_first, y_second = y.chunk(2, dim=-1)
     y_first.addcmul_(second, sines, value=-direction)
     y_second.addcmul_(first, sines, value=direction)
     return y.to(x.dtype)

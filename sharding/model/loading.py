@@ -62,7 +62,8 @@ def fill_stage(stage: nn.Module, model: ModelConfig, device: str, values: Values
 def freeze(layer: nn.Module, matrix: FrozenMatrix, device: str) -> None:
     """Put a frozen matrix in the place of a layer's weight."""
     assert isinstance(layer, Freezable)
-    layer.frozen, dtype = matrix, layer.weight.dtype
+    layer.frozen = matrix
+    dtype = layer.weight.dtype
     del layer.weight
     vars(layer)["weight"] = torch.empty(0, dtype=dtype, device=device)  # some models ask it for type and device
 

@@ -168,7 +168,8 @@ class MomentumSGD(SGD):
 
     @also_without_spare("parameter gradient buffer lr decay momentum")
     def update(self, parameter: Values, gradient: Values, spare: Values, *others: Any) -> None:
-        (buffer, lr, decay, momentum), multiply = others, _library(spare).multiply
+        buffer, lr, decay, momentum = others
+        multiply = _library(spare).multiply
         if decay:
             gradient += multiply(parameter, decay, out=spare)
         buffer *= momentum
@@ -191,7 +192,8 @@ class AdamW(UpdateRule):
 
     @also_without_spare("parameter gradient mean square beta1 beta2 rate scale eps kept")
     def update(self, parameter: Values, gradient: Values, spare: Values, *others: Any) -> None:
-        (mean, square, beta1, beta2, rate, scale, eps, kept), library = others, _library(spare)
+        mean, square, beta1, beta2, rate, scale, eps, kept = others
+        library = _library(spare)
         mean *= beta1
         mean += library.multiply(gradient, 1.0 - beta1, out=spare)
         gradient *= gradient

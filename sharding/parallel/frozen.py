@@ -92,7 +92,8 @@ class FrozenMatrix(ABC):
         return g_RI.to(g.dtype).view(*g.shape[:-1], self.shape[1])
 
     def _tiles(self, like: Tensor) -> list[slice]:
-        (outputs, inputs), values = self.shape, frozen_sizes.CPU_TILE if like.is_cpu else frozen_sizes.GPU_TILE
+        outputs, inputs = self.shape
+        values = frozen_sizes.CPU_TILE if like.is_cpu else frozen_sizes.GPU_TILE
         step = BLOCK * max(1, values // inputs // BLOCK)
         return [slice(first, min(first + step, outputs)) for first in range(0, outputs, step)]
 
@@ -150,7 +151,9 @@ class QuantizedMatrix(FrozenMatrix):
         self.shape = held.sizes
         self._kind = dtype.lower()
         self._operators = None if dtype == "INT8" else bitsandbytes_operators()
-        width, (row, column), (rows, columns) = held.shape[1], held.offsets, held.sizes
+        width = held.shape[1]
+        row, column = held.offsets
+        rows, columns = held.sizes
         # Where blocks run on from one row into the next, whole rows are kept.
         kept = None if width % BLOCK else slice(column // BLOCK, math.ceil((column + columns) / BLOCK))
         self._width = width if kept is None else BLOCK * (kept.stop - kept.start)

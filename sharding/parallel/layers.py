@@ -37,7 +37,9 @@ class SlicedLinear(SlicedWeight, RecordingLinear):
         gradient, and the ranks exchange nothing more.
         """
         held = self.weight_slice
-        (outputs, inputs), (row, column), (rows, columns) = held.shape, held.offsets, held.sizes
+        outputs, inputs = held.shape
+        row, column = held.offsets
+        rows, columns = held.sizes
         self.lora_A = AdapterMatrix(ParameterSlice((rank, inputs), (0, column), (rank, columns)))
         self.lora_B = AdapterMatrix(ParameterSlice((outputs, rank), (row, 0), (rows, rank)))
         self.lora_scale = alpha / rank

@@ -73,7 +73,9 @@ class _Exchange(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, group: TensorParallelGroup, there: Operation, back: Operation) -> Tensor:
-        ctx.group, ctx.back, ctx.tokens = group, back, x.shape[1]
+        ctx.group = group
+        ctx.back = back
+        ctx.tokens = x.shape[1]
         return there(x, group)
 
     @staticmethod

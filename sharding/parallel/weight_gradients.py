@@ -109,7 +109,8 @@ class WeightGradients:
         """Of the microbatch whose backward pass runs."""
         self._records: dict[Key, list[tuple[str, Tensor, Tensor]]] = {}
         for name, layer in self._layers.items():
-            layer.record, layer.take = partial(self._record, name), partial(self._take, name)
+            layer.record = partial(self._record, name)
+            layer.take = partial(self._take, name)
 
     def __contains__(self, name: str) -> bool:
         return name in self._layers

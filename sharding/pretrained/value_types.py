@@ -58,9 +58,11 @@ def quantize(values: Floats, dtype: str) -> Items:
         with np.errstate(invalid="ignore"):  # a value that is not finite lives on in the scale
             shares = some * (np.float32(1) / np.maximum(largest, np.float32(1e-38)))[:, None]
             if dtype == "INT8":
-                out["codes"], out["scale"] = np.rint(shares * np.float32(127)), largest / np.float32(127)
+                out["codes"] = np.rint(shares * np.float32(127))
+                out["scale"] = largest / np.float32(127)
             else:
-                out["codes"], out["scale"] = _nf4_codes(shares), largest
+                out["codes"] = _nf4_codes(shares)
+                out["scale"] = largest
     return blocks
 
 

@@ -48,7 +48,9 @@ class StoredRoster:
     change: RosterChange | None = None
 
 
-_STATE, _CHANGE, _ROSTER = converter_for(AcceptorState), converter_for(ProvenDecision), converter_for(StoredRoster)
+_STATE = converter_for(AcceptorState)
+_CHANGE = converter_for(ProvenDecision)
+_ROSTER = converter_for(StoredRoster)
 _HASH_BYTES = 16
 
 
@@ -141,7 +143,8 @@ class AcceptorFile:
                 chain = ()
             self._views.mkdir(mode=0o700, exist_ok=True)
             self._write(self._views / _name(roster.digest), _ROSTER, stored)
-            self._chains[roster.digest], self._last = (*chain, roster.digest), roster
+            self._chains[roster.digest] = (*chain, roster.digest)
+            self._last = roster
         return thinned(decision, details=True)
 
     def _write(self, path: Path, converter: Converter, value: object) -> None:
@@ -186,7 +189,9 @@ class AcceptorFile:
             else:
                 roster = self._roster(stored.change.base, rosters).changed(stored.change)
                 chain = self._chains[stored.change.base]
-            rosters[digest], self._chains[digest], self._last = roster, (*chain, digest), roster
+            rosters[digest] = roster
+            self._chains[digest] = (*chain, digest)
+            self._last = roster
         return rosters[digest]
 
     def _read(self, path: Path, converter: Converter, rosters: dict[bytes, Roster]) -> Any:

@@ -173,7 +173,8 @@ class ReplicaRound(Part):
             return
         group = order.groups[context.me.stage]
         format_ = format_of_step(context.setup, context.me.stage, order.step, len(values), len(group))
-        self._judged, grid = None, grid_of(context, len(group))
+        self._judged = None
+        grid = grid_of(context, len(group))
         if self.sizes is not None and not context.setup.codec_steps.prepares(order.step):
             self._judged = self.sizes, format_
             work = order.work.get(context.me.peer_id, ())
@@ -193,7 +194,9 @@ class ReplicaRound(Part):
         )
         text = f"step {context.step}: averaging of stage {context.me.stage} got stuck at {context.me.name}"
         context.timeouts.start(context.now, ("reduce",), "reduce", text)
-        self._slices, self._exported_at, self._reported_at = 0, context.now, context.now
+        self._slices = 0
+        self._exported_at = context.now
+        self._reported_at = context.now
         waiting = self._reorder_buffer
         self._reorder_buffer = []
         for one in waiting:
@@ -272,7 +275,8 @@ class ReplicaRound(Part):
         """Note the size of a slice and of its sender's part; return False if that ends the round."""
         if self._judged is None:
             return True
-        (sizes, format_), chunk = self._judged, message.chunk
+        sizes, format_ = self._judged
+        chunk = message.chunk
         are_all_known = sizes.declare(peer, message.part)
         is_measured = sizes.measures_rounded or not format_.rounds
         if is_measured and 0 <= chunk < reduce.chunks and format_.fits(chunk, array):

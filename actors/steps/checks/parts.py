@@ -27,5 +27,6 @@ def checking_parts(
     disputes = Disputes(context)
     parts = PartAccusations(context, convictions, disputes)
     witness = Witness(context, records, convictions, disputes, parts)
-    worker.watch, averaging.sizes = witness, parts.sizes
+    worker.watch = witness
+    averaging.sizes = parts.sizes
     return records, convictions, disputes, parts, witness, Twin(context, lambda: worker.inner_steps)

@@ -159,10 +159,14 @@ class Records(Part):
         left = Crossing(tensors, tensors_digest(tensors))
         inputs: tuple[bytes, ...]
         if backward:
-            record.returned, inputs, cause = left, (record.given.digest, record.gradient.digest), record.gradient
+            record.returned = left
+            inputs = (record.given.digest, record.gradient.digest)
+            cause = record.gradient
             self._close(index)
         else:
-            record.sent, inputs, cause = left, (record.given.digest,), record.given
+            record.sent = left
+            inputs = (record.given.digest,)
+            cause = record.given
         if backward and context.me.stage == 0:
             return ()
         me = context.me

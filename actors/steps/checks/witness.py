@@ -112,7 +112,10 @@ class Witness(Part, PassWatch):
                 context.timeouts.cancel(("check", seed))
             self._checks.clear()
         if change.stage_changed or change.convicts:
-            self._activations, self._gradients, self._losses, self._turns = Sizes(), Sizes(), Losses(), Turns()
+            self._activations = Sizes()
+            self._gradients = Sizes()
+            self._losses = Losses()
+            self._turns = Turns()
         self._unrelated = {peer: count for peer, count in self._unrelated.items() if view.member(peer) is not None}
         for until in (self._watched, self._silent, self._doubted):
             for peer in [peer for peer, step in until.items() if step <= context.step]:
@@ -160,7 +163,8 @@ class Witness(Part, PassWatch):
         record = self._records.under_way(message.index)
         kind = event.job.kind
         if kind is not JobKind.BACKWARD:
-            record.size, record.turn = event.size, event.turn
+            record.size = event.size
+            record.turn = event.turn
         answers = self._records.sign(message.index, event.tensors, inner_steps, backward=kind is not JobKind.FORWARD)
         if kind is not JobKind.FORWARD:
             stage = message.stage

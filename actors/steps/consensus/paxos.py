@@ -76,7 +76,9 @@ class PaxosInstance:
     def restore(self, vote: AcceptorState) -> None:
         """Continue with the acceptor state of an earlier process of the same generation."""
         if vote.slot == self.slot:
-            self.promised, self._accepted, self._endorsed = vote.promised, vote.accepted, vote.endorsed
+            self.promised = vote.promised
+            self._accepted = vote.accepted
+            self._endorsed = vote.endorsed
             self.remove_voters(frozenset(vote.removed))
 
     def resume_as(self, generation: int) -> None:

@@ -355,7 +355,8 @@ class StepContext:
 
     def may_exist(self, place: tuple[int, int]) -> bool:
         """Whether a checkpoint is of the present timeline, and at most of the next decision's commit."""
-        (timeline, commit), step = place, max(0, self.step)
+        timeline, commit = place
+        step = max(0, self.step)
         return 0 <= commit <= step + self.setup.rounds.length(step) and timeline == self.timeline_of(commit)
 
     def parameters_changed(self) -> None:
@@ -468,7 +469,8 @@ class StepContext:
             table.losses[: most // self.setup.num_microbatches] if self.setup.averaging.has_local_steps else ()
         )
         plan.validated = table.validated[:validations] if self.setup.averaging.has_local_steps else ()
-        plan.first, plan.validates = table.first if table.first < most else -1, table.validates
+        plan.first = table.first if table.first < most else -1
+        plan.validates = table.validates
         for purpose, rows in ((Purpose.VALIDATE, table.validate), (Purpose.TRAIN, table.train)):
             count = most if purpose is Purpose.TRAIN else validations
             for index, row in rows.items():

@@ -307,11 +307,13 @@ class CheckpointSaver(Part):
         if due.place <= context.saved.newest_checkpoint:
             return
         if due.stage != context.me.stage:
-            self._watched, due.began = due, context.now
+            self._watched = due
+            due.began = context.now
             return
         if due is not self._now:
             self._give_up(due)
-            self._now, due.began = due, context.now
+            self._now = due
+            due.began = context.now
             self._await("parts")
             self._repeat_later()
         self._write(due, due.writers.index(context.me.peer_id))
@@ -369,7 +371,8 @@ class CheckpointSaver(Part):
         me = self._context.me.peer_id
         self._writing.clear()
         if self._now is not None:
-            self._now.asked, self._now.failures = set(self._now.mine), 0
+            self._now.asked = set(self._now.mine)
+            self._now.failures = 0
             self._now.sealing = self._now.committing = False
         if lost is None or me not in lost.holders or lost.writers.index(me) in lost.mine:
             return
@@ -620,7 +623,8 @@ class CheckpointSaver(Part):
             context.saved.failed_checkpoint = max(context.saved.failed_checkpoint, place)
         elif context.view.tolerated and peer != context.me.peer_id:
             if place > self._announced.get(peer, NO_CHECKPOINT):
-                self._announced[peer], self._claimed[peer] = place, (*place, message.manifest)
+                self._announced[peer] = place
+                self._claimed[peer] = (*place, message.manifest)
                 if context.setup.checkpoint_interval:
                     context.out.append(effects.ListCheckpoints())
         else:

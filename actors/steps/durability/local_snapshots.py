@@ -156,7 +156,8 @@ class LocalSnapshots(Part):
             context.held.restoring = False
             context.timeouts.done(context.now, ("load",))
             context.timeouts.cancel(("fetch",))
-            context.held.commit, context.held.parameter_hash = event.commit, event.parameter_hash
+            context.held.commit = event.commit
+            context.held.parameter_hash = event.parameter_hash
             context.saved.unusable_checkpoints = {
                 place: failure for place, failure in context.saved.unusable_checkpoints.items() if failure.damaged
             }

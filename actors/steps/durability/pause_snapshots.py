@@ -29,7 +29,8 @@ class PauseSnapshots(Part):
             return context.held.applying is None
         effect = SaveSnapshot(context.timeline_of(commit), commit)
         if effect != self._asked or context.now >= self._asked_at + REPEAT_S:
-            self._asked, self._asked_at = effect, context.now
+            self._asked = effect
+            self._asked_at = context.now
             context.out.append(effect)
         return False
 

@@ -143,7 +143,8 @@ class Forwarder(Part):
             spreads |= is_voter and len(self._owed) > context.setup.fanout
             for author, numbers in self._owed.items():
                 single.setdefault(author, []).append(self._encoded(Arrived(tuple(numbers))))
-            self._owed, self._owed_since = {}, math.inf
+            self._owed = {}
+            self._owed_since = math.inf
         if spreads:
             yield from self._spread(common, single)
         elif common:
@@ -323,7 +324,8 @@ class Forwarder(Part):
         since = context.now - CONTACT_HEARTBEATS * context.setup.heartbeat_s
         context.peers.contacts = {peer: at for peer, at in context.peers.contacts.items() if at >= since}
         if context.now - self._heard_at > paths.overdue_s and not paths.is_waiting_for(context.leader.peer_id):
-            self._heard_at, self._probes = context.now, self._probes + 1
+            self._heard_at = context.now
+            self._probes = self._probes + 1
             self._probe(1 + (self._probes - 1) % (DIRECT - 1))
 
     def slot_begun(self) -> None:

@@ -93,7 +93,8 @@ class Paths:
     def _sent(self, one: _Unconfirmed, *, repeats: bool = True) -> list[Send]:
         context = self._context
         one.hops, is_usual = self._hops(one.to, one.attempt)
-        one.sent_at, one.in_silence = context.now, context.now - self._tree_heard_at > self.overdue_s * 5 / 6
+        one.sent_at = context.now
+        one.in_silence = context.now - self._tree_heard_at > self.overdue_s * 5 / 6
         detour = not is_usual and context.me.peer_id not in self.tree.voters
         if detour:
             self._knowing.add(one.to)

@@ -79,7 +79,8 @@ class LeaderElection(Part):
             return
         place = context.plan.first_index // context.setup.num_microbatches
         if place != self._planned and self._extensions < TURNS * context.setup.rounds.length(context.step):
-            self._planned, self._extensions = place, self._extensions + 1
+            self._planned = place
+            self._extensions = self._extensions + 1
             context.timeouts.restart(context.now, ("slot",))
 
     @on_timer("slot")

@@ -23,7 +23,8 @@ class Allowance:
         """Return whether an answer may be sent."""
         context = self._context
         if context.now >= self._since + context.setup.heartbeat_s:
-            self._since, self._sent = context.now, Counter()
+            self._since = context.now
+            self._sent = Counter()
         if self._sent[peer] >= BYTES:
             context.ignore("a request of a peer that has asked for too much")
             return False

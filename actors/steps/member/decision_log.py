@@ -185,7 +185,8 @@ class DecisionLog(Part):
         context = self._context
         is_same = decision.roster is known.roster
         if not is_same and (gone or new or decision.assignments != known.assignments):
-            context.times.changed_step, context.times.changed_at = decision.step, context.now
+            context.times.changed_step = decision.step
+            context.times.changed_at = context.now
         if decision.view_number != known.view_number and known.view_number > 0:
             left = tuple(one.name for one in gone)
             joined = tuple(one.name for one in new)

@@ -98,7 +98,8 @@ class Departure(Part):
             self._leaving_since = math.inf
             return False
         if self._leaving_since == math.inf:
-            self._leaving_since, self._confirmed = context.now, set()
+            self._leaving_since = context.now
+            self._confirmed = set()
             context.timeouts.clear()
         self._part()
         return True

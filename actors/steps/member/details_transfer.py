@@ -73,7 +73,8 @@ class DetailsTransfer(Part):
         elif here:
             here.sort(key=lambda peer: (peer == context.leader.peer_id, peer < me))
             context.send(here[wanted.asked % len(here)], DetailsRequest(slot))
-            wanted.asked, wanted.due = wanted.asked + 1, context.now + ANSWER_HEARTBEATS * context.setup.heartbeat_s
+            wanted.asked = wanted.asked + 1
+            wanted.due = context.now + ANSWER_HEARTBEATS * context.setup.heartbeat_s
 
     @on_message(DetailsAnswer)
     def answered(self, peer: str, message: DetailsAnswer) -> None:

@@ -69,14 +69,16 @@ class RunStop(Part):
         if has_nowhere or (0 <= context.step <= context.setup.first_commit and not context.plan.losses):
             context.fail(event.reason, stopped=True)
         elif not self._is_asked:
-            self._is_asked, self._whole_at = True, context.now
+            self._is_asked = True
+            self._whole_at = context.now
             self._begin(event.reason)
             self._announce()
 
     def _begin(self, reason: str) -> None:
         context = self._context
         if self._since == math.inf:
-            self._reason, self._since = reason, context.now
+            self._reason = reason
+            self._since = context.now
             limit_s = last_save_s(context.setup.min_timeout_s, context.setup.stage_bytes)
             context.times.round_ends_by = context.now + limit_s / 2
             context.notify(RunStopping(reason))
@@ -124,7 +126,8 @@ class RunStop(Part):
             since = context.now - context.setup.min_timeout_s
             gone = context.peers.gone
             self._askers = {one: at for one, at in self._askers.items() if at >= since and one not in gone}
-        self._askers[peer], self._words[peer] = context.now, (replace(message, reason=self._reason), context.now)
+        self._askers[peer] = context.now
+        self._words[peer] = (replace(message, reason=self._reason), context.now)
         if len(self._askers) <= context.view.tolerated and not context.setup.host_may_stop:
             return
         context.peers.stopping = frozenset(self._askers)

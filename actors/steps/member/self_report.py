@@ -210,7 +210,8 @@ class SelfReport(Part):
         context = self._context
         if (word := self._store_access()) is None:
             return
-        (told_at, told_in), me = self._store_told, context.me.peer_id
+        told_at, told_in = self._store_told
+        me = context.me.peer_id
         timeouts = STORE_TIMEOUTS if told_in != context.view.number else 10 * STORE_TIMEOUTS
         if context.now >= told_at + timeouts * context.setup.min_timeout_s and (
             context.setup.checkpoint.is_sealed

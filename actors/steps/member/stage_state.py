@@ -57,13 +57,16 @@ class StageState(Part):
     def shards_ready(self, event: events.ShardsReady) -> None:
         """The shards are built, mostly with the values of commit 0."""
         context = self._context
-        context.held.built, context.held.data_ok = True, event.data_ok
-        context.held.initial, context.held.reads_tokens = event.initial, event.reads_tokens
+        context.held.built = True
+        context.held.data_ok = event.data_ok
+        context.held.initial = event.initial
+        context.held.reads_tokens = event.reads_tokens
         self._fetcher.shards_ready(event)
         if not event.data_ok:
             context.notify(CorpusMissing(context.me.name))
         if context.setup.resumed_timeline < 0 and event.initial:
-            context.held.commit, context.held.parameter_hash = 0, event.parameter_hash
+            context.held.commit = 0
+            context.held.parameter_hash = event.parameter_hash
         if context.ready:
             self._self_report.send()
         context.parameters_changed()
@@ -88,7 +91,9 @@ class StageState(Part):
     def _lose(self, reason: str, *, planned: bool = True) -> None:
         context = self._context
         context.notify(StateDropped(context.me.name, reason, planned))
-        context.held.commit, context.held.applying, context.held.built = -1, None, False
+        context.held.commit = -1
+        context.held.applying = None
+        context.held.built = False
         context.held.hashing = False
         for key in ("apply", "load", "export", "hash"):
             context.timeouts.cancel((key,))
@@ -177,7 +182,8 @@ class StageState(Part):
         if applying is not None and applying.commit == event.step + applying.length:
             context.held.applying = None
             context.timeouts.done(context.now, ("apply",))
-            context.held.commit, context.held.parameter_hash = applying.commit, event.parameter_hash
+            context.held.commit = applying.commit
+            context.held.parameter_hash = event.parameter_hash
             self._provider.applied(applying)
         elif not self._fetcher.applied(event.step, event.parameter_hash):
             return

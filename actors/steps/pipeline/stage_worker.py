@@ -86,7 +86,8 @@ class InnerSteps:
         """The replica's work of the step is over. Return whether it takes an inner step."""
         if not self._has_gradient or self._taken > self.place:
             return False
-        self._has_gradient, self._taken = False, self._taken + 1
+        self._has_gradient = False
+        self._taken = self._taken + 1
         return True
 
 
@@ -393,7 +394,8 @@ class StageWorker(Part):
         The replica cannot measure that itself: the microbatches that are slow are taken from it before they are done.
         """
         if 0 < tokens_per_s < (self.tokens_per_s or math.inf):
-            self.tokens_per_s, self._tokens = tokens_per_s, self._context.setup.tokens_per_microbatch
+            self.tokens_per_s = tokens_per_s
+            self._tokens = self._context.setup.tokens_per_microbatch
             self._busy = self._tokens / tokens_per_s
             self._uploading = 0.0
             self._downloading = 0.0

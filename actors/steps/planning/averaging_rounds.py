@@ -87,7 +87,9 @@ class AveragingRounds:
         groups = {stage: tuple(group) for stage, group in enumerate(member_reports.by_stage(workers))}
         self.members = member_reports.counted.workers = frozenset(workers)
         counted = {peer: tuple(sorted(member_reports.counted.counted.get(peer, {}))) for peer in workers}
-        self.reports, self._counted_at, self._advancing = {}, context.now, set()
+        self.reports = {}
+        self._counted_at = context.now
+        self._advancing = set()
         paxos = context.paxos
         self._order = StartAveraging(paxos.slot, paxos.promised, number, context.step, groups, counted, self._wrong > 0)
         single_level = {stage: group for stage, group in groups.items() if grid_of(context, len(group)) is None}
@@ -101,7 +103,9 @@ class AveragingRounds:
 
     def stop(self) -> None:
         """End the round."""
-        self._order, self.members, self.reports = None, frozenset(), {}
+        self._order = None
+        self.members = frozenset()
+        self.reports = {}
 
     def is_current(self, sender: str, message: ReadyToCommit | AveragingStalled) -> bool:
         """Whether a message is about this round, from a member of it. Each ballot has its own order numbers."""

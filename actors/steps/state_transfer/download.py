@@ -68,7 +68,8 @@ class Download(ChunkRequests):
         if len(data) != self._chunking.elements(chunk):
             self.without(peer)
             return
-        self._chunks[chunk], self.due = data, now + self._patience_s
+        self._chunks[chunk] = data
+        self.due = now + self._patience_s
         self.senders.add(peer)
         self.add(chunk)
 

@@ -56,7 +56,8 @@ class StateFetcher(Part):
 
     def shards_ready(self, event: ShardsReady) -> None:
         """States and averages have these lengths."""
-        self.state_length, self.gradient_length = event.state_length, event.gradient_length
+        self.state_length = event.state_length
+        self.gradient_length = event.gradient_length
         self._weights.shards_ready(event)
 
     # Asking
@@ -278,7 +279,8 @@ class StateFetcher(Part):
         context.out.append(LoadState(state.offer.commit))
 
     def _set_busy(self, fetch: ChunkFetch | None) -> None:
-        self._busy, self._context.held.loading = fetch, fetch is not None
+        self._busy = fetch
+        self._context.held.loading = fetch is not None
 
     @on_event(StateLoaded)
     def loaded(self, event: StateLoaded) -> None:
@@ -297,7 +299,8 @@ class StateFetcher(Part):
             self._weights.doubt()
             self._restart()
             return
-        context.held.commit, context.held.parameter_hash = commit, parameter_hash
+        context.held.commit = commit
+        context.held.parameter_hash = parameter_hash
         self._next()
 
     @on_event(StateNotLoaded)
@@ -343,7 +346,8 @@ class StateFetcher(Part):
         self._set_busy(None)
         context = self._context
         context.timeouts.done(context.now, ("apply",))
-        context.held.commit, context.held.parameter_hash = commit, parameter_hash
+        context.held.commit = commit
+        context.held.parameter_hash = parameter_hash
         self._next()
         return True
 

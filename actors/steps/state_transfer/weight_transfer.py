@@ -79,7 +79,8 @@ class WeightFetcher(Part):
     def missing(self, event: WeightsMissing) -> None:
         """The shards cannot be built without them."""
         if event.stage == self._context.me.stage:
-            self._missing, self._offered_at = event, self._context.now
+            self._missing = event
+            self._offered_at = self._context.now
             self._context.held.lacks_weights = True
             self._ask()
 
@@ -254,9 +255,11 @@ class WeightFetcher(Part):
         fetch.writing.remove(event.chunk)
         fetch.add(event.chunk)
         context.timeouts.restart(context.now, ("weights chunk",))
-        (told_at, told), here = fetch.told, fetch.here_bytes
+        told_at, told = fetch.told
+        here = fetch.here_bytes
         if fetch.complete or (context.now >= told_at + PROGRESS_S and here - told >= fetch.nbytes / PROGRESS_LINES):
-            fetch.told, senders = (context.now, here), tuple(sorted(fetch.senders))
+            fetch.told = (context.now, here)
+            senders = tuple(sorted(fetch.senders))
             context.notify(WeightsFetching(context.me.name, here, fetch.nbytes, context.now - fetch.began, senders))
         if fetch.complete:
             context.out.append(KeepWeights(fetch.digest, fetch.offer.types))
@@ -283,7 +286,8 @@ class WeightFetcher(Part):
     def doubt(self) -> None:
         """The parameters differ from those of a replica. Fetched weights may be the cause."""
         if self._kept and not self._doubting:
-            self._doubting, self._doubts = True, self._doubts + 1
+            self._doubting = True
+            self._doubts = self._doubts + 1
             self._answers.clear()
             self._ask()
 

@@ -156,7 +156,8 @@ class Connection(asyncio.BufferedProtocol):
         self.hello = hello
         if not self.agreed.done():
             self.agreed.set_result(None)
-        self._parser.lane, self._parser.other_version = hello.lane, other_version
+        self._parser.lane = hello.lane
+        self._parser.other_version = other_version
         self._parser.max_payload = max_payload
         self._parser.max_header = MAX_HEADER
         self._stop_timer()

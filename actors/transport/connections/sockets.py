@@ -167,7 +167,8 @@ def loss_of(sock: socket.socket | None) -> float | None:
         return None
     if len(info) < _SEGMENTS_AT + 4:  # an old kernel
         return None
-    (again,), (sent,) = struct.unpack_from("I", info, _REPEATED_AT), struct.unpack_from("I", info, _SEGMENTS_AT)
+    (again,) = struct.unpack_from("I", info, _REPEATED_AT)
+    (sent,) = struct.unpack_from("I", info, _SEGMENTS_AT)
     return float(again / sent) if sent else None
 
 

@@ -104,7 +104,8 @@ class OutsideHost:
         check_reachable([host, self._host])
         hosts = [self._seen.get(peer) for peer in {peer_id, *self._public()}]
         if hosts.count(host) >= min(2, len(hosts)):
-            self._host, self._seen = host, dict.fromkeys(self._seen, host)
+            self._host = host
+            self._seen = dict.fromkeys(self._seen, host)
             self._moved(host)
 
 

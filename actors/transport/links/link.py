@@ -243,7 +243,8 @@ class PeerLink:
     def give_up_place(self) -> None:
         """Close the connections soon, unless either side uses them."""
         if not (self._surplus or self._permanent) and self._loop.time() - self._used_at >= _SURPLUS_S:
-            self._surplus, self._pinged_at = True, -math.inf
+            self._surplus = True
+            self._pinged_at = -math.inf
 
     def on_unwanted(self) -> None:
         """The peer does not need this link. It closes now, unless this side does."""
@@ -478,5 +479,6 @@ class RateMeter:
         """0 before the first interval has passed."""
         if len(self._totals) < 2:
             return 0.0
-        (began, before), (ended, after) = self._totals[0], self._totals[-1]
+        began, before = self._totals[0]
+        ended, after = self._totals[-1]
         return (after - before) / (ended - began)

@@ -40,7 +40,8 @@ class Liveness:
         self.lost = False
         self._broken_at = None
         self.heard_at = now
-        self._standby, self._redial_s = False, self._profile.redial_s
+        self._standby = False
+        self._redial_s = self._profile.redial_s
 
     def on_standby(self) -> None:
         """The link is not needed, so the peer cannot be lost."""

@@ -189,7 +189,8 @@ class Outbox:
         for _ in range(count):
             frame = self._unacked.popleft()
             self.budget(frame.kind).release(frame)
-        self._base, self._next = self._base + max(0, count), self._next - max(0, count)
+        self._base = self._base + max(0, count)
+        self._next = self._next - max(0, count)
         self._ordinary_budget.admit_waiting()
         self._background_budget.admit_waiting()
 

@@ -108,7 +108,8 @@ class UplinkScheduler:
             if self._wake_at <= at:
                 return
             self._timer.cancel()
-        self._wake_at, self._timer = at, self._clock.call_at(at, self._wake)
+        self._wake_at = at
+        self._timer = self._clock.call_at(at, self._wake)
 
     def _wake(self) -> None:
         """Let all waiting lanes try again. A lane that still may not start asks again, and so waits again."""

@@ -54,7 +54,8 @@ class Delegate:
         identity = Identity(folder, self._key)
         try:
             self.name = identity.name
-            self.ca_pem, self._pem = identity.ca_path.read_bytes(), identity.cert_path.read_bytes()
+            self.ca_pem = identity.ca_path.read_bytes()
+            self._pem = identity.cert_path.read_bytes()
             self._certificate = x509.load_pem_x509_certificate(self._pem)
         except (OSError, ValueError) as error:
             raise IdentityError(f"{folder} is damaged: {error}") from None

@@ -121,7 +121,8 @@ class FrameParser:
             if need > len(self._buffer):
                 self._buffer = memoryview(bytearray(need))
             self._buffer[: len(rest)] = rest
-            self._start, self._end = 0, len(rest)
+            self._start = 0
+            self._end = len(rest)
 
     def _parse(self) -> None:
         while not self._stopped and not self._left:
@@ -166,7 +167,9 @@ class FrameParser:
         specs = self._specs
         skip = self._skip
         self._prefix = self._payload = self._message = None
-        self._specs, self._skip, self._target = (), "", self._buffer[:0]
+        self._specs = ()
+        self._skip = ""
+        self._target = self._buffer[:0]
         if len(self._buffer) > BUFFER_BYTES and self._start == self._end:
             self._buffer = memoryview(bytearray(BUFFER_BYTES))
             self._start = 0

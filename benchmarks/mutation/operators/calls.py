@@ -50,7 +50,8 @@ def swapped_arguments(source: Source, node: ast.AST) -> Iterator[Spot]:
     ]
     changes = []
     for left, right in (*pairwise(node.args), *named):
-        first, second = source.text(left), source.text(right)
+        first = source.text(left)
+        second = source.text(right)
         if first == second or any(isinstance(each, ast.Starred) or is_prose(each) for each in (left, right)):
             continue
         between = source.between(source.end(left), source.start(right))

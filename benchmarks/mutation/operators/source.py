@@ -112,7 +112,8 @@ class Source:
                     best = each
             if isinstance(each, ast.stmt):
                 break
-        start, end = min(self.start(best), change.start), max(self.end(best), change.end)
+        start = min(self.start(best), change.start)
+        end = max(self.end(best), change.end)
         before = self.between(start, end)
         after = self.between(start, change.start) + change.new + self.between(change.end, end)
         return " ".join(before.split()), " ".join(after.split())

@@ -46,7 +46,8 @@ def _differs(first: ast.stmt, second: ast.stmt) -> bool:
         return False
     if _guard(first) and _guard(second):
         return False  # both leave, for one reason or the other
-    one, two = _Effects(first), _Effects(second)
+    one = _Effects(first)
+    two = _Effects(second)
     if one.binds & two.reads:
         return False  # a name would be used before it is assigned
     if one.binds and two.binds and not one.attributes and not two.attributes:

@@ -40,7 +40,9 @@ class Places:
 
 def prepare(copy: Path, files: list[str]) -> Places:
     """Add marks to these files of a copy."""
-    firsts, lines, total = [], [], 0
+    firsts = []
+    lines = []
+    total = 0
     for name in files:
         text, marked = instrument((copy / name).read_bytes(), total)
         (copy / name).write_text(text, encoding="utf-8")

@@ -21,7 +21,8 @@ class Chosen:
     """Runs the chosen tests in the given order, and reports when each begins and which fail."""
 
     def __init__(self, copy: Path, tests: list[str], tell: Tell) -> None:
-        self._copy, self._tell = copy, tell
+        self._copy = copy
+        self._tell = tell
         self._order = {test: place for place, test in enumerate(tests)}
         functions = [test.split("[")[0] for test in tests]
         self._functions = {name: place for place, name in reversed(list(enumerate(functions)))}
@@ -95,7 +96,8 @@ class Mapping(Chosen):
         """Statements that a shared fixture reaches count for every test that uses it."""
         if fixturedef.scope == "function":
             return (yield)
-        before, clock = self._memory.take(), Clock()
+        before = self._memory.take()
+        clock = Clock()
         try:
             return (yield)
         finally:
@@ -109,7 +111,8 @@ class Mapping(Chosen):
         self._memory.take()
         self._kept.clear()
         self._outcome = "passed"
-        before, clock = dict(self._wide), Clock()
+        before = dict(self._wide)
+        clock = Clock()
         try:
             return (yield)
         finally:

@@ -9,7 +9,10 @@ from benchmarks.mutation.covering import KnownTest
 from benchmarks.mutation.operators.mutant import Mutant
 from benchmarks.mutation.running.pool import Link
 
-CAUGHT, TIMEOUT, SURVIVED, NOT_COVERED = "caught", "timeout", "survived", "not covered"
+CAUGHT = "caught"
+TIMEOUT = "timeout"
+SURVIVED = "survived"
+NOT_COVERED = "not covered"
 NO_TESTS = 5
 """Pytest's exit code if it ran no test."""
 
@@ -44,7 +47,9 @@ def judge(link: Link, mutant: Mutant, choice: Choice) -> Verdict:
                 verdict.unsteady.append(name)
                 tests = tests[tests.index(again[0]) + 1 :]
                 continue
-            verdict.outcome, verdict.killer, verdict.why = outcome, name, why
+            verdict.outcome = outcome
+            verdict.killer = name
+            verdict.why = why
             return verdict
     return verdict
 

@@ -68,7 +68,8 @@ class Worker:
     def _mistake(self, file: str, text: str) -> Any:
         """Replace the text of a file. Its modification time is unique, so that Python compiles it again."""
         path = self._copy / file
-        original, status = path.read_bytes(), path.stat()
+        original = path.read_bytes()
+        status = path.stat()
         self._planted += 1
         path.write_text(text, encoding="utf-8", newline="")
         os.utime(path, (2_000_000_000 + self._planted,) * 2)
@@ -101,7 +102,10 @@ class _Watch:
     """Follows a child through its tests; each has its own deadline."""
 
     def __init__(self, pid: int, reading: int, limits: dict[str, float], otherwise: float, scratch: Path) -> None:
-        self._pid, self._reading, self._limits, self._otherwise = pid, reading, limits, otherwise
+        self._pid = pid
+        self._reading = reading
+        self._limits = limits
+        self._otherwise = otherwise
         self._scratch = scratch
         self._begun = time.monotonic()
         self._allow(COLLECT_S)
@@ -140,7 +144,9 @@ class _Watch:
         return bool(data)
 
     def _allow(self, seconds: float) -> None:
-        self._seconds, self._since, self._queued = seconds, time.monotonic(), queued(str(self._pid))
+        self._seconds = seconds
+        self._since = time.monotonic()
+        self._queued = queued(str(self._pid))
 
     def _left(self) -> float:
         """Remaining seconds. Time in which the child had no processor does not count."""

@@ -45,7 +45,9 @@ class Friend:
     """One person's machine. The output of the command that takes part is in `output.txt` of its folder."""
 
     def __init__(self, site: SiteConfig, folder: Path, temp: str) -> None:
-        self.site, self.name, self.folder = site, site.name, folder
+        self.site = site
+        self.name = site.name
+        self.folder = folder
         folder.mkdir(parents=True, exist_ok=True)
         self._environment = {key: value for key, value in os.environ.items() if not key.startswith(NOT_INHERITED)}
         self._environment |= {"HOME": str(folder), "TMPDIR": temp, "PYTHONPATH": str(ROOT), "HF_HUB_OFFLINE": "1"}
@@ -155,7 +157,9 @@ class Club:
     """The first friend hosts. `relay` is the machine that lends it a port, if it needs one."""
 
     def __init__(self, friends: Sequence[Friend], relay: Friend | None = None) -> None:
-        self.friends, self.host, self.relay = friends, friends[0], relay
+        self.friends = friends
+        self.host = friends[0]
+        self.relay = relay
         self.consents = True
         """Whether everybody agrees to what the club's rules ask her, while the story waits."""
 

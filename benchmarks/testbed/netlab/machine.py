@@ -30,7 +30,8 @@ class UserMachine:
     """One machine. Its files, and the output of its commands (`output.txt`), are in `folder`."""
 
     def __init__(self, site: SiteConfig, folder: Path) -> None:
-        self.site, self.folder = site, folder
+        self.site = site
+        self.folder = folder
         folder.mkdir(parents=True)
         self._temp = tempfile.TemporaryDirectory(prefix="tm-", dir="/tmp", ignore_cleanup_errors=True)
         self._environment = {key: value for key, value in os.environ.items() if not key.startswith("RAY_")}

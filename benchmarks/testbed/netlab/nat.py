@@ -12,7 +12,10 @@ from benchmarks.testbed.netlab.router import SiteConfig
 
 HOME, ROUTER = "192.168.1.2", "192.168.1.1"
 """Inside each home."""
-PORT_RESTRICTED, FULL_CONE, SYMMETRIC, DOUBLE = "port-restricted", "full-cone", "symmetric", "double"
+PORT_RESTRICTED = "port-restricted"
+FULL_CONE = "full-cone"
+SYMMETRIC = "symmetric"
+DOUBLE = "double"
 KINDS = (PORT_RESTRICTED, FULL_CONE, SYMMETRIC, DOUBLE)
 """Lets in whom the home has sent something, from one port for all; lets everybody in; uses another port for each
 destination; port-restricted behind another such router, as behind that of a provider."""

@@ -83,7 +83,8 @@ class Site:
 
     def __init__(self, config: SiteConfig, index: int) -> None:
         self.config = config
-        self.up, self.down = Queue(config.up_mbps), Queue(config.down_mbps)
+        self.up = Queue(config.up_mbps)
+        self.down = Queue(config.down_mbps)
         self.sent_bytes = 0
         self.device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
         name = f"tsn{os.getpid() % 100000}-{index}"

@@ -173,7 +173,8 @@ class Waiting:
     def wait(self, reason: str, seconds: float) -> None:
         """Tell the user a new reason, and wait. Raises KeyboardInterrupt after `tessera leave`."""
         if reason != self._said:
-            self._said, text = reason, f"This machine waits: {reason}. Ctrl+C ends the command."
+            self._said = reason
+            text = f"This machine waits: {reason}. Ctrl+C ends the command."
             self.note(reason)
             self.console.print(text, highlight=False, markup=False, soft_wrap=True)
         for _ in range(round(seconds / WAIT_INTERVAL_S)):

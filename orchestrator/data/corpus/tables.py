@@ -60,7 +60,8 @@ def table_documents(stream: BinaryIO, field: str, path: str, reading: Reading) -
         head.append(line)
     separators = ["\t", *_SEPARATORS] if ".tsv" in file.lower() else list(_SEPARATORS)
     if head and (named := _NAMED_SEPARATOR.fullmatch(head[0])):
-        head[0], separators = "\n", [named[1].replace("\\t", "\t")]
+        head[0] = "\n"
+        separators = [named[1].replace("\\t", "\t")]
     if not any(map(_is_filled, head)) and not any(map(_is_filled, lines)):
         return
     above, header = _find_header(head, separators, field, path)

@@ -128,6 +128,8 @@ class _ReadAhead:
 
     def _turn_to(self, step: int) -> None:
         missed = {key for key in self._guessed if not step <= key[0] <= step + 2}
-        self._step, self._wasted, self._guessed = step, self._wasted + len(missed), self._guessed - missed
+        self._step = step
+        self._wasted = self._wasted + len(missed)
+        self._guessed = self._guessed - missed
         near = (_VALIDATION, *range(step - 1, step + 3))
         self._kept = {key: future for key, future in self._kept.items() if key[0] in near}

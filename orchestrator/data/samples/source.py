@@ -153,7 +153,8 @@ class CorpusTokens(Microbatches):
         """Put several conversations into each training sample, if any two fit into one."""
         planned = self._planned
         if isinstance(planned, ConversationSamples) and (packed := PackedSamples(planned)).train < planned.train:
-            self._packed, self.fingerprint = packed, with_packing(self.fingerprint)
+            self._packed = packed
+            self.fingerprint = with_packing(self.fingerprint)
 
     @property
     def corpus(self) -> CorpusIds:
@@ -430,7 +431,8 @@ class OpenTokens:
                 if train.has_pairs
                 else CorpusTokens(corpus, own._planned(corpus, own.data), train, own.begin, data=own.data)
             )
-        tokens.validated_on, tokens.fingerprint = held, with_validation(tokens.fingerprint, held.fingerprint)
+        tokens.validated_on = held
+        tokens.fingerprint = with_validation(tokens.fingerprint, held.fingerprint)
         tokens.every_token_counts &= held.every_token_counts
         tokens.may_wait |= held.may_wait
         shared = len(_conversation_hashes(corpus) & set().union(*map(_conversation_hashes, trained)))
@@ -509,7 +511,8 @@ def _conversation_hashes(corpus: CorpusIds) -> set[int]:
 
 
 def _check_mix(corpora: Sequence[tuple[str, CorpusIds]]) -> None:
-    (first, model), seen = corpora[0], dict[str, str]()
+    first, model = corpora[0]
+    seen = dict[str, str]()
     for name, corpus in corpora:
         if corpus.tokenizer_hash != model.tokenizer_hash:
             raise DataError(

@@ -221,7 +221,8 @@ def _neighbours(groups: Groups, everybody: Sequence[int]) -> Iterator[Groups]:
     """Yield all placements in which two stages, or two participants, have exchanged places. One may be a spare one."""
     for one, other in combinations(range(len(groups)), 2):
         changed = list(groups)
-        changed[one], changed[other] = groups[other], groups[one]
+        changed[one] = groups[other]
+        changed[other] = groups[one]
         yield tuple(changed)
     spare = tuple(set(everybody).difference(*groups))
     for first, second in combinations((*groups, spare), 2):
@@ -253,5 +254,6 @@ def _exchange(rates: Floats, stage_of: npt.NDArray[np.int64]) -> bool:
     taken, given = np.unravel_index(slower.argmax(), slower.shape)
     if slower[taken, given] <= sums[slowest] + 1e-9 * abs(sums[slowest]):
         return False
-    stage_of[own[given]], stage_of[others[taken]] = theirs[taken], slowest
+    stage_of[own[given]] = theirs[taken]
+    stage_of[others[taken]] = slowest
     return True

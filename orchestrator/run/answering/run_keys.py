@@ -89,7 +89,8 @@ class MeshKeys:
             keys: KeyList | None = await answer_of(actor.api_keys.remote(self._number))
             if keys is not None:
                 if keys.number > self._number:
-                    self._number, self._valid = keys.number, dict(keys.keys)
+                    self._number = keys.number
+                    self._valid = dict(keys.keys)
                 return
 
 

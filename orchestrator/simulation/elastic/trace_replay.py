@@ -73,7 +73,8 @@ def trace_world(setting: TraceSetting, first: int) -> StepWorld:
     def job_seconds(job: Job) -> float:
         return setting.compute_s * ONE_F_ONE_B.cost(job.kind) * world.kernel.rng.uniform(0.9, 1.1)
 
-    world.shards.load_s, world.shards.job_seconds = setting.load_s, job_seconds
+    world.shards.load_s = setting.load_s
+    world.shards.job_seconds = job_seconds
     return world
 
 

@@ -93,8 +93,10 @@ class MonthsWorld(ClubWorld):
                 spec = replace(spec, model=write_frozen(spec.model, Path(self.pretrained)))
             super().__init__(story.seed, story.layout, spec, compute_s=COMPUTE_S, trace=Trace())
             self._replaced = stack.pop_all()
-        self.founders, self.signatures = list(self.homes.values()), StubCrypto(self._secrets, "")
-        self.watch, self.clients = self._note, Clients(self)
+        self.founders = list(self.homes.values())
+        self.signatures = StubCrypto(self._secrets, "")
+        self.watch = self._note
+        self.clients = Clients(self)
         if Feature.SPEEDS in story.features:
             self.speeds[self.founders[-1].name] = SPEEDUP
         if Feature.SERVING in story.features:

@@ -30,7 +30,8 @@ def begin(world: RuntimeWorld, fault: WorldFault) -> None:
             _restart_after(world, who[0], fault)
         case "kill-midway":
             restart = WorldFault(fault.at, fault.kind, fault.who, fault.seconds)
-            who[0].dies_after, who[0].dies_then = int(fault.value) or 1, partial(_restart_after, world, who[0], restart)
+            who[0].dies_after = int(fault.value) or 1
+            who[0].dies_then = partial(_restart_after, world, who[0], restart)
         case "freeze":
             world.pause(who[0], fault.seconds)
         case "partition" | "one-way" | "pair":

@@ -111,7 +111,9 @@ def start(
     home.errors = loop.errors
     clock = Clock(loop.time, lambda: EPOCH + kernel.now + home.clock_off_s)
     rng = random.Random(kernel.rng.getrandbits(64))
-    home.condition, home.since, home.gone = Condition.UP, kernel.now, False
+    home.condition = Condition.UP
+    home.since = kernel.now
+    home.gone = False
 
     async def live() -> None:
         event_log = EventLog(home.spec.name, clock)

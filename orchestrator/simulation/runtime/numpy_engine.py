@@ -202,7 +202,8 @@ class NumpyEngine:
             self.pairs.apply(average, step)
         else:
             self._update(average.astype(np.float32) * np.float32(clip_factor), step)
-        self._start, self.commit = dict(self._values), step + 1
+        self._start = dict(self._values)
+        self.commit = step + 1
         self.discard()
 
     def _update(self, gradient: Array, step: int) -> None:
@@ -304,7 +305,8 @@ class NumpyEngine:
         if missing := {box.name for box in self.state_inventory()} - given.keys():
             raise ValueError(f"the state lacks {sorted(missing)[0]}")
         self._values = {name: given[f"model.{name}"] for name in self._names}
-        self._start, (kind, momenta) = dict(self._values), self._shared_momenta
+        self._start = dict(self._values)
+        kind, momenta = self._shared_momenta
         momenta |= {name: given[f"optimizer.{kind}.{name}"] for name in self._names}
         self.pairs.leads[:] = given.get(LEADS, 0)
         self.commit = int(given[f"optimizer.step.{self._names[0]}"])

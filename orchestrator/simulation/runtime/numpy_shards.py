@@ -138,7 +138,8 @@ class NumpyShardGroup:
 
     def slow_down(self, factor: float, seconds: float) -> None:
         """Fault injection: for `seconds`, jobs take `factor` times as long."""
-        self._speed, self._slow_until = factor, self._loop.time() + seconds
+        self._speed = factor
+        self._slow_until = self._loop.time() + seconds
 
     def close(self) -> None:
         """Free the device; operations that wait for it fail with ShardLostError."""

@@ -233,7 +233,9 @@ class RuntimeWorld:
     def _end(self, home: Home, condition: Condition) -> None:
         assert home.loop is not None
         home.loop.kill()
-        home.condition, home.since, home.dies_after = condition, self.now, 0
+        home.condition = condition
+        home.since = self.now
+        home.dies_after = 0
         if home.transport is not None:
             home.transport.vanish()
         home.runtime = home.transport = home.shards = None
@@ -273,7 +275,8 @@ class RuntimeWorld:
 
     def _resume(self, home: Home, loop: object) -> None:
         if home.loop is loop and home.condition is Condition.PAUSED and home.loop is not None:
-            home.condition, home.since = Condition.UP, self.now
+            home.condition = Condition.UP
+            home.since = self.now
             self.say(home, "resumes")
             home.loop.resume()
             self.changed()

@@ -140,7 +140,8 @@ class ShareWorld(StepWorld):
         """Let a guest come."""
         self._coming.append(guest)
         self.certificates[guest.key] = guest
-        self.peers.tickets[guest.key], self.peers.groups[guest.key] = guest.ticket, guest.site
+        self.peers.tickets[guest.key] = guest.ticket
+        self.peers.groups[guest.key] = guest.site
         self.arrive(guest.key, memory)
         self.peers.review()
 

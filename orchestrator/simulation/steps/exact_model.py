@@ -112,7 +112,8 @@ class Engine:
     def load(self, state: Vector) -> None:
         """Replace the state by one that `state` returned."""
         self.discard()
-        self.parameters, self.commit = state[:-1].copy(), int(state[-1])
+        self.parameters = state[:-1].copy()
+        self.commit = int(state[-1])
 
 
 class ExactModel:

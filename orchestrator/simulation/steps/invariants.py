@@ -131,7 +131,8 @@ class Invariants:
         for step in [step for step, record in self.decided.items() if record.slot > known.slot]:
             del self.decided[step]
         self._rosters = {slot: roster for slot, roster in self._rosters.items() if slot <= known.slot}
-        self._newest_slot, self._assignments = known.slot, known.assignments
+        self._newest_slot = known.slot
+        self._assignments = known.assignments
 
     def _check_record(self, record: CommitRecord) -> None:
         first = record.step if record.round is None else record.round[0]

@@ -88,7 +88,8 @@ class PeerOracle:
         before = self._seen.get(key, ("", 0))
         if now == before:
             return
-        self._seen[key], truth = now, now[0]
+        self._seen[key] = now
+        truth = now[0]
         if before[0] == "up":
             lost = events.PeerLost(peer.peer, f"{peer.name} does not answer", truth == "gone")
             self._world.deliver(observer, generation, lost)

@@ -195,7 +195,8 @@ class StepWorld(World[StepProtocol]):
     def arrive(self, name: str, memory: int = 0, *, spare: bool = False) -> Node[StepProtocol]:
         """Let a participant without a stage join; `memory` is what it has for one, in bytes, or 0 if unknown."""
         peer = self._new_key()
-        self._generations[peer], self._first_stages[peer] = 1, -1
+        self._generations[peer] = 1
+        self._first_stages[peer] = -1
         me = Voter(peer, 1, name, -1)
         signatures = self._signatures(peer)
         setup = self._setup_of(name)

@@ -139,7 +139,8 @@ class Arrivals:
             self._start.began = min(self._start.began, at)  # an earlier process has begun this report
             self._start.here = len(self._present)
             if self._start.here >= self._start.expected:
-                self._start.ended, self._start.is_settled = at, True
+                self._start.ended = at
+                self._start.is_settled = True
                 self._history.add(self._start)
                 self._start = None
 

@@ -223,7 +223,8 @@ class Pauses:
 
     def _end(self, at: float) -> None:
         if self._pause is not None:
-            self._pause.ended, self._pause.is_settled = at, True
+            self._pause.ended = at
+            self._pause.is_settled = True
             if not self._shown and at - self._pause.began >= MIN_PAUSE_S:
                 self._history.add(self._pause)
             self._pause = None

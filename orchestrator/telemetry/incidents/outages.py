@@ -120,7 +120,8 @@ class Outages:
         kills = fault.what is FaultKind.KILL
         cause = "had a device process killed" if kills and fault.part is FaultTarget.SHARD else SCHEDULED[fault.what]
         outage = self._begin(at, event.participant, f"{cause} (fault schedule)")
-        outage.needs_state, outage.until = kills, None if kills else at + fault.seconds
+        outage.needs_state = kills
+        outage.until = None if kills else at + fault.seconds
 
     def _begin(self, at: float, name: str, cause: str) -> Outage:
         """Return the outage of a participant; one that is not part of the run or leaves it has none to show."""

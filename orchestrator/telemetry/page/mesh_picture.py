@@ -179,6 +179,7 @@ def _boundary(
 
 
 def _curve(start: tuple[float, float], end: tuple[float, float]) -> Markup:
-    (x1, y1), (x2, y2) = start, end
+    x1, y1 = start
+    x2, y2 = end
     bend = (x2 - x1) / 2
     return tag("path", d=f"M{x1:.1f} {y1:.1f}C{x1 + bend:.1f} {y1:.1f} {x2 - bend:.1f} {y2:.1f} {x2:.1f} {y2:.1f}")

@@ -169,7 +169,8 @@ class StepSeries:
         """Remove the records that a rollback has made obsolete."""
         if record.era == 0 or self._eras.get(record.era, record.step + 1) <= record.step:
             return
-        self._eras[record.era], self._newest_era = record.step, max(self._newest_era, record.era)
+        self._eras[record.era] = record.step
+        self._newest_era = max(self._newest_era, record.era)
         for step, commit, line in self._table.lines_from(record.step):
             if (figures := StepFigures(*json.loads(line))).era < record.era:
                 self._remove((step, commit), figures)

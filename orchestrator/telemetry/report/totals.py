@@ -80,7 +80,8 @@ class StepSums:
     def of(cls, steps: Sequence[dict[str, Any]]) -> StepSums:
         """Return the sums over `steps` of a report."""
         sums = cls()
-        sums.steps, sums.seconds = len(steps), Fraction(_representable(_durations(steps)))
+        sums.steps = len(steps)
+        sums.seconds = Fraction(_representable(_durations(steps)))
         sums.tokens = sum(step["tokens"] for step in steps)
         sums.averaging_bytes = sum(step["averaging_bytes"] for step in steps)
         sums.control_bytes = sum(step["control_bytes"] for step in steps)

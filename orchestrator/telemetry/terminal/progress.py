@@ -120,7 +120,8 @@ class LineProgress:
     def _say_waiting(self, text: str) -> None:
         """Print a wait once, if it lasts: members need a moment to find each other."""
         if text != self._waiting:
-            self._waiting, self._waiting_since = text, self._clock()
+            self._waiting = text
+            self._waiting_since = self._clock()
         if text != self._phase and self._clock() - self._waiting_since >= WAIT_TOLD_S:
             self._phase = text
             if text:

@@ -59,7 +59,8 @@ class ProgressStats:
         if self.last is not None and (record.era, record.step) < (self.last.era, self.last.step):
             return
         if record.validation_loss is not None:
-            self.validation, self.margins = record.validation_loss, margins(record.validation_tally.figures(), ", ")
+            self.validation = record.validation_loss
+            self.margins = margins(record.validation_tally.figures(), ", ")
         if record.loss is None and record.tokens == 0:
             return
         self.last = record
@@ -70,7 +71,8 @@ class ProgressStats:
         if record.loss is not None and self._count % self._stride == 0:
             self.losses = [*self.losses, record.loss]
             if len(self.losses) > MAX_LOSSES:
-                self.losses, self._stride = self.losses[::2], 2 * self._stride
+                self.losses = self.losses[::2]
+                self._stride = 2 * self._stride
         self._ended = self._clock()
         if self._count == 0:
             self._began = self._ended - record.seconds
@@ -87,12 +89,15 @@ class ProgressStats:
             return
         if self.last is None:
             self._began = self._ended = self._clock()
-        self.last, self._pace = trained[-1], copy.copy(report.pace)
+        self.last = trained[-1]
+        self._pace = copy.copy(report.pace)
         self.uncommitted = {step: loss for step, loss in self.uncommitted.items() if step > trained[-1].step}
         self.losses = [one.loss for one in trained if one.loss is not None]
         self._stride = max(1, sums.steps // len(trained))
         self.validation = next((one.validation_loss for one in records[::-1] if one.validation_loss is not None), None)
-        self._count, self._tokens, self._seconds = sums.steps, sums.tokens, sums.duration_s
+        self._count = sums.steps
+        self._tokens = sums.tokens
+        self._seconds = sums.duration_s
 
     def add_round(self, losses: Mapping[int, float]) -> list[int]:
         """Take the complete steps of the round under way, if it follows on the last commit; return the new ones."""

@@ -92,7 +92,8 @@ class Calibration:
         result = torch.cat([one.flatten() for one in (table_VD, *_bases(left_DD, gradients_DD))]).float()
         state = torch.zeros_like(self.state)
         if counts_V1.any() and result.isfinite().all():  # else the check of the codec shows what that costs
-            state[0], state[1 : 1 + len(result)] = 1, result
+            state[0] = 1
+            state[1 : 1 + len(result)] = result
         self.load(state)
 
     def load(self, state: Tensor) -> None:

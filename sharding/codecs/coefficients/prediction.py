@@ -91,7 +91,8 @@ class Prediction:
     def load(self, state: Tensor) -> None:
         """Continue with the state of another prediction. A state of zeros has learned nothing."""
         rows = state.to("cpu", torch.float32).clone().view(-1, self._kept)
-        self._table_VK, basis_KK = rows[: -self._kept], rows[-self._kept :]
+        self._table_VK = rows[: -self._kept]
+        basis_KK = rows[-self._kept :]
         self._basis_KK = basis_KK if basis_KK.any() else torch.eye(self._kept)
 
     def of(self, ids: Tensor) -> Tensor:
