@@ -84,7 +84,7 @@ class RunCheckpoints:
                 usable = tuple(place for place in found.found if not keeping.is_given_up(CheckpointId(*place)))
                 found = events.CheckpointsListed(usable, tuple(one for one in found.manifests if one[:2] in usable))
             if self.sealed is not None and self.spec.mesh.hosted:
-                await self.sealed.announce_signed(found.manifests)
+                await self.sealed.announce_signed([one for one in found.manifests if not self._has_rival(*one)])
         except Exception as error:
             self.report(CheckpointsNotListed(str(error) or type(error).__name__))
             return
@@ -177,8 +177,13 @@ class RunCheckpoints:
         except Exception as error:  # an error of any store library costs this checkpoint, and nothing else
             self.tell(events.SaveFailed(*place, str(error) or type(error).__name__))
             return
-        self.report(completed)
-        self.tell(events.CheckpointCommitted(*place, bytes.fromhex(completed.manifest)))
+        digest = bytes.fromhex(completed.manifest)
+        if not self._has_rival(*place, digest):  # else those who have the other manifest announce that
+            self.report(completed)
+            self.tell(events.CheckpointCommitted(*place, digest))
+
+    def _has_rival(self, timeline: int, commit: int, digest: bytes) -> bool:
+        return bool(digest and self.keeping and self.keeping.has_rival(CheckpointId(timeline, commit), digest))
 
 
 def _files_by_part(id: CheckpointId, receipts: Sequence[bytes]) -> list[list[str]]:

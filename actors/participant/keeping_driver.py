@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -299,6 +300,15 @@ class KeepingDriver:
     def has(self, paths: Collection[str]) -> bool:
         """Whether these files are here, and verified."""
         return all(path in self._folder.files for path in paths)
+
+    def has_rival(self, id: CheckpointId, digest: bytes) -> bool:
+        """Whether more of the members who are present have another writer's manifest of a checkpoint than this one.
+
+        This one must not be announced then: once the run has named it, they would delete theirs.
+        """
+        counts = Counter(disk.files[id.manifest].digest for disk in self._disks() if id.manifest in disk.files)
+        own = counts.pop(digest, 0)
+        return max(counts.values(), default=0) > max(1, own)
 
     @contextlib.contextmanager
     def needing(self, id: CheckpointId, stage: int) -> Iterator[None]:
