@@ -13,6 +13,7 @@ PARTS = {
     "useless_drafts": ("useless_draft_speedup",),
     "sampling": ("sampling_ms_per_token", "gpu_waits_per_batch"),
     "llama_cpp": ("single_stream_vs_llama_cpp", "throughput_vs_llama_cpp", "bandwidth_share"),
+    "large_stream": ("bandwidth_share_1_7b",),
     "latency": ("latency_overhead",),
     "failover": ("failover_s",),
     "memory": ("memory_growth_ratio",),

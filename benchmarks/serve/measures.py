@@ -18,10 +18,12 @@ from typing import TypeVar
 
 import psutil
 import torch
+import transformers
 
 from benchmarks.serve.llama_cpp import PROGRAM, llama_server, read_s, write_gguf
 from benchmarks.serve.peer import (
     LARGER_MODEL,
+    LARGEST_MODEL,
     MODEL,
     THREADS,
     OneStage,
@@ -185,6 +187,25 @@ def llama_cpp(cluster: BenchCluster, repeats: int) -> dict[str, float]:
                 equal = (answer.ids[:16] == ids[:16] for answer, ids in zip(answers, expected, strict=True))
                 found[f"{name}_begins_as_llama_cpp_share"].append(statistics.mean(equal))
     return {name: float(statistics.median(values)) for name, values in found.items()}
+
+
+def large_stream(cluster: BenchCluster, repeats: int) -> dict[str, float]:
+    """Return the time in which the cores read the 1.7B model's weights in fp32, over that of a token in two stages."""
+    prompt = chat_prompts()[0]
+    with torch.device("meta"):
+        model = transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.from_pretrained(LARGEST_MODEL))
+    nbytes = 4 * model.num_parameters()
+    pairs = []
+    with served(cluster, "large", LARGEST_MODEL, "layout.stages=2", "local.dtype=fp32") as run:
+        run.options = PLAIN
+        run.complete(prompt, 2)
+        for _ in range(repeats):
+            token_s = statistics.median(_gaps(run.complete(prompt, TOKENS // 2)))
+            pairs.append((read_s(nbytes), token_s))
+    return {
+        "bandwidth_share_1_7b": statistics.median(least_s / token_s for least_s, token_s in pairs),
+        "token_ms_1_7b": 1000 * statistics.median(token_s for _, token_s in pairs),
+    }
 
 
 def latency(cluster: BenchCluster, repeats: int) -> dict[str, float]:

@@ -24,6 +24,7 @@ from sharding.pretrained.files import commit_of
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 LARGER_MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
+LARGEST_MODEL = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 QUESTIONS = (
     "Why is the sky blue?",
     "Write a poem about a lighthouse.",
