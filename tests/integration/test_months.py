@@ -46,7 +46,12 @@ def finish(world: MonthsWorld) -> None:
 
 @pytest.mark.parametrize(
     "seed",
-    [13, 38, 771_043, *map(long, (771_017, 480_051, 910_005, 950_107, 960_123, 970_041, *range(480_180, 480_198)))],
+    [
+        13,
+        38,
+        771_043,
+        *map(long, (771_017, 480_051, 910_005, 950_107, 960_123, 970_041, 970_170, *range(480_180, 480_198))),
+    ],
 )
 def test_a_drawn_world_holds(seed):
     """In seeds 13 and 38, members once differed about whose store still fails, and nobody completed a checkpoint.
@@ -56,7 +61,8 @@ def test_a_drawn_world_holds(seed):
     771043, a leader waited for a checkpoint that had failed while it was off. In 910005, a home with a full disk lacks
     the manifests of checkpoints that the others complete. In 950107, a short partition loses the reports of the
     last checkpoint's progress. In 960123, a leader reads a newcomer's approval late, and votes last. In 970041, two
-    members write the last manifest at once, and one of the two files reaches no other disk.
+    members write the last manifest at once, and one of the two files reaches no other disk. In 970170, the power
+    fails before the first checkpoint is announced.
     """
     world = play(story_of(seed))
     assert world.step >= story_of(seed).steps or 0 < world.step == world.newest.best.last_commit

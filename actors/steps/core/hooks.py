@@ -73,6 +73,9 @@ class Hooks:
     def slot_begun(self) -> None:
         """All parts know the newest decision: do what the next slot needs."""
 
+    def shards_built(self) -> None:
+        """New shards are there. They may not hold the newest commit yet."""
+
     def shards_lost(self) -> None:
         """This participant's shards are gone, with all that they held and were asked for."""
 

@@ -38,6 +38,7 @@ from actors.steps.core.round_bounds import is_due
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, without_store, writers
 from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, SaveOrdered, StageComplete, Validated
+from checkpoint.compat.moved import deprecated
 
 LAST_SAVE_TIMEOUTS = 30.0
 """The run waits for its last checkpoint for at least this many minimum timeouts."""
@@ -165,11 +166,16 @@ class CheckpointSaver(Part):
         if change.decision.members != change.before.members:
             self.stores_changed()
 
-    def shards_ready(self, event: events.ShardsReady) -> None:
+    def shards_built(self) -> None:
         """A checkpoint that was written before a night may be in no decision, and all have forgotten it."""
         if self._context.setup.members_return and self._context.setup.checkpoint_interval:
             self._lists_again = True
             self._context.out.append(effects.ListCheckpoints())
+
+    def shards_ready(self, event: events.ShardsReady) -> None:
+        """Deprecated: see `shards_built`."""
+        deprecated("CheckpointSaver.shards_ready")
+        self.shards_built()
 
     def peer_forgotten(self, peer: str) -> None:
         """It writes no checkpoints any more."""

@@ -62,6 +62,7 @@ class StageState(Part):
         context.held.initial = event.initial
         context.held.reads_tokens = event.reads_tokens
         self._fetcher.shards_ready(event)
+        context.everyone.shards_built()
         if not event.data_ok:
             context.notify(CorpusMissing(context.me.name))
         if context.setup.resumed_timeline < 0 and event.initial:
