@@ -21,6 +21,7 @@ from benchmarks.finetune.text import write_prose
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import OpenTokens
+from orchestrator.planning.traffic_settings import with_tuning_settings
 from orchestrator.run.local_steps_reference import ReplicatedModel
 from orchestrator.run.reference import train_steps, train_whole_model
 from orchestrator.run.resolve import resolve_data
@@ -34,14 +35,19 @@ from sharding.plan.partition import partition
 
 LOCAL_STEPS = ("layout.replicas=8", "averaging.interval=16", "averaging.bits=4")
 CONTROL = "last_stage_only"
+PLANNED = "8_replicas"
+HIGHER_RATE = "dense_at_that_rate"
 ARMS = {
     "two_stages": ("codec.name=transform", "codec.bits=3.5"),
-    "8_replicas": LOCAL_STEPS,
-    "8_replicas_doubling_rounds": (*LOCAL_STEPS, "averaging.growth=1"),
+    PLANNED: LOCAL_STEPS,
+    "8_replicas_same_rate": (*LOCAL_STEPS, "averaging.growth=1"),
+    "8_replicas_short_rounds": LOCAL_STEPS,
+    HIGHER_RATE: (),
     "nf4": ("model.frozen=nf4",),
     CONTROL: (),
 }
-"""The settings in which each arm differs from the dense tuning."""
+"""The settings in which each arm differs from the dense tuning. `PLANNED` and its control, `HIGHER_RATE`, also get the
+rate and the rounds that `tessera plan` chooses for eight replicas."""
 COMMON = (
     *("layout.stages=2", "layout.replicas=1", "codec.name=dense", "data.holdout=0.25", "optimizer.lr=1e-3"),
     *("model.lora_rank=16", "model.lora_targets=all-linear"),
@@ -82,6 +88,8 @@ def measure(folder: Path, study: Study = Study()) -> dict[str, float]:
 
         def loss() -> float:
             own = config(study.model, f"train.seed={seed}", *ARMS.get(arm, ()))
+            if arm in (PLANNED, HIGHER_RATE):
+                own = with_tuning_settings(own, replicas=8)
             adapter = {} if arm == "untuned" else _tuned_adapter(own, is_control=arm == CONTROL)
             return _held_out_loss(dense, study.held_out_rows, adapter)
 

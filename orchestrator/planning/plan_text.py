@@ -171,8 +171,8 @@ def _short_rounds_note(plan: RunPlan) -> Iterator[str]:
     if doubling.seconds(plan.best) < (1 - SHORT_ROUNDS_SHARE) * whole_s:
         yield (
             "The first rounds are short, and each ends with an average. With averaging.growth=1 their length doubles, "
-            f"and the run takes {duration(doubling.seconds(plan.best))} instead of {duration(whole_s)}. What that "
-            "costs a fine-tuning in loss has not been measured."
+            f"and the run takes {duration(doubling.seconds(plan.best))} instead of {duration(whole_s)}. That cost "
+            "a small fine-tuning nothing."
         )
 
 

@@ -23,6 +23,7 @@ from orchestrator.planning.traffic_settings import (
     best_seconds,
     changed_traffic_settings,
     with_traffic_settings,
+    with_tuning_settings,
 )
 from orchestrator.planning.two_stages import two_stage_advice
 from orchestrator.planning.unsplit import Unsplit, best_single, whole_replicas
@@ -242,6 +243,10 @@ def plan_run(
     advice = []
     if given is not None and best.layout.stages > 2:
         advice = two_stage_advice(typed, participants, given, best.forecast.seconds, total / step_tokens(config), kept)
+    # A config that has local steps already has the rate that its author wants with them.
+    if config.model.is_pretrained and traffic.averaging.has_local_steps and not config.averaging.has_local_steps:
+        own = {"averaging.growth"}.intersection(given or ())
+        traffic = with_tuning_settings(traffic, best.layout.replicas, {*kept, *own})
     costs = forecasts.costs
     return RunPlan(costs, participants, configured, layouts, changes, total, config, traffic, single, whole, advice)
 

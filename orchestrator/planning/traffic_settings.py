@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 
@@ -24,6 +25,11 @@ FULL_ROUNDS_EXCESS, HOME_EXCESS = 0.03, 0.002
 """What mostly full rounds cost two replicas, with the defaults and with those values (`scripts/bench quality`)."""
 RATIO_EXCESS = {16.0: 0.033, 64.0: 0.036}
 """Loss above that without compression (`scripts/bench codecs`)."""
+TUNED_REPLICAS = 8
+HIGHEST_TUNING_LR = 2.8e-3
+"""No fine-tuning with local steps was measured with more replicas, or at a higher rate."""
+SAME_RATE_GAIN_KEPT = 0.75
+"""Of the dense tuning, by so many replicas without a higher rate (`scripts/bench finetune --only gain_kept`)."""
 
 
 def with_traffic_settings(
@@ -44,6 +50,22 @@ def with_traffic_settings(
     longest = (1 + TOLERANCE) * min(estimate for _, estimate in seconds)
     fast = (one for one, estimate in seconds if estimate <= longest)
     return min(fast, key=lambda one: (one.averaging.interval, -one.averaging.bits, one.codec.ratio))
+
+
+def with_tuning_settings(config: RunConfig, replicas: int, kept: Collection[str] = ()) -> RunConfig:
+    """Return a fine-tuning's config in which local steps learn about as much as exact averages would at its rate.
+
+    AdamW gives each replica's step the full length, noise included, so the mean of the steps is shorter by up to the
+    root of their number. The short first rounds only help a new model, whose loss falls fast.
+    """
+    averaging = config.averaging
+    optimizer = config.optimizer
+    if "averaging.growth" not in kept:
+        averaging = replace(averaging, growth=1.0)
+    if "optimizer.lr" not in kept and optimizer.name == "adamw":
+        raised = min(HIGHEST_TUNING_LR, optimizer.lr * math.sqrt(min(replicas, TUNED_REPLICAS)))
+        optimizer = replace(optimizer, lr=max(optimizer.lr, float(f"{raised:.2g}")))
+    return replace(config, averaging=averaging, optimizer=optimizer)
 
 
 def best_seconds(
@@ -82,8 +104,13 @@ def _averagings(config: RunConfig, steps: float, kept: Collection[str]) -> Itera
 
 
 def changed_traffic_settings(config: RunConfig, chosen: RunConfig) -> dict[str, str]:
-    """Return the values of the settings that `with_traffic_settings` has changed, by key."""
-    keys = (("averaging", "interval"), ("averaging", "bits"), ("codec", "ratio"), ("checkpoint", "interval"))
+    """Return the values of the settings that `with_traffic_settings` or `with_tuning_settings` has changed, by key."""
+    keys = (
+        *(("averaging", name) for name in ("interval", "bits", "growth")),
+        ("optimizer", "lr"),
+        ("codec", "ratio"),
+        ("checkpoint", "interval"),
+    )
     return {
         f"{section}.{name}": f"{value:.12g}"
         for section, name in keys
@@ -96,14 +123,20 @@ def loss_costs(config: RunConfig, stages: int, replicas: int) -> list[str]:
     averaging = config.averaging
     ratio = config.codec.ratio
     found = []
-    if averaging.has_local_steps and replicas > 1:
+    if averaging.has_local_steps and replicas > 1 and config.model.is_pretrained:
+        found.append(
+            f"Local steps learn less at the same rate: {TUNED_REPLICAS} replicas kept {SAME_RATE_GAIN_KEPT:.0%} of a "
+            "small fine-tuning's gain, and all of it with optimizer.lr times the root of their number. That was not "
+            "measured with a large model, so watch the first losses."
+        )
+    elif averaging.has_local_steps and replicas > 1:
         near = min(LOCAL_STEPS_EXCESS, key=lambda one: (abs(one[0] - replicas - 0.5), abs(one[1] - averaging.interval)))
         more = "; expect more here" if replicas > near[0] or averaging.interval > near[1] else ""
         found.append(
             f"Local steps cost loss: {100 * LOCAL_STEPS_EXCESS[near]:.1f} % for a small model with {near[0]} replicas "
             f"and interval {near[1]}{more}."
         )
-        if config.optimizer.name == "adamw" and config.optimizer.beta2 < HOME_BETA2 and not config.model.is_pretrained:
+        if config.optimizer.name == "adamw" and config.optimizer.beta2 < HOME_BETA2:
             found[-1] += (
                 f" Try optimizer.beta2={HOME_BETA2} averaging.outer_lr={HOME_OUTER_LR}: in a small training with "
                 f"longer rounds, they lowered that cost from {100 * FULL_ROUNDS_EXCESS:.0f} % to "

@@ -14,7 +14,8 @@ MODEL = ModelConfig(vocab_size=256, hidden_size=64, num_layers=2, intermediate_s
 
 
 @pytest.mark.long
-def test_each_arm_is_judged_against_the_dense_tuning_and_is_kept(tmp_path):
+def test_each_arm_is_judged_against_the_dense_tuning_and_is_kept(tmp_path, monkeypatch):
+    monkeypatch.setattr("orchestrator.planning.traffic_settings.HIGHEST_TUNING_LR", 1.0)  # three steps need a high rate
     model = str(write_model(tmp_path / "model", MODEL))
     settings = ("data.tokenizer=bytes", "train.steps=3", "train.seq_len=16", "optimizer.lr=1e-2")
     study = gain_kept.Study(model, settings, held_out_rows=4, seeds=(0,), rounded=(("tiny", model),))

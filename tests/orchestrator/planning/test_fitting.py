@@ -12,6 +12,7 @@ from orchestrator.hosting.settings import DEFAULTS
 from orchestrator.planning.fitting import chosen_settings
 from orchestrator.planning.offers import FULL_CARDS, USABLE_MEMORY, Offer, chosen_cut, cut_stages, fitted_to
 from orchestrator.planning.plan_text import chat_speed, notes, without_splitting
+from orchestrator.planning.traffic_settings import with_tuning_settings
 
 FOR_70B = {
     "model.frozen": "nf4",
@@ -26,6 +27,27 @@ def test_three_homes_fit_70b_without_a_calibration(tmp_path):
     assert plan.traffic_settings == FOR_70B and any("model.frozen=nf4" in note for note in notes(plan))
     assert plan.chosen.codec.ratio == 4 and not any("ratio=8" in one.settings for one in plan.changes)
     assert list(without_splitting(plan)) == ["No single one of these machines can hold the model."]
+
+
+def test_a_plan_that_chooses_local_steps_for_a_tuning_also_chooses_their_rate_and_rounds(tmp_path):
+    plan = planned(tmp_path, "qwen3-32b", 8, *LARGE_STEP, link="up_mbps: 5")
+    assert (plan.best.layout.replicas, plan.config.optimizer.lr) == (4, 0.001)
+    assert (plan.traffic_settings["optimizer.lr"], plan.traffic_settings["averaging.growth"]) == ("0.002", "1")
+    assert "Local steps learn less at the same rate" in notes(plan)[0]
+
+
+@pytest.mark.parametrize(
+    ("lr", "replicas", "kept", "wanted"),
+    [
+        (2e-4, 4, (), 4e-4),
+        (2e-4, 64, (), 5.7e-4),
+        (2e-3, 8, (), 2.8e-3),
+        (1e-2, 8, (), 1e-2),
+        (2e-4, 4, ("optimizer.lr",), 2e-4),
+    ],
+)
+def test_the_rate_of_local_steps_rises_only_as_far_as_was_measured(lr, replicas, kept, wanted):
+    assert with_tuning_settings(load(None, [f"optimizer.lr={lr}"]), replicas, kept).optimizer.lr == wanted
 
 
 def test_a_default_that_the_user_has_written_down_stays(tmp_path):
