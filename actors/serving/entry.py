@@ -236,7 +236,9 @@ class Entry:
         elif not answer.ids:
             have_answered = not awaited or replicas.unserved_stage()
             obstacle = self._obstacle(answer) if have_answered else None
-            if obstacle is not None and not (is_queued and obstacle.reason is Reason.STAGE_MISSING):
+            # A rollback of the next version's training replaces the shards, which then load this one again.
+            is_loading = answer.version in context.setup.others and replicas.all_stages_answer()
+            if obstacle is not None and not ((is_queued or is_loading) and obstacle.reason is Reason.STAGE_MISSING):
                 self._refuse(answer, obstacle)
             elif have_answered or waited >= GRACE_TICKS:
                 self._try_other_version(answer)

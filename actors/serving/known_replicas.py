@@ -130,6 +130,10 @@ class KnownReplicas:
                 return f"No replica of stage {stage} has loaded its weights yet. Try again in a minute."
         return ""
 
+    def all_stages_answer(self) -> bool:
+        """Whether a replica of each stage has reported, with or without its weights."""
+        return all(any(peer in self.statuses for peer in peers) for peers in self.candidates)
+
     def unserved_stage(self) -> str:
         """The same, as far as that is known without asking anybody."""
         stage = next((stage for stage, peers in enumerate(self.candidates) if not peers), None)
