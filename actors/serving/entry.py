@@ -210,7 +210,8 @@ class Entry:
         replicas = self._replicas
         waited = context.ticks - answer.since
         is_queued = answer.queued_at is not None  # a link that breaks for a second must not empty the queue
-        may_be_loading = answer.lacks_tokenizer or answer.version in context.setup.others
+        is_stored = context.setup.is_published or answer.version in context.setup.others
+        may_be_loading = answer.lacks_tokenizer or is_stored
         patience = TIMEOUT_TICKS if answer.ids or is_queued or may_be_loading else PATIENCE_TICKS
         is_late = waited > patience or answer.attempts >= MAX_ROUTES
         is_unkept = context.setup.copies_commits and answer.version not in self._asked_versions
@@ -237,7 +238,7 @@ class Entry:
             have_answered = not awaited or replicas.unserved_stage()
             obstacle = self._obstacle(answer) if have_answered else None
             # A rollback of the next version's training replaces the shards, which then load this one again.
-            is_loading = answer.version in context.setup.others and replicas.all_stages_answer()
+            is_loading = is_stored and replicas.all_stages_answer()
             if obstacle is not None and not ((is_queued or is_loading) and obstacle.reason is Reason.STAGE_MISSING):
                 self._refuse(answer, obstacle)
             elif have_answered or waited >= GRACE_TICKS:

@@ -88,6 +88,18 @@ def test_a_refusal_comes_at_once_and_disturbs_no_other_answer(request_, reason):
     assert (refused.refusal.reason, other.ids) == (reason, expected([5] * 400, 3, 2))
 
 
+def test_a_request_waits_while_a_stage_loads_the_published_version_again():
+    world = World([1, 1, 1], trains=True, is_published=True)
+    world.change("s1r0", held=-1)
+    world.run(1)
+    stream = world.ask("s0r0", SHORT)
+    world.run(8)
+    assert not stream.has_ended
+    world.change("s1r0", held=0)
+    world.finish(stream)
+    assert stream.ids == world.answer(SHORT).ids != []
+
+
 @pytest.mark.parametrize("loss", ["killed", "loading"])
 def test_a_missing_stage_is_named_at_once(loss):
     world = World([1, 1, 1])

@@ -170,7 +170,7 @@ class World:
             del node.caches[slot]
         for new in batch.opened:
             node.caches[new.slot] = (new, [] if new.source is None else [*node.caches[new.source][1]])
-        assert not batch.pieces or not self.setup.trains or batch.version in node.copies
+        assert not batch.pieces or not self.setup.copies_commits or batch.version in node.copies
         node.batches += [(self.now, batch.pieces)] if batch.pieces else []
         rows, chosen, drafts, scores, given = [], [], [], [], 0
         for (slot, size), first, wanted in zip(batch.pieces, batch.starts, batch.drafts, strict=True):
