@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import pkgutil
 import runpy
 import subprocess
 import sys
@@ -114,7 +115,7 @@ def test_every_old_name_and_entry_point_leads_somewhere(monkeypatch, capsys) -> 
     for old in NAMES:
         module, _, name = old.rpartition(".")
         with pytest.warns(FutureWarning, match=f"{old} is now"):
-            assert callable(getattr(importlib.import_module(module), name))
+            assert getattr(importlib.import_module(module), name) is pkgutil.resolve_name(NAMES[old])
     monkeypatch.setattr(sys, "argv", ["", "--help"])
     for old, new in MODULES.items():
         if hasattr(importlib.import_module(new), "main"):

@@ -1,0 +1,207 @@
+"""The commands with which people start a club or join a run, and those about their tickets."""
+
+from __future__ import annotations
+
+import argparse
+
+from rich.console import Console
+
+from orchestrator.cli.completion import complete_assignment, complete_run, complete_with
+from orchestrator.cli.declaring import (
+    ADDRESS_HELP,
+    LAN_HELP,
+    OWNER_HELP,
+    RUN_HELP,
+    Subcommands,
+    add_command,
+    add_config_arguments,
+    mbit,
+)
+
+
+def add_commands(commands: Subcommands) -> None:
+    """Declare the commands of this module."""
+    _add_host(commands)
+    _add_ticket_and_join(commands)
+    _add_owner_commands(commands)
+    _add_relay(commands)
+
+
+def _add_host(commands: Subcommands) -> None:
+    host = add_command(
+        commands,
+        "host",
+        _joining,
+        "Train a model with friends, and then serve it. This machine holds one part; the others come with tickets.",
+        "tessera host --config my-runs/club.yaml --name Olga --expect 3 --address olga.example.org",
+        "tessera host --config my-runs/club.yaml --continue data.source=more.jsonl train.steps=60",
+        "tessera host --config my-runs/club.yaml --config mine.yaml --service",
+    )
+    add_config_arguments(host)
+    host.add_argument("--name", default="", help="your name, as the others and the records show it (default: host)")
+    host.add_argument(
+        "--expect",
+        type=int,
+        default=0,
+        metavar="N",
+        help="wait for N people, you included (default: start as soon as the machines cover the model)",
+    )
+    host.add_argument(
+        "--relay", default="", metavar="HOST[:PORT]", help="if you cannot open a port: the machine with `tessera relay`"
+    )
+    host.add_argument("--port", type=int, default=0, help="the one TCP port that friends connect to (default: 7470)")
+    host.add_argument(
+        "--address",
+        default="",
+        metavar="HOST[:PORT]",
+        help="name or address at which friends reach that port (default: this machine's address)",
+    )
+    host.add_argument(
+        "--continue",
+        dest="continues",
+        action="store_true",
+        help="train the next version with these settings and data, unless the newest one has them",
+    )
+    host.add_argument(
+        "--from",
+        dest="start",
+        type=int,
+        default=0,
+        metavar="VERSION",
+        help="train on from this version (default: the one that answers)",
+    )
+    host.add_argument("--serve", dest="serves", type=int, default=0, metavar="VERSION", help="let this version answer")
+    host.add_argument(
+        "--abandon", dest="abandons", action="store_true", help="give up the version that is being trained"
+    )
+    host.add_argument(
+        "--take-over", action="store_true", help="as a member, become the host once the trustees or the host agree"
+    )
+    host.add_argument(
+        "--service", action="store_true", help="print a systemd or launchd file that hosts after each start"
+    )
+    host.add_argument("--lan", action="store_true", help=LAN_HELP)
+    host.add_argument("--verbose", action="store_true", help="print every event as each participant reports it")
+
+
+def _add_ticket_and_join(commands: Subcommands) -> None:
+    ticket = add_command(
+        commands,
+        "ticket",
+        _joining,
+        "Print a command with which one more participant joins a run (owner or delegate).",
+        "tessera ticket --name Ada",
+        "tessera ticket 1217-093000-otter",
+    )
+    complete_with(ticket.add_argument("run", nargs="?", default="", help=RUN_HELP), complete_run)
+    ticket.add_argument("--name", default="", help="of the person who gets it (default: a made-up name)")
+    ticket.add_argument("--days", type=int, default=90, metavar="N", help="how long it is valid unless it is renewed")
+    ticket.add_argument(
+        "--machines", type=int, default=1, metavar="N", help="print N tickets with one share of the model together"
+    )
+    ticket.add_argument(
+        "--source", default="", metavar="URL", help="also print a line that installs Tessera from this git URL or wheel"
+    )
+    ticket.add_argument(
+        "--renew", action="store_true", help="for the club's machine with this --name, whose ticket has ended"
+    )
+    ticket.add_argument("--site", default="", metavar="NAME", help="count it for the share of this site (owner only)")
+    ticket.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
+    ticket.add_argument("--delegate", default="", metavar="FOLDER", help="what `tessera delegate` has written")
+    ticket.add_argument("--address", default="", help=ADDRESS_HELP)
+    join = add_command(
+        commands,
+        "join",
+        _joining,
+        "Join a run, with a ticket from the run's owner.",
+        "tessera join tessera1-...",
+        "tessera join tessera1-... --background --hours 22-7 --up 10mbit",
+        "tessera join tessera1-... local.device=cuda mesh.listen=0.0.0.0:7000 mesh.advertise=203.0.113.5:7000",
+    )
+    join.add_argument("ticket", metavar="TICKET", help="what `tessera ticket` has printed")
+    settings = join.add_argument("set", nargs="*", metavar="section.key=value", help="settings of this machine")
+    complete_with(settings, complete_assignment)
+    join.add_argument("--address", default="", metavar="HOST:PORT", help="where the run is, if it has moved")
+    join.add_argument("--up", type=mbit, metavar="10mbit", help="upload at most")
+    join.add_argument("--gb-per-day", metavar="GB", help="pause until midnight after sending this much")
+    join.add_argument("--hours", metavar="22-7", help="work only in these hours of the day")
+    join.add_argument("--gpu-share", metavar="0.5", help="part of the time in which the GPU or processor is used")
+    join.add_argument("--allow-block", default="", metavar="NAME", help="run this installed block without a question")
+    join.add_argument("--lan", action="store_true", help=LAN_HELP)
+    join.add_argument("--verbose", action="store_true", help="print every event as each participant reports it")
+    join.add_argument("--background", action="store_true", help="go on without this terminal")
+    join.add_argument(
+        "--service", action="store_true", help="print a systemd or launchd file that joins after each start"
+    )
+    for name, text in (
+        ("pause", "Let this machine finish its work, and wait."),
+        ("resume", "Let this machine work again after `tessera pause`. To continue a training, repeat its command."),
+    ):
+        command = add_command(commands, name, _joining, text, f"tessera {name}")
+        command.add_argument(
+            "run", nargs="?", default="", help="run id (default: all runs that this machine has joined)"
+        )
+
+
+def _add_owner_commands(commands: Subcommands) -> None:
+    revoke = add_command(
+        commands,
+        "revoke",
+        _joining,
+        "Remove participants from a run for good, or take back tickets that nobody has used yet (run owner only).",
+        "tessera revoke 1217-093000-otter amber-bear",
+    )
+    complete_with(revoke.add_argument("run", help="run id"), complete_run)
+    revoke.add_argument("names", nargs="+", metavar="NAME", help="of a participant, or of a delegate")
+    renew = add_command(
+        commands, "renew", _joining, "Extend the tickets of all participants now (run owner only).", "tessera renew"
+    )
+    complete_with(renew.add_argument("run", nargs="?", default="", help=RUN_HELP), complete_run)
+    delegate = add_command(
+        commands,
+        "delegate",
+        _joining,
+        "Let another person print tickets (run owner only).",
+        "tessera delegate 1217-093000-otter lab",
+    )
+    complete_with(delegate.add_argument("run", help="run id"), complete_run)
+    delegate.add_argument("name", metavar="NAME", help="the names of that person's tickets begin with it")
+    delegate.add_argument("--out", default="", metavar="FOLDER", help="new folder for the key (default: NAME)")
+    delegate.add_argument(
+        "--separate", action="store_true", help="give each of its tickets a share of the model, not all together"
+    )
+    for command in (revoke, renew, delegate):
+        command.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
+    for command in (revoke, renew):
+        command.add_argument("--address", default="", help=ADDRESS_HELP)
+
+
+def _joining(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.joining.command import run_joining_command
+
+    return run_joining_command(options, options.command_line, console)
+
+
+def _add_relay(commands: Subcommands) -> None:
+    def rate(text: str) -> float:
+        if not (mbps := float(mbit(text))) >= 0:
+            raise ValueError(text)
+        return mbps
+
+    relay = add_command(
+        commands,
+        "relay",
+        _relay,
+        "Lend a port of this machine to a club, whose members then meet there, also while the host is off.",
+        "tessera relay KEY --up 100mbit",
+    )
+    relay.add_argument("key", metavar="KEY", help="the host's public key, as `tessera host --relay` prints it")
+    relay.add_argument("--port", type=int, default=7470, help="the TCP port for host and friends (default: 7470)")
+    relay.add_argument("--listen", default="", metavar="HOST", help="listen at this address only (default: at all)")
+    relay.add_argument("--up", type=rate, default=0.0, metavar="100mbit", help="upload at most")
+
+
+def _relay(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.relay import relay_command
+
+    return relay_command(options.key, options.listen, options.port, options.up, console)

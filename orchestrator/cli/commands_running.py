@@ -1,0 +1,162 @@
+"""The commands that watch, stop or repair a run that is under way."""
+
+from __future__ import annotations
+
+import argparse
+from functools import partial
+
+from rich.console import Console
+
+from orchestrator.cli.completion import complete_run, complete_with
+from orchestrator.cli.declaring import ADDRESS_HELP, OWNER_HELP, RUN_HELP, Subcommands, add_command
+
+
+def add_commands(commands: Subcommands) -> None:
+    """Declare the commands of this module."""
+    _add_status(commands)
+    _add_stop_and_leave(commands)
+    _add_remove_voters(commands)
+    _add_upgrade(commands)
+    _add_pardon(commands)
+
+
+def _add_status(commands: Subcommands) -> None:
+    status = add_command(
+        commands,
+        "status",
+        _status,
+        "Show a run's progress, participants and links.",
+        "tessera status",
+        "tessera status 1217-093000-otter --watch",
+    )
+    complete_with(status.add_argument("run", nargs="?", default="", help=RUN_HELP), complete_run)
+    status.add_argument("--address", default="", help=ADDRESS_HELP)
+    status.add_argument("--via", default="", metavar="NAME", help="ask this participant (default: the first to answer)")
+    status.add_argument("--verbose", action="store_true", help="in a club: also show connections, speeds and events")
+    status.add_argument("--json", action="store_true", help="print JSON; with --watch, one line per second")
+    status.add_argument("--watch", action="store_true", help="update every second until Ctrl+C or the end of the run")
+
+
+def _status(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.status import show_status
+
+    return show_status(
+        options.run,
+        options.address,
+        via=options.via,
+        as_json=options.json,
+        watch=options.watch,
+        verbose=options.verbose,
+        console=console,
+    )
+
+
+def _add_stop_and_leave(commands: Subcommands) -> None:
+    stop = add_command(
+        commands,
+        "stop",
+        _stop,
+        "Stop a run with a last checkpoint, even if the process that started it has died.",
+        "tessera stop 1217-093000-otter",
+    )
+    complete_with(stop.add_argument("run", nargs="?", default="", help=RUN_HELP), complete_run)
+    stop.add_argument("--address", default="", help=ADDRESS_HELP)
+    leave = add_command(
+        commands,
+        "leave",
+        _leave,
+        "Let participants finish their work and leave; the run continues.",
+        "tessera leave 1217-093000-otter amber-bear",
+        "tessera leave club --for-good",
+    )
+    complete_with(leave.add_argument("run", help="run id"), complete_run)
+    leave.add_argument("names", nargs="*", metavar="NAME", help="participant on this Ray cluster")
+    leave.add_argument(
+        "--for-good", action="store_true", help="leave a club: hand over your stage, your copies and your trustee key"
+    )
+    leave.add_argument("--address", default="", help=ADDRESS_HELP)
+
+
+def _stop(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.stop import stop_run
+
+    return stop_run(options.run, options.address, console)
+
+
+def _leave(options: argparse.Namespace, console: Console) -> int:
+    if options.for_good:
+        from orchestrator.hosting.leaving import leave_for_good
+
+        leave_for_good(options.run, partial(console.print, markup=False, highlight=False, soft_wrap=True))
+        return 0
+    from orchestrator.cli.stop import leave_run
+
+    return leave_run(options.run, options.names, options.address, console)
+
+
+def _add_remove_voters(commands: Subcommands) -> None:
+    remove = add_command(
+        commands,
+        "remove-voters",
+        _remove_voters,
+        "Remove permanently lost voters so that a run without a quorum can continue (run owner only).",
+        "tessera remove-voters 1217-093000-otter amber-bear calm-crane",
+        "tessera remove-voters 1217-093000-otter --after 2m",
+    )
+    complete_with(remove.add_argument("run", help="run id"), complete_run)
+    remove.add_argument("names", nargs="*", metavar="NAME", help="lost voter (default: only list the lost voters)")
+    remove.add_argument(
+        "--after",
+        metavar="2m",
+        help="keep watching, and remove all lost voters whenever the run has had no quorum for this long",
+    )
+    remove.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
+    remove.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    remove.add_argument("--address", default="", help=ADDRESS_HELP)
+
+
+def _remove_voters(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.remove_voters import remove_voters, watch_voters
+
+    voters = (options.run, options.address, options.names)
+    if options.after is None:
+        return remove_voters(*voters, options.owner, assume_yes=options.yes, console=console)
+    return watch_voters(*voters, options.after, options.owner, assume_yes=options.yes, console=console)
+
+
+def _add_upgrade(commands: Subcommands) -> None:
+    upgrade = add_command(
+        commands,
+        "upgrade",
+        _upgrade,
+        "Show who has a newer release, and raise the run's protocol level. It installs nothing.",
+        "tessera upgrade club",
+        "tessera upgrade club --raise",
+    )
+    complete_with(upgrade.add_argument("run", help="run id"), complete_run)
+    upgrade.add_argument("--raise", dest="raises", action="store_true", help="go to the next level (run owner only)")
+    upgrade.add_argument("--without-absent", action="store_true", help="do not wait for members who are away")
+    upgrade.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
+    upgrade.add_argument("--address", default="", help=ADDRESS_HELP)
+
+
+def _upgrade(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.upgrade import upgrade
+
+    how = {"raises": options.raises, "without_absent": options.without_absent}
+    return upgrade(options.run, options.address, options.owner, console, **how)
+
+
+def _add_pardon(commands: Subcommands) -> None:
+    summary = "Let a member that was removed for wrong work take part again (run owner only)."
+    pardon = add_command(commands, "pardon", _pardon, summary, "tessera pardon club Ada")
+    complete_with(pardon.add_argument("run", help="run id"), complete_run)
+    pardon.add_argument("name", help="the member, as `tessera status` names it")
+    pardon.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
+    pardon.add_argument("--address", default="", help=ADDRESS_HELP)
+
+
+def _pardon(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.pardon import pardon
+
+    return pardon(options.run, options.name, options.address, options.owner, console)

@@ -1,0 +1,79 @@
+"""The commands that prepare this machine: `init`, `config` and `completion`."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from pathlib import Path
+
+from rich.console import Console
+
+from orchestrator.cli.completion import SHELLS, complete_setting, complete_with, shell_script
+from orchestrator.cli.declaring import Subcommands, add_command
+
+
+def add_commands(commands: Subcommands) -> None:
+    """Declare the commands of this module."""
+    _add_init(commands)
+    _add_config(commands)
+    _add_completion(commands)
+
+
+def _add_init(commands: Subcommands) -> None:
+    init = add_command(
+        commands, "init", _init, "Write run configs to start from into a folder.", "tessera init", "tessera init ."
+    )
+    init.add_argument(
+        "folder", nargs="?", default="my-runs", metavar="FOLDER", help="default: my-runs; no file is ever replaced"
+    )
+
+
+def _init(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.installation.run_configs import next_commands, write_run_configs
+
+    folder = Path(options.folder)
+    write_run_configs(folder)
+    lines = [f"{use}:\n  {command}" for use, command in next_commands(folder)]
+    first = f"The run configs are in {folder}/. Below, my-texts/ stands for a folder with your texts.\n"
+    console.print("\n".join([first, *lines]), markup=False, highlight=False, soft_wrap=True)
+    return 0
+
+
+def _add_config(commands: Subcommands) -> None:
+    config = add_command(
+        commands,
+        "config",
+        _config,
+        "Explain the settings of a run: default, allowed values and meaning.",
+        "tessera config",
+        "tessera config train",
+        "tessera config optimizer.lr",
+    )
+    key = config.add_argument("key", nargs="?", default="", metavar="KEY", help="setting or section (default: all)")
+    complete_with(key, complete_setting)
+    config.add_argument("--markdown", action="store_true", help="print all settings as a page of documentation")
+
+
+def _config(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.config.explanation import explained, markdown_page
+
+    sys.stdout.write(markdown_page() if options.markdown else explained(options.key))
+    return 0
+
+
+def _add_completion(commands: Subcommands) -> None:
+    completion = add_command(
+        commands,
+        "completion",
+        _completion,
+        "Print the script that completes commands, settings and run ids in a shell.",
+        "tessera completion bash > ~/.local/share/bash-completion/completions/tessera",
+        'tessera completion zsh > "${fpath[1]}/_tessera"',
+        "tessera completion fish > ~/.config/fish/completions/tessera.fish",
+    )
+    completion.add_argument("shell", choices=SHELLS, help="the shell")
+
+
+def _completion(options: argparse.Namespace, console: Console) -> int:
+    sys.stdout.write(shell_script(options.shell))
+    return 0

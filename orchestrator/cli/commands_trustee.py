@@ -1,0 +1,105 @@
+"""`tessera trustee` and its actions."""
+
+from __future__ import annotations
+
+import argparse
+
+from rich.console import Console
+
+from orchestrator.cli.declaring import Subcommands, above_zero, add_command
+
+
+def add_commands(commands: Subcommands) -> None:
+    """Declare the command with its actions."""
+    key_example = "tessera trustee key ada"
+    run_example = "tessera trustee run ada s3://bucket/run --owner owner.tk1..."
+    approve_example = "tessera trustee approve ada s3://bucket/run"
+    text = "Act as one of the people whose keys together open sealed checkpoints."
+    trustee = add_command(commands, "trustee", _trustee, text, key_example, run_example, approve_example)
+    actions = trustee.add_subparsers(dest="action", required=True, metavar="ACTION")
+    text = "Make a key unless it exists, and print its public key for checkpoint.trustees or --owner."
+    key = add_command(actions, "key", _trustee, text, key_example, "tessera trustee key owner")
+    text = "Give participants the key shares of their own layers for a resume or rollback, without asking."
+    run = add_command(actions, "run", _trustee, text, run_example)
+    text = "Show what waits for your consent, such as an export or a newcomer, and approve what you confirm."
+    approve = add_command(
+        actions, "approve", _trustee, text, approve_example, "tessera trustee approve ada export.request"
+    )
+    approve.add_argument("key", nargs="?", default="", metavar="KEY", help="default: yours in each hosted training")
+    text = "Write the requests of a waiting run to a file for trustees elsewhere, or bring their answers to it."
+    ask = add_command(
+        actions,
+        "ask",
+        _trustee,
+        text,
+        "tessera trustee ask sealed",
+        "tessera trustee ask sealed --answers keys.ada.answers",
+    )
+    ask.add_argument("store", metavar="STORE", help="the checkpoints, or the name of a hosted training")
+    ask.add_argument("--out", default="keys.request", metavar="FILE", help="default: keys.request")
+    ask.add_argument("--answers", nargs="+", default=[], metavar="FILE", help="what `trustee run` has written")
+    _add_grant(actions)
+    _add_club_rules(actions, approve)
+    for action in (key, run):
+        action.add_argument("key", metavar="KEY", help="its name, or its folder with a slash; `owner` owns your runs")
+    run.add_argument("stores", nargs="+", metavar="STORE", help="checkpoint.url of the run, or a file of `trustee ask`")
+    run.add_argument(
+        "--owner", action="append", default=[], metavar="PUBLIC_KEY", help="serve this owner's runs; may be repeated"
+    )
+    run.add_argument(
+        "--max-share",
+        type=float,
+        default=0.0,
+        metavar="SHARE",
+        help="let one site get this share of the model without a question",
+    )
+    run.add_argument(
+        "--allow-changes", action="store_true", help="let a resume have other trustees, threshold or --owner"
+    )
+    run.add_argument("--once", action="store_true", help="answer the requests that are there, and end")
+    approve.add_argument(
+        "source", nargs="?", default="", metavar="STORE|FILE", help="the checkpoints, or a file of `export --request`"
+    )
+    approve.add_argument("--request", default="", metavar="CODE", help="confirm this request without a question")
+    approve.add_argument("--out", default="", metavar="FILE", help="for a file: where the approval is written")
+    for action in (run, approve):
+        action.add_argument("--allow-unproven", action="store_true", help="also for a manifest that no run names")
+
+
+def _add_club_rules(actions: Subcommands, approve: argparse.ArgumentParser) -> None:
+    approve.add_argument("--name", default="", help="with --stage and --request: admit this newcomer in advance")
+    approve.add_argument("--stage", type=int, metavar="N", help="the stage that she may have")
+    join = add_command(
+        actions, "join", _trustee, "Ask the trustees of your club to make you one of them.", "tessera trustee join"
+    )
+    text = "Ask the trustees of your club to remove a person who has left, or whose key is lost."
+    remove = add_command(actions, "remove", _trustee, text, "tessera trustee remove Bo")
+    remove.add_argument("name", metavar="NAME", help="of that person")
+    text = "Ask the trustees of your club to change who admits newcomers."
+    rule = add_command(actions, "rule", _trustee, text, "tessera trustee rule trustees")
+    rule.add_argument("rule", choices=("trustees", "host"), help="as checkpoint.admission")
+    for action in (approve, join, remove, rule):
+        action.add_argument("--club", default="", metavar="RUN", help="its run id, if this machine is in several")
+
+
+def _trustee(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.club_rules import club_rules_command
+
+    return club_rules_command(options, console)
+
+
+def _add_grant(actions: Subcommands) -> None:
+    text = "Sign a file that allows a number of log-probabilities of a sealed model, such as for `tessera eval`."
+    grant = add_command(actions, "grant", _grant, text, "tessera trustee grant club --tokens 100000")
+    grant.add_argument("store", metavar="STORE", help="the checkpoints, or the name of a hosted training")
+    grant.add_argument("--tokens", required=True, type=above_zero(int), metavar="N", help="how many may be scored")
+    grant.add_argument("--account", default="", metavar="NAME", help="the API key that may use it (default: none)")
+    grant.add_argument("--commit", "--step", type=int, metavar="N", help="default: that which `serve` would take")
+    grant.add_argument("--key", default="", metavar="KEY", help="default: yours in a hosted training, or local ones")
+    grant.add_argument("--file", default="scores.grant", metavar="FILE", help="default: scores.grant")
+
+
+def _grant(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.evaluation.grants import grant_command
+
+    return grant_command(options, console)
