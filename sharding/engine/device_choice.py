@@ -94,7 +94,7 @@ def prepare_device(
     Raises UnusableGpuError.
     """
     if device == "cpu":
-        measures = local.dtype == "auto" and model is not None and _may_gain_by_bf16(model)
+        measures = local.dtype == "auto" and model is not None and _may_gain_by_bf16(model, trains=not decodes)
         is_faster = measures and _on_all_ranks(is_faster_in_bf16(decodes), device, local)
         return Device("CPU", local.compute_type(model_type, has_bf16=is_faster))
     check_gpu(device=device)
@@ -105,9 +105,9 @@ def prepare_device(
     return Device(gpu.name, local.compute_type(model_type, has_bf16=has_bf16), gpu.capability, gpu.has_bf16)
 
 
-def _may_gain_by_bf16(model: ModelConfig) -> bool:
-    """A processor's memory is checked for fp32. That is also enough for bf16 unless all weights need master copies."""
-    return model.lora_rank > 0 and model.hidden_size >= BF16_WIDTH
+def _may_gain_by_bf16(model: ModelConfig, *, trains: bool) -> bool:
+    """A processor's memory is checked for fp32. That is also enough for bf16, unless all weights are trained."""
+    return (model.lora_rank > 0 or not trains) and model.hidden_size >= BF16_WIDTH
 
 
 def _on_all_ranks(holds: bool, device: str, local: LocalConfig) -> bool:

@@ -23,6 +23,7 @@ from sharding.generation.copies import LoadedCopy
 from sharding.generation.decoder import StageDecoder
 from sharding.generation.generic_layers import StageWeights, weights_class
 from sharding.generation.products import Product
+from sharding.generation.remainders import joined_fp32, split_fp32
 from sharding.generation.weights import DecoderWeights
 from sharding.measurement.device import peak_memory
 from sharding.measurement.stopwatch import Stopwatch
@@ -71,8 +72,8 @@ class ServingEngine:
         self._others: dict[int, StageWeights] = {}
         """Further versions, which share the frozen weights."""
         self._decoder = StageDecoder(model, spec.stage, compute_type, group, self.device, kept)
-        self._exact: dict[str, Tensor] | None = {} if (model.dtype, compute_type) == ("fp32", "bf16") else None
-        """The slices in the machine's memory, if those that compute are rounded more than the state."""
+        self._remainders: dict[str, Tensor] = {}
+        """What bf16 has rounded away of this rank's slices of an fp32 state, in the machine's memory."""
         self._state = {tensor_name(MODEL, name): name for name in self._weights.trained}
         self._weights.load_frozen(values)
         for name in self._weights.trained:
@@ -97,7 +98,7 @@ class ServingEngine:
 
     def only_draft(self) -> None:
         """Give up the state and the exact weights for speed and memory. Call it before the first batch."""
-        self._exact = None
+        self._remainders.clear()
         if isinstance(self._weights, DecoderWeights):
             self._weights.quantize()
         trim_heap(self.parameters_count)
@@ -107,13 +108,17 @@ class ServingEngine:
 
     def _put(self, name: str, whole: Tensor) -> None:
         whole = whole.to(getattr(torch, DTYPES[self.spec.model.dtype].torch_name))
+        self._remainders.pop(name, None)
+        if (whole.dtype, self._weights.tensors[name].dtype) == (torch.float32, torch.bfloat16):
+            whole, remainder = split_fp32(whole)
+            if remainder.any():  # a model that is published in bf16 has none
+                self._remainders[name] = self._weights.slices[name].of(remainder).to("cpu", copy=True)
         self._weights.load(name, whole)
-        if self._exact is not None and tensor_name(MODEL, name) in self._state:
-            self._exact[name] = self._weights.slices[name].of(whole).to("cpu", copy=True)
 
     def own_weights(self, name: str) -> Tensor:
         """Return a whole parameter, as `parameter_hash.Weights` asks."""
-        own = (self._weights.tensors if self._exact is None else self._exact)[name].float()
+        own = self._weights.tensors[name]
+        own = joined_fp32(own.cpu(), self._remainders[name]) if name in self._remainders else own.float()
         if not self.is_partitioned:
             return own
         held = self._weights.slices[name]

@@ -19,6 +19,8 @@ from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.plan.presets import largest_matrix
 from sharding.sections import Sections
 
+REMAINDER = 2
+"""Bytes of an fp32 value that bf16 does not hold."""
 LOADING_COPIES = 2
 """So many copies of the largest trained parameter exist while a state is loaded."""
 
@@ -52,7 +54,7 @@ def serving_memory(
         machine = MemoryParts(
             imports=IMPORTS + CONTROL_PROCESS // local.world_size,
             parameters=round(held.embedding * share),
-            master_weights=round(FP32 * trained * share) if is_bf16 and model.dtype == "fp32" else 0,
+            master_weights=round(REMAINDER * trained * share) if is_bf16 and model.dtype == "fp32" else 0,
             working=LOADING_COPIES * FP32 * min(largest, trained) + (STAGING if on_gpu else CPU_KERNELS),
         )
         training = MemoryEstimate(

@@ -41,3 +41,8 @@ def test_bf16_has_to_be_much_faster(chosen, decodes):
 def test_nothing_else_leaves_fp32(chosen):
     assert chosen(3, has_instructions=False) == chosen(3, dtype="model") == "fp32"
     assert chosen(3, replace(WIDE, lora_rank=0)) == chosen(3, replace(WIDE, hidden_size=576)) == "fp32"
+
+
+def test_a_wide_model_is_served_in_bf16_also_without_lora(chosen):
+    assert chosen(3, replace(WIDE, lora_rank=0), decodes=Product) == "bf16"
+    assert chosen(3, replace(WIDE, hidden_size=576), decodes=Product) == "fp32"
