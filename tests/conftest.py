@@ -13,7 +13,7 @@ from hypothesis import settings
 
 from orchestrator.run.local.local_cluster import use_loopback, use_token
 from tests.durations import Recorder, file_of, recorded
-from tests.effort import VARIABLE, by_effort, is_selected
+from tests.effort import SERIES, VARIABLE, by_effort, is_selected, series_of
 
 pytest_plugins = ["tests.checkpoint.support.store_urls", "tests.checkpoint.support.seaweed"]
 TOOLS = re.compile("netlab:|chromium|promtool|seaweed|strace|miniupnpd", re.IGNORECASE)
@@ -30,7 +30,7 @@ use_loopback()
 
 
 def _may_have_rest(path: Path) -> bool:
-    return re.search(rb"mark\.(slow|system|long)|pytestmark", path.read_bytes()) is not None
+    return re.search(rb"mark\.(slow|system)|pytestmark", path.read_bytes()) is not None
 
 
 def pytest_ignore_collect(collection_path: Path) -> bool | None:
@@ -39,17 +39,27 @@ def pytest_ignore_collect(collection_path: Path) -> bool | None:
     return (is_rest and collection_path.match("test_*.py") and not _may_have_rest(collection_path)) or None
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--series", choices=SERIES, help="run only the tests of one series of scripts/test --rest")
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out the tests of other tiers. The files that have taken longest come first."""
+    """Leave out the tests of other tiers and series. With several workers, the longest files come first."""
     effort = os.environ.get(VARIABLE, "usual")
     markers = {item: {mark.name for mark in item.iter_markers()} for item in items}
-    for path in {item.path for item in items if is_selected("rest", markers[item])}:
+    for path in {item.path for item in items if is_selected("rest", item.nodeid, markers[item])}:
         if not _may_have_rest(path):
             raise pytest.UsageError(f"No tier would run some tests of {path}. Write their markers in that file.")
-    config.hook.pytest_deselected(items=[one for one in items if not is_selected(effort, markers[one])])
-    items[:] = [one for one in items if is_selected(effort, markers[one])]
-    seconds = recorded(effort)
-    items.sort(key=lambda item: -seconds.get(file_of(item.nodeid), 0))
+
+    def runs(item: pytest.Item) -> bool:
+        in_series = config.getoption("series") in (None, series_of(markers[item], item.fixturenames))
+        return in_series and is_selected(effort, item.nodeid, markers[item])
+
+    config.hook.pytest_deselected(items=[one for one in items if not runs(one)])
+    items[:] = filter(runs, items)
+    if hasattr(config, "workerinput"):  # alone, the order of the folders keeps the shared cluster from starting twice
+        seconds = recorded(effort)
+        items.sort(key=lambda item: -seconds.get(file_of(item.nodeid), 0))
 
 
 def pytest_configure(config: pytest.Config) -> None:

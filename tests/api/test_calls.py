@@ -72,7 +72,7 @@ def test_a_callback_sees_each_step_and_stops_a_run_in_a_thread_of_an_event_loop(
     assert (result.folder / "report.html").exists()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.usefixtures("untouched")
 @pytest.mark.parametrize("error", [ZeroDivisionError("mine"), KeyboardInterrupt(), SystemExit(3)], ids=repr)
 def test_what_a_callback_raises_reaches_the_caller_after_the_report_is_written(error: BaseException) -> None:
@@ -96,7 +96,7 @@ def test_a_mistake_is_one_sentence_of_the_error_tree() -> None:
         tessera.simulate(callbacks=[tessera.Callback])
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.usefixtures("untouched")
 def test_a_config_is_a_file_a_mapping_and_overrides() -> None:
     Path("run.yaml").write_text("train: {steps: 5, seed: 2}\nmesh: {bundle: ''}\n")
@@ -109,7 +109,7 @@ def test_a_config_is_a_file_a_mapping_and_overrides() -> None:
         tessera.export("nowhere", "model")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_run_stops_and_leaves_nothing_when_its_caller_is_killed(tmp_path: Path) -> None:
     die = "lambda step: (print(psutil.Process().children()[0].pid, flush=True), os.kill(os.getpid(), 9))"
     code = f"tessera.reference(TINY, ['train.steps=99999', 'run_id=x'], callbacks={die})"

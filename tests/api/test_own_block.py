@@ -163,7 +163,7 @@ def test_what_only_llamas_block_can_do_is_refused(setting: str, sentence: str) -
 @pytest.mark.usefixtures("one_rank")
 @pytest.mark.parametrize(
     ("block", "options", "optimizer"),
-    [(None, {"experts": 12, "top_k": 1}, "adamw"), pytest.param(Odd, {}, "muon", marks=pytest.mark.long)],
+    [(None, {"experts": 12, "top_k": 1}, "adamw"), (Odd, {}, "muon")],
 )
 def test_a_mesh_equals_the_reference_through_a_kill(own, monkeypatch, block, options, optimizer) -> None:
     """A microbatch has 6 tokens, so most experts get none. The restarted replica fetches its state."""

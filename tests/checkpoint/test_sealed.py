@@ -126,7 +126,7 @@ def test_a_stage_with_a_plain_part_is_not_completed(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", [Fault.STOP_HALF, pytest.param(Fault.STOP_AFTER, marks=pytest.mark.long)])
+@pytest.mark.parametrize("fault", [Fault.STOP_HALF, Fault.STOP_AFTER])
 def test_a_crash_at_any_point_leaves_a_checkpoint_that_opens(tmp_path: Path, fault: Fault) -> None:
     for point in count():
         root = str(tmp_path / str(point))

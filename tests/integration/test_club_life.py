@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 from contextlib import contextmanager
-from functools import partial
 
 import pytest
 
@@ -26,7 +25,6 @@ from orchestrator.simulation.months.planted import planted
 from orchestrator.simulation.months.world import ModelLost, Stalled
 
 pytestmark = pytest.mark.slow
-long = partial(pytest.param, marks=pytest.mark.long)
 FOUND = Chapter(Plan.FOUND)
 FORMER_FAULTS = {
     "early-copy": Life(0, (FOUND, Chapter(Plan.SERVE, Fault(Mishap.HOST_RESTORED, seconds=5, is_oldest=True)))),
@@ -45,7 +43,7 @@ def played(life):
         yield player
 
 
-@pytest.mark.parametrize("fault", ["early-copy", long("restored-copies"), long("last-copy")])
+@pytest.mark.parametrize("fault", ["early-copy", "restored-copies", "last-copy"])
 def test_a_club_comes_back_from_old_backups_and_damage(fault):
     life = FORMER_FAULTS[fault]
     with played(life) as player:
@@ -53,7 +51,7 @@ def test_a_club_comes_back_from_old_backups_and_damage(fault):
 
 
 @pytest.mark.parametrize(
-    ("fault", "finding"), [("early-copy", ModelLost), long("restored-copies", Stalled), long("last-copy", Stalled)]
+    ("fault", "finding"), [("early-copy", ModelLost), ("restored-copies", Stalled), ("last-copy", Stalled)]
 )
 def test_the_world_finds_a_former_fault_of_coming_back(fault, finding):
     with planted(fault), pytest.raises(finding), played(FORMER_FAULTS[fault]):
@@ -78,7 +76,6 @@ def test_the_audit_needs_the_keys_and_the_files_of_the_members_themselves():
             check_versions(player)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", [4, 20, 930_008, 940_034, 950_288])
 def test_a_drawn_life_holds(seed):
     """In seed 4, a founder of a serving run once took a decision from two members that were still in the run before.
@@ -118,7 +115,6 @@ def test_a_club_goes_through_a_reboot_a_night_and_a_restore_and_trains_on_while_
         assert (player.answering, sorted(player.finished)) == (2, [1, 2])
 
 
-@pytest.mark.long
 def test_a_life_replays():
     life = Life(3, (Chapter(Plan.FOUND, Fault(Mishap.BLACKOUT, 2, 1.0, seconds=5)), Chapter(Plan.TRAIN_ON)))
     outcomes = []
@@ -128,7 +124,6 @@ def test_a_life_replays():
     assert outcomes[0] == outcomes[1]
 
 
-@pytest.mark.long
 def test_a_club_trains_on_after_a_year_and_goes_back_to_its_first_version():
     plans = (Plan.FOUND, Plan.REST, Plan.TRAIN_ON, Plan.GO_BACK)
     with played(Life(0, tuple(map(Chapter, plans)))) as player:

@@ -72,7 +72,7 @@ def test_the_original_of_a_moved_folder_has_no_vote_any_more():
         train(world, olga, ada, bo)  # until the others admit it in the place of the copy
 
 
-@pytest.mark.parametrize("layout", [(1, 1), (1, 1, 1), pytest.param((2, 3), marks=pytest.mark.long)])
+@pytest.mark.parametrize("layout", [(1, 1), (1, 1, 1), (2, 3)])
 def test_a_club_whose_folders_have_all_moved_comes_back_by_itself(layout):
     with club(*layout) as world:
         homes = list(world.homes.values())
@@ -97,7 +97,7 @@ def test_old_copies_that_are_a_majority_wait_for_the_member_that_knows_more():
         train(world, olga, ada, bo)
 
 
-@pytest.mark.parametrize("layout", [(2, 3), pytest.param((3, 3), marks=pytest.mark.long)])
+@pytest.mark.parametrize("layout", [(2, 3), (3, 3)])
 def test_most_of_the_members_go_on_without_the_two_that_switched_off_last(layout):
     with club(*layout) as world:
         homes = list(world.homes.values())

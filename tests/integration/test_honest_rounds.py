@@ -14,7 +14,7 @@ from benchmarks.cheating.full_rounds import EightSamples
 from sharding.config import AveragingConfig, CodecConfig
 from tests.sharding.support.engines import one_rank  # noqa: F401 (a fixture)
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.usefixtures("one_rank")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
 
 ROUNDS = AveragingConfig(32, 4, growth=0.0)
 

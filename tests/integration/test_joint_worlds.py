@@ -104,7 +104,7 @@ def planted() -> Iterator[pytest.MonkeyPatch]:
         yield patch
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["kill", "kill-machine", "freeze"])
 def test_the_worlds_of_these_tests_finish_without_a_planted_bug(kind: str) -> None:
     with world_with(kind, 40.0 if kind == "freeze" else 0.0) as world:

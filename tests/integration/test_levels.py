@@ -67,7 +67,7 @@ def level_after(world, order):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("interval", [pytest.param(1, marks=pytest.mark.long), 4])
+@pytest.mark.parametrize("interval", [1, 4])
 def test_the_level_rises_when_all_speak_it_and_the_owner_has_signed(seed, interval, installed):
     with club(seed, (1, 2), interval) as world:
         host, ada, bo = world.up()

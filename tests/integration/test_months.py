@@ -22,7 +22,6 @@ from orchestrator.simulation.trace import Violation
 pytestmark = pytest.mark.slow
 KEEPERS, BUCKET, LIARS = (frozenset({one}) for one in (Feature.KEEPERS, Feature.BUCKET, Feature.LIARS))
 SERVING = Story(0, (1, 1), BUCKET | {Feature.SERVING}, steps=12)
-long = partial(pytest.param, marks=pytest.mark.long)
 
 
 def until_effect(world: MonthsWorld, wanted, action) -> None:
@@ -45,13 +44,7 @@ def finish(world: MonthsWorld) -> None:
 
 
 @pytest.mark.parametrize(
-    "seed",
-    [
-        13,
-        38,
-        771_043,
-        *map(long, (771_017, 480_051, 910_005, 950_107, 960_123, 970_041, 970_170, *range(480_180, 480_198))),
-    ],
+    "seed", [13, 38, 771_043, 771_017, 480_051, 910_005, 950_107, 960_123, 970_041, 970_170, *range(480_180, 480_198)]
 )
 def test_a_drawn_world_holds(seed):
     """In seeds 13 and 38, members once differed about whose store still fails, and nobody completed a checkpoint.
@@ -108,7 +101,7 @@ def test_a_member_that_has_missed_the_end_of_a_stop_goes_on_with_the_host():
         assert guest.runtime is process
 
 
-@pytest.mark.parametrize(("layout", "features"), [((1, 1), BUCKET), long((2, 2), KEEPERS | LIARS)])
+@pytest.mark.parametrize(("layout", "features"), [((1, 1), BUCKET), ((2, 2), KEEPERS | LIARS)])
 def test_the_last_checkpoint_counts_although_all_lose_power_before_it_is_announced(layout, features):
     with MonthsWorld(Story(0, layout, features, steps=3)) as world:
         until_effect(

@@ -112,7 +112,6 @@ def test_a_stop_in_a_round_is_resumed_with_another_interval_and_layout(tmp_path:
         assert all(np.array_equal(began[name], values) for name, values in held.items())
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("interval", [8, pytest.param(32, marks=pytest.mark.large)])
 def test_a_joiner_works_within_three_rounds_over_the_links_of_bench_wan(interval: int, monkeypatch) -> None:
     """Stages of 1.5 M parameters, 1 Mbit/s, 15 kB a microbatch and direction, fp32 averages. Nothing is computed."""

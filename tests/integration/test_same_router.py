@@ -31,7 +31,7 @@ def machine(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
     monkeypatch.setattr("ray.util.get_node_ip_address", lambda: HERE)
 
 
-@pytest.fixture(params=[pytest.param("refuses", marks=pytest.mark.long), "is silent"])
+@pytest.fixture(params=[pytest.param("refuses", marks=pytest.mark.slow), "is silent"])
 def outside(request: pytest.FixtureRequest) -> Iterator[Callable[[], ListenAddress]]:
     """Yield a function that returns an address whose advertised port behaves like that of such a router."""
     with contextlib.ExitStack() as sockets:

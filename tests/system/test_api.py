@@ -11,7 +11,7 @@ import pytest
 
 from tests.system.conftest import HANGS_S, ROOT
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("no_forks"), pytest.mark.long]
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("no_forks")]
 
 
 def test_a_ray_driver_trains_its_own_block_twice_with_ctrl_c_between_and_keeps_its_cluster(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from orchestrator.installation.run_configs import RUN_CONFIGS
 from tests.hub import real_model
 from tests.orchestrator.data.chat.models import smollm
 
-pytestmark = [pytest.mark.system, pytest.mark.long]
+pytestmark = pytest.mark.system
 
 
 def test_the_answers_of_the_export_end_by_themselves(tmp_path):

@@ -93,7 +93,6 @@ def reference_losses(home, scratch, steps):
     return [one.loss for one in done if one.step >= 40 and one.loss is not None], done[-1].validation_loss
 
 
-@pytest.mark.long
 @needs_chromium
 def test_a_club_in_training_finishes_and_trains_on_through_a_power_cut(tmp_path, monkeypatch):
     homes, port = unpack_club("training", tmp_path), free_ports(1)[0]
@@ -128,7 +127,6 @@ def test_a_club_in_training_finishes_and_trains_on_through_a_power_cut(tmp_path,
     assert versions[1]["loss"] == pytest.approx(validation_loss, abs=1e-5)
 
 
-@pytest.mark.first
 def test_a_finished_club_trains_on_with_a_restored_machine_and_goes_back(tmp_path):
     homes, port = unpack_club("finished", tmp_path), free_ports(1)[0]
     write_chats(homes["Olga"] / "more.jsonl", range(24))

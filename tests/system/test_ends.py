@@ -20,7 +20,7 @@ from tests.system.startup import without_linux
 LONG = ["layout.stages=2", "layout.replicas=1", "train.steps=100000", "train.validate_every=0", *PACED]
 """On a busy machine, too."""
 
-pytestmark = [pytest.mark.system, pytest.mark.one_cluster]
+pytestmark = pytest.mark.system
 
 
 def start_training(cluster: Cluster, run_id: str) -> tuple[subprocess.Popen[str], list[int], list[int]]:
@@ -50,7 +50,6 @@ def assert_all_gone(pids: list[int]) -> None:
     wait_for(lambda: not any(Path(f"/proc/{pid}/stat").exists() for pid in pids), f"the end of {pids}")
 
 
-@pytest.mark.long
 def test_a_run_restarts_under_its_name_after_a_crash_and_can_be_stopped_without_a_driver(cluster: Cluster) -> None:
     """The first run leaves its files behind. The driver of the second one is killed; `tessera stop` ends the run."""
     assert has_this_project(cluster.address) and not has_this_project("127.0.0.1:1")

@@ -10,7 +10,7 @@ from benchmarks.testbed.verify import find_problems, relative_error
 from tests.system.conftest import HANGS_S, Cluster
 from tests.system.runs import EXACT, event_fields
 
-pytestmark = [pytest.mark.system, pytest.mark.one_cluster]
+pytestmark = pytest.mark.system
 
 STEPS = 35
 FAULTS = [
@@ -47,7 +47,6 @@ def test_faults_a_join_and_a_lost_driver_do_not_change_the_losses(cluster: Clust
     assert bench.count_orphans() == 0
 
 
-@pytest.mark.long
 def test_adamw_with_clipping_and_emulated_links_equals_the_reference(cluster: Cluster) -> None:
     """A scheduled fault that does not happen fails the run."""
     layout = ["layout.stages=2", "layout.replicas=2"]  # tensors between stages are compressed, also in the reference

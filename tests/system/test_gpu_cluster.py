@@ -72,7 +72,6 @@ def look(cluster: Cluster) -> dict[str, Any]:
     return found
 
 
-@pytest.mark.long
 def test_participants_run_where_the_gpus_are_and_leave_nothing_behind(gpus: Cluster, tmp_path: Path) -> None:
     """Each participant has two devices. One is killed and gets its room again; then the driver is killed."""
     code, output = gpus.run("train", "layout.stages=1", "layout.replicas=1", run_id="unusable")

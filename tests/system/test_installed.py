@@ -105,7 +105,6 @@ CASES = [
 """CI runs each example and each way to install, and `--long` all their combinations."""
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("python", "example"), CASES, indirect=["python"], scope="module")
 def test_an_example_runs_in_an_empty_folder(python: Path, example: str, tmp_path: Path) -> None:
     assert {path.stem for path in (ROOT / "examples").glob("*.py")} | {"README"} == set(PRINTS)

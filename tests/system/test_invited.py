@@ -19,7 +19,7 @@ from orchestrator.run.local.local_cluster import LocalCluster
 from tests.ports import free_ports
 from tests.system.conftest import HANGS_S, PACED, ROOT, SMALL, wait_for
 
-pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.usefixtures("forks")]
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("forks")]
 TESSERA = [sys.executable, "-m", "orchestrator"]
 
 

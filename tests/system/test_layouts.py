@@ -20,7 +20,7 @@ from tests.effort import by_effort
 from tests.system.conftest import HANGS_S, Cluster
 from tests.system.runs import EXACT, event_fields, good
 
-pytestmark = [pytest.mark.system, pytest.mark.one_cluster]
+pytestmark = pytest.mark.system
 
 SETTINGS = [*EXACT, "train.local_snapshot_interval=0", "train.validate_every=0"]
 
@@ -108,7 +108,6 @@ LAYOUTS = [
 first one, replicas of one stage are unlike."""
 
 
-@pytest.mark.long
 def test_a_run_can_resume_with_another_layout(cluster: Cluster, tmp_path: Path) -> None:
     """With momentum, so that the optimizer's state matters."""
     bench = cluster.bench

@@ -11,7 +11,7 @@ from orchestrator.run.resolve import resolve_config
 from orchestrator.run.round_routes import recorded_routes
 from tests.system.conftest import SMALL
 
-pytestmark = [pytest.mark.system, pytest.mark.long]
+pytestmark = pytest.mark.system
 
 
 def test_a_mesh_equals_the_reference_and_resumes_with_exact_averages(cluster, tmp_path):

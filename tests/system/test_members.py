@@ -16,7 +16,6 @@ from benchmarks.testbed.netlab.nat import HOME
 WHY_NOT = unavailable(nat=True)
 pytestmark = [
     pytest.mark.system,
-    pytest.mark.long,
     pytest.mark.skipif(WHY_NOT is not None, reason=f"netlab: {WHY_NOT}"),
 ]
 CLIENT = """

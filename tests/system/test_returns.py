@@ -23,7 +23,7 @@ from benchmarks.testbed.verify import find_problems
 from tests.system.conftest import HANGS_S, Cluster, committed, wait_for
 from tests.system.runs import EXACT, details, event_fields, good
 
-pytestmark = [pytest.mark.system, pytest.mark.one_cluster]
+pytestmark = pytest.mark.system
 
 SETTINGS = [
     *EXACT,
@@ -34,7 +34,6 @@ SETTINGS = [
 ]
 
 
-@pytest.mark.long
 def test_a_run_continues_from_local_snapshots_after_all_processes_are_killed(cluster: Cluster, tmp_path: Path) -> None:
     """Votes, snapshots and addresses are on the local disks. An incomplete checkpoint is not used."""
     bench = cluster.bench
@@ -93,7 +92,6 @@ def after(bench: BenchCluster, run_id: str, steps: int, what: Callable[[], None]
     threading.Thread(target=watch, daemon=True).start()
 
 
-@pytest.mark.long
 def test_participants_leave_on_sigterm_and_on_a_preemption_notice(cluster: Cluster, metadata: str) -> None:
     """All participants get the notice. One of each stage leaves; the last ones stay because the run needs them."""
     bench = cluster.bench

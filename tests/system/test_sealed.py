@@ -17,7 +17,7 @@ from tests.system.conftest import HANGS_S, PACED, ROOT, committed, wait_for
 from tests.system.fork_server import FORKED
 from tests.system.runs import EXACT, good
 
-pytestmark = [pytest.mark.system, pytest.mark.long]
+pytestmark = pytest.mark.system
 SETTINGS = [*EXACT, "layout.stages=2", "layout.replicas=1", "layout.max_model_share=0.6", "train.validate_every=0"]
 SHARED_MACHINE = "ray.cpus_per_shard=0.1"  # otherwise the first guests reserve all processors of the cluster
 KILL = """

@@ -20,7 +20,7 @@ from tests.orchestrator.evaluation.test_eval import local_datasets as local_data
 from tests.system.conftest import HANGS_S, PACED, ROOT, committed, committed_steps, wait_for
 from tests.system.fork_server import FORKED
 
-pytestmark = [pytest.mark.system, pytest.mark.long]
+pytestmark = pytest.mark.system
 TOKENS = 24
 
 

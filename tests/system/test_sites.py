@@ -25,10 +25,9 @@ from tests.system.conftest import HANGS_S, PACED, ROOT, SMALL, Cluster, committe
 from tests.system.fork_server import FORKED
 from tests.system.test_ends import assert_all_gone, start_training
 
-pytestmark = [pytest.mark.system, pytest.mark.one_cluster]
+pytestmark = pytest.mark.system
 
 
-@pytest.mark.long  # tests/integration/test_two_machines.py trains with invitations, too
 def test_two_ray_clusters_train_one_model(cluster: Cluster, tmp_path: Path) -> None:
     """The participants know each other only from the invitation. The second site uses its devices in another way."""
     settings = [*SMALL, "layout.stages=2", "layout.replicas=1", "train.steps=5", "run_id=two-sites"]
@@ -187,7 +186,6 @@ def test_strangers_are_refused_and_no_process_holds_another_stage_until_sigterm_
     assert not list(participants_folder("hostile").rglob("*.state")), "the states of a stopped run are deleted"
 
 
-@pytest.mark.long
 def test_somebody_joins_with_a_ticket_and_leaves_and_the_ticket_works_once(cluster: Cluster, tmp_path: Path) -> None:
     run = ["layout.stages=2", "layout.replicas=1", "layout.rebalance=false", "train.steps=2000"]
     training = cluster.start("simulate", *run, *PACED, run_id="with-ticket")

@@ -14,7 +14,7 @@ from tests.orchestrator.data.chat.models import model_folder
 from tests.sharding.pretrained.models import save_model
 
 WHY_NOT = unavailable(nat=True)
-pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.skipif(bool(WHY_NOT), reason=f"netlab: {WHY_NOT}")]
+pytestmark = [pytest.mark.system, pytest.mark.skipif(bool(WHY_NOT), reason=f"netlab: {WHY_NOT}")]
 NEXT = NEWEST_LEVEL + 1
 OWN = "model.pretrained=./model"
 

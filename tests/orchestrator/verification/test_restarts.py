@@ -112,9 +112,7 @@ def test_report_ledger_and_progress_go_on_after_a_restart(host, asked):
     assert not list(host.folder.glob("*.1.jsonl"))
 
 
-@pytest.mark.parametrize(
-    "written", [1, 5, 7, 9, *(pytest.param(one, marks=pytest.mark.long) for one in (2, 3, 4, 6, 8, 10))]
-)
+@pytest.mark.parametrize("written", range(1, 11))
 def test_a_report_from_any_earlier_moment_is_only_behind(host, asked, capsys, written):
     host.drive(1, written)
     asked("verify", host)
@@ -126,7 +124,7 @@ def test_a_report_from_any_earlier_moment_is_only_behind(host, asked, capsys, wr
 
 
 @pytest.mark.parametrize("name", ["decisions.jsonl", "metrics.jsonl"])
-@pytest.mark.parametrize("lost", [40, *(pytest.param(one, marks=pytest.mark.long) for one in (1, 10**6))])
+@pytest.mark.parametrize("lost", [1, 40, 10**6])
 def test_a_power_cut_may_tear_the_last_lines(host, asked, name, lost):
     host.drive(1, 9, killed=True)
     (host.folder / name).write_bytes((host.folder / name).read_bytes()[:-lost])

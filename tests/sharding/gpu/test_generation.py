@@ -63,7 +63,7 @@ def test_shards_that_only_serve_answer_and_hash_as_on_a_cpu(ranks):
     "local",
     [
         LocalConfig(device="cuda", tensor_parallel=2, sequence_parallel=True),
-        pytest.param(LocalConfig(device="cuda", data_parallel=2, zero_stage=3, offload="cpu"), marks=pytest.mark.long),
+        LocalConfig(device="cuda", data_parallel=2, zero_stage=3, offload="cpu"),
     ],
     ids=["tensor", "zero-3"],
 )
