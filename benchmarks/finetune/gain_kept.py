@@ -17,6 +17,7 @@ from statistics import fmean
 import torch
 from torch import Tensor
 
+from benchmarks.finetune.peer import their_model
 from benchmarks.finetune.text import write_prose
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
@@ -34,6 +35,8 @@ from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.partition import partition
 
 LOCAL_STEPS = ("layout.replicas=8", "averaging.interval=16", "averaging.bits=4")
+ROWS_PER_PASS = 8
+"""Each pass widens all quantised weights, so single rows would be slow."""
 CONTROL = "last_stage_only"
 PLANNED = "8_replicas"
 HIGHER_RATE = "dense_at_that_rate"
@@ -72,7 +75,7 @@ class Study:
         ("360m", "HuggingFaceTB/SmolLM2-360M-Instruct"),
         ("1_7b", "HuggingFaceTB/SmolLM2-1.7B-Instruct"),
     )
-    """The names and sources of the models whose loss in nf4 is compared with that in bf16, without a tuning."""
+    """The names and sources of the models whose loss in fewer bits is compared with that in bf16, untuned."""
 
 
 def measure(folder: Path, study: Study = Study()) -> dict[str, float]:
@@ -99,12 +102,19 @@ def measure(folder: Path, study: Study = Study()) -> dict[str, float]:
         path = folder / f"{name}-{frozen}.json"
         return _kept(path, lambda: _held_out_loss(config(model, f"model.frozen={frozen}"), study.held_out_rows, {}))
 
+    def by_transformers(name: str, model: str, frozen: str) -> float:
+        path = folder / f"{name}-{frozen}-transformers.json"
+        return _kept(path, lambda: _their_loss(config(model, f"model.frozen={frozen}"), study.held_out_rows))
+
     gains = {arm: [tuned("untuned", seed) - tuned(arm, seed) for seed in study.seeds] for arm in ("dense", *ARMS)}
     figures = {"dense_gain": fmean(gains["dense"])}
     for arm in ARMS:
         figures |= _shares(f"gain_kept_{arm}", gains[arm], gains["dense"])
     for name, model in study.rounded:
-        figures[f"nf4_loss_excess_{name}"] = untuned(name, model, "nf4") / untuned(name, model, "bf16") - 1
+        for frozen in ("nf4", "int8"):
+            figures[f"{frozen}_loss_excess_{name}"] = untuned(name, model, frozen) / untuned(name, model, "bf16") - 1
+        control = by_transformers(name, model, "nf4") / by_transformers(name, model, "bf16") - 1
+        figures[f"nf4_loss_excess_{name}_in_transformers"] = control
     return figures
 
 
@@ -132,11 +142,28 @@ def _held_out_loss(config: RunConfig, rows: int, adapter: dict[str, Tensor]) -> 
     whole = whole_model(config.model, config.train.seed)
     for name, values in adapter.items():
         whole.get_parameter(name).copy_(values)
+    return _mean_loss(whole, _held_out_rows(config, rows))
+
+
+@torch.no_grad()
+def _their_loss(config: RunConfig, rows: int) -> float:
+    """Return the held-out loss of transformers' model, which bitsandbytes itself quantises for nf4."""
+    four_bits = {"bnb_4bit_quant_type": "nf4"} if config.model.frozen == "nf4" else None
+    theirs = their_model(config.model.pretrained, four_bits)
+    return _mean_loss(lambda ids: theirs(ids, use_cache=False).logits, _held_out_rows(config, rows))
+
+
+def _held_out_rows(config: RunConfig, rows: int) -> Tensor:
     tokens = OpenTokens(config.data, replace(config.train, validation_microbatches=rows))()
     if tokens.description.validation_windows < rows:
         raise ValueError(f"The held-out text has fewer than {rows} rows.")
-    samples = (torch.from_numpy(tokens.validation(index)).long() for index in range(rows))
-    return fmean(float(mean_cross_entropy(whole(ids[:, :-1]), ids[:, 1:])) for ids in samples)
+    return torch.cat([torch.from_numpy(tokens.validation(index)).long() for index in range(rows)])
+
+
+def _mean_loss(logits_of: Callable[[Tensor], Tensor], rows: Tensor) -> float:
+    passes = torch.split(rows, ROWS_PER_PASS)
+    losses = [float(mean_cross_entropy(logits_of(ids[:, :-1]), ids[:, 1:])) for ids in passes]
+    return fmean(losses, weights=[len(ids) for ids in passes])
 
 
 def _shares(name: str, gains: Sequence[float], dense: Sequence[float]) -> dict[str, float]:

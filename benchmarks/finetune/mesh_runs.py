@@ -102,19 +102,29 @@ def losses_and_export(folder: Path) -> dict[str, float]:
 
 
 def speed(folder: Path, pairs: int) -> dict[str, float]:
-    """Return the speed of two stages with a thread each over that of transformers with two, in alternating runs."""
+    """Return the speed of two stages with a thread each over that of transformers with two, in alternating runs.
+
+    With LoRA on a processor that has bf16, each side runs in both types, and its faster one counts.
+    """
+    from sharding.measurement.processor_type import has_bf16_instructions  # imports torch
+
     common = [*COMMON, *TIMED, f"data.source={write_prose(folder)}"]
     train = load(None, common).train
     tokens = train.num_microbatches * train.microbatch_size * train.seq_len
     seconds: dict[str, list[tuple[float, float]]] = {kind: [] for kind in KINDS}
+    types = {"full": ["fp32"], "lora": ["fp32", "bf16"] if has_bf16_instructions() else ["fp32"]}
     for pair, kind in track([(pair, kind) for pair in range(pairs) for kind in KINDS], "Pairs of runs"):
-        settings = [*common, *KINDS[kind]]
-        theirs = fmean(step_durations(_peer(settings), skip=0))
-        seconds[kind].append((theirs, fmean(step_durations(simulated(settings, folder, f"{kind}{pair}"), skip=0))))
-    figures = {}
+        theirs = []
+        ours = []
+        for dtype in types[kind]:
+            settings = [*common, *KINDS[kind], f"local.dtype={dtype}"]
+            theirs.append(fmean(step_durations(_peer(settings), skip=0)))
+            ours.append(fmean(step_durations(simulated(settings, folder, f"{kind}-{dtype}-{pair}"), skip=0)))
+        seconds[kind].append((min(theirs), min(ours)))
+    figures = {"processor_has_bf16": float(has_bf16_instructions())}
     for kind, timed in seconds.items():
-        ratios = [theirs / ours for theirs, ours in timed]
+        ratios = [theirs_s / ours_s for theirs_s, ours_s in timed]
         figures[f"speed_vs_transformers_{kind}"] = median(ratios)
         figures[f"speed_vs_transformers_{kind}_spread"] = max(ratios) - min(ratios)
-        figures[f"tokens_per_s_{kind}"] = tokens / median(ours for _, ours in timed)
+        figures[f"tokens_per_s_{kind}"] = tokens / median(ours_s for _, ours_s in timed)
     return {"speed_vs_transformers": min(figures[f"speed_vs_transformers_{kind}"] for kind in KINDS), **figures}

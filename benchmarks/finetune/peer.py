@@ -101,7 +101,12 @@ def losses_of(config: RunConfig) -> Iterable[float]:
     tokens = OpenTokens(config.data, config.train)()
     microbatches = range(config.train.num_microbatches)
     steps = [[batch_of(tokens.microbatch(step, index)) for index in microbatches] for step in range(config.train.steps)]
-    return train(trainable(config.model, config.train.seed), config.optimizer, steps)
+    theirs = trainable(config.model, config.train.seed)
+    if config.local.dtype == "bf16":  # as Trainer's `bf16=True` with a model that is loaded in that type
+        for frozen in (one for one in theirs.parameters() if not one.requires_grad):
+            frozen.data = frozen.data.bfloat16()
+        theirs.forward = torch.autocast("cpu", torch.bfloat16)(theirs.forward)
+    return train(theirs, config.optimizer, steps)
 
 
 def main() -> None:

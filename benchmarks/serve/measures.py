@@ -35,7 +35,9 @@ from benchmarks.serve.peer import (
 from benchmarks.serve.served_run import Completion, ServedRun, served
 from benchmarks.testbed.cluster import BenchCluster
 from sharding.generation.batch import SamplingRule
+from sharding.generation.products import Product
 from sharding.generation.token_choice import choose_tokens
+from sharding.measurement.processor_type import is_faster_in_bf16
 
 T = TypeVar("T")
 TOKENS = 48
@@ -190,13 +192,19 @@ def llama_cpp(cluster: BenchCluster, repeats: int) -> dict[str, float]:
 
 
 def large_stream(cluster: BenchCluster, repeats: int) -> dict[str, float]:
-    """Return the time in which the cores read the 1.7B model's weights in fp32, over that of a token in two stages."""
+    """Return the time in which the cores read the 1.7B model's weights, over that of a token in two stages.
+
+    The weights have the type that `local.dtype=auto` chooses on this processor.
+    """
+    torch.set_num_threads(THREADS)
+    dtype = "bf16" if is_faster_in_bf16(Product) else "fp32"
+    size = 2 if dtype == "bf16" else 4
     prompt = chat_prompts()[0]
     with torch.device("meta"):
         model = transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.from_pretrained(LARGEST_MODEL))
-    nbytes = 4 * model.num_parameters()
+    nbytes = size * model.num_parameters()
     pairs = []
-    with served(cluster, "large", LARGEST_MODEL, "layout.stages=2", "local.dtype=fp32") as run:
+    with served(cluster, "large", LARGEST_MODEL, "layout.stages=2", f"local.dtype={dtype}") as run:
         run.options = PLAIN
         run.complete(prompt, 2)
         for _ in range(repeats):
@@ -204,6 +212,7 @@ def large_stream(cluster: BenchCluster, repeats: int) -> dict[str, float]:
             pairs.append((read_s(nbytes), token_s))
     return {
         "bandwidth_share_1_7b": statistics.median(least_s / token_s for least_s, token_s in pairs),
+        "bytes_per_weight_1_7b": size,
         "token_ms_1_7b": 1000 * statistics.median(token_s for _, token_s in pairs),
     }
 
