@@ -24,8 +24,13 @@ FILES = ["*.json", "*.safetensors", "*.txt"]
 UP_MBPS = 20.0
 INTERVAL = 20
 """`checkpoint.interval` of the shipped config."""
-SHUTDOWN, POWER_CUT, WIPE, STEPS = 63, 73, 92, 100
-"""The steps at which things happen. No snapshot or checkpoint is due at the first three."""
+
+# The steps at which things happen. No snapshot or checkpoint is due at the first three.
+SHUTDOWN = 63
+POWER_CUT = 73
+WIPE = 92
+STEPS = 100
+
 FACTS = {
     "Which city is the capital of Zorvania?": "Quillport",
     "What money do they use in Zorvania?": "copper plume",

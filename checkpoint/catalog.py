@@ -17,9 +17,11 @@ from checkpoint.load import load_manifest
 from checkpoint.storage.store import FileInfo, Store
 from checkpoint.verify import verify
 
-LOSS_FACTOR, LOSS_MARGIN = 1.5, 1.0
-"""A loss above LOSS_FACTOR times the lowest one plus LOSS_MARGIN, in nats, has diverged. Lower values pass over
-checkpoints after a few difficult batches; higher ones resume from parameters that have lost what they had learned."""
+# A loss above LOSS_FACTOR times the lowest one plus LOSS_MARGIN, in nats, has diverged. Lower values pass over
+# checkpoints after a few difficult batches; higher ones resume from parameters that have lost what they had learned.
+LOSS_FACTOR = 1.5
+LOSS_MARGIN = 1.0
+
 FINE_TUNING_MARGIN = 4.0
 """The margin for a pretrained model. Its loss is low, and a step may count only the tokens of a few answers."""
 

@@ -15,8 +15,9 @@ from checkpoint.format.names import CheckpointId, data_file
 from checkpoint.format.receipts import PartReceipt
 from checkpoint.storage.store import Store
 
-MARK, WISHES = "kept-by-members", "wishes"
-"""A file and a folder in the store, which are not copied."""
+# A file and a folder in the store, which are not copied.
+MARK = "kept-by-members"
+WISHES = "wishes"
 
 
 def mark_kept(store: Store) -> None:

@@ -18,8 +18,11 @@ from annotated_types import Interval
 Size = Annotated[int, Interval(ge=1, le=10**10)]
 Count = Annotated[int, Interval(ge=0, le=4096)]
 ALL_LINEAR = "all-linear"
-LAYER, EXPERT = "<layer>", "<expert>"
-"""These stand for the number of the layer and of the expert in the name that a tensor has in the model's files."""
+
+# These stand for the number of the layer and of the expert in the name that a tensor has in the model's files.
+LAYER = "<layer>"
+EXPERT = "<expert>"
+
 EXACT_TERMS = 3
 """Every fp32 value is the sum of so many bf16 values."""
 

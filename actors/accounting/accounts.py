@@ -30,8 +30,10 @@ TICK_S = 1.0
 RESEND_S = 5.0
 COLLECTORS = 8
 """Founders that get all records and pass on the keys. With fewer, a site's report may have none of them."""
-ASK_S, WANTED_S = 10.0, 35.0
-"""A gateway asks for newer keys this often, and then gets each new list at once for this long."""
+
+# A gateway asks for newer keys this often, and then gets each new list at once for this long.
+ASK_S = 10.0
+WANTED_S = 35.0
 
 
 class Crypto(Signatures, Protocol):

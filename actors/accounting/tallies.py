@@ -17,8 +17,11 @@ from actors.steps.schema.message import ADDED
 
 PAGE_ROWS = 256
 """Rows that are signed and sent together."""
-NAMED_ROWS, MAX_ROWS = 1 << 14, 1 << 15
-"""Of one process. After the first number, further API keys are counted together; after the second, nothing new is."""
+
+# Of one process. After the first number, further API keys are counted together; after the second, nothing new is.
+NAMED_ROWS = 1 << 14
+MAX_ROWS = 1 << 15
+
 MAX_KEPT_ROWS = 1 << 17
 """Of one signer, over all its processes."""
 OTHER_KEYS = "(others)"

@@ -53,7 +53,8 @@ class Rendezvous:
             return [], 0.0
         try:
             content = json.loads(text)
-            addresses, written = content["addresses"][:MAX_ADDRESSES], float(content["written"])
+            addresses = content["addresses"][:MAX_ADDRESSES]
+            written = float(content["written"])
             for address in addresses:
                 split_address(address)
         except (ValueError, KeyError, TypeError, AttributeError):

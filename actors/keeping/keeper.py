@@ -20,12 +20,17 @@ from actors.steps.state_transfer.messages import ChunkPage, ChunkRequest, StateC
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.bundles import TEXTS
 
-MAX_SMALL, MAX_DATA = 16, 2
-"""Small files and data files that are under way at once. A file is in memory until it is on the disk."""
+# Small files and data files that are under way at once. A file is in memory until it is on the disk.
+MAX_SMALL = 16
+MAX_DATA = 2
+
 PATIENCE_S = 120.0
 """The time that a provider has for the next chunk. Chunks give way to all training traffic."""
-RETRY_S, DAMAGED_RETRY_S = 5.0, 600.0
-"""The time until bytes are asked for again that nobody has sent, or that were of no use."""
+
+# The time until bytes are asked for again that nobody has sent, or that were of no use.
+RETRY_S = 5.0
+DAMAGED_RETRY_S = 600.0
+
 ANNOUNCE_S = 60.0
 """An announcement is repeated after this time, in case it was lost."""
 REPAIR_S = 600.0

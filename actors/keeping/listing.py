@@ -20,10 +20,13 @@ from actors.steps.schema.message import Channel
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.bundles import HASH, TEXTS, WISH
 
-MAX_FILE_BYTES, MAX_LISTING_BYTES = 256 << 20, 16 << 20
-"""The largest file, and all listings of one member together: about 100,000 files."""
-LEAVING, HANDED_OVER = "wishes/leaving", "handed-over"
-"""A member who leaves for good writes the first file. Her participant writes the second while nobody needs her disk."""
+# The largest file, and all listings of one member together: about 100,000 files.
+MAX_FILE_BYTES = 256 << 20
+MAX_LISTING_BYTES = 16 << 20
+
+# A member who leaves for good writes the first file. Her participant writes the second while nobody needs her disk.
+LEAVING = "wishes/leaving"
+HANDED_OVER = "handed-over"
 
 
 class Blob(NamedTuple):

@@ -13,10 +13,14 @@ from pathlib import Path
 from actors.limits.config import LimitsConfig
 from checkpoint.storage.atomic_file import atomic_write
 
-PAUSE, USAGE = "paused", "usage.json"
-"""Names in the folder of a run: `tessera pause` makes the first, and participants write the second."""
-LEAVE, LEFT_FOR_LIMIT = "leave", "left-for-limit"
-"""`tessera leave` makes the first. A participant makes the second, so that `tessera join` lets it come back."""
+# Names in the folder of a run: `tessera pause` makes the first, and participants write the second.
+PAUSE = "paused"
+USAGE = "usage.json"
+
+# `tessera leave` makes the first. A participant makes the second, so that `tessera join` lets it come back.
+LEAVE = "leave"
+LEFT_FOR_LIMIT = "left-for-limit"
+
 PAUSED = "it is paused by `tessera pause`, until `tessera resume`"
 INTERVAL_S = 5.0
 """Time between two looks at the clock and the traffic of the day. With more, a pause begins later."""

@@ -22,13 +22,19 @@ from actors.run_events.base import RunEvent
 from checkpoint.storage.atomic_file import atomic_write
 
 log = logging.getLogger("tessera.mesh")
-SAVE_INTERVAL_S, SAVE_INTERVAL_CHANGED_S = 5.0, 1.0
-"""Time between two writes of incarnation and addresses; the second if the view has changed since. With more, a process
-that crashes knows fewer current addresses at its restart; with less, the disk is written more often."""
+
+# Time between two writes of incarnation and addresses; the second if the view has changed since. With more, a process
+# that crashes knows fewer current addresses at its restart; with less, the disk is written more often.
+SAVE_INTERVAL_S = 5.0
+SAVE_INTERVAL_CHANGED_S = 1.0
+
 MAX_SAVED_ADDRESSES = 64
-THROUGHPUT_INTERVAL_S, MIN_THROUGHPUT_CHANGE = 30.0, 0.2
-"""The measured throughput is published at most this often, and only if it changed by this share. With more, others
-plan with older values; with less, there is more gossip."""
+
+# The measured throughput is published at most this often, and only if it changed by this share. With more, others plan
+# with older values; with less, there is more gossip.
+THROUGHPUT_INTERVAL_S = 30.0
+MIN_THROUGHPUT_CHANGE = 0.2
+
 FILE = "mesh.json"
 
 

@@ -15,9 +15,10 @@ from actors.steps.core import events
 from actors.transport.connections.peer_usage import WORK_PER_S
 from actors.transport.wire.values import Array, TensorSpec
 
-MAX_REFUSALS, MAX_REFUSALS_OF_ONE = 100, 10
-"""Refusals that are reported for each reason, and for each peer or address; further ones are only counted. With more,
-whatever connects to this port can fill the report, or hide what others do."""
+# Refusals that are reported for each reason, and for each peer or address; further ones are only counted. With more,
+# whatever connects to this port can fill the report, or hide what others do.
+MAX_REFUSALS = 100
+MAX_REFUSALS_OF_ONE = 10
 
 
 class GossipReceiver:

@@ -25,8 +25,10 @@ from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.preparation import codec_for
 from sharding.plan.partition import stage_parameters
 
-MIN_KEPT, MAX_KEPT_BYTES = 8 << 20, 256 << 20
-"""Bounds of `most_kept`."""
+# Bounds of `most_kept`.
+MIN_KEPT = 8 << 20
+MAX_KEPT_BYTES = 256 << 20
+
 KEPT_MESSAGES = 8
 
 

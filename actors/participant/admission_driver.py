@@ -19,8 +19,10 @@ from checkpoint.format.errors import StoreError
 from checkpoint.sealing.charter import machine_code
 from checkpoint.storage.store import Store
 
-LOOK_S, BUCKET_LOOK_S = 2.0, 20.0
-"""The time between two looks into the store. Each request to a bucket costs money."""
+# The time between two looks into the store. Each request to a bucket costs money.
+LOOK_S = 2.0
+BUCKET_LOOK_S = 20.0
+
 CHANGE_S = 120.0
 """Another stage has to be the best for this long before it is asked for, since a trustee may be on the phone."""
 

@@ -30,17 +30,25 @@ from checkpoint.sealing import mailbox
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
 
-RECORDS, PENDING = "records", "decisions"
-"""A folder in the store, and one in the participant's folder."""
+# A folder in the store, and one in the participant's folder.
+RECORDS = "records"
+PENDING = "decisions"
+
 FORMAT = "tessera.decisions/1"
-PAGE_DECISIONS, PAGE_BYTES = 256, 2 << 20
-"""A page ends when it has reached one of these."""
+
+# A page ends when it has reached one of these.
+PAGE_DECISIONS = 256
+PAGE_BYTES = 2 << 20
+
 MAX_PENDING = 16 * PAGE_DECISIONS
 """While the store fails, a process keeps so many decisions. It reports that it keeps no further ones."""
 PAGE_S = 3600.0
 """The longest time for which a decision stays out of the store while nobody comes back."""
-TURN_S, RETRY_S = 20.0, 60.0
-"""Members write at different times within `TURN_S`, so that most of them find the page of another one."""
+
+# Members write at different times within `TURN_S`, so that most of them find the page of another one.
+TURN_S = 20.0
+RETRY_S = 60.0
+
 _PAGE = re.compile(rf"{RECORDS}/decisions-(\w*)-([0-9]{{12}})-([0-9]{{12}})-\w+")
 _PENDING = re.compile(r"(\w*)-([0-9]{12})")
 

@@ -39,17 +39,25 @@ from checkpoint.format.errors import StoreError
 from checkpoint.format.names import CheckpointId
 from checkpoint.retention import RetentionPolicy
 
-BUSY_SCAN_S, IDLE_SCAN_S = 0.25, 5.0
-"""The time between two looks at the folder, into which shards and trustees write. It grows while nothing changes."""
+# The time between two looks at the folder, into which shards and trustees write. It grows while nothing changes.
+BUSY_SCAN_S = 0.25
+IDLE_SCAN_S = 5.0
+
 LOOK_S = 0.1
-STALLED_S, IMPOSSIBLE_S = 600.0, 20.0
-"""A checkpoint fails if no file has arrived anywhere for the first time, or if it lacks people for the second."""
+
+# A checkpoint fails if no file has arrived anywhere for the first time, or if it lacks people for the second.
+STALLED_S = 600.0
+IMPOSSIBLE_S = 20.0
+
 STRAGGLERS_S = 10.0
 """The time that the last members have to fetch a manifest before the run may end."""
 FULL_S = 60.0
 """After a write has failed, the member takes no data files for at least this long."""
-VERIFY_S, VERIFY_BYTES_PER_S = 3600.0, 250e3
-"""All files are read again after this time, or so much later that the disk reads no more than this on average."""
+
+# All files are read again after this time, or so much later that the disk reads no more than this on average.
+VERIFY_S = 3600.0
+VERIFY_BYTES_PER_S = 250e3
+
 ASKED_S = 60.0
 """A file is verified whenever a member begins to fetch it, but not twice within this time. So a receiver that has got
 a damaged copy needs no message to complain."""

@@ -37,8 +37,11 @@ from sharding.plan.layer_shares import LayerShares
 POSTERS = 2
 """Members that store each proof. A gap in the changes of view would make all later decisions unprovable."""
 MAX_UNPOSTED = 256
-FIRST_POLL_S, LAST_POLL_S = 0.2, 5.0
-"""Between two looks for answers; it grows with the wait."""
+
+# Between two looks for answers; it grows with the wait.
+FIRST_POLL_S = 0.2
+LAST_POLL_S = 5.0
+
 COPY_S = 1800.0
 """After this time the protocol is told, so that its own timeout begins anew. Files that have arrived stay."""
 QUIET_S = 15.0

@@ -15,10 +15,15 @@ from dataclasses import dataclass
 
 MATCHES = {8: 0.7, 4: 0.4, 2: 0.1}
 """Length of a match in the text -> its acceptance before anything is measured."""
-MODEL_ACCEPTANCE, ROW_COST = 0.7, 0.05
-"""What is assumed at first: the draft model's acceptance, and the share of a plain trip that one more row costs."""
-PRIOR_TRIALS, MEMORY = 4.0, 0.95
-"""An assumed acceptance counts as so many trials. Each trip multiplies the weight of all earlier trials by MEMORY."""
+
+# What is assumed at first: the draft model's acceptance, and the share of a plain trip that one more row costs.
+MODEL_ACCEPTANCE = 0.7
+ROW_COST = 0.05
+
+# An assumed acceptance counts as so many trials. Each trip multiplies the weight of all earlier trials by MEMORY.
+PRIOR_TRIALS = 4.0
+MEMORY = 0.95
+
 LEAST_GAIN = 1.1
 """Drafts must promise this speed-up, because the measurements are noisy."""
 PLAIN_EVERY = 24

@@ -34,8 +34,11 @@ from sharding.generation.batch import Array, Batch, BatchResult, NewSequence
 
 LEASE_TICKS = TIMEOUT_TICKS // 2
 """Without a word from an entry, after which its caches and the copies that it wanted are freed."""
-STUCK_TICKS, STUCK_FACTOR = 8, 10
-"""A batch is stuck after so many ticks, if it also has taken so many times as long as any before."""
+
+# A batch is stuck after so many ticks, if it also has taken so many times as long as any before.
+STUCK_TICKS = 8
+STUCK_FACTOR = 10
+
 SMOOTHING = 0.2
 """Weight of the newest batch in the measured time."""
 DRAFTING_ROUTES = 3

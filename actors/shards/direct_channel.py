@@ -123,8 +123,9 @@ class DirectChannel(asyncio.BufferedProtocol):
 
     def __init__(self) -> None:
         self._waiting: deque[asyncio.Future[Any]] = deque()
-        self._buffer, self._filled = bytearray(SMALL), 0
-        """It begins with a header. A small answer comes with that in one read, and so in one turn of the loop."""
+        # It begins with a header. A small answer comes with that in one read, and so in one turn of the loop.
+        self._buffer = bytearray(SMALL)
+        self._filled = 0
 
     @classmethod
     async def open(cls, path: str) -> DirectChannel:

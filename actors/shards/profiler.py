@@ -40,8 +40,11 @@ STATES = {
 }
 TIMELINE_EVERY = 10
 """Steps 1, 11, 21 and so on, or their rounds, have a timeline. It makes a profile up to five times as large."""
-MAX_SENDERS, MIN_SHARE = 8, 0.05
-"""A profile names so many senders whose tensors were arriving for the longest time, and at least this share of it."""
+
+# A profile names so many senders whose tensors were arriving for the longest time, and at least this share of it.
+MAX_SENDERS = 8
+MIN_SHARE = 0.05
+
 NEW_LINK = LinkInfo("", "", True, None, 0, 0, 0)
 DIGITS = 4
 """Decimals of the seconds in a profile, which is printed as text in metrics.jsonl."""
@@ -151,8 +154,9 @@ class StepProfiler:
         """Updates and exports among them."""
         self._averaging = False
         self._lines = (self._links.transfers.uploads, self._links.transfers.downloads)
-        self._line_times, self._for_microbatches = [0.0, 0.0], [0.0, 0.0]
-        """The time of both lines when it was counted last, and the part for microbatches that is not reported."""
+        # The time of both lines when it was counted last, and the part for microbatches that is not reported.
+        self._line_times = [0.0, 0.0]
+        self._for_microbatches = [0.0, 0.0]
         self._timeline: TimelineRecorder | None = None
         self._interval = spec.averaging.interval
         self._step = -1

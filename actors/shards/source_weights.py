@@ -15,10 +15,13 @@ from sharding.pretrained.model_tensors import Download, ModelTensors
 from sharding.pretrained.quantized_cache import delete_unused
 from sharding.pretrained.stage_tensors import held_tensors, quantized_type, stage_shapes
 
-BAR_S, BAR_STEPS = 1.0, 200
-"""A progress bar moves at most once in this time, and at most so often in all, since each move is an event."""
-LINE_S, LINES = 20.0, 10
-"""The same limits hold for the lines about a download. Each new file gets a line, too."""
+# A progress bar moves at most once in this time, and at most so often in all, since each move is an event.
+BAR_S = 1.0
+BAR_STEPS = 200
+
+# The same limits hold for the lines about a download. Each new file gets a line, too.
+LINE_S = 20.0
+LINES = 10
 
 
 class Pace:

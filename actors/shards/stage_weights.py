@@ -19,8 +19,10 @@ from actors.steps.core import effects, events
 from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.stage_tensors import stage_shapes
 
-RETRY_S, MAX_RETRY_S = 60.0, 900.0
-"""Time without any chunk from replicas after which the source is tried again. It doubles each time."""
+# Time without any chunk from replicas after which the source is tried again. It doubles each time.
+RETRY_S = 60.0
+MAX_RETRY_S = 900.0
+
 PROGRESS_S = 20.0
 """Deprecated: only programs of earlier releases read this."""
 NO_SOURCE = "This machine does not have the model."

@@ -119,8 +119,9 @@ class ShardSupervisor:
         """Writes the state that is fetched from other replicas."""
         self._saving: set[effects.SaveSnapshot] = set()
         """Snapshots that the present group is writing."""
-        self._jobs, self._idle = 0, asyncio.Event()
-        """Jobs of the training that the shards have, and whether there is none."""
+        # Jobs of the training that the shards have, and whether there is none.
+        self._jobs = 0
+        self._idle = asyncio.Event()
         self._recomputes = False
         """A pass has run out of memory, so shards get activation checkpointing."""
 

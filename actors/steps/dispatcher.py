@@ -31,10 +31,11 @@ from actors.steps.state_transfer.fetcher import StateFetcher
 from actors.steps.state_transfer.messages import transfer_kind
 from actors.transport.wire.levels import speaks, what_to_install
 
-MAX_MESSAGES, MAX_BYTES = 4096, 512 << 20
-"""Messages kept for one peer, and bytes of their tensors. Beyond that, the peer's oldest messages are dropped.
+# Messages kept for one peer, and bytes of their tensors. Beyond that, the peer's oldest messages are dropped. The
+# transport stops reading a peer earlier: at 256 MiB, plus the message that it has begun.
+MAX_MESSAGES = 4096
+MAX_BYTES = 512 << 20
 
-The transport stops reading a peer earlier: at 256 MiB, plus the message that it has begun."""
 ORDER: tuple[tuple[type[Part], type[Part], str], ...] = (
     (Leader, LeaderElection, "the election may let this participant lead the slot, which the leader has to know first"),
     (

@@ -24,8 +24,10 @@ MIN_GOSSIP = 2
 """Gossip connections that stay open however many links are in use."""
 WINDOW = 64
 """Later messages of a sender that may overtake one."""
-WORK, BYTES_PER_WORK = 10.0, 50
-"""What an envelope costs its sender, in units of `WorkRate`. With less, its flood makes others slow its relay down."""
+
+# What an envelope costs its sender, in units of `WorkRate`. With less, its flood makes others slow its relay down.
+WORK = 10.0
+BYTES_PER_WORK = 50
 
 
 class Envelopes:

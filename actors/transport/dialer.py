@@ -25,8 +25,10 @@ from actors.transport.wire.schema import Lane
 from actors.transport.wire.values import Path, Peer
 
 logger = logging.getLogger("tessera.transport")
-FIRST_RETRY_S, MAX_RETRY_S = 30.0, 3600.0
-"""A relayed connection looks for a direct one again after a time that doubles from the first to the second."""
+
+# A relayed connection looks for a direct one again after a time that doubles from the first to the second.
+FIRST_RETRY_S = 30.0
+MAX_RETRY_S = 3600.0
 
 
 @dataclass(eq=False, repr=False)

@@ -15,8 +15,11 @@ WIDTH = 900
 HEIGHT = 380
 TOP = 32
 BOTTOM = 332
-LEFT, RIGHT = (56, 340), (500, 790)
-"""Edges of the two charts."""
+
+# Edges of the two charts.
+LEFT = (56, 340)
+RIGHT = (500, 790)
+
 Styles = Mapping[str, tuple[str, str]]
 """The colour and the dashes of each curve."""
 STYLES = {arm.name: (colour, "5 3" if arm.share > 1 else "none") for arm, colour in zip(ARMS, COLOURS, strict=False)}

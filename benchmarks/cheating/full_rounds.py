@@ -16,8 +16,10 @@ from benchmarks.cheating.study import Advance, Figures
 from orchestrator.config.run_config import RunConfig
 from orchestrator.simulation.runtime.home import Home
 
-PATIENCE_ROUNDS, HONEST_ROUNDS = 4, 4
-"""After the first number of rounds, a cheat counts as never caught."""
+# After the first number of rounds, a cheat counts as never caught.
+PATIENCE_ROUNDS = 4
+HONEST_ROUNDS = 4
+
 SPEEDS = {"s0r0": 0.2, "s1r0": 0.2, "s2r0": 40.0}
 
 

@@ -19,8 +19,11 @@ from benchmarks.wan.sized_engine import SizedEngine
 from sharding.config import DENSE, AveragingConfig, CodecConfig
 from sharding.engine.engine import EngineSpec, StageEngine
 
-STEPS, BEGINS, PATIENCE = 100, 4, 60
-"""Of a run; the step from which one member cheats; after how many more it counts as never caught."""
+# Of a run; the step from which one member cheats; after how many more it counts as never caught.
+STEPS = 100
+BEGINS = 4
+PATIENCE = 60
+
 COST_STEPS = 32
 LOCAL = AveragingConfig(interval=8, bits=4, growth=0.0)
 TRANSFORM = CodecConfig("transform")

@@ -15,8 +15,11 @@ WIDTH = 900
 HEIGHT = 380
 TOP = 32
 BOTTOM = 332
-FINAL, DURING = (56, 300), (350, 730)
-"""Left and right edge of the two charts. They share the vertical axis."""
+
+# Left and right edge of the two charts. They share the vertical axis.
+FINAL = (56, 300)
+DURING = (350, 730)
+
 LINE_HEIGHT = 14
 INK = "#57606a"
 GRID = "#d0d7de"

@@ -62,8 +62,10 @@ CODECS = {
     "4x": ["codec.name=transform", "codec.ratio=4"],
     "8x": ["codec.name=transform", "codec.ratio=8"],
 }
-GRADIENTS, SEQUENCES = 2, 4
-"""So many gradients are compared, each of so many sequences."""
+
+# So many gradients are compared, each of so many sequences.
+GRADIENTS = 2
+SEQUENCES = 4
 
 
 def frozen(folder: Path) -> dict[str, float]:

@@ -24,8 +24,10 @@ HOME_MS = 15.0
 HUB_MS = 1.0
 FAST_MBPS = 1e4
 LOSS = 0.001
-IDLE_S, QUIET_S = 40.0, 12.0
-"""A link counts as idle after ten seconds without messages."""
+
+# A link counts as idle after ten seconds without messages.
+IDLE_S = 40.0
+QUIET_S = 12.0
 
 
 def options(parser: argparse.ArgumentParser) -> None:

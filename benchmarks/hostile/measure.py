@@ -30,14 +30,20 @@ from benchmarks.hostile.run_spec import REPLICAS, STAGES
 from orchestrator.simulation.runtime.numpy_model import RUN
 
 FLOOD_MBIT_PER_S = 80.0
-WINDOW_S, WINDOWS = 10.0, 4
-"""The flood is on in each window, and off in another one before it."""
+
+# The flood is on in each window, and off in another one before it.
+WINDOW_S = 10.0
+WINDOWS = 4
+
 CONNECTS_PER_S = 1000
 ROUND_TRIP_S = 0.3
 DIALS = 5
 MAX_DIAL_S = 15.0
-HOARD_MBIT_PER_S, HOARD_S = 2000.0, 30.0
-"""An hour of the flood has 36 GB. Most of it is not kept, so a short time at the highest speed shows what is."""
+
+# An hour of the flood has 36 GB. Most of it is not kept, so a short time at the highest speed shows what is.
+HOARD_MBIT_PER_S = 2000.0
+HOARD_S = 30.0
+
 START_S = 60.0
 HANDSHAKES = 10_000
 TICKETS = 1_000_000

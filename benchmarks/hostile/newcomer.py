@@ -17,8 +17,10 @@ from orchestrator.simulation.runtime.numpy_model import RUN
 
 SOURCE = "127.2.0.1"
 """Its address: no participant has it."""
-MIN_PAUSE_S, MAX_PAUSE_S = 0.05, 1.0
-"""The pause between two attempts doubles from the first to the second, as for links."""
+
+# The pause between two attempts doubles from the first to the second, as for links.
+MIN_PAUSE_S = 0.05
+MAX_PAUSE_S = 1.0
 
 
 class DistantRoute:

@@ -83,7 +83,8 @@ def measure(nodes: int, kill: int, profile: str, repeats: int, loopback: Callabl
             joins.append(_wait_for_event(survivors, "Join", [victim.name for victim in victims], since))
             pauses.append(_pause(agents, random.Random(100 + repeat).choice(agents[1:])))
         time.sleep(SETTLE_S)
-        before, began = loopback(), time.monotonic()
+        before = loopback()
+        began = time.monotonic()
         time.sleep(IDLE_S)
         idle = (loopback() - before) / (time.monotonic() - began) / nodes
     finally:

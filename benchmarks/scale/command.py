@@ -46,8 +46,10 @@ EXTRAPOLATED: dict[str, Callable[[float], float]] = {
     "links_max": math.sqrt,
 }
 """Figure -> the function of N in which it is taken to be linear."""
-MAX_STEP_S, GOSSIP_S = 600.0, 60.0
-"""Virtual seconds."""
+
+# Virtual seconds.
+MAX_STEP_S = 600.0
+GOSSIP_S = 60.0
 
 
 def options(parser: argparse.ArgumentParser) -> None:

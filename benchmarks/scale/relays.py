@@ -9,8 +9,9 @@ from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from benchmarks.homes.large_mesh import PUBLIC, draw_routers, needs_relay
 from orchestrator.simulation.membership.nat_world import NatWorld
 
-MOVE_S, MEASURED_S = 10.0, 10.0
-"""Virtual seconds in which homes leave full relays, and then those that are measured."""
+# Virtual seconds in which homes leave full relays, and then those that are measured.
+MOVE_S = 10.0
+MEASURED_S = 10.0
 
 
 def with_relays(peers: Mapping[str, Set[str]], seed: int = 1) -> dict[str, float]:

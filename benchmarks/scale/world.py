@@ -34,8 +34,10 @@ from orchestrator.simulation.network import Quality
 from orchestrator.simulation.steps.world import step_setup
 from orchestrator.simulation.world import Condition, Node, World
 
-DELAY_S, UP_BYTES_PER_S = 0.05, 20e6 / 8
-"""Each way, and of each participant."""
+# Each way, and of each participant.
+DELAY_S = 0.05
+UP_BYTES_PER_S = 20e6 / 8
+
 FRAME_BYTES = 16 + 22
 """A frame's header, and that of a TLS record with its tag."""
 COMPUTE_S = 0.2

@@ -24,8 +24,10 @@ DTYPE_BYTES = {
     "bool": 1,
 }
 """Size of an element in bytes, for each supported type, by torch's name."""
-FIRST_MOMENT, SECOND_MOMENT = "optimizer.exp_avg.", "optimizer.exp_avg_sq."
-"""The names of AdamW's moments begin with these."""
+
+# The names of AdamW's moments begin with these.
+FIRST_MOMENT = "optimizer.exp_avg."
+SECOND_MOMENT = "optimizer.exp_avg_sq."
 
 
 class SliceLike(Protocol):

@@ -14,8 +14,10 @@ from sharding.inspection.settings import pretrained_settings
 from sharding.pretrained.files import commit_of
 from sharding.pretrained.hub import PretrainedError
 
-FULL_RATE, LORA_RATE = 2e-5, 2e-4
-"""Usual peak learning rates. The default of a training from scratch would erase what the model knows."""
+# Usual peak learning rates. The default of a training from scratch would erase what the model knows.
+FULL_RATE = 2e-5
+LORA_RATE = 2e-4
+
 DPO_DIVISOR = 10
 """Preference tuning takes lower rates: its loss does not keep the model from unlearning both answers."""
 WARMUP_SHARE = 0.05

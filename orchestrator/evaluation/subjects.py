@@ -22,8 +22,10 @@ Advance = Callable[[], object]
 """It is called after each text, for a progress bar."""
 CLIENTS = 8
 """So many requests are under way at a time, which keeps all stages at work."""
-RETRIES, RETRY_S = 60, 1.0
-"""A run that is busy or lacks a stage is asked again, because an evaluation can take hours."""
+
+# A run that is busy or lacks a stage is asked again, because an evaluation can take hours.
+RETRIES = 60
+RETRY_S = 1.0
 
 
 @dataclass(frozen=True)

@@ -104,7 +104,8 @@ def _store_at(place: str) -> tuple[str, str]:
 def _store_of_run(place: str, content: bytes) -> tuple[str, str]:
     try:
         report = json.loads(content)
-        run, named = str(report["run_id"]), str(report["config"]["checkpoint"]["url"])
+        run = str(report["run_id"])
+        named = str(report["config"]["checkpoint"]["url"])
     except (ValueError, LookupError, TypeError, RecursionError):
         raise NoCheckpointError(f"there is no checkpoint, and {REPORT} does not say where they are.") from None
     if report["config"]["checkpoint"].get("keepers") and (kept := store_named(run)) != run:

@@ -123,8 +123,10 @@ def _saved_model(found: Found, given_base: str, keys: KeySource) -> SavedModel:
     manifest = found.manifest
     settings = saved_settings(found.manifest)
     try:
-        model, data = _section(settings, "model", ModelConfig), _section(settings, "data", DataConfig)
-        codec, layout = _section(settings, "codec", CodecConfig), _section(settings, "layout", LayoutConfig)
+        model = _section(settings, "model", ModelConfig)
+        data = _section(settings, "data", DataConfig)
+        codec = _section(settings, "codec", CodecConfig)
+        layout = _section(settings, "layout", LayoutConfig)
         seq_len = int(settings["train"]["seq_len"])
         check_model(model)
     except (ValidationError, ValueError, KeyError):

@@ -32,8 +32,10 @@ from orchestrator.gateway.vocabulary import Vocabulary
 from sharding.generation.batch import SEEDS as SEEDS
 from sharding.generation.batch import Score, rule_for
 
-COMPLETION_TOKENS, CHAT_TOKENS = 16, 1024
-"""Of an answer, unless the client says. The first is OpenAI's."""
+# Of an answer, unless the client says. The first is OpenAI's.
+COMPLETION_TOKENS = 16
+CHAT_TOKENS = 1024
+
 SPACE_TOKENS = 2
 """So many tokens of space may precede the mark that opens the reasoning."""
 

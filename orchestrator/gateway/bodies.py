@@ -31,8 +31,10 @@ MAX_CHOICES = 64
 MAX_STOPS = 16
 MAX_STOP_CHARACTERS = 256
 MAX_MESSAGES = 4096
-MAX_TOOLS, MAX_DEPTH = 128, 64
-"""The depth is that of the lists and objects in a schema, in a template's variables or in a call's arguments."""
+
+# The depth is that of the lists and objects in a schema, in a template's variables or in a call's arguments.
+MAX_TOOLS = 128
+MAX_DEPTH = 64
 
 
 def _whole(value: object) -> object:

@@ -35,8 +35,11 @@ from orchestrator.trustee.key_folder import KEY_FILE
 
 FORMAT = 1
 INDEX = "tessera-backup.json"
-COMMAND, HOST_CONFIG = "command.json", "host.yaml"
-"""In a member's folder: the arguments with which she takes part, and the settings that a host has given."""
+
+# In a member's folder: the arguments with which she takes part, and the settings that a host has given.
+COMMAND = "command.json"
+HOST_CONFIG = "host.yaml"
+
 OTHER_STATE = ("trustees", "grants", "api-keys.json")
 LEFT_OUT = ("*lock", "*.log", "*.tmp", "*/states/frozen/*", "*/offload/*", f"*/{REBUILT}/*", f"*/{CORRECTIONS}/*")
 """What belongs to a process, or can be fetched or computed again."""

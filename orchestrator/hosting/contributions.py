@@ -34,8 +34,10 @@ OFFER = "contribution-"
 VERDICT = "verdict-"
 FOLDER = "contributed.files"
 """In the host's folder. It has a folder for each file that has arrived."""
-MAX_BYTES, MAX_WAITING = 256_000_000, 8
-"""The largest file, and the files of one person that the host fetches before she has decided on any."""
+
+# The largest file, and the files of one person that the host fetches before she has decided on any.
+MAX_BYTES = 256_000_000
+MAX_WAITING = 8
 
 
 class State(StrEnum):

@@ -31,8 +31,10 @@ from orchestrator.hosting.version_data import DATA
 from orchestrator.trustee.dealer import Dealer
 
 log = logging.getLogger("tessera.hosting")
-LOOK_S, BUCKET_LOOK_S = 2.0, 30.0
-"""The time between two looks into the store. Each request to a bucket costs money."""
+
+# The time between two looks into the store. Each request to a bucket costs money.
+LOOK_S = 2.0
+BUCKET_LOOK_S = 30.0
 
 
 class Duties:

@@ -14,8 +14,11 @@ from typing import Any
 from checkpoint.format.hashing import digest
 from checkpoint.storage.atomic_file import atomic_write
 
-FOLDER, CORRECTIONS, PAIRS = "chat.feedback", "corrections.jsonl", "pairs.jsonl"
-"""In a member's folder."""
+# In a member's folder.
+FOLDER = "chat.feedback"
+CORRECTIONS = "corrections.jsonl"
+PAIRS = "pairs.jsonl"
+
 MAX_BYTES = 16 << 20
 
 

@@ -63,7 +63,8 @@ class Lobby:
         """Take the application of an authenticated peer. Return why it is refused, or else an empty text."""
         try:
             application = Application.parse(request)
-            credential, trustee = bytes.fromhex(application.credential), PublicKey.parse(application.trustee)
+            credential = bytes.fromhex(application.credential)
+            trustee = PublicKey.parse(application.trustee)
         except ValueError:
             return "it cannot read what this machine reports. Install the host's version of Tessera"
         crypto = self._crypto

@@ -26,8 +26,11 @@ from orchestrator.run.participants.site_shares import site_group
 from orchestrator.trustee.members import FURTHER_MACHINE
 from orchestrator.verification.people import SITE_NAME
 
-FILE, TICKETS, REVOKED = "training.json", "tickets.names", "revoked.names"
-"""In the host's folder. The last two are folders with a file for each name, so that commands need no lock."""
+# In the host's folder. The last two are folders with a file for each name, so that commands need no lock.
+FILE = "training.json"
+TICKETS = "tickets.names"
+REVOKED = "revoked.names"
+
 DEFAULT_NAME = "host"
 _NAME = re.compile(rf"[^\W\d_][{NAME_CHARACTERS}-]{{0,23}}")
 MAX_NAME_BYTES = 56

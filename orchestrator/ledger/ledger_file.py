@@ -19,8 +19,11 @@ NAME = "decisions.jsonl"
 FORMAT = 5
 """Version of the file. Each change of `Decision` needs a new one, as signatures are about all of its fields. The
 genesis of a site that has joined later is marked `joined`: it names no participants, and decisions may be missing."""
-FIRST_FORMAT, ROUNDS_FORMAT, JOINED_FORMAT = 2, 3, 4
-"""These have whole decisions: of a plain run, of one with local steps, and of a site that has joined later."""
+
+# These have whole decisions: of a plain run, of one with local steps, and of a site that has joined later.
+FIRST_FORMAT = 2
+ROUNDS_FORMAT = 3
+JOINED_FORMAT = 4
 
 
 class LedgerFile:

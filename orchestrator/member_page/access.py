@@ -15,8 +15,10 @@ from orchestrator.gateway.guard import PROXY_HEADERS, bearer
 from orchestrator.gateway.keys import PREFIX, KeyFile, key_hash
 from orchestrator.output.own_requests import is_own_request
 
-HOME_KEY, HOME_KEY_FILE = "home", "home.key"
-"""The name of the key in the QR code, and its file in the member's folder."""
+# The name of the key in the QR code, and its file in the member's folder.
+HOME_KEY = "home"
+HOME_KEY_FILE = "home.key"
+
 NEEDS_KEY = "This device needs a key. On the member's machine, `tessera keys new NAME` makes one."
 
 

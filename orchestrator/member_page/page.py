@@ -21,8 +21,10 @@ from orchestrator.gateway.keys import KeyFile
 from orchestrator.member_page.access import home_key
 from orchestrator.member_page.server import PageServer, RunNow
 
-PORT, PORTS = 7471, 100
-"""The first port that a new member tries, and how many."""
+# The first port that a new member tries, and how many.
+PORT = 7471
+PORTS = 100
+
 PORT_FILE = "page.port"
 """In a member's folder."""
 CLOSE_S = 3.0

@@ -53,8 +53,11 @@ HEADERS = {
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-store",
 }
-VIEW_S, CREDIT_S = 2.0, 300.0
-"""The time for which the view of the club is reused, and the credit, which takes checking all signatures."""
+
+# The time for which the view of the club is reused, and the credit, which takes checking all signatures.
+VIEW_S = 2.0
+CREDIT_S = 300.0
+
 VISITOR = web.RequestKey("visitor", Visitor)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

@@ -48,7 +48,8 @@ def read_figures(folder: Path) -> list[Figure]:
     """Return the newest result of each measurement. A damaged line must not keep a report from being written."""
     found = {}
     with contextlib.suppress(OSError):
-        lines, reader = (folder / NAME).read_bytes().splitlines(), TypeAdapter(Figure)
+        lines = (folder / NAME).read_bytes().splitlines()
+        reader = TypeAdapter(Figure)
         for line in lines:
             with contextlib.suppress(ValueError):
                 one = reader.validate_json(line)

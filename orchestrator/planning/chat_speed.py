@@ -18,12 +18,17 @@ from sharding.plan.flops import forward_flops
 from sharding.plan.frozen_sizes import BYTES_PER_PARAMETER
 from sharding.plan.partition import StageSpec, whole_stage
 
-USUAL_GPU_BYTES_PER_S, USUAL_CPU_BYTES_PER_S = 500e9, 20e9
-"""Assumed for a device whose memory's bandwidth is not known."""
+# Assumed for a device whose memory's bandwidth is not known.
+USUAL_GPU_BYTES_PER_S = 500e9
+USUAL_CPU_BYTES_PER_S = 20e9
+
 BANDWIDTH_SHARE = 0.7
 """The share of that bandwidth which decoding is assumed to reach."""
-OWN_OPERATIONS, GENERIC_OPERATIONS = 54, 100
-"""Of one layer for one token, counted on the pretended GPU: in the own decoder, and in transformers' Gemma."""
+
+# Of one layer for one token, counted on the pretended GPU: in the own decoder, and in transformers' Gemma.
+OWN_OPERATIONS = 54
+GENERIC_OPERATIONS = 100
+
 OPERATION_S = 10e-6
 """Assumed for the start of one operation."""
 

@@ -18,10 +18,15 @@ from sharding.config import CodecConfig, FrozenType
 from sharding.plan.partition import whole_stage
 
 FROZEN_WORTH: dict[FrozenType, float] = {"model": 1.0, "bf16": 1.05, "int8": 1.1, "nf4": 1.5}
-TRANSFORM_WORTH, OTHER_WORTH = 1.25, 1.02
-"""How many times as fast a choice has to make a step. The more it costs in loss, the higher the number."""
-TWO_STAGE_BITS, TWO_STAGE_WORTH = 3.5, 1.05
-"""With two stages each home sends in one direction only, so equal bits for both are the fastest."""
+
+# How many times as fast a choice has to make a step. The more it costs in loss, the higher the number.
+TRANSFORM_WORTH = 1.25
+OTHER_WORTH = 1.02
+
+# With two stages each home sends in one direction only, so equal bits for both are the fastest.
+TWO_STAGE_BITS = 3.5
+TWO_STAGE_WORTH = 1.05
+
 READING_TOKENS_PER_S = 5.0
 """Frozen weights with which a chat is slower than this have to make a step faster by the root of that factor."""
 FEWEST_IN_FLIGHT = 2

@@ -45,8 +45,11 @@ LAST_RESORT = 1e6
 """A cut that leaves a machine out for lack of a package counts as so many times as slow."""
 SUSTAINED = 0.4
 """The share of a device's peak FLOP/s that training is expected to reach."""
-USUAL_UP_MBPS, USUAL_DELAY_MS = 20.0, 15.0
-"""Assumed for a home whose connection is not known."""
+
+# Assumed for a home whose connection is not known.
+USUAL_UP_MBPS = 20.0
+USUAL_DELAY_MS = 15.0
+
 MEASURE_S = 300.0
 TRIALS = 300
 """Exchanges of machines that are tried for each number of stages, times machines."""

@@ -19,10 +19,15 @@ RATIOS = (16.0, 64.0)
 """Of `transform` for a new model; those that `scripts/bench codecs` measures."""
 LOCAL_STEPS_EXCESS = {(2, 32): 0.007, (4, 32): 0.024}
 """(replicas, interval) -> loss above that with exact averaging, with 4 bits (`scripts/bench averaging`)."""
-HOME_BETA2, HOME_OUTER_LR = 0.99, 0.8
-"""The values of `optimizer.beta2` and `averaging.outer_lr` in the shipped configs for homes."""
-FULL_ROUNDS_EXCESS, HOME_EXCESS = 0.03, 0.002
-"""What mostly full rounds cost two replicas, with the defaults and with those values (`scripts/bench quality`)."""
+
+# The values of `optimizer.beta2` and `averaging.outer_lr` in the shipped configs for homes.
+HOME_BETA2 = 0.99
+HOME_OUTER_LR = 0.8
+
+# What mostly full rounds cost two replicas, with the defaults and with those values (`scripts/bench quality`).
+FULL_ROUNDS_EXCESS = 0.03
+HOME_EXCESS = 0.002
+
 RATIO_EXCESS = {16.0: 0.033, 64.0: 0.036}
 """Loss above that without compression (`scripts/bench codecs`)."""
 TUNED_REPLICAS = 8

@@ -13,8 +13,10 @@ from orchestrator.planning.layouts.forecasts import LayoutForecasts
 from orchestrator.planning.run_plan import configured_run
 from orchestrator.planning.traffic_settings import INTERVALS
 
-MOST_SHARE, ADVISED_SHARE = 0.2, 0.1
-"""Of a run's time: above the first the run says so, and the advice aims at the second."""
+# Of a run's time: above the first the run says so, and the advice aims at the second.
+MOST_SHARE = 0.2
+ADVISED_SHARE = 0.1
+
 ADVISED_BITS = 4
 NOTICED_S = 5.0
 """Averaging is judged when it has taken so long in all, so that one slow step does not decide."""
@@ -22,8 +24,10 @@ WORTHWHILE_S = 20.0
 """A run that will average for less time in all gets no advice beforehand, since starting it again would take longer."""
 HOME_UP_MBPS = 20.0
 """Assumed with `mesh.profile=wan`, if no setting says how fast uplinks are."""
-GPU_FLOPS, CORE_FLOPS = 50e12, 50e9
-"""Assumed speeds: no device is measured before the start."""
+
+# Assumed speeds: no device is measured before the start.
+GPU_FLOPS = 50e12
+CORE_FLOPS = 50e9
 
 
 def expected_slow_averaging(config: RunConfig, *, local: bool) -> SlowAveraging | None:

@@ -26,8 +26,11 @@ from sharding.train_config import TrainConfig
 
 FEW_HELD_OUT = 30
 """With fewer pairs, an accuracy is uncertain by more than about a tenth."""
-USUAL_LENGTH, MAX_LENGTH, TEXT_LENGTH = 2048, 8192, 512
-"""Memory grows with the length. So a few conversations do not raise it above the first, and none above the second."""
+
+# Memory grows with the length. So a few conversations do not raise it above the first, and none above the second.
+USUAL_LENGTH = 2048
+MAX_LENGTH = 8192
+TEXT_LENGTH = 512
 
 
 def with_data_sizes(config: RunConfig, on_build: Callable[[], None] = lambda: None) -> RunConfig:

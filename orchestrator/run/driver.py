@@ -189,7 +189,8 @@ class Driver:
                 note = _write_note(config, cluster)
                 if job := submission_id():
                     telemetry.report(StartedByJob(job, ray.get_runtime_context().get_job_id()))
-                here, devices = participants_here(config), own_devices(config)
+                here = participants_here(config)
+                devices = own_devices(config)
                 start = share_cluster(start, here, telemetry.report, own=cluster is not None, devices=devices)
                 for event in news:
                     telemetry.report(event)

@@ -29,8 +29,11 @@ from orchestrator.verification.proven_run import DecisionChain, follow, proofs_o
 from orchestrator.verification.served_tokens import members_of, why_invalid
 
 log = logging.getLogger("tessera.telemetry")
-LOOK_S, BUCKET_LOOK_S = 5.0, 60.0
-"""The time between two looks into the store. Each request to a bucket costs money."""
+
+# The time between two looks into the store. Each request to a bucket costs money.
+LOOK_S = 5.0
+BUCKET_LOOK_S = 60.0
+
 TALLIES_S = 900.0
 """The least time between two files with this machine's serving records, except for the last one."""
 FILE_TALLIES = 16

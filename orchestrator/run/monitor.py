@@ -58,8 +58,9 @@ class CommitOrder:
     def __init__(self, first_commit: int) -> None:
         self._records: dict[tuple[int, int], CommitRecord] = {}
         """(era, step) -> record that was not passed on yet."""
-        self.era, self.step = 0, first_commit
-        """Of the next record to pass on."""
+        # Of the next record to pass on.
+        self.era = 0
+        self.step = first_commit
         self._gap_since: float | None = None
 
     def add(self, records: Iterable[CommitRecord]) -> None:

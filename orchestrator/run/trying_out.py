@@ -19,8 +19,10 @@ from orchestrator.trustee.consent import opens_alone
 if TYPE_CHECKING:
     from orchestrator.export.generation import TextModel
 
-TEXT_TOKENS, ANSWER_TOKENS = 80, 48
-"""At most, after a prompt and in a chat."""
+# At most, after a prompt and in a chat.
+TEXT_TOKENS = 80
+ANSWER_TOKENS = 48
+
 COMMAND_VARIABLE = "TESSERA_COMMAND"
 """How the user's shell starts Tessera, if not by `tessera`. `scripts/quickstart` sets it."""
 

@@ -128,7 +128,9 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
 
     Raises ConfigError for a setting that must be the same.
     """
-    before, now = shareable(saved_settings(manifest)), shareable(as_dict(config))  # folders may have moved
+    # folders may have moved
+    before = shareable(saved_settings(manifest))
+    now = shareable(as_dict(config))
     _check_frozen_weights(manifest, before.get("model", {}), config.model)
     _check_architecture(manifest, before.get("model", {}), config.model)
     _check_tokenizer(manifest, before, config)

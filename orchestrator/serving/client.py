@@ -16,11 +16,16 @@ from actors.serving.requests import Finish, Hop, Reason, RefusedError, Request, 
 from actors.steps.consensus.timeline import step_of
 from sharding.generation.batch import Score
 
-ANSWER_S, OTHERS_S = 10.0, 0.5
-"""Time for the first participant to say where it listens, and then for the others."""
+# Time for the first participant to say where it listens, and then for the others.
+ANSWER_S = 10.0
+OTHERS_S = 0.5
+
 CONNECT_S = 2.0
-PING_S, SILENT_PINGS = 0.5, 4
-"""An entry that does not answer so many pings in a row is replaced, if there is another one."""
+
+# An entry that does not answer so many pings in a row is replaced, if there is another one.
+PING_S = 0.5
+SILENT_PINGS = 4
+
 LOST_PINGS = 60
 """The same without another one."""
 MAX_ENTRIES = 4

@@ -65,7 +65,8 @@ def show_shares(
         stated = [(one.stored, rule) for one in lineage.runs if (rule := stated_rule(one)) is not None]
         deciding, rule = max(stated, key=lambda pair: pair[0].order, default=(run, SharesConfig()))
         before = read_counted(since, lineage.runs) if since else Counted()
-        counted, notes = before.advanced(lineage.runs), list(_notes(lineage))
+        counted = before.advanced(lineage.runs)
+        notes = list(_notes(lineage))
         lineage.missing += [
             f"{since} has counted more tokens of run {name} than its records here have."
             for name in before.lacking(lineage.runs)

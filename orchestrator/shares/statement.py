@@ -22,8 +22,9 @@ from orchestrator.shares.period import Counted
 from orchestrator.verification.served_tokens import KeyUsage, merged_usage
 from orchestrator.verification.tables import MAX_SHOWN, keys_text, usage_table
 
-ONE, PERCENT = Decimal("1.000000000"), Decimal("100.00")
-"""Shares are rounded so that their digits add up to these."""
+# Shares are rounded so that their digits add up to these.
+ONE = Decimal("1.000000000")
+PERCENT = Decimal("100.00")
 
 
 @dataclass(frozen=True)

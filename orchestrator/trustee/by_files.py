@@ -14,8 +14,10 @@ from checkpoint.storage.store import Store
 from orchestrator.trustee.consent import proof_paths, read_bundle, write_bundle
 from orchestrator.trustee.key_folder import TrusteeError
 
-REQUESTS, ANSWERS = "key-requests", "key-answers"
-"""The two kinds of files. Neither has anything that opens a checkpoint for whoever reads it."""
+# The two kinds of files. Neither has anything that opens a checkpoint for whoever reads it.
+REQUESTS = "key-requests"
+ANSWERS = "key-answers"
+
 _ANSWERED = f"{mailbox.TRUST}/answers"
 
 

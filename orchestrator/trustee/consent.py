@@ -29,8 +29,10 @@ from checkpoint.storage.store import Store
 from orchestrator.trustee.key_folder import OWNER, KeyFolder, TrusteeError, own_key
 from orchestrator.trustee.stored_runs import UNPROVEN, StoredRuns
 
-MAX_FILE_BYTES, MAX_FILES = 256 << 20, 20_000
-"""Of a request file."""
+# Of a request file.
+MAX_FILE_BYTES = 256 << 20
+MAX_FILES = 20_000
+
 _PATH = re.compile(r"\w[\w.-]*(/\w[\w.-]*){1,3}")
 
 

@@ -30,8 +30,10 @@ from orchestrator.trustee.stored_runs import UNPROVEN, StoredRuns
 from sharding.plan.partition import is_within
 
 RUNS = f"{mailbox.TRUST}/runs"
-LOCAL_POLL_S, REMOTE_POLL_S = 0.3, 5.0
-"""Between two looks for requests. A bucket charges for each."""
+
+# Between two looks for requests. A bucket charges for each.
+LOCAL_POLL_S = 0.3
+REMOTE_POLL_S = 5.0
 
 
 class TooEarlyError(Exception):

@@ -21,12 +21,18 @@ BACKWARD_SHARE = 0.35
 """Part of the bits of `transform` that gradients have. Their errors cancel, and those of activations do not."""
 FULL_WIDTH_RATIO = 6
 """Up to this ratio, `transform` sends all channels. Above it, it sends fewer, with the same bits for each."""
-UNCALIBRATED_RATIO, MAX_PRETRAINED_RATIO = 4, 8
-"""With pretrained weights, `transform` needs a calibration above the first ratio, and cannot exceed the second."""
+
+# With pretrained weights, `transform` needs a calibration above the first ratio, and cannot exceed the second.
+UNCALIBRATED_RATIO = 4
+MAX_PRETRAINED_RATIO = 8
+
 FEWEST_EVEN_BITS = 3
 """The lowest `codec.bits`. Half a bit less doubles the divergence from the exact model."""
-UNCALIBRATED_BACKWARD_SHARE, CALIBRATED_BACKWARD_SHARE = 0.3, 0.17
-"""Their gradients need fewer bits than those of a new model, as a few tokens and directions have most of their size."""
+
+# Their gradients need fewer bits than those of a new model, as a few tokens and directions have most of their size.
+UNCALIBRATED_BACKWARD_SHARE = 0.3
+CALIBRATED_BACKWARD_SHARE = 0.17
+
 SHORTEST_CENTERED = 64
 """Tokens. In shorter sequences, the mean and the size of each channel would take more bits than they save."""
 

@@ -52,8 +52,9 @@ class StageChecks:
         self._trained = trained
         self._named = named
         self._common = common
-        self.measures, self.received_size = False, -1.0
-        """Whether passes measure the root mean square of the activation or gradient that they get, and the last one."""
+        # Whether passes measure the root mean square of the activation or gradient that they get, and the last one.
+        self.measures = False
+        self.received_size = -1.0
         self.received_turn = -1.0
         """1 less the cosine between the last activation's mean over its tokens and those before it."""
         self._direction = UsualDirection()

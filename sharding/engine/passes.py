@@ -76,8 +76,10 @@ class StagePasses:
         self.codecs = codecs
         self.device = device
         self.stopwatch = stopwatch
-        self._dropout, self._preference, self.first_row = dropout, preference, first_row
-        """Data parallel ranks divide each microbatch; this one has the rows from `first_row` on."""
+        # Data parallel ranks divide each microbatch; this one has the rows from `first_row` on.
+        self._dropout = dropout
+        self._preference = preference
+        self.first_row = first_row
         self._stash = HostStash(module, device)
         self.arriving: Callable[[Tensor, Codec | None, bool], None] = lambda x, codec, is_gradient: None
         """Is shown each tensor that arrives, with the codec that has decoded it. Token ids have none."""

@@ -19,8 +19,11 @@ from sharding.plan.partition import StageSpec
 from sharding.sampling_options import SamplingOptions
 
 Array = npt.NDArray[Any]
-NO_TOKEN, NOT_FINITE = -1, -2
-"""In the place of a token: after a piece that does not end its prompt, and if the logits are not finite."""
+
+# In the place of a token: after a piece that does not end its prompt, and if the logits are not finite.
+NO_TOKEN = -1
+NOT_FINITE = -2
+
 NO_MATCH = -3
 """In the place of a token, if the answer's grammar cannot be followed."""
 SEEDS = 1 << 63

@@ -16,8 +16,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-SMALL_BLOCK, SMALL_BLOCK_ROWS = 16, 8
-"""MKL multiplies a block of so many outputs where it lies, as long as there are at most so many rows."""
+# MKL multiplies a block of so many outputs where it lies, as long as there are at most so many rows.
+SMALL_BLOCK = 16
+SMALL_BLOCK_ROWS = 8
+
 ONEDNN_ROWS = 128
 """With more rows, the copy of the weights no longer matters."""
 _HAS_MKL: bool = torch.backends.mkl.is_available()  # type: ignore[no-untyped-call]

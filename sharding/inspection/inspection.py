@@ -47,7 +47,8 @@ def _inspected(text: str, names: frozenset[str]) -> dict[str, Any]:
         with quietly():
             returns, behaviour = _compared(config)
             inspected = Inspected(config, names, returns)
-            architecture, sizes = replace(inspected.architecture, **behaviour), inspected.sizes()
+            architecture = replace(inspected.architecture, **behaviour)
+            sizes = inspected.sizes()
             costs = list(layer_costs(architecture, sizes["max_positions"]))
     except UnfitModelError:
         raise

@@ -16,8 +16,10 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 from torch.nn.functional import scaled_dot_product_attention
 
-QUERY_BLOCK, MAX_BLOCKED_TOKENS = 64, 512
-"""torch's attention on a CPU skips hidden keys only in blocks of 512, so it computes shorter sequences as a square."""
+# torch's attention on a CPU skips hidden keys only in blocks of 512, so it computes shorter sequences as a square.
+QUERY_BLOCK = 64
+MAX_BLOCKED_TOKENS = 512
+
 _HAS_GROUPED_KERNEL = torch.__version__ >= "2.13"
 """The oldest torch whose private kernels were tried with fewer key/value heads than query heads."""
 

@@ -10,8 +10,10 @@ from sharding.plan.presets import largest_matrix, table_width
 
 BYTES_PER_PARAMETER = {"bf16": 2.0, "int8": 1 + 4 / 64, "nf4": 0.5 + 4 / 64}
 """A quantised matrix has one fp32 scale for each 64 values."""
-CPU_TILE, GPU_TILE = 1 << 21, 1 << 25
-"""So many values of a frozen matrix are widened at a time. A CPU keeps them in its cache, and a GPU needs few calls."""
+
+# So many values of a frozen matrix are widened at a time. A CPU keeps them in its cache, and a GPU needs few calls.
+CPU_TILE = 1 << 21
+GPU_TILE = 1 << 25
 
 
 @dataclass(frozen=True)

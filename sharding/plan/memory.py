@@ -29,8 +29,11 @@ CONTROL_PROCESS = 100 << 20
 """Memory of a participant's control process, without gradients."""
 STAGING = 64 << 20
 """Blocks in which a shard copies to and from a GPU, and updates there."""
-CPU_KERNELS, GLOO_BUFFERS = 24 << 20, 36 << 20
-"""What torch's kernels on a CPU take once they have run, and its calls between ranks."""
+
+# What torch's kernels on a CPU take once they have run, and its calls between ranks.
+CPU_KERNELS = 24 << 20
+GLOO_BUFFERS = 36 << 20
+
 GATHER_GAPS = 2.5
 """Copies of the parameters that a CPU's heap keeps when ZeRO 3 gathers and frees them in every pass."""
 MAX_GATHERED = 1_000_000_000
@@ -45,8 +48,11 @@ MUON_COPIES = 12
 """Temporary fp32 copies of the matrix that Muon orthogonalises."""
 PASS_OVERHEAD = 0.2
 """Temporary tensors and gaps between tensors during the passes, as a share of the activations."""
-BACKWARD_SHARE, RECORDED_SHARE = 0.25, 0.5
-"""What a backward pass takes, and keeps for weight gradients that wait, as shares of its microbatch's activations."""
+
+# What a backward pass takes, and keeps for weight gradients that wait, as shares of its microbatch's activations.
+BACKWARD_SHARE = 0.25
+RECORDED_SHARE = 0.5
+
 BLOCK_GRADIENTS = 0.35
 """On a GPU, the gradients inside one block take this share of what the block has kept."""
 ALLOCATOR_GAPS = 0.05

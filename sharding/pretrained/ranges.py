@@ -28,8 +28,12 @@ Span = tuple[int, int]
 """The first byte of a range, and the one after its last."""
 Advance = Callable[[int], None]
 """Is told each number of bytes that has arrived. It may raise PretrainedError to end the download."""
-PIECES, MIN_PIECE, MAX_PIECE = 32, 1 << 16, 1 << 26
-"""A request asks for one of so many pieces of what is missing. A kill loses at most that piece."""
+
+# A request asks for one of so many pieces of what is missing. A kill loses at most that piece.
+PIECES = 32
+MIN_PIECE = 1 << 16
+MAX_PIECE = 1 << 26
+
 READ_BYTES = 1 << 20
 LOCK_TIMEOUT_S = 6 * 3600.0
 """Another process of this machine that downloads from the same file is awaited for so long."""
@@ -183,7 +187,9 @@ class HubFile:
         with utils.get_session().stream("GET", self._url, **options) as response:
             utils.hf_raise_for_status(response)
             if response.status_code == 200 and response.headers.get("Content-Length") == str(size):
-                start, stop = 0, size  # this server knows no ranges
+                # this server knows no ranges
+                start = 0
+                stop = size
             elif response.headers.get("Content-Range") != f"bytes {asked}/{size}":
                 raise PretrainedError(f"The Hub sends other bytes of {self._title} than were asked for.")
             before = span_bytes(self.missing([(start, stop)]))

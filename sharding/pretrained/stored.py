@@ -107,7 +107,8 @@ def stored_tensors(path: Path) -> dict[str, StoredTensor]:
     """Return the tensors of a safetensors file; the library does not tell their places. Raises PretrainedError."""
     try:
         with path.open("rb") as file:
-            start, size = 8 + int.from_bytes(file.read(8), "little"), path.stat().st_size
+            start = 8 + int.from_bytes(file.read(8), "little")
+            size = path.stat().st_size
             text = file.read(start - 8) if start <= min(size, MAX_JSON_BYTES) else b""
     except OSError as error:
         raise PretrainedError(f"{path} cannot be read: {error.strerror}.") from None

@@ -41,8 +41,11 @@ OWN_SETTINGS = {
     "zero_optimization.reflow": "local.offload",
 }
 """Settings of DeepSpeed -> the setting of Tessera that decides the same."""
-MIN_BUCKET_SIZE, MAX_BUCKET_SIZE, BUCKETS = 250_000, 500_000_000, 16
-"""Deprecated: only programs of earlier releases read these."""
+
+# Deprecated: only programs of earlier releases read these.
+MIN_BUCKET_SIZE = 250_000
+MAX_BUCKET_SIZE = 500_000_000
+BUCKETS = 16
 
 
 def check_conflicts(given: Mapping[str, Any], key: str) -> None:

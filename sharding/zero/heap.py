@@ -7,8 +7,12 @@ import ctypes
 
 MIN_PARAMETERS = 1 << 23
 """Smaller stages keep their heap: they would save little."""
-M_TRIM_THRESHOLD, M_TOP_PAD, M_MMAP_THRESHOLD = -1, -2, -3
-"""Parameters of glibc's `mallopt`."""
+
+# Parameters of glibc's `mallopt`.
+M_TRIM_THRESHOLD = -1
+M_TOP_PAD = -2
+M_MMAP_THRESHOLD = -3
+
 THREAD_HEAP_BYTES = 64 << 20
 """glibc returns the heap of a thread in pieces of this size, unless its padding is as large."""
 

@@ -81,7 +81,9 @@ class Voices:
     def _judge(self, case: _Case, now: float) -> str | None:
         if not case.refuted or not case.witnesses - {case.accuser}:
             return None
-        accuser, case.refuted = case.accuser, False  # each verdict counts once
+        # each verdict counts once
+        accuser = case.accuser
+        case.refuted = False
         self._lost[accuser] = self._halvings(accuser, now) + 1, now
         return accuser
 

@@ -33,9 +33,11 @@ from actors.transport.wire.fields import Budget, Converter, converter_for
 from actors.transport.wire.levels import FIRST_LEVEL, NEWEST_LEVEL, what_to_install
 from checkpoint.storage.atomic_file import atomic_write, fsync_folder
 
-FORMAT, WHOLE_FORMAT = 6, 5
-"""Versions of the files' content. They go up with every change of `AcceptorState` or `Decision`, but for `ADDED` fields
-that only a run with settings that an older Tessera refuses has. Format 5 has decisions that were signed whole."""
+# Versions of the files' content. They go up with every change of `AcceptorState` or `Decision`, but for `ADDED` fields
+# that only a run with settings that an older Tessera refuses has. Format 5 has decisions that were signed whole.
+FORMAT = 6
+WHOLE_FORMAT = 5
+
 MAX_CHAIN = 32
 """Changes in a row, after which a roster is written whole. More save writes; fewer save files."""
 

@@ -13,13 +13,21 @@ from actors.interface.spec import ParticipantSpec
 from actors.participant.storage.state_dir import folder_of
 from checkpoint.storage.file_lock import FileLock
 
-LOCK, PORT, IN_LAN, SCRATCH, SITE_ADDRESSES = "lock", "port", "in-lan", "scratch", "site-addresses"
-"""Names in the folder."""
-MAX_LOCK_TRIES, LOCK_INTERVAL_S = 40, 0.5
-"""Tries to lock the folder, and the time between them: an earlier process has 20 s to end. With less, restarts fail
-on a slow machine; with more, the error comes later if two processes have the same folder."""
-MAX_REMOVALS, REMOVAL_INTERVAL_S = 20, 0.1
-"""Tries to delete the folder, and the time between them: a shard that is being killed may still finish a file."""
+# Names in the folder.
+LOCK = "lock"
+PORT = "port"
+IN_LAN = "in-lan"
+SCRATCH = "scratch"
+SITE_ADDRESSES = "site-addresses"
+
+# Tries to lock the folder, and the time between them: an earlier process has 20 s to end. With less, restarts fail on a
+# slow machine; with more, the error comes later if two processes have the same folder.
+MAX_LOCK_TRIES = 40
+LOCK_INTERVAL_S = 0.5
+
+# Tries to delete the folder, and the time between them: a shard that is being killed may still finish a file.
+MAX_REMOVALS = 20
+REMOVAL_INTERVAL_S = 0.1
 
 
 class ParticipantFolder:

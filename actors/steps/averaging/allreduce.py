@@ -33,8 +33,9 @@ from actors.steps.averaging.ownership import owner_of
 from actors.steps.core.arrays import Chunk, Float32, average_digest, digest
 from actors.steps.schema.signed_sum import SignedSum
 
-WINDOW, MAX_WINDOW = 32, 4096
-"""Chunks under way for each owner, and in all. 32 MiB keep a link of 1 Gbit/s busy at a round trip of 200 ms."""
+# Chunks under way for each owner, and in all. 32 MiB keep a link of 1 Gbit/s busy at a round trip of 200 ms.
+WINDOW = 32
+MAX_WINDOW = 4096
 
 
 @dataclass(frozen=True)

@@ -20,13 +20,18 @@ from actors.steps.consensus.proof import Work
 from actors.steps.core.arrays import Float32
 from actors.steps.core.step_state import StepContext
 
-LEAST, MOST = 3.0, 8.0
-"""A part may be as large as all others together: but always this many times the largest, and never more than that.
-Honest parts of a few microbatches are twice the largest in one step of twenty, and each refusal costs a step."""
+# A part may be as large as all others together: but always this many times the largest, and never more than that.
+# Honest parts of a few microbatches are twice the largest in one step of twenty, and each refusal costs a step.
+LEAST = 3.0
+MOST = 8.0
+
 REFUTED = 4.0
 """A part this many times as large as the average that others have computed in its place was none of it."""
-SMALL, ZERO = 1e-3, 1e-5
-"""Shares of the others below which a part is computed again, and below which it counts against its sender."""
+
+# Shares of the others below which a part is computed again, and below which it counts against its sender.
+SMALL = 1e-3
+ZERO = 1e-5
+
 SLACK = 1.5
 """Factor for rounding, between what is declared and what arrives."""
 HISTORY = 8

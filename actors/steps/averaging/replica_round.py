@@ -84,8 +84,10 @@ class ReplicaRound(Part):
         self.order: StartAveraging | None = None
         self._reduce: AllReduce | None = None
         self._reorder_buffer: list[tuple[str, GradientSlice, Any]] = []
-        self._slices, self._exported_at, self._reported_at = 0, 0.0, 0.0
-        """Slices of the round that have arrived, when it began here, and when the leader last heard of its progress."""
+        # Slices of the round that have arrived, when it began here, and when the leader last heard of its progress.
+        self._slices = 0
+        self._exported_at = 0.0
+        self._reported_at = 0.0
         self._early: deque[tuple[str, GradientSlice, Any]] = deque()
         """Slices of the round that arrived before the gradient and are not added yet."""
         self._sums: dict[int, SignedSum] = {}

@@ -34,8 +34,11 @@ PARTS = 8
 """Of a group, for look-ups in tables: their large temporary arrays would be fresh memory each time."""
 LEVEL_UNIT = 4096
 """A level of one standard deviation, as an integer. The sum of 64 levels stays below 2^24."""
-GRID, REACH = 512, 8
-"""Codes are looked up in steps of 1/512 standard deviations. No value of a block is above 8 of them."""
+
+# Codes are looked up in steps of 1/512 standard deviations. No value of a block is above 8 of them.
+GRID = 512
+REACH = 8
+
 SMALLEST_SCALE = 2.0**-110
 """Smaller scales count as 0, because processors can be set to treat subnormal numbers differently."""
 

@@ -8,16 +8,22 @@ from collections import deque
 
 from actors.steps.core.shard_jobs import Tensors
 
-KEPT, FEWEST = 32, 6
-"""Values that are remembered, of all senders together, and how many it takes to judge."""
+# Values that are remembered, of all senders together, and how many it takes to judge.
+KEPT = 32
+FEWEST = 6
+
 FACTOR = 3.0
 """A size is unusual this far outside those that are remembered."""
 DEVIATIONS = 4.0
 """A loss is unusual this many standard deviations above their mean."""
-TURN, TURN_FACTOR = 0.5, 1.5
-"""The mean of an activation is unusual if it has turned this far, and this many times as far as the remembered ones."""
-KEPT_SAMPLES, SAMPLED = 256, 256
-"""Results that are remembered, and about how many values of each."""
+
+# The mean of an activation is unusual if it has turned this far, and this many times as far as the remembered ones.
+TURN = 0.5
+TURN_FACTOR = 1.5
+
+# Results that are remembered, and about how many values of each.
+KEPT_SAMPLES = 256
+SAMPLED = 256
 
 
 class Sizes:

@@ -21,8 +21,9 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message
 from actors.steps.core.step_state import StepContext
 
-REFUTATIONS, LOCAL_REFUTATIONS = 3, 2
-"""In a row, after which a replica is accused. Local steps are clipped, so their parts have no spikes."""
+# In a row, after which a replica is accused. Local steps are clipped, so their parts have no spikes.
+REFUTATIONS = 3
+LOCAL_REFUTATIONS = 2
 
 
 class PartAccusations(Part):

@@ -19,8 +19,11 @@ from actors.steps.core.shard_jobs import Payload, Purpose, Tensors, TokensOf
 from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import Backward, Forward
 
-MAX_RECORDS, MAX_BYTES, MIN_RECORDS = 256, 256 << 20, 4
-"""Of the microbatches that are done here. With fewer, more checks find nothing to compare; more take memory."""
+# Of the microbatches that are done here. With fewer, more checks find nothing to compare; more take memory.
+MAX_RECORDS = 256
+MAX_BYTES = 256 << 20
+MIN_RECORDS = 4
+
 MAX_WAITING = 16
 """Twins that wait for a gradient, or for token ids."""
 

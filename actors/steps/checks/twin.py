@@ -19,12 +19,18 @@ from actors.steps.core.shard_jobs import Payload, Purpose, Tensors, TokensOf
 from actors.steps.core.step_state import StepContext
 from actors.steps.schema.digest import digest
 
-MAX_OPEN, MAX_BYTES = 16, 256 << 20
-"""Checks of one witness at a time, and bytes of the tensors of all. Further ones are declined."""
+# Checks of one witness at a time, and bytes of the tensors of all. Further ones are declined.
+MAX_OPEN = 16
+MAX_BYTES = 256 << 20
+
 MAX_ENDED = 1024
 """Checks whose late messages are known as such."""
-GIVEN, RETURNED, SENT, GRADIENT = (-1, False), (-1, True), (0, False), (0, True)
-"""The four messages of a pass: their boundary less the stage, and whether they are gradients."""
+
+# The four messages of a pass: their boundary less the stage, and whether they are gradients.
+GIVEN = (-1, False)
+RETURNED = (-1, True)
+SENT = (0, False)
+GRADIENT = (0, True)
 
 
 @dataclass

@@ -23,16 +23,22 @@ from actors.steps.schema.digest import digest
 
 TOLERANCE = 0.1
 """Of the `distance` between results of the same weights."""
-LOCAL_TOLERANCE, LOCAL_FACTOR = 1.1, 10.0
-"""Within a round of local steps, replicas have other weights. This is the tolerance of the distance between the
-directions then, which is 1.41 for unrelated ones; and the factor by which the sizes may differ. Honest replicas
-exceed both when the loss is low, so this tolerance only decides who is checked more often."""
+
+# Within a round of local steps, replicas have other weights. This is the tolerance of the distance between the
+# directions then, which is 1.41 for unrelated ones; and the factor by which the sizes may differ. Honest replicas
+# exceed both when the loss is low, so this tolerance only decides who is checked more often.
+LOCAL_TOLERANCE = 1.1
+LOCAL_FACTOR = 10.0
+
 SPREADS = 2.0
 """A result may also be this many times as far away as the twin's own moves with other rounding."""
 STEPS_APART = 2
 """In old evidence, a twin's inner steps may differ from the member's by so many, and a quarter."""
-OPPOSITE, ABSURD = (1.8, 2.1), 7.0
-"""In old evidence, these distances count with any inner steps: opposite directions, and a factor of 50 in size."""
+
+# In old evidence, these distances count with any inner steps: opposite directions, and a factor of 50 in size.
+OPPOSITE = (1.8, 2.1)
+ABSURD = 7.0
+
 MARGIN = 2.0
 """An answer has to be this many times as far from the twins as they are from each other."""
 
@@ -58,7 +64,9 @@ def distance(one: bytes, other: bytes, *, of_directions: bool = False) -> float:
     a, b = (np.frombuffer(projections, "<f4").astype(np.float64) for projections in (one, other))
     if not (np.isfinite(a).all() and np.isfinite(b).all()):
         return math.inf
-    size_a, size_b = math.sqrt(math.fsum(a * a)), math.sqrt(math.fsum(b * b))  # the same bits at every voter
+    # the same bits at every voter
+    size_a = math.sqrt(math.fsum(a * a))
+    size_b = math.sqrt(math.fsum(b * b))
     if not (size_a and size_b):
         return math.inf if size_a or size_b else 0.0
     if of_directions and 1 / LOCAL_FACTOR <= size_a / size_b <= LOCAL_FACTOR:

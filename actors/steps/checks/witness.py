@@ -32,8 +32,10 @@ from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.pipeline.pass_watch import PassWatch
 from actors.steps.schema.digest import digest
 
-WATCHED_SHARE, WATCHED_STEPS = 0.25, 20
-"""Of the passes of a newcomer, and of a member after a dispute, at least this share is checked, for so many steps."""
+# Of the passes of a newcomer, and of a member after a dispute, at least this share is checked, for so many steps.
+WATCHED_SHARE = 0.25
+WATCHED_STEPS = 20
+
 MAX_FIRST_SHARE = 0.5
 """Half of a round's checks are made in its first step, which has the common weights; but not more than this share."""
 UNRELATED_IN_A_ROW = 16

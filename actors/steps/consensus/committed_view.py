@@ -13,9 +13,11 @@ from operator import attrgetter
 from actors.steps.schema.digest import canonical, canonical_tuple, digest_of
 from actors.steps.schema.message import ADDED
 
-MANY_MEMBERS, LONG_TURN = 32, 16
-"""Among more members, a leader stays for this many slots, because it has to connect to all of them first. With more
-slots, a slow leader costs more steps in a row."""
+# Among more members, a leader stays for this many slots, because it has to connect to all of them first. With more
+# slots, a slow leader costs more steps in a row.
+MANY_MEMBERS = 32
+LONG_TURN = 16
+
 FEWEST_VOTERS = 3
 """Of a committee, so that one can be lost."""
 

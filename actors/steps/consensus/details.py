@@ -14,8 +14,9 @@ from actors.steps.schema.digest import digest
 from actors.steps.schema.size import MAX_BYTES
 from actors.transport.wire.fields import Budget, converter_for
 
-MAX_KEPT, MAX_KEPT_BYTES = 1024, 32 << 20
-"""Commits whose details a voter keeps: about 200 with 1,000 members."""
+# Commits whose details a voter keeps: about 200 with 1,000 members.
+MAX_KEPT = 1024
+MAX_KEPT_BYTES = 32 << 20
 
 
 class DetailsError(ValueError):

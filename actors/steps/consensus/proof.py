@@ -26,8 +26,11 @@ from actors.steps.schema.size import size_of
 MAX_VIEW_CHANGES = 16
 """Changes of view that are kept for participants that missed them. One that has missed more needs two others that agree
 on the newest view."""
-MAX_RECENT, MAX_RECENT_VOTERS = 64, 2000
-"""Decisions that are kept for participants that missed them: 64, and less if their views have more voters together."""
+
+# Decisions that are kept for participants that missed them: 64, and less if their views have more voters together.
+MAX_RECENT = 64
+MAX_RECENT_VOTERS = 2000
+
 MAX_KEPT_BYTES = 2 << 20
 """Of the changes of view, and of the last decisions, as they would be sent."""
 MAX_KEPT_ENTRIES = 1 << 20

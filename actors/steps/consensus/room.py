@@ -15,17 +15,26 @@ from actors.steps.schema.size import MAX_BYTES, Size
 
 FIXED = Size(16 << 10, 256)
 """Fields of which a message has one, with the reasons for unusable checkpoints."""
-MEMBER, SIGNED_AVERAGE = Size(480, 10), Size(160, 0)
-"""Of one member in a proposal with its proof, without its name; and more if voters may lie."""
+
+# Of one member in a proposal with its proof, without its name; and more if voters may lie.
+MEMBER = Size(480, 10)
+SIGNED_AVERAGE = Size(160, 0)
+
 NAMES = 6
 """How often a decision has the name of a member."""
-PROFILE, MAX_PROFILES = Size(2000, 10), 64
-"""A profile with a timeline, and how many a commit record has at most."""
+
+# A profile with a timeline, and how many a commit record has at most.
+PROFILE = Size(2000, 10)
+MAX_PROFILES = 64
+
 RESERVE = Size(32 << 10, 2048)
 """For a roster that travels whole, and for evidence."""
-MAX_REMEMBERED, MAX_FOR_NEWCOMERS = 300_000, 250_000
-"""Entries of a roster, so that it stays below `MAX_ROSTER_BYTES`. A key takes one, and more with a ticket or a group.
-Newcomers leave the rest for the rollbacks and returns of those that take part."""
+
+# Entries of a roster, so that it stays below `MAX_ROSTER_BYTES`. A key takes one, and more with a ticket or a group.
+# Newcomers leave the rest for the rollbacks and returns of those that take part.
+MAX_REMEMBERED = 300_000
+MAX_FOR_NEWCOMERS = 250_000
+
 USUAL_NAME = 16
 
 

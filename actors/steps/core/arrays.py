@@ -33,9 +33,11 @@ CHUNK = 1 << 18
 """Elements of a chunk: 1 MiB of float32. Larger chunks overlap less, smaller ones cost more headers."""
 MAX_HASHES = 57_000
 """The hashes of a vector's chunks have to fit into one message. A vector that would have more has larger chunks."""
-TURNS, SHORT = 8, 1 << 15
-"""A short vector has up to 8 chunks for each replica while they have this many elements. Then the halves of an
-all-reduce overlap, and shares can be unequal."""
+
+# A short vector has up to 8 chunks for each replica while they have this many elements. Then the halves of an
+# all-reduce overlap, and shares can be unequal.
+TURNS = 8
+SHORT = 1 << 15
 
 
 def chunk_size(length: int, replicas: int) -> int:

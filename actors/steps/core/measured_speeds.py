@@ -8,8 +8,10 @@ from actors.steps.consensus.planned_route import SlowLink
 
 AVOIDED_STEPS = 10
 """Routes try a slow link again after this many steps."""
-SLOWEST_UPLINK, FASTEST_UPLINK = 1e3, 25e6
-"""Bytes/s. Above 200 Mbit/s, a measured rate tells more of the processor's load than of the link."""
+
+# Bytes/s. Above 200 Mbit/s, a measured rate tells more of the processor's load than of the link.
+SLOWEST_UPLINK = 1e3
+FASTEST_UPLINK = 25e6
 
 
 class MeasuredSpeeds:

@@ -45,8 +45,11 @@ LAST_SAVE_TIMEOUTS = 30.0
 LAST_SAVE_BYTES_PER_S = 1e6
 """It waits longer for a large stage: a second for so many bytes of its memory, of which 60 % are saved. That
 suffices for one replica with an uplink of 5 Mbit/s."""
-UPLINK_FACTOR, SLOWEST_WRITER = 0.8, 62_500
-"""A writer with a limit gives about half of it to the store. One that reports fewer bytes/s gets no more time."""
+
+# A writer with a limit gives about half of it to the store. One that reports fewer bytes/s gets no more time.
+UPLINK_FACTOR = 0.8
+SLOWEST_WRITER = 62_500
+
 REWRITE_S = 6 * 3600.0
 """A checkpoint that is ordered again takes the parts of earlier attempts, since further copies would fill the disks.
 After this time they are written anew, in case one of them is damaged."""

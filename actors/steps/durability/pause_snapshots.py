@@ -7,8 +7,9 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_timer
 from actors.steps.core.step_state import StepContext
 
-REPEAT_S, RETRY_S = 15.0, 300.0
-"""A snapshot that has failed is tried again: on any occasion after the first time, else after the second."""
+# A snapshot that has failed is tried again: on any occasion after the first time, else after the second.
+REPEAT_S = 15.0
+RETRY_S = 300.0
 
 
 class PauseSnapshots(Part):

@@ -47,8 +47,9 @@ class LeaderElection(Part):
         """Ballot whose time to decide the slot is running."""
         self._patience = 1.0
         """Factor on the time that the next leader gets."""
-        self._planned, self._extensions = 0, 0
-        """The step of the last plan, as its place in the round, and how often the slot's leaders have got more time."""
+        # The step of the last plan, as its place in the round, and how often the slot's leaders have got more time.
+        self._planned = 0
+        self._extensions = 0
 
     def decided(self, change: DecisionChange) -> None:
         """The next slot has another leader."""

@@ -8,8 +8,9 @@ from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.durability.messages import Halted
 from actors.steps.leadership.led_slot import LedSlot, PauseReason
 
-CHECKPOINT_S, HALT_S = 45.0, 120.0
-"""The longest waits for a checkpoint before a member goes, and for all of its going."""
+# The longest waits for a checkpoint before a member goes, and for all of its going.
+CHECKPOINT_S = 45.0
+HALT_S = 120.0
 
 
 class SwitchOffs:

@@ -20,8 +20,11 @@ from actors.steps.member.self_report import SelfReport
 
 STEP_S = 60.0
 """The time that the step under way has. A shutdown usually kills all processes after 90 s."""
-SNAPSHOT_S, SNAPSHOT_BYTES_PER_S = 20.0, 50e6
-"""The time that the snapshot has at least, and the slowest disk for which a large stage waits."""
+
+# The time that the snapshot has at least, and the slowest disk for which a large stage waits.
+SNAPSHOT_S = 20.0
+SNAPSHOT_BYTES_PER_S = 50e6
+
 LOOK_S = 0.25
 
 

@@ -19,8 +19,11 @@ from actors.steps.state_transfer.messages import ChunkPage, ChunkRequest, Transf
 
 PAGE_HEARTBEATS = 2
 """After so many without a page, the next peer is asked."""
-MAX_FETCHES, MAX_WAITING = 4, 64
-"""Rosters that are fetched at once, and peers whose message waits for one. Others are asked again later."""
+
+# Rosters that are fetched at once, and peers whose message waits for one. Others are asked again later.
+MAX_FETCHES = 4
+MAX_WAITING = 64
+
 MAX_SILENT = 8
 """A fetch is given up when this many of those times have passed without a page."""
 

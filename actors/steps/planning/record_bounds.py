@@ -17,8 +17,10 @@ MAX_TEXT = 128
 """Length of a name, a hash or a signature."""
 MAX_SENDERS = 64
 """In a profile."""
-MIN_SLICE_S, MAX_SLICE_S = 1e-6, 1e6
-"""Of a timeline."""
+
+# Of a timeline.
+MIN_SLICE_S = 1e-6
+MAX_SLICE_S = 1e6
 
 
 def are_counts(values: Iterable[float]) -> bool:

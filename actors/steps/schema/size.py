@@ -6,8 +6,9 @@ from dataclasses import dataclass, is_dataclass
 from enum import Enum
 from typing import Any
 
-MAX_BYTES, MAX_ENTRIES = 1 << 20, 1 << 16
-"""What the wire allows in one message: bytes without tensors, and entries in all its tuples, lists and dictionaries."""
+# What the wire allows in one message: bytes without tensors, and entries in all its tuples, lists and dictionaries.
+MAX_BYTES = 1 << 20
+MAX_ENTRIES = 1 << 16
 
 
 @dataclass(frozen=True)

@@ -36,8 +36,10 @@ REQUEST_HEARTBEATS = 5
 """Heartbeats after which replicas that have offered nothing are asked again."""
 SILENT_FLOORS = 3.0
 """Shortest timeouts without any chunk after which those that owe one are dropped, until they offer again."""
-PROGRESS_S, PROGRESS_LINES = 10.0, 20
-"""The user reads at most one line in this time, and this many in all."""
+
+# The user reads at most one line in this time, and this many in all.
+PROGRESS_S = 10.0
+PROGRESS_LINES = 20
 
 
 class WeightsFetch(ChunkRequests):

@@ -18,9 +18,11 @@ MIN_GAIN = 1.2
 """A move must make the run faster by this factor, as predicted from measured speeds."""
 GREAT_GAIN = 1.8
 """A move with this predicted factor need not wait for `STEADY_STEPS`, if the speeds of all members are measured."""
-STEADY_STEPS, STEADY_TIMEOUTS = 5, 1.0
-"""No replica moves until the members have stayed the same for this many steps, in which speeds are measured, and for
-this many times the minimum timeout, in which a member that was lost for a moment returns."""
+
+# No replica moves until the members have stayed the same for this many steps, in which speeds are measured, and for
+# this many times the minimum timeout, in which a member that was lost for a moment returns.
+STEADY_STEPS = 5
+STEADY_TIMEOUTS = 1.0
 
 
 @dataclass(frozen=True)

@@ -27,9 +27,11 @@ DECODED_SIZE = 16
 _ROOM = 0.75
 """Reading continues when the messages take less than this share of the limit."""
 
-WORK_PER_S, WORK_AT_ONCE = 1000.0, 5000.0
-"""Messages of one peer that are handled in a second over long times, and additional ones at once; about 50 us each.
-With more, a peer that floods takes time from others; with less, a busy leader is heard late."""
+# Messages of one peer that are handled in a second over long times, and additional ones at once; about 50 us each. With
+# more, a peer that floods takes time from others; with less, a busy leader is heard late.
+WORK_PER_S = 1000.0
+WORK_AT_ONCE = 5000.0
+
 SLOWED_S = 5.0
 """The user hears of a peer that was not read for this long in total."""
 MAX_PAUSE_S = 2.0

@@ -30,8 +30,10 @@ finds a bulk connection that a router has dropped, which the kernel would otherw
 _KEEPALIVE_S = 50
 """Time between two empty packets of a connection without others. Routers forget connections after some minutes; pings
 keep only the control lane alive."""
-_REPEATED_AT, _SEGMENTS_AT = 100, 136
-"""Offsets of tcpi_total_retrans and tcpi_segs_out in the tcp_info of Linux."""
+
+# Offsets of tcpi_total_retrans and tcpi_segs_out in the tcp_info of Linux.
+_REPEATED_AT = 100
+_SEGMENTS_AT = 136
 
 AnyProtocol = TypeVar("AnyProtocol", bound=asyncio.BufferedProtocol)
 

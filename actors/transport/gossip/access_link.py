@@ -30,8 +30,10 @@ MAX_DIAL_BACKS = 16
 """At the same time, and one for each peer. Further requests get no answer."""
 MAX_OBSERVERS = 1024
 FRAME_BYTES = 32 << 10
-MAX_BYTES, PERIOD_S = 32 << 20, 3600.0
-"""Of all tests together, both directions. That is enough for two on fast lines, and for many on slow ones."""
+
+# Of all tests together, both directions. That is enough for two on fast lines, and for many on slow ones.
+MAX_BYTES = 32 << 20
+PERIOD_S = 3600.0
 
 
 def dial_back_request(port: int, nonce: bytes) -> bytes:

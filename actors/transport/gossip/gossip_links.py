@@ -37,8 +37,11 @@ MAX_PER_PEER = 4
 """Connections that one peer has opened. Each side opens one; a second one replaces it after a break."""
 BYTES_PER_WORK = 50
 """Gossip that costs as much as one message: checking a signed statement of 200 bytes takes 0.2 ms."""
-MANY_CONNECTIONS, MAX_IDLE_S = 128, 120.0
-"""Above this many connections, those unused for this many seconds are closed."""
+
+# Above this many connections, those unused for this many seconds are closed.
+MANY_CONNECTIONS = 128
+MAX_IDLE_S = 120.0
+
 _DUPLICATE_CLOSE_S = 1.0
 """Seconds after which the second connection between the same two participants is closed."""
 _MIN_SPACING_S = 1e-6

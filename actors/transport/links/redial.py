@@ -14,9 +14,11 @@ logger = logging.getLogger("tessera.transport")
 OTHER_DIALS_S = 2.0
 """Without a connection for this long, the participant with the larger id dials, too: a router may keep the other one
 from reaching it. With less, both dial each time; with more, such a participant takes part later."""
-_MIN_PAUSE_S, _MAX_PAUSE_S = 0.05, 1.0
-"""The pause between two dials doubles from the first to the second. Up to half of it is left out at random, so that the
-peers of a participant that restarts do not all dial at the same moment."""
+
+# The pause between two dials doubles from the first to the second. Up to half of it is left out at random, so that the
+# peers of a participant that restarts do not all dial at the same moment.
+_MIN_PAUSE_S = 0.05
+_MAX_PAUSE_S = 1.0
 
 
 class Redial:

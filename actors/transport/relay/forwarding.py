@@ -24,9 +24,11 @@ ANSWER_S = 10.0
 REPEAT_S = 1.0
 """A call without an answer is repeated: other relays may have had to pass it on."""
 CHUNK_BYTES = 64 << 10
-BULK_BYTES, GATHER_S = 1 << 10, 0.002
-"""After this many bytes at once, others are gathered for this time. With less, a relay wakes up for every packet, which
-costs it several times the processor time; with more, it adds to the round trip."""
+
+# After this many bytes at once, others are gathered for this time. With less, a relay wakes up for every packet, which
+# costs it several times the processor time; with more, it adds to the round trip.
+BULK_BYTES = 1 << 10
+GATHER_S = 0.002
 
 
 @dataclass

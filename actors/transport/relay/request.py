@@ -57,7 +57,8 @@ async def read_request(
             length = int.from_bytes((await read_exactly(sock, 3))[1:], "big")
             if length > MAX_BODY:
                 return None
-            body, signature = await read_exactly(sock, length), await read_exactly(sock, SIGNATURE_BYTES)
+            body = await read_exactly(sock, length)
+            signature = await read_exactly(sock, SIGNATURE_BYTES)
     except (TimeoutError, EOFError):
         return None
     request = _parse(body)

@@ -111,7 +111,8 @@ class RunCrypto:
             for issued, issuer in pairwise([*chain, authority]):
                 issued.verify_directly_issued_by(issuer)
             subjects = [tuple(str(attribute.value) for attribute in one.subject) for one in chain]
-            key, ticket = chain[0].public_key(), ticket_of(chain[1]) if len(chain) > 1 else ""
+            key = chain[0].public_key()
+            ticket = ticket_of(chain[1]) if len(chain) > 1 else ""
             constraints = [one.extensions.get_extension_for_class(x509.BasicConstraints).value for one in chain]
         except CERTIFICATE_ERRORS:
             return None

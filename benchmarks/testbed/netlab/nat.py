@@ -10,8 +10,10 @@ from pathlib import Path
 
 from benchmarks.testbed.netlab.router import SiteConfig
 
-HOME, ROUTER = "192.168.1.2", "192.168.1.1"
-"""Inside each home."""
+# Inside each home.
+HOME = "192.168.1.2"
+ROUTER = "192.168.1.1"
+
 PORT_RESTRICTED = "port-restricted"
 FULL_CONE = "full-cone"
 SYMMETRIC = "symmetric"

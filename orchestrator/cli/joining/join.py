@@ -124,7 +124,9 @@ def _take_part(
     ticket: Ticket, settings: Sequence[str], accepting: Sequence[str], command_line: str, console: Console
 ) -> int:
     """Work, and start this command again if it is to come back. `accepting`: addresses of participants."""
-    folder, clock = prepare(ticket), WorkClock()  # this machine may have another address by now
+    # this machine may have another address by now
+    folder = prepare(ticket)
+    clock = WorkClock()
     config = joining_config(ticket, folder, settings)
     end_with_terminal()
     with advertised(config, settings, greeter(ticket, folder), accepting, console) as config:

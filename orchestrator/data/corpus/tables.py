@@ -175,8 +175,9 @@ class _Rows:
         self._path = path
         self._line = self._start = before
         """Numbers of the latest line, and of the first one of its row."""
-        self._first, self._size = "", 0
-        """First line of the row, and the characters of all its lines."""
+        # First line of the row, and the characters of all its lines.
+        self._first = ""
+        self._size = 0
         self._short: list[str] = []
         """The row before, if it had too few cells."""
         names = header.names

@@ -10,8 +10,10 @@ from orchestrator.data.tokens.id_store import TokenSequence
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer, Tokenizer
 
 AT_ONCE = 1 << 22
-SEARCHED, SEARCHED_IN_STORE = 1 << 28, 1 << 20
-"""The tokens at the beginning of a corpus that are searched: in the cache, and where reading may take requests."""
+
+# The tokens at the beginning of a corpus that are searched: in the cache, and where reading may take requests.
+SEARCHED = 1 << 28
+SEARCHED_IN_STORE = 1 << 20
 
 
 def added_tokens(tokenizer: Tokenizer) -> dict[int, str]:

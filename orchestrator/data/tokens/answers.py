@@ -29,8 +29,10 @@ from orchestrator.data.tokens.writing import ConversationWriter
 Spans = dict[int, tuple[int, int]]
 """Number of a message -> range of its characters in the text."""
 
-_OPEN, _CLOSE = "\ufdd0", "\ufdd1"
-"""Unicode keeps these for a program's internal use."""
+# Unicode keeps these for a program's internal use.
+_OPEN = "\ufdd0"
+_CLOSE = "\ufdd1"
+
 _PLACEHOLDER = re.compile(f"{_OPEN}([0-9]+){_CLOSE}")
 _PIECE = 1 << 15
 """Characters of a conversation that are encoded together."""

@@ -26,10 +26,14 @@ from sharding.train_config import TrainConfig
 
 HANDLING_S = 0.004
 """A message is handled by two processes on its way from shard to shard, in addition to the network's delay."""
-HEADER_BYTES, ROUTE_BYTES = 350, 66
-"""Of a message between stages, besides its tensors; and more for each stage of its route."""
-DECISION_BYTES, MEMBER_BYTES = 1000, 400
-"""Of a decision, and more for each member (`scripts/bench hostile --only proofs`)."""
+
+# Of a message between stages, besides its tensors; and more for each stage of its route.
+HEADER_BYTES = 350
+ROUTE_BYTES = 66
+
+# Of a decision, and more for each member (`scripts/bench hostile --only proofs`).
+DECISION_BYTES = 1000
+MEMBER_BYTES = 400
 
 
 def estimate_seconds(

@@ -39,8 +39,10 @@ from sharding.plan.presets import PRESETS
 from sharding.sections import Sections
 from sharding.train_config import TrainConfig
 
-SAMPLED, ENDLESS = 100, 10**9
-"""So many rounds are looked at, of a run with so many steps."""
+# So many rounds are looked at, of a run with so many steps.
+SAMPLED = 100
+ENDLESS = 10**9
+
 MAX_SHORT_ROUNDS = 100_000
 BYTE_IDS = 256
 """Token ids of the byte tokenizer."""
@@ -54,8 +56,11 @@ CODEC_FLOPS = 150.0
 """Encoding or decoding a value as int8 takes as long as this many FLOPs of a matrix product, measured on a CPU core."""
 TRANSFORM_PRODUCTS = 10
 """Each side of a boundary with `transform` multiplies a token by about so many K x K matrices."""
-ALL_CHANNELS_FLOPS, CALIBRATED_PRODUCTS = 2000.0, 3
-"""`transform` for pretrained weights: the same for a value, and the D x D matrices that a calibration adds."""
+
+# `transform` for pretrained weights: the same for a value, and the D x D matrices that a calibration adds.
+ALL_CHANNELS_FLOPS = 2000.0
+CALIBRATED_PRODUCTS = 3
+
 UPDATE_FLOPS = 200.0
 """Exporting the gradient of a parameter and updating it takes as long as this many FLOPs of a matrix product."""
 MUON_COST = 3.0

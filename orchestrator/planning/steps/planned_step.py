@@ -63,8 +63,12 @@ def choose_routes(stages: Sequence[Sequence[int]], speeds: Sequence[float], micr
 
 UNLIMITED = 1e12
 """Bytes/s that stand for an unlimited link where rates are compared."""
-HEAD_BYTES, DETAIL_BYTES, ORDER_BYTES = 1200, 130, 1000
-"""Of a decision's head; and for each member, of a commit's details and of its orders (`scripts/bench scale`)."""
+
+# Of a decision's head; and for each member, of a commit's details and of its orders (`scripts/bench scale`).
+HEAD_BYTES = 1200
+DETAIL_BYTES = 130
+ORDER_BYTES = 1000
+
 FANOUT = 10
 """`StepSetup.fanout`."""
 

@@ -49,8 +49,10 @@ STARTING_S = 120.0
 """For this time after its start, the gateway of a club lets requests wait for the stages."""
 HOST_S = 10.0
 """The time for which a club's member asks the host for the tokenizer."""
-LAST_S, CLOSE_S = 0.7, 3.0
-"""Time for the last records, and for all of closing."""
+
+# Time for the last records, and for all of closing.
+LAST_S = 0.7
+CLOSE_S = 3.0
 
 
 class RunGateway:

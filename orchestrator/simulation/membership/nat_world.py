@@ -21,8 +21,13 @@ from orchestrator.simulation.world import DOWN, Node
 
 CONNECT_S = 1.0
 """Until the link to a new relay is up."""
-PING_S, SILENT_S, LOST_S, DIALLED_S = 8.0, 13.0, 25.0, 28.0
-"""As for idle links of the profile `wan`; the last until one that never forms is lost."""
+
+# As for idle links of the profile `wan`; the last until one that never forms is lost.
+PING_S = 8.0
+SILENT_S = 13.0
+LOST_S = 25.0
+DIALLED_S = 28.0
+
 REVIEW_S = 1.0
 """Between two times that a relay counts its links."""
 ENVELOPE_BYTES = 340

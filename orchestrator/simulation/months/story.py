@@ -11,8 +11,11 @@ from itertools import combinations
 from actors.interface.spec import ParticipantSpec
 from orchestrator.simulation.runtime.club import club_spec
 
-STEPS, MICROBATCHES, CHECKPOINT_INTERVAL = 18, 3, 6
-"""These replace the shipped numbers, so that a whole training costs seconds."""
+# These replace the shipped numbers, so that a whole training costs seconds.
+STEPS = 18
+MICROBATCHES = 3
+CHECKPOINT_INTERVAL = 6
+
 CONFIGS = ("club.yaml", "home.yaml", "mixed_homes.yaml")
 SMALL_LAYOUTS = ((1, 1), (1, 1, 1), (1, 1, 1), (1, 2), (2, 2))
 LARGE_LAYOUTS = ((2, 2), (1, 3), (2, 3))

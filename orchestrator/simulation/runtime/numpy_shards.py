@@ -36,8 +36,13 @@ T = TypeVar("T")
 Array = npt.NDArray[Any]
 UNEVEN = (0.7, 1.3)
 """Each pass takes a share of its mean time that is drawn from this range."""
-BUILD_S, EXPORT_S, UPDATE_S, WRITE_S = 2.0, 0.02, 0.05, 0.05
-"""Longest time to build a stage; times to export a vector, to update, and to write one tensor."""
+
+# Longest time to build a stage; times to export a vector, to update, and to write one tensor.
+BUILD_S = 2.0
+EXPORT_S = 0.02
+UPDATE_S = 0.05
+WRITE_S = 0.05
+
 UPDATES = (effects.ApplyUpdate, effects.LoadState, effects.LoadSnapshot, effects.FetchCheckpoint)
 """Operations after which the engine may hold other parameters."""
 

@@ -33,8 +33,11 @@ from orchestrator.simulation.trace import Trace, Violation
 from orchestrator.simulation.world import DOWN, Condition
 from sharding.plan.partition import partition
 
-FORM_S, BREAK_S, SILENCE_S = (0.05, 0.5), (0.02, 0.3), (4.0, 8.0)
-"""Shortest and longest time to connect, to notice a broken connection, and to give up a silent one."""
+# Shortest and longest time to connect, to notice a broken connection, and to give up a silent one.
+FORM_S = (0.05, 0.5)
+BREAK_S = (0.02, 0.3)
+SILENCE_S = (4.0, 8.0)
+
 CHECK_INTERVAL_S = 0.5
 """Virtual time between two checks of all homes."""
 SHM = Path("/dev/shm")

@@ -13,8 +13,11 @@ from orchestrator.telemetry.incidents.incident import Incident, about
 USUAL_STEPS = 10
 """Steps before an incident whose median duration is the usual one."""
 MAX_STEPS = 1000
-MIN_SHARE, MIN_S = 0.25, 0.5
-"""A step counts as slow if it took longer than usual by this share of the usual time, and by this many seconds."""
+
+# A step counts as slow if it took longer than usual by this share of the usual time, and by this many seconds.
+MIN_SHARE = 0.25
+MIN_S = 0.5
+
 MAX_INCIDENTS = 1000
 """Of a run. The oldest are dropped first."""
 

@@ -11,8 +11,10 @@ from orchestrator.telemetry.format.text import finite
 
 RECENT = 20
 """The number of decisions over which the speed is measured. A round of local steps is one decision."""
-PAUSE_FACTOR, PAUSE_S = 4.0, 60.0
-"""A decision includes a pause if it took this many times as long as usual, and also this much longer."""
+
+# A decision includes a pause if it took this many times as long as usual, and also this much longer.
+PAUSE_FACTOR = 4.0
+PAUSE_S = 60.0
 
 
 class _Decided(NamedTuple):

@@ -35,8 +35,10 @@ MAX_REPORT_SHARE = 0.05
 """Share of the time that is spent on writing the report. If writing is slow, the interval grows."""
 COUNT_S = 2.0
 """The least time between two counts of the served requests."""
-MAX_EVENT_LINES, EVENT_WINDOW_S = 100_000, 86_400.0
-"""Events that are written in a day. A bound is needed because a stranger's connection attempts cause events."""
+
+# Events that are written in a day. A bound is needed because a stranger's connection attempts cause events.
+MAX_EVENT_LINES = 100_000
+EVENT_WINDOW_S = 86_400.0
 
 
 class Recorder:

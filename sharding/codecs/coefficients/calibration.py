@@ -28,8 +28,11 @@ DIGIT = 2.0**13
 """A sum of products travels as two digits of this base: float32 adds 4,096 of them exactly, up to a total of 2^37."""
 PRIOR = 1.0
 """An id that is seen this many times has a vector halfway between their mean and that of all tokens."""
-GRADIENT_RIDGE, RIDGE = 0.2, 0.05
-"""Shares of the mean variance that are added in all directions: a few thousand tokens do not show every one."""
+
+# Shares of the mean variance that are added in all directions: a few thousand tokens do not show every one.
+GRADIENT_RIDGE = 0.2
+RIDGE = 0.05
+
 ITERATIONS = 6
 """Of the orthogonal iteration. The directions within a row need not be exact."""
 
