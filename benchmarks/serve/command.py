@@ -14,6 +14,7 @@ PARTS = {
     "sampling": ("sampling_ms_per_token", "gpu_waits_per_batch"),
     "llama_cpp": ("single_stream_vs_llama_cpp", "throughput_vs_llama_cpp", "bandwidth_share"),
     "large_stream": ("bandwidth_share_1_7b",),
+    "token_profile": ("token_ms_served",),
     "latency": ("latency_overhead",),
     "failover": ("failover_s",),
     "memory": ("memory_growth_ratio",),

@@ -27,6 +27,7 @@ from benchmarks.serve.peer import (
     MODEL,
     THREADS,
     OneStage,
+    OnlyProducts,
     Transformers,
     chat_prompts,
     random_model,
@@ -215,6 +216,22 @@ def large_stream(cluster: BenchCluster, repeats: int) -> dict[str, float]:
         "bytes_per_weight_1_7b": size,
         "token_ms_1_7b": 1000 * statistics.median(token_s for _, token_s in pairs),
     }
+
+
+def token_profile(cluster: BenchCluster, repeats: int) -> dict[str, float]:
+    """Return the milliseconds of a token, with more and more of what it takes to serve it."""
+    prompt = chat_prompts()[0]
+    alone = OneStage()
+    products = OnlyProducts(alone.model)
+    found: defaultdict[str, list[float]] = defaultdict(list)
+    with served(cluster, "profile", MODEL, "layout.stages=2") as run:
+        run.options = PLAIN
+        for _ in range(3 * repeats):
+            found["token_ms_reading"].append(read_s(products.nbytes))
+            found["token_ms_products"].append(products.token_s(TOKENS // 2))
+            found["token_ms_one_process"].append(alone.token_s(prompt, TOKENS // 2))
+            found["token_ms_served"].append(statistics.median(_gaps(run.complete(prompt, TOKENS // 2))))
+    return {name: 1000 * statistics.median(seconds) for name, seconds in found.items()}
 
 
 def latency(cluster: BenchCluster, repeats: int) -> dict[str, float]:

@@ -17,6 +17,7 @@ from sharding.config import ModelConfig
 from sharding.engine.engine import EngineSpec
 from sharding.generation.batch import Batch, BatchResult, NewSequence
 from sharding.generation.engine import ServingEngine
+from sharding.generation.products import Product
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import whole_stage
 from sharding.pretrained.families import model_settings
@@ -87,6 +88,7 @@ class OneStage:
         revision = commit_of(MODEL, "")
         model = ModelConfig(pretrained=MODEL, revision=revision, **model_settings(MODEL, revision))
         local = LocalConfig(device="cpu", threads=THREADS)
+        self.model = model
         self._engine = ServingEngine(EngineSpec(model=model, stage=whole_stage(model), local=local), {})
 
     def token_s(self, prompt: Sequence[int], tokens: int) -> float:
@@ -100,4 +102,30 @@ class OneStage:
             ids = BatchResult.of(self._engine.generate(Batch(pieces=((0, 1),), ids=ids))).values
             seconds.append(time.perf_counter() - began)
         self._engine.generate(Batch(freed=(0,)))
+        return statistics.median(seconds)
+
+
+class OnlyProducts:
+    """The matrix products of one token, as a shard computes them, without anything between them."""
+
+    def __init__(self, model: ModelConfig) -> None:
+        width = model.hidden_size
+        inner = model.intermediate_size
+        qkv = (model.num_heads + 2 * model.num_kv_heads) * model.head_size
+        layer = [(qkv, width), (width, model.num_heads * model.head_size), (2 * inner, width), (width, inner)]
+        shapes = [*layer * model.num_layers, (model.vocab_size, width)]
+        self.nbytes = sum(4 * outputs * inputs for outputs, inputs in shapes)
+        self._calls = [
+            Product(torch.ones(outputs, inputs)).bound(torch.ones(1, inputs), torch.empty(1, outputs))
+            for outputs, inputs in shapes
+        ]
+
+    def token_s(self, tokens: int) -> float:
+        """Return the median time of a token."""
+        seconds = []
+        for _ in range(tokens):
+            began = time.perf_counter()
+            for call in self._calls:
+                call()
+            seconds.append(time.perf_counter() - began)
         return statistics.median(seconds)
