@@ -79,8 +79,9 @@ class LocalConfig:
     """torch threads of one shard on the CPU."""
     dtype: ComputeType = "model"
     """Type that shards compute with. `model`: that of model.dtype. `auto`: bf16 on GPUs that have tensor cores for it
-    (RTX 30, A100 and newer), and for LoRA on a wide model on processors that are much faster in it; else fp32. The
-    optimizer updates fp32 weights with either, so participants that compute with fp32 and bf16 can train together."""
+    (RTX 30, A100 and newer), and on processors that are much faster in it, to serve a wide model or to tune it with
+    LoRA; else fp32. The optimizer updates fp32 weights with either, so participants that compute with fp32 and bf16 can
+    train together."""
     offload: OffloadPlace = "none"
     """Where the optimizer's state is. `none`: on the device; `cpu`: in the machine's memory; `disk`: in files. With
     zero_stage=3, parameters that are not in use are in the machine's memory, too. It needs zero_stage=1 or more."""
