@@ -14,6 +14,7 @@ from typing import Protocol
 import numpy as np
 
 from sharding.config import ModelConfig
+from sharding.engine.device_choice import choose_device
 from sharding.engine.engine import EngineSpec
 from sharding.generation.batch import Batch, BatchResult, Computed, NewSequence, can_roll_back, common_prefix
 from sharding.generation.decoder import CachedSequence, follow
@@ -46,6 +47,8 @@ def load_draft_model(source: str, local: LocalConfig) -> ServingEngine | None:
         model = ModelConfig(pretrained=source, revision=revision, **pretrained_settings(source, revision))
         if not can_roll_back(model):
             raise ValueError("its cache cannot forget a wrong draft.")
+        if local.dtype == "auto" and choose_device(local.device) == "cpu":
+            local = replace(local, dtype="fp32")  # only that has products in 8 bits, which read less than bf16
         small = ServingEngine(EngineSpec(model=model, stage=whole_stage(model), local=local), {})
     except (ValueError, OSError) as error:
         log.warning("serve.draft_model=%s is not used: %s", source, error)

@@ -23,7 +23,7 @@ from sharding.generation.copies import LoadedCopy
 from sharding.generation.decoder import StageDecoder
 from sharding.generation.generic_layers import StageWeights, weights_class
 from sharding.generation.products import Product
-from sharding.generation.remainders import joined_fp32, split_fp32
+from sharding.generation.remainders import Remainder
 from sharding.generation.weights import DecoderWeights
 from sharding.measurement.device import peak_memory
 from sharding.measurement.stopwatch import Stopwatch
@@ -72,7 +72,7 @@ class ServingEngine:
         self._others: dict[int, StageWeights] = {}
         """Further versions, which share the frozen weights."""
         self._decoder = StageDecoder(model, spec.stage, compute_type, group, self.device, kept)
-        self._remainders: dict[str, Tensor] = {}
+        self._remainders: dict[str, Remainder | None] = {}
         """What bf16 has rounded away of this rank's slices of an fp32 state, in the machine's memory."""
         self._state = {tensor_name(MODEL, name): name for name in self._weights.trained}
         self._weights.load_frozen(values)
@@ -108,17 +108,15 @@ class ServingEngine:
 
     def _put(self, name: str, whole: Tensor) -> None:
         whole = whole.to(getattr(torch, DTYPES[self.spec.model.dtype].torch_name))
-        self._remainders.pop(name, None)
-        if (whole.dtype, self._weights.tensors[name].dtype) == (torch.float32, torch.bfloat16):
-            whole, remainder = split_fp32(whole)
-            if remainder.any():  # a model that is published in bf16 has none
-                self._remainders[name] = self._weights.slices[name].of(remainder).to("cpu", copy=True)
         self._weights.load(name, whole)
+        if (whole.dtype, self._weights.tensors[name].dtype) == (torch.float32, torch.bfloat16):
+            self._remainders[name] = Remainder.of(self._weights.slices[name].of(whole).cpu())
 
     def own_weights(self, name: str) -> Tensor:
         """Return a whole parameter, as `parameter_hash.Weights` asks."""
         own = self._weights.tensors[name]
-        own = joined_fp32(own.cpu(), self._remainders[name]) if name in self._remainders else own.float()
+        remainder = self._remainders.get(name)
+        own = own.float() if remainder is None else remainder.restore(moved(own, "cpu"))
         if not self.is_partitioned:
             return own
         held = self._weights.slices[name]

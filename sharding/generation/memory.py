@@ -19,8 +19,8 @@ from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.plan.presets import largest_matrix
 from sharding.sections import Sections
 
-REMAINDER = 2
-"""Bytes of an fp32 value that bf16 does not hold."""
+REMAINDER = 2.125
+"""Bytes that `Remainder` keeps of an fp32 value."""
 LOADING_COPIES = 2
 """So many copies of the largest trained parameter exist while a state is loaded."""
 

@@ -1,28 +1,26 @@
-"""A shard that serves an fp32 state in bf16 keeps that state exactly, in the memory that fp32 alone would need."""
+"""A shard that serves an fp32 state in bf16 keeps that state exactly, in about the memory that fp32 alone needs."""
 
 from __future__ import annotations
 
+import pytest
 import torch
 
-from sharding.generation.remainders import joined_fp32, split_fp32
+from sharding.generation.memory import REMAINDER
+from sharding.generation.remainders import Remainder
 
 TIE = 0x8000
+LOWER_HALVES = [0, 1, TIE - 1, TIE, TIE + 1, 0xFFFF]
 
 
-def from_halves(uppers, lowers):
-    bits = torch.tensor(uppers)[:, None] << 16 | torch.tensor(lowers)
-    return bits.to(torch.int32).view(torch.float32)
+def test_every_number_comes_back_bit_for_bit_and_a_nan_stays_one():
+    values = (torch.arange(2**16)[:, None] << 16 | torch.tensor(LOWER_HALVES)).to(torch.int32).view(torch.float32).T
+    remainder = Remainder.of(values)
+    restored = remainder.restore(values.bfloat16())
+    is_number = ~values.isnan()
+    assert torch.equal(restored.isnan(), values.isnan())
+    assert torch.equal(restored[is_number].view(torch.int32), values[is_number].view(torch.int32))
+    assert remainder.nbytes == pytest.approx(REMAINDER * values.numel())
 
 
-def test_every_value_comes_back_bit_for_bit():
-    values = from_halves(range(2**16), [0, 1, TIE - 1, TIE, TIE + 1, 0xFFFF]).T
-    rounded, remainder = split_fp32(values)
-    assert rounded.nbytes + remainder.nbytes == values.nbytes
-    assert torch.equal(joined_fp32(rounded, remainder).view(torch.int32), values.view(torch.int32))
-
-
-def test_values_are_rounded_as_in_torch_except_that_a_tie_goes_away_from_zero():
-    finite = [*range(0x7F80), *range(0x8000, 0xFF80)]
-    values = from_halves(finite, [0, 1, TIE - 1, TIE + 1, 0xFFFF])
-    assert torch.equal(split_fp32(values)[0], values.bfloat16())
-    assert split_fp32(torch.tensor([257.0, -257.0]))[0].tolist() == [258, -258]
+def test_values_that_were_published_in_bf16_need_nothing():
+    assert Remainder.of(torch.randn(5, 3).bfloat16().float()) is None
