@@ -50,6 +50,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for path in {item.path for item in items if is_selected("rest", item.nodeid, markers[item])}:
         if not _may_have_rest(path):
             raise pytest.UsageError(f"No tier would run some tests of {path}. Write their markers in that file.")
+    for item in items:
+        if "system" in markers[item] and not item.path.is_relative_to(Path(__file__).parent / "system"):
+            raise pytest.UsageError(f"No series would run {item.nodeid}. System tests belong in tests/system/.")
 
     def runs(item: pytest.Item) -> bool:
         in_series = config.getoption("series") in (None, series_of(markers[item], item.fixturenames))

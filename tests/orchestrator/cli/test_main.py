@@ -15,26 +15,12 @@ from ray.exceptions import RayTaskError
 from orchestrator.cli import checkpoints
 from orchestrator.cli.arguments import argument_parser
 from orchestrator.cli.main import main
+from orchestrator.cli.overview import subcommands
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run import driver
 
 ROOT = Path(__file__).resolve().parents[3]
-COMMANDS = [
-    "init",
-    "config",
-    "completion",
-    "config",
-    "simulate",
-    "train",
-    "reference",
-    "plan",
-    "invite",
-    "status",
-    "stop",
-    "leave",
-    "remove-voters",
-    "checkpoints",
-]
+COMMANDS = list(subcommands(argument_parser()))
 
 QUICKSTART = str(ROOT / "cluster_configs/runs/quickstart.yaml")
 CLUSTER = str(ROOT / "cluster_configs/runs/cluster.yaml")
