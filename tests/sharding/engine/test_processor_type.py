@@ -53,7 +53,9 @@ def test_a_wide_model_is_served_in_bf16_also_without_lora(chosen):
 def test_a_draft_model_stays_in_fp32_for_its_products_in_8_bits(tmp_path, monkeypatch):
     monkeypatch.setattr("sharding.engine.device_choice.BF16_WIDTH", 0)
     monkeypatch.setattr("sharding.engine.device_choice.is_faster_in_bf16", lambda decodes: True)
-    source = write_model(tmp_path, ModelConfig(vocab_size=256, hidden_size=64, num_layers=1, intermediate_size=64))
+    source = write_model(
+        tmp_path, ModelConfig(vocab_size=256, hidden_size=64, num_layers=1, intermediate_size=64, max_positions=64)
+    )
     small = load_draft_model(str(source), LocalConfig(device="cpu", dtype="auto"))
     assert small.computes_on.compute_type == "fp32"
     assert prepare_device("cpu", LocalConfig(dtype="auto"), "fp32", small.spec.model, Product).compute_type == "bf16"
