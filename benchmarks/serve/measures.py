@@ -35,10 +35,13 @@ from benchmarks.serve.peer import (
 )
 from benchmarks.serve.served_run import Completion, ServedRun, served
 from benchmarks.testbed.cluster import BenchCluster
+from sharding.config import ModelConfig
+from sharding.dtypes import DTYPES
+from sharding.engine.device_choice import prepare_device
 from sharding.generation.batch import SamplingRule
 from sharding.generation.products import Product
 from sharding.generation.token_choice import choose_tokens
-from sharding.measurement.processor_type import is_faster_in_bf16
+from sharding.local_config import LocalConfig
 
 T = TypeVar("T")
 TOKENS = 48
@@ -198,11 +201,12 @@ def large_stream(cluster: BenchCluster, repeats: int) -> dict[str, float]:
     The weights have the type that `local.dtype=auto` chooses on this processor.
     """
     torch.set_num_threads(THREADS)
-    dtype = "bf16" if is_faster_in_bf16(Product) else "fp32"
-    size = 2 if dtype == "bf16" else 4
     prompt = chat_prompts()[0]
     with torch.device("meta"):
         model = transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.from_pretrained(LARGEST_MODEL))
+    wide = ModelConfig(hidden_size=model.config.hidden_size)
+    dtype = prepare_device("cpu", LocalConfig(dtype="auto"), "fp32", wide, Product).compute_type
+    size = getattr(torch, DTYPES[dtype].torch_name).itemsize
     nbytes = size * model.num_parameters()
     pairs = []
     with served(cluster, "large", LARGEST_MODEL, "layout.stages=2", f"local.dtype={dtype}") as run:
