@@ -146,7 +146,7 @@ def _export(
     from orchestrator.export.export import DTYPES, export_model
     from orchestrator.export.new_folder import local_folder
     from orchestrator.export.saved_model import with_saved_model
-    from orchestrator.hosting.membership import checkpoint_place
+    from orchestrator.hosting.folder.club_folder import checkpoint_place
 
     if options["dtype"] not in DTYPES:
         raise ValueError(f"dtype={options['dtype']!r} must be one of {', '.join(DTYPES)}.")
@@ -168,7 +168,7 @@ def _generate(
 
 
 def _versions(caller: Caller, run_id: str) -> object:
-    from orchestrator.hosting.membership import versions_json
+    from orchestrator.hosting.folder.club_folder import versions_json
 
     return versions_json(run_id)
 
@@ -238,7 +238,7 @@ def _host(
     """Take part in one run of a club, and return the exit code. Raises StartAgainError if the club is in another."""
     from orchestrator.doctor.device_proof import check_own_devices
     from orchestrator.hosting.host import HostCommand, HostOptions, replace_command, training_of
-    from orchestrator.hosting.life_events import RunEnded
+    from orchestrator.hosting.life.events import RunEnded
     from orchestrator.run.interrupts import INTERRUPTED
     from orchestrator.run.local.join_lock import only_join
 

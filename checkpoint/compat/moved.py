@@ -106,6 +106,28 @@ MERGED = {
 }
 """Module -> its former neighbours, whose names it has now."""
 MODULES |= {f"{new.rpartition('.')[0]}.{old}": new for new, olds in MERGED.items() for old in olds.split()}
+HOSTING = {
+    "folder.club_folder": "membership",
+    "folder.host_record": "training",
+    "folder.settings": "settings",
+    "folder.start": "member",
+    "folder.stored_state": "standing",
+    "folder.version_results": "version_results",
+    "formats.charters": "charters",
+    "formats.notice": "notice",
+    "formats.versions": "phase",
+    "life.driver": "life_driver",
+    "life.events": "life_events",
+    "life.goals": "goals",
+    "life.guest_life": "guest_life",
+    "life.host_life": "host_life",
+    **{f"network.{name}": name for name in ("asking", "lobby", "port")},
+    **{f"people.{name}": name for name in ("consents", "governance", "leaving", "take_over")},
+    **{f"versions.{name}": name for name in ("contributions", "fallback", "feedback", "file_check", "next_version")},
+    **{f"versions.{name}": name for name in ("shared_text", "starts", "version_data", "version_sources")},
+}
+"""Module in a subfolder of `orchestrator.hosting` -> its name in version 0.6.0, which had no subfolders."""
+MODULES |= {f"orchestrator.hosting.{old}": f"orchestrator.hosting.{new}" for new, old in HOSTING.items()}
 NAMES = {
     "actors.run_events.storage.AcceptorStateStale": "actors.run_events.storage.AcceptorStateNotSaved",
     "actors.transport.memory.memory_hub.MemoryPeer": "actors.transport.memory.memory_transport.MemoryTransport",
@@ -130,6 +152,9 @@ NAMES = {
     "orchestrator.data.corpus.rows.read_csv": "orchestrator.data.corpus.tables.read_csv",
     "orchestrator.data.corpus.rows.read_json": "orchestrator.data.corpus.json_rows.read_json",
     "orchestrator.data.corpus.rows.read_parquet": "orchestrator.data.corpus.parquet.read_parquet",
+    "orchestrator.hosting.goals.Wish": "orchestrator.hosting.life.goals.HostRequest",
+    "orchestrator.hosting.membership.Membership": "orchestrator.hosting.folder.club_folder.ClubFolder",
+    "orchestrator.hosting.standing.Standing": "orchestrator.hosting.folder.stored_state.StoredState",
     "orchestrator.telemetry.report.report.validates_only": "orchestrator.telemetry.report.totals.validates_only",
 }
 """Old name -> new name, where `MODULES` does not say it."""

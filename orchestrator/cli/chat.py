@@ -19,7 +19,7 @@ from orchestrator.export.text_stream import text_pieces, without_control_codes
 from orchestrator.gateway.answers import pieces_of, requests_of
 from orchestrator.gateway.bodies import ChatBody, Turn
 from orchestrator.gateway.choices import Choice
-from orchestrator.hosting.membership import club_named
+from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.run.run_connection import connect
 
 HELP = "/again asks once more, /new begins another conversation, and Ctrl+D ends. Ctrl+C stops an answer."

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from rich.console import Console
 
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.charters import change_lines
-from orchestrator.hosting.consents import open_questions
-from orchestrator.hosting.governance import Governance, Question, ask
-from orchestrator.hosting.member import printable
-from orchestrator.hosting.membership import Membership, club_named
+from orchestrator.hosting.folder.club_folder import ClubFolder, club_named
+from orchestrator.hosting.folder.start import printable
+from orchestrator.hosting.formats.charters import change_lines
+from orchestrator.hosting.people.consents import open_questions
+from orchestrator.hosting.people.governance import Governance, Question, ask
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.trustee.command import trustee_command
 
@@ -40,7 +40,7 @@ def _questions(options: argparse.Namespace, code: str) -> list[Question]:
         if not (options.name and code and options.stage is not None):
             raise ConfigError("To admit somebody in advance, give her --name, her --stage, and her code as --request.")
         return [Governance(club_named(options.club)).in_advance(options.name, code, options.stage)]
-    found = [one for club in Membership.all(options.club) for one in open_questions(club) if code in ("", one.code)]
+    found = [one for club in ClubFolder.all(options.club) for one in open_questions(club) if code in ("", one.code)]
     if code and len(found) > 1:
         raise ConfigError(f"Several requests have the code {code}. Choose one with --club, or with --name and --stage.")
     return found

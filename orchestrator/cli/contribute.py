@@ -9,11 +9,11 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from orchestrator.hosting.contributions import Contribution, Contributions, State
-from orchestrator.hosting.feedback import Feedback
-from orchestrator.hosting.file_check import check_file, offer_file, show_contribution
-from orchestrator.hosting.member import printable
-from orchestrator.hosting.membership import Membership, club_named
+from orchestrator.hosting.folder.club_folder import ClubFolder, club_named
+from orchestrator.hosting.folder.start import printable
+from orchestrator.hosting.versions.contributions import Contribution, Contributions, State
+from orchestrator.hosting.versions.feedback import Feedback
+from orchestrator.hosting.versions.file_check import check_file, offer_file, show_contribution
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.telemetry.format.text import size
 
@@ -50,7 +50,7 @@ def _say(console: Console, line: str) -> None:
     console.print(printable(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
 
 
-def _offer(club: Membership, known: Contributions, path: Path, options: argparse.Namespace, console: Console) -> None:
+def _offer(club: ClubFolder, known: Contributions, path: Path, options: argparse.Namespace, console: Console) -> None:
     field = check_file(club, path, options.field, options.samples, console)
     _say(console, f"\nEvery member of {club.notice.run_id} will be able to read this file, also those who join later.")
     _say(console, "The model may repeat parts of it to anybody who asks.")
@@ -69,7 +69,7 @@ def _next_version(one: Contribution) -> str:
     return f"The next `tessera host --continue{' train.objective=dpo' * one.has_pairs}`"
 
 
-def _list(club: Membership, known: Contributions, samples: int, console: Console) -> None:
+def _list(club: ClubFolder, known: Contributions, samples: int, console: Console) -> None:
     found = known.all()
     for path in Feedback(club.folder).files():
         _say(

@@ -17,7 +17,7 @@ from orchestrator.export.model_card import loader_of
 from orchestrator.export.new_folder import check_folder, local_folder
 from orchestrator.export.saved_model import SavedModel, with_saved_model
 from orchestrator.export.text_stream import without_control_codes
-from orchestrator.hosting.membership import Membership
+from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.telemetry.format.text import count, size
 
 
@@ -65,7 +65,7 @@ def export_command(options: argparse.Namespace, console: Console) -> int:
     request = Path(options.request).expanduser() if options.request else None
     consent = Consent([Path(one).expanduser() for one in options.approval], request, options.wait, say)
     with contextlib.suppress(ValueError, OSError):  # the damaged folder of another club must not stop an export
-        for club in Membership.all():
+        for club in ClubFolder.all():
             if Path(options.checkpoints).is_relative_to(club.folder) and club.notice.charters:
                 consent.founder = club.notice.charters[0].host
     commit = consent.commit(options.checkpoints) if options.commit is None else options.commit

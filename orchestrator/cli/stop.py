@@ -15,7 +15,7 @@ from actors.participant.storage.state_dir import NOTICE
 from actors.run_events.run_end import RunStopping
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.hosting.training import Training, hosted_here
+from orchestrator.hosting.folder.host_record import Training, hosted_here
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
 from orchestrator.run.local.join_lock import joined_folder, running_join
 from orchestrator.run.local.run_claim import is_under_way

@@ -14,9 +14,9 @@ from rich.table import Table
 from rich.text import Text
 
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.member import printable
-from orchestrator.hosting.membership import Membership, checkpoint_place, club_named, versions_json
-from orchestrator.hosting.phase import Version
+from orchestrator.hosting.folder.club_folder import ClubFolder, checkpoint_place, club_named, versions_json
+from orchestrator.hosting.folder.start import printable
+from orchestrator.hosting.formats.versions import Version
 from orchestrator.shares.division import VersionData, whose_data
 from orchestrator.telemetry.report_folders import folder_of_run
 
@@ -84,7 +84,7 @@ def choose_version(options: argparse.Namespace) -> None:
 
 def verified_folder(target: str, version: int) -> str:
     """Return the folder that `tessera verify` checks: for a club, that of a version's training. Raises ValueError."""
-    club = club_named(target) if version else Membership.find(target)
+    club = club_named(target) if version else ClubFolder.find(target)
     if club is None or not club.notice.versions or (not version and Path(target).exists()):
         return target
     number = version or club.notice.versions[-1].number
@@ -95,7 +95,7 @@ def verified_folder(target: str, version: int) -> str:
 def share_places(places: Sequence[str], version: int) -> list[str]:
     """Return the places of `tessera shares`: for a club, also the records of all its runs. Raises ValueError."""
     first, *more = places
-    club = club_named(first) if version else Membership.find(first)
+    club = club_named(first) if version else ClubFolder.find(first)
     if club is None or (not version and Path(first).exists()):
         return list(places)
     records = club.records()
@@ -107,5 +107,5 @@ def share_places(places: Sequence[str], version: int) -> list[str]:
 
 def club_versions(place: str) -> list[VersionData]:
     """Return whose data the versions of a club have learned; nothing if the place is no club. Raises ValueError."""
-    club = None if Path(place).exists() else Membership.find(place)
+    club = None if Path(place).exists() else ClubFolder.find(place)
     return [VersionData(one.number, one.first_timeline, one.people) for one in club.notice.versions] if club else []

@@ -26,9 +26,9 @@ from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, PAUSE
 from actors.participant.storage.state_dir import CORRECTIONS, KEPT, NOTICE, joined_folders, state_folder
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.notice import stored_notice
-from orchestrator.hosting.training import TICKETS
-from orchestrator.hosting.version_data import DATA
+from orchestrator.hosting.folder.host_record import TICKETS
+from orchestrator.hosting.formats.notice import stored_notice
+from orchestrator.hosting.versions.version_data import DATA
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.telemetry.report_folders import REBUILT
 from orchestrator.trustee.key_folder import KEY_FILE

@@ -19,15 +19,15 @@ from checkpoint.sealing import mailbox
 from checkpoint.sealing.charter import CHARTER, CONSENT, Charter, post_charters
 from checkpoint.storage.bundles import keep_only
 from checkpoint.storage.store import Store
-from orchestrator.hosting.charters import change_lines
-from orchestrator.hosting.contributions import OFFER, VERDICT, Contributions, State
-from orchestrator.hosting.governance import Governance
-from orchestrator.hosting.member import printable
-from orchestrator.hosting.membership import Membership
-from orchestrator.hosting.notice import Notice
-from orchestrator.hosting.phase import pinned_checkpoints
-from orchestrator.hosting.shared_text import has_room, tokens_of, unpack_tokens
-from orchestrator.hosting.version_data import DATA
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.folder.start import printable
+from orchestrator.hosting.formats.charters import change_lines
+from orchestrator.hosting.formats.notice import Notice
+from orchestrator.hosting.formats.versions import pinned_checkpoints
+from orchestrator.hosting.people.governance import Governance
+from orchestrator.hosting.versions.contributions import OFFER, VERDICT, Contributions, State
+from orchestrator.hosting.versions.shared_text import has_room, tokens_of, unpack_tokens
+from orchestrator.hosting.versions.version_data import DATA
 from orchestrator.trustee.dealer import Dealer
 
 log = logging.getLogger("tessera.hosting")
@@ -46,7 +46,7 @@ class Duties:
         limits: of this machine.
     """
 
-    def __init__(self, club: Membership, say: Callable[[str], None], limits: LimitsConfig | None = None) -> None:
+    def __init__(self, club: ClubFolder, say: Callable[[str], None], limits: LimitsConfig | None = None) -> None:
         self._club = club
         self._say = say
         self._store = Store.open(club.url)
@@ -105,7 +105,7 @@ class Duties:
 @contextlib.contextmanager
 def doing_duties(folder: Path, notice: Notice, say: Callable[[str], None], limits: LimitsConfig) -> Iterator[None]:
     """Do a member's duties in the background while the block runs her participant."""
-    club = Membership(folder, notice)
+    club = ClubFolder(folder, notice)
     has_ended = threading.Event()
 
     def work() -> None:

@@ -23,23 +23,11 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.digest import digest
 from orchestrator.export.base_model import base_name
-from orchestrator.hosting import life_events as life
 from orchestrator.hosting.backup import remember_command
-from orchestrator.hosting.charters import with_charter
-from orchestrator.hosting.contributions import accepted_files
 from orchestrator.hosting.duties import doing_duties
-from orchestrator.hosting.goals import Goal, Refusal, Wish, next_goal
-from orchestrator.hosting.host_life import HostLife
-from orchestrator.hosting.life_driver import LifeDriver
-from orchestrator.hosting.life_events import Present
-from orchestrator.hosting.lobby import LOOK_S, LobbyPort, left_corrections
-from orchestrator.hosting.member import end_command, start_lines, take_over_folder
-from orchestrator.hosting.membership import Membership
-from orchestrator.hosting.next_version import NextVersion, check_continuable
-from orchestrator.hosting.notice import Application, Notice, stored_notice, write_founders
-from orchestrator.hosting.phase import Phase, VersionState, version_of
-from orchestrator.hosting.port import SilentPort, bound_host, opened_port, with_port
-from orchestrator.hosting.settings import (
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.folder.host_record import DEFAULT_NAME, Training, checked_person, person_group
+from orchestrator.hosting.folder.settings import (
     DEFAULTS,
     as_noticed,
     asked_settings,
@@ -50,9 +38,9 @@ from orchestrator.hosting.settings import (
     settings_hash,
     with_own_store,
 )
-from orchestrator.hosting.shared_text import offer_tokens, with_shared_tokens
-from orchestrator.hosting.standing import (
-    Standing,
+from orchestrator.hosting.folder.start import end_command, start_lines, take_over_folder
+from orchestrator.hosting.folder.stored_state import (
+    StoredState,
     damaged_checkpoints,
     forget_damaged,
     keep_notice,
@@ -62,9 +50,22 @@ from orchestrator.hosting.standing import (
     newest_timeline,
     standing_of,
 )
-from orchestrator.hosting.starts import Gathering, later_serving_config
-from orchestrator.hosting.training import DEFAULT_NAME, Training, checked_person, person_group
-from orchestrator.hosting.version_data import (
+from orchestrator.hosting.folder.version_results import host_standing
+from orchestrator.hosting.formats.charters import with_charter
+from orchestrator.hosting.formats.notice import Application, Notice, stored_notice, write_founders
+from orchestrator.hosting.formats.versions import Phase, VersionState, version_of
+from orchestrator.hosting.life import events as life
+from orchestrator.hosting.life.driver import LifeDriver
+from orchestrator.hosting.life.events import Present
+from orchestrator.hosting.life.goals import Goal, HostRequest, Refusal, next_goal
+from orchestrator.hosting.life.host_life import HostLife
+from orchestrator.hosting.network.lobby import LOOK_S, LobbyPort, left_corrections
+from orchestrator.hosting.network.port import SilentPort, bound_host, opened_port, with_port
+from orchestrator.hosting.versions.contributions import accepted_files
+from orchestrator.hosting.versions.next_version import NextVersion, check_continuable
+from orchestrator.hosting.versions.shared_text import offer_tokens, with_shared_tokens
+from orchestrator.hosting.versions.starts import Gathering, later_serving_config
+from orchestrator.hosting.versions.version_data import (
     data_name,
     drop_old_data,
     empty_data_folder,
@@ -73,8 +74,7 @@ from orchestrator.hosting.version_data import (
     text_hash,
     with_version_data,
 )
-from orchestrator.hosting.version_results import host_standing
-from orchestrator.hosting.version_sources import with_contributions
+from orchestrator.hosting.versions.version_sources import with_contributions
 from orchestrator.planning.offers import Shortfall, own_offer
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.report import check_report_folder, report_folder
@@ -98,7 +98,7 @@ class HostOptions:
     relay: str = ""
     """`host` or `host:port` of the `tessera relay` at which they reach it instead."""
     continues: bool = False
-    """This one and the next three are those of `Wish`."""
+    """This one and the next three are those of `HostRequest`."""
     start: int = 0
     serves: int = 0
     abandons: bool = False
@@ -129,11 +129,11 @@ def training_of(config: RunConfig, options: HostOptions) -> Training:
     return with_port(training, config.mesh, options.port, options.address, options.relay)
 
 
-def wish_of(config: RunConfig, options: HostOptions, *, is_restarted: bool = False) -> Wish:
+def wish_of(config: RunConfig, options: HostOptions, *, is_restarted: bool = False) -> HostRequest:
     """Return what a command asks for. It reads the data, and tokenises them if they are new."""
     text = text_hash(config)
-    accepted = [one.code for one, path in accepted_files(Membership.find(config.run_id)) if path is not None]
-    return Wish(
+    accepted = [one.code for one, path in accepted_files(ClubFolder.find(config.run_id)) if path is not None]
+    return HostRequest(
         settings_hash(asked_settings(config)),
         digest(text, *accepted)[:16] if accepted else text,
         data_name(config.data),
@@ -199,7 +199,7 @@ class HostCommand:
         console: shows who has come.
         note: tells other commands what this one waits for.
         given: see `Gathering`.
-        is_restarted: see `Wish`.
+        is_restarted: see `HostRequest`.
     """
 
     def __init__(
@@ -295,7 +295,7 @@ class HostCommand:
             raise ConfigError(goal.reason)
         return isinstance(goal, Goal)
 
-    def _check(self, standing: Standing) -> None:
+    def _check(self, standing: StoredState) -> None:
         """Refuse a config that does not fit the club, before anything is changed."""
         training = self._training
         if not _has_history(standing):
@@ -351,7 +351,7 @@ class HostCommand:
                 raise ConfigError(text)
         return None
 
-    def _inspect(self) -> Standing:
+    def _inspect(self) -> StoredState:
         folder = self._folder
         store = Store.open(self._config.checkpoint.url)
         notice = stored_notice(folder, self._owner.ca_pem)
@@ -394,7 +394,7 @@ class HostCommand:
             else:
                 assert notice is not None
                 changed = frozenset(changed_settings(self._training, self._asked))
-                accepted = accepted_files(Membership(self._folder, notice))
+                accepted = accepted_files(ClubFolder(self._folder, notice))
                 next_version = NextVersion(config, self._given, changed, notice, goal, self._folder, accepted)
                 config, version = next_version.resolved(self._console)
             validation = name_validation(config, self._folder, version.number)
@@ -474,6 +474,6 @@ class HostCommand:
         return replace(started, mesh=mesh)
 
 
-def _has_history(standing: Standing) -> bool:
+def _has_history(standing: StoredState) -> bool:
     """Whether the club's first training has begun, so that its settings cannot change any more."""
     return standing.has_begun or any(one.state is not VersionState.TRAINING for one in standing.versions)

@@ -8,11 +8,11 @@ from dataclasses import asdict
 from typing import Any
 
 from actors.interface.status import MeshStatus
-from orchestrator.hosting.charters import trustee_name
-from orchestrator.hosting.contributions import Contributions, State
-from orchestrator.hosting.governance import Governance
-from orchestrator.hosting.membership import Membership
-from orchestrator.hosting.phase import Phase, Version, is_worse, version_of
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.formats.charters import trustee_name
+from orchestrator.hosting.formats.versions import Phase, Version, is_worse, version_of
+from orchestrator.hosting.people.governance import Governance
+from orchestrator.hosting.versions.contributions import Contributions, State
 from orchestrator.telemetry.incidents.incident import names
 from orchestrator.telemetry.incidents.waiting import only_way, waiting_for
 from orchestrator.trustee.members import FURTHER_MACHINE
@@ -20,7 +20,7 @@ from orchestrator.trustee.members import FURTHER_MACHINE
 Json = dict[str, Any]
 
 
-def club_view(club: Membership, status: MeshStatus | None, waiting: str) -> Json:
+def club_view(club: ClubFolder, status: MeshStatus | None, waiting: str) -> Json:
     """Return all that the page shows of a club. Raises ValueError, OSError.
 
     Args:
@@ -48,7 +48,7 @@ def club_view(club: Membership, status: MeshStatus | None, waiting: str) -> Json
     return view
 
 
-def _doing(club: Membership, status: MeshStatus | None) -> str:
+def _doing(club: ClubFolder, status: MeshStatus | None) -> str:
     notice = club.notice
     answers = f"Version {notice.answering} answers."
     if notice.phase is Phase.GATHERING:
@@ -65,7 +65,7 @@ def _progress(version: Version | None, status: MeshStatus | None) -> Json | None
     return {"step": min(steps, status.step - version.first_commit), "steps": steps}
 
 
-def _people(club: Membership, rules: Governance | None, status: MeshStatus | None) -> list[Json]:
+def _people(club: ClubFolder, rules: Governance | None, status: MeshStatus | None) -> list[Json]:
     stages = {one.name: one.stage for one in club.notice.founders}
     present = {club.folder.name}
     if status is not None:
@@ -118,7 +118,7 @@ def _safety(rules: Governance | None, status: MeshStatus | None) -> Iterator[Jso
         yield {"is_good": False, "text": warning[0].upper() + warning[1:]}
 
 
-def _files(club: Membership, known: Contributions) -> Json:
+def _files(club: ClubFolder, known: Contributions) -> Json:
     learned = {source.code for one in club.notice.versions if one.is_usable for source in one.sources}
     files = [one for one in known.all() if one.state is not State.WITHDRAWN]
     new = [one for one in files if one.state is State.ACCEPTED and one.code not in learned]

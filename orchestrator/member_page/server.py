@@ -29,11 +29,11 @@ from actors.transport.connections.address import join_address
 from orchestrator.gateway.errors import ApiError
 from orchestrator.gateway.keys import KeyFile
 from orchestrator.gateway.server import MAX_BODY, preflight, refusal
-from orchestrator.hosting.consents import open_questions
-from orchestrator.hosting.contributions import Contributions
-from orchestrator.hosting.feedback import Feedback
-from orchestrator.hosting.file_check import offer_file, show_contribution
-from orchestrator.hosting.membership import Membership
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.people.consents import open_questions
+from orchestrator.hosting.versions.contributions import Contributions
+from orchestrator.hosting.versions.feedback import Feedback
+from orchestrator.hosting.versions.file_check import offer_file, show_contribution
 from orchestrator.member_page.access import Visitor, admit
 from orchestrator.member_page.answering import GatewayAccess, Question, Turn, answer_states
 from orchestrator.member_page.club_view import club_view
@@ -246,10 +246,10 @@ class PageServer:
 
     # The club
 
-    def _membership(self) -> Membership | None:
-        return next((one for one in Membership.all(self._folder.parent.name) if one.folder == self._folder), None)
+    def _membership(self) -> ClubFolder | None:
+        return next((one for one in ClubFolder.all(self._folder.parent.name) if one.folder == self._folder), None)
 
-    def _begun(self) -> Membership:
+    def _begun(self) -> ClubFolder:
         if (club := self._membership()) is None:
             raise ValueError("The club has not begun yet.")
         return club

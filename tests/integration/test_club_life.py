@@ -12,8 +12,8 @@ from actors.steps.core.effects import Send
 from benchmarks import months
 from checkpoint.admissions import Admissions
 from checkpoint.sealing.charter import machine_code
-from orchestrator.hosting.governance import Governance
-from orchestrator.hosting.membership import club_named
+from orchestrator.hosting.folder.club_folder import club_named
+from orchestrator.hosting.people.governance import Governance
 from orchestrator.simulation.life.audit import check_versions, credit, play
 from orchestrator.simulation.life.machine import CLUB
 from orchestrator.simulation.life.mishaps import data_of

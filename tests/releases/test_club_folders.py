@@ -12,7 +12,7 @@ from actors.participant.storage.kept_folder import KeptFolder
 from actors.participant.storage.state_dir import KEPT
 from actors.transport.security.identity import Identity
 from orchestrator.cli.main import main
-from orchestrator.hosting.notice import stored_notice
+from orchestrator.hosting.formats.notice import stored_notice
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.trustee.stored_runs import StoredRuns

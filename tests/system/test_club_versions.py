@@ -11,8 +11,8 @@ from playwright.sync_api import expect
 from benchmarks.testbed.loopback_club import loopback_club
 from orchestrator.config.loading import load
 from orchestrator.data.samples.source import FirstSample, OpenTokens
-from orchestrator.hosting.settings import DEFAULTS
-from orchestrator.hosting.version_data import empty_data_folder, with_club_validation
+from orchestrator.hosting.folder.settings import DEFAULTS
+from orchestrator.hosting.versions.version_data import empty_data_folder, with_club_validation
 from orchestrator.run.reference import train_whole_model
 from orchestrator.run.resolve import resolve_data
 from sharding.model.stage import whole_model

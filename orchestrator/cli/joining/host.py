@@ -21,7 +21,8 @@ from orchestrator.cli.joining.ticket import HOSTED
 from orchestrator.config.loading import as_settings, as_yaml, given_keys, load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.doctor.device_proof import check_own_devices
-from orchestrator.hosting.governance import Governance
+from orchestrator.hosting.folder.club_folder import club_named
+from orchestrator.hosting.folder.host_record import Training
 from orchestrator.hosting.host import (
     HostCommand,
     HostOptions,
@@ -30,10 +31,9 @@ from orchestrator.hosting.host import (
     replace_command,
     training_of,
 )
-from orchestrator.hosting.life_events import RunEnded
-from orchestrator.hosting.membership import club_named
-from orchestrator.hosting.take_over import is_succeeded, take_over
-from orchestrator.hosting.training import Training
+from orchestrator.hosting.life.events import RunEnded
+from orchestrator.hosting.people.governance import Governance
+from orchestrator.hosting.people.take_over import is_succeeded, take_over
 from orchestrator.member_page.page import MemberPage
 from orchestrator.member_page.server import RunNow
 from orchestrator.output.standard_streams import finish_output

@@ -39,31 +39,31 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.doctor.command import check_before_joining
 from orchestrator.doctor.greeting import greet_all
 from orchestrator.doctor.path import measure_speed
-from orchestrator.hosting import life_events as life
-from orchestrator.hosting.asking import ask_all, correct
 from orchestrator.hosting.backup import remember_command
 from orchestrator.hosting.duties import doing_duties
-from orchestrator.hosting.fallback import ending_of
-from orchestrator.hosting.governance import Governance, ask
-from orchestrator.hosting.guest_life import UNFINISHED_S as UNFINISHED_S
-from orchestrator.hosting.guest_life import GuestLife
-from orchestrator.hosting.life_driver import LifeDriver
-from orchestrator.hosting.life_events import Answer
-from orchestrator.hosting.member import printable, start_lines, take_over_folder
-from orchestrator.hosting.membership import Membership
-from orchestrator.hosting.notice import Application, Correction, Notice, stored_notice, write_founders
-from orchestrator.hosting.port import with_ports
-from orchestrator.hosting.settings import kept_url, with_club_store
-from orchestrator.hosting.shared_text import with_shared_tokens
-from orchestrator.hosting.standing import FINISHED as FINISHED
-from orchestrator.hosting.standing import (
-    Standing,
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.folder.settings import kept_url, with_club_store
+from orchestrator.hosting.folder.start import printable, start_lines, take_over_folder
+from orchestrator.hosting.folder.stored_state import FINISHED as FINISHED
+from orchestrator.hosting.folder.stored_state import (
+    StoredState,
     is_unconfirmed,
     keep_notice,
     mark_finished,
     newest_timeline,
     standing_of,
 )
+from orchestrator.hosting.formats.notice import Application, Correction, Notice, stored_notice, write_founders
+from orchestrator.hosting.life import events as life
+from orchestrator.hosting.life.driver import LifeDriver
+from orchestrator.hosting.life.events import Answer
+from orchestrator.hosting.life.guest_life import UNFINISHED_S as UNFINISHED_S
+from orchestrator.hosting.life.guest_life import GuestLife
+from orchestrator.hosting.network.asking import ask_all, correct
+from orchestrator.hosting.network.port import with_ports
+from orchestrator.hosting.people.governance import Governance, ask
+from orchestrator.hosting.versions.fallback import ending_of
+from orchestrator.hosting.versions.shared_text import with_shared_tokens
 from orchestrator.member_page.page import MemberPage
 from orchestrator.member_page.server import RunNow
 from orchestrator.output.standard_streams import finish_output
@@ -228,7 +228,7 @@ class HostedJoin:
                 self._say(printable(text))
         return None
 
-    def _inspect(self) -> Standing:
+    def _inspect(self) -> StoredState:
         notice = stored_notice(self._folder, self._greeter.identity.ca_path.read_bytes())
         standing = standing_of(self._folder, self._folder / self.ticket.name, notice)
         if notice is not None:
@@ -237,10 +237,10 @@ class HostedJoin:
             self._addresses = list(dict.fromkeys([*self._addresses, *learned]))
         return standing
 
-    def _club(self) -> Membership:
+    def _club(self) -> ClubFolder:
         notice = self._inspect().notice
         assert notice is not None
-        return Membership(self._folder, notice)
+        return ClubFolder(self._folder, notice)
 
     def _confirm(self) -> None:
         for question in Governance(self._club()).questions():

@@ -16,7 +16,7 @@ from actors.transport.security.vouchers import Delegate
 from actors.transport.wire.errors import IdentityError
 from checkpoint.storage.user_folders import absolute_path, checked_name
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.training import Training
+from orchestrator.hosting.folder.host_record import Training
 from orchestrator.run.local.run_claim import is_locked
 from orchestrator.run.run_connection import connect, load_owner
 

@@ -21,8 +21,8 @@ from actors.transport.wire.errors import IdentityError
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.take_over import is_succeeded
-from orchestrator.hosting.training import Training, checked_person, free_name, hosted_here, person_group
+from orchestrator.hosting.folder.host_record import Training, checked_person, free_name, hosted_here, person_group
+from orchestrator.hosting.people.take_over import is_succeeded
 from orchestrator.installation.install_line import install_command
 from orchestrator.run.participants.guest_store import URL, rights_advice, shared_service, shared_url, store_settings
 from orchestrator.run.participants.invitations import RunData

@@ -13,9 +13,9 @@ from actors.participant.storage.state_dir import KEPT
 from actors.shards.storage.part_saver import load_checkpoint
 from checkpoint.load import load_keys, load_named_manifest
 from checkpoint.sealing.keys import PrivateKey, PublicKey
-from orchestrator.hosting.membership import club_named
-from orchestrator.hosting.phase import Version, version_of
-from orchestrator.hosting.version_results import checkpoint_of
+from orchestrator.hosting.folder.club_folder import club_named
+from orchestrator.hosting.folder.version_results import checkpoint_of
+from orchestrator.hosting.formats.versions import Version, version_of
 from orchestrator.ledger.shares_config import SharesConfig
 from orchestrator.shares import stored_runs
 from orchestrator.shares.division import shares_of

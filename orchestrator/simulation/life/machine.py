@@ -12,9 +12,9 @@ from actors.participant.runtime import ParticipantRuntime
 from actors.participant.storage.state_dir import KEPT, NOTICE
 from checkpoint.storage.store import Store
 from orchestrator.hosting.backup import write_backup
-from orchestrator.hosting.lobby import LobbyPort
-from orchestrator.hosting.membership import Membership
-from orchestrator.hosting.notice import Notice
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.formats.notice import Notice
+from orchestrator.hosting.network.lobby import LobbyPort
 from orchestrator.simulation.life.program import Program
 from orchestrator.simulation.runtime.home import Home
 
@@ -77,7 +77,7 @@ class Machine:
         signed = (self.folder / NOTICE).read_bytes()
         if self._notice is None or self._notice[0] != signed:
             with self.in_use():
-                (club,) = Membership.all(CLUB)
+                (club,) = ClubFolder.all(CLUB)
             self._notice = signed, club.notice
         return self._notice[1]
 

@@ -17,14 +17,14 @@ from checkpoint.kept import missing_bytes
 from checkpoint.load import load_keys, load_manifest
 from checkpoint.sealing.charter import Charter, followed, machine_code, stored_charters
 from checkpoint.sealing.resealing import has_trustees_of
-from orchestrator.hosting.governance import Governance
-from orchestrator.hosting.leaving import leave_for_good
-from orchestrator.hosting.membership import club_named
-from orchestrator.hosting.notice import Notice
-from orchestrator.hosting.phase import Phase, Version
-from orchestrator.hosting.standing import is_unconfirmed
-from orchestrator.hosting.training import FILE
-from orchestrator.hosting.version_results import checkpoint_of
+from orchestrator.hosting.folder.club_folder import club_named
+from orchestrator.hosting.folder.host_record import FILE
+from orchestrator.hosting.folder.stored_state import is_unconfirmed
+from orchestrator.hosting.folder.version_results import checkpoint_of
+from orchestrator.hosting.formats.notice import Notice
+from orchestrator.hosting.formats.versions import Phase, Version
+from orchestrator.hosting.people.governance import Governance
+from orchestrator.hosting.people.leaving import leave_for_good
 from orchestrator.simulation.life.machine import CLUB, Machine
 from orchestrator.simulation.life.mishaps import Mishaps
 from orchestrator.simulation.life.program import sleep

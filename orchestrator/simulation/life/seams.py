@@ -24,12 +24,12 @@ from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.store import FileInfo, Store
 from orchestrator.cli.joining.background import Waiting
 from orchestrator.hosting.duties import Duties
-from orchestrator.hosting.life_driver import LifeDriver
-from orchestrator.hosting.life_events import Event
-from orchestrator.hosting.lobby import LobbyPort
-from orchestrator.hosting.membership import Membership
-from orchestrator.hosting.notice import Notice
-from orchestrator.hosting.take_over import take_over
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.formats.notice import Notice
+from orchestrator.hosting.life.driver import LifeDriver
+from orchestrator.hosting.life.events import Event
+from orchestrator.hosting.network.lobby import LobbyPort
+from orchestrator.hosting.people.take_over import take_over
 from orchestrator.planning.offers import Offer
 from orchestrator.simulation.life.driver import SimulatedDriver, Watcher
 from orchestrator.simulation.life.machine import STATE, Machine
@@ -113,7 +113,7 @@ def _watching(driver: LifeDriver, events: Callable[[], Iterable[Event]]) -> Any:
 
 
 def _doing_duties(folder: Path, notice: Notice, say: Callable[[str], None], limits: LimitsConfig) -> Any:
-    return _in_background(Duties(Membership(folder, notice), say, limits).look)
+    return _in_background(Duties(ClubFolder(folder, notice), say, limits).look)
 
 
 def _answering(trustees: Sequence[Trustee]) -> Any:
@@ -127,7 +127,7 @@ def _clocks(world: MachineWorld) -> Replacements:
             return datetime.fromtimestamp(world.wall(), tz)
 
     clock = SimpleNamespace(monotonic=lambda: world.now, time=world.wall, sleep=sleep)
-    timed = [f"{HOSTING}.{one}" for one in ("host", "life_driver", "lobby", "member")]
+    timed = [f"{HOSTING}.{one}" for one in ("host", "life.driver", "network.lobby", "folder.start")]
     timed += ["actors.participant.checkpoints", "actors.participant.storage.kept_folder"]
     timed += ["orchestrator.cli.joining.ticket"]
     dated = [f"{SECURITY}.{one}" for one in ("identity", "vouchers", "credentials")]
@@ -200,10 +200,10 @@ def _network(world: MachineWorld) -> Replacements:
         f"{HOSTING}.host.LobbyPort": lambda *given: MemoryLobby(world.current, *given),
         f"{HOSTING}.host.LobbyDisplay": _NoDisplay,
         f"{HOSTING}.host.opened_port": opened_port,
-        f"{HOSTING}.take_over.opened_port": opened_port,
-        f"{HOSTING}.asking._exchange": world.exchange,
-        f"{HOSTING}.asking.ThreadPoolExecutor": _NoThreads,
-        f"{HOSTING}.asking.as_completed": iter,
+        f"{HOSTING}.people.take_over.opened_port": opened_port,
+        f"{HOSTING}.network.asking._exchange": world.exchange,
+        f"{HOSTING}.network.asking.ThreadPoolExecutor": _NoThreads,
+        f"{HOSTING}.network.asking.as_completed": iter,
         f"{GUEST}.HostedJoin._why_unreachable": lambda self: "nobody answers",
         f"{GUEST}.measure_speed": _nothing,
         f"{GUEST}.advertised": lambda config, *given: nullcontext(config),
@@ -228,7 +228,7 @@ def _processes(world: MachineWorld) -> Replacements:
         f"{GUEST}.check_before_joining": _nothing,
         f"{HOSTING}.host.own_offer": offer,
         f"{GUEST}.own_offer": offer,
-        f"{HOSTING}.life_driver.LifeDriver.in_background": _watching,
+        f"{HOSTING}.life.driver.LifeDriver.in_background": _watching,
         f"{HOSTING}.host.doing_duties": _doing_duties,
         f"{GUEST}.doing_duties": _doing_duties,
         "orchestrator.trustee.members.answering": _answering,

@@ -16,8 +16,8 @@ from orchestrator.cli.joining.host import host_command
 from orchestrator.cli.joining.hosted_join import join_hosted
 from orchestrator.cli.joining.join import How, is_renewed
 from orchestrator.cli.joining.ticket import print_ticket
-from orchestrator.hosting.governance import Governance
-from orchestrator.hosting.membership import club_named
+from orchestrator.hosting.folder.club_folder import club_named
+from orchestrator.hosting.people.governance import Governance
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.interrupts import INTERRUPTED
 from orchestrator.run.participants.tickets import Ticket

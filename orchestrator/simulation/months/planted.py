@@ -6,8 +6,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from unittest.mock import patch
 
-from orchestrator.hosting.guest_life import GuestLife
-from orchestrator.hosting.life_events import Answer
+from orchestrator.hosting.life.events import Answer
+from orchestrator.hosting.life.guest_life import GuestLife
 
 
 def _follows_the_host_anywhere(guest: GuestLife, answer: Answer) -> bool:
@@ -31,7 +31,7 @@ FAULTS: dict[str, tuple[str, Callable[..., object]]] = {
         lambda self: len(self._context.plan.losses) + 2,
     ),
     # A host whose backup is from before the founding begins another training, and her guests follow it.
-    "early-copy": ("orchestrator.hosting.guest_life.GuestLife._may_follow", _follows_the_host_anywhere),
+    "early-copy": ("orchestrator.hosting.life.guest_life.GuestLife._may_follow", _follows_the_host_anywhere),
     # A manifest alone lets keepers delete the checkpoints before it, also if its data are lost.
     "restored-copies": (
         "actors.participant.storage.kept_folder.KeptFolder.replaced",

@@ -24,8 +24,8 @@ from checkpoint.storage.store import Store
 from orchestrator.config.given import from_file
 from orchestrator.config.loading import config_hash
 from orchestrator.config.validation import validated
-from orchestrator.hosting.charters import with_charter
-from orchestrator.hosting.settings import DEFAULTS, KEEPERS, kept_url
+from orchestrator.hosting.folder.settings import DEFAULTS, KEEPERS, kept_url
+from orchestrator.hosting.formats.charters import with_charter
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.participants.founding import genesis_of
 from orchestrator.simulation.membership.stub_crypto import StubCrypto

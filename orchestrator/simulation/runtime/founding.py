@@ -21,15 +21,15 @@ from actors.interface.spec import ParticipantSections, ParticipantSpec
 from actors.transport.security.identity import Owner
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig
-from orchestrator.hosting import life_events as life
-from orchestrator.hosting.goals import Wish
-from orchestrator.hosting.guest_life import GuestLife
-from orchestrator.hosting.host_life import TELL_S, HostLife
-from orchestrator.hosting.life_driver import TICK_S, LifeDriver
-from orchestrator.hosting.notice import Application, Notice
-from orchestrator.hosting.standing import Standing
-from orchestrator.hosting.starts import Gathering
-from orchestrator.hosting.training import Training
+from orchestrator.hosting.folder.host_record import Training
+from orchestrator.hosting.folder.stored_state import StoredState
+from orchestrator.hosting.formats.notice import Application, Notice
+from orchestrator.hosting.life import events as life
+from orchestrator.hosting.life.driver import TICK_S, LifeDriver
+from orchestrator.hosting.life.goals import HostRequest
+from orchestrator.hosting.life.guest_life import GuestLife
+from orchestrator.hosting.life.host_life import TELL_S, HostLife
+from orchestrator.hosting.versions.starts import Gathering
 from orchestrator.planning.offers import Offer, Shortfall
 from orchestrator.simulation.runtime.home import EPOCH, Home
 from orchestrator.trustee.key_folder import OWNER, KeyFolder
@@ -92,7 +92,9 @@ class _Members:
         self._now = 0.0
         self._drivers = {
             peer: LifeDriver(
-                HostLife(Wish()) if peer == self._host else GuestLife(), partial(self._execute, peer), lambda: self._now
+                HostLife(HostRequest()) if peer == self._host else GuestLife(),
+                partial(self._execute, peer),
+                lambda: self._now,
             )
             for peer in self._stages
         }
@@ -105,7 +107,7 @@ class _Members:
     def gather(self) -> dict[str, Notice]:
         """Return the notice with which each home starts its run."""
         for driver in self._drivers.values():
-            driver.tell(life.Inspected(Standing()))
+            driver.tell(life.Inspected(StoredState()))
         while waiting := [driver for peer, driver in self._drivers.items() if peer not in self._started]:
             if self._now > TELL_S:
                 raise ValueError(f"The club is not founded. {self._published and self._published.missing}")
@@ -117,7 +119,7 @@ class _Members:
     def _execute(self, peer: str, effect: life.Effect) -> life.Event | None:
         match effect:
             case life.Inspect():
-                return life.Inspected(Standing(self._kept.get(peer)))
+                return life.Inspected(StoredState(self._kept.get(peer)))
             case life.Keep(notice):
                 self._kept[peer] = notice
             case life.Draft(goal):

@@ -25,8 +25,8 @@ from orchestrator.cli.main import main
 from orchestrator.config.loading import given_keys, load
 from orchestrator.hosting import host
 from orchestrator.hosting.duties import Duties
-from orchestrator.hosting.lobby import LobbyPort
-from orchestrator.hosting.membership import Membership
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.network.lobby import LobbyPort
 from orchestrator.planning.offers import Offer
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.trustee.key_folder import local_keys
@@ -149,7 +149,7 @@ class Machines:
         self._work = {}
         for name in names:
             homes.at(name)
-            club = Membership.find("club")
+            club = ClubFolder.find("club")
             policy = Policy(frozenset(), allows_changes=True)
             keys = local_keys()
             trustees = [Trustee(key, StoredRuns(Store.open(club.url)), policy, lambda line: None) for key in keys]

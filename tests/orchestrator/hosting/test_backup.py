@@ -11,8 +11,8 @@ import pytest
 
 from actors.participant.storage.state_dir import state_folder
 from orchestrator.config.loading import config_hash
-from orchestrator.hosting.membership import Membership
-from orchestrator.hosting.training import Training
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.folder.host_record import Training
 from orchestrator.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.trustee.members import kept_here
 from tests.orchestrator.hosting.homes import Homes
@@ -61,7 +61,7 @@ def test_an_old_backup_only_adds_checkpoints(finished, capsys, tmp_path, monkeyp
 
 
 def test_a_host_who_has_started_anew_before_her_restore_gets_her_club_and_her_key(finished, capsys, file):
-    known, key = Membership.find("club").notice, KeyFolder.load(OWNER).key.public
+    known, key = ClubFolder.find("club").notice, KeyFolder.load(OWNER).key.public
     finished.run(capsys, "backup", file)
     shutil.rmtree(state_folder())
     Training("club", "Olga").identity()
@@ -69,7 +69,7 @@ def test_a_host_who_has_started_anew_before_her_restore_gets_her_club_and_her_ke
     assert "has a key that this machine lacks" in finished.run(capsys, "backup", file, code=2)  # under the same name
 
     finished.run(capsys, "restore", file)
-    assert Membership.find("club").notice == known and KeyFolder.load(OWNER).key.public == new
+    assert ClubFolder.find("club").notice == known and KeyFolder.load(OWNER).key.public == new
     assert kept_here("club")[0][0].key.public == key
     config, _ = finished.gather(continues=True)
     assert config.checkpoint.owner == str(key)

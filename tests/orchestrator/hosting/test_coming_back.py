@@ -18,11 +18,11 @@ from checkpoint.sealing.keys import PublicKey
 from orchestrator.cli.joining.join import is_renewed, prepare
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.validation import validated
-from orchestrator.hosting.membership import Membership
-from orchestrator.hosting.notice import Application
-from orchestrator.hosting.settings import DEFAULTS
-from orchestrator.hosting.starts import Gathering
-from orchestrator.hosting.training import Training, person_group
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.folder.host_record import Training, person_group
+from orchestrator.hosting.folder.settings import DEFAULTS
+from orchestrator.hosting.formats.notice import Application
+from orchestrator.hosting.versions.starts import Gathering
 from orchestrator.planning.offers import Offer
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.trustee.key_folder import OWNER, KeyFolder
@@ -40,7 +40,7 @@ def files_of(folder):
 def test_a_hosts_copy_from_before_the_start_catches_up_and_starts_nothing(moment, request):
     homes = request.getfixturevalue(moment)
     olga = site_folder(homes.folders["Olga"])
-    known = Membership.find("club").notice
+    known = ClubFolder.find("club").notice
     for name in ("notice.json", "roster.json", "Olga/began", "Olga/vote"):
         (olga / name).unlink()
     for name in ("kept.checkpoints", "Olga/states", "Olga/vote.views"):
@@ -48,7 +48,7 @@ def test_a_hosts_copy_from_before_the_start_catches_up_and_starts_nothing(moment
     before = files_of(site_folder(homes.folders["Ada"]))
 
     config, notices = homes.gather(guests=["Ada"])
-    assert notices == [known] and Membership.find("club").notice == known
+    assert notices == [known] and ClubFolder.find("club").notice == known
     assert config.checkpoint.first_timeline == known.first_timeline and has_begun(olga / "Olga", known.first_timeline)
     assert files_of(site_folder(homes.folders["Ada"])) == before and "catches up" in homes.said()
 

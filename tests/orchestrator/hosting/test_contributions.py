@@ -11,9 +11,9 @@ import pytest
 from checkpoint.storage.bundles import TEXTS
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.samples.source import FirstSample, OpenTokens, tokens_opener
-from orchestrator.hosting import file_check
-from orchestrator.hosting.contributions import FOLDER, Contributions, State, accepted_files
-from orchestrator.hosting.membership import Membership
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.versions import file_check
+from orchestrator.hosting.versions.contributions import FOLDER, Contributions, State, accepted_files
 from tests.orchestrator.hosting.homes import Machines, copy_kept_files, write_chats
 from tests.releases.clubs import site_folder
 
@@ -58,7 +58,7 @@ def test_the_next_version_learns_a_file_that_the_host_has_seen_and_accepted(fini
 
     finished.at("Olga")
     finished.run(capsys, "contribute", "--decline", code)
-    assert not accepted_files(Membership.find("club"))  # although the newest version learns it
+    assert not accepted_files(ClubFolder.find("club"))  # although the newest version learns it
 
 
 @pytest.mark.parametrize(("who", "option"), [("Olga", "--decline"), ("Ada", "--withdraw")])
@@ -88,7 +88,7 @@ def test_a_file_that_cannot_be_learned_is_refused_at_home_and_nothing_is_sent(fi
         assert len(finished.run(capsys, "contribute", name, code=2).splitlines()) == 1
     write_chats(home / "good.jsonl", range(9))
     assert "Nothing was sent" in finished.run(capsys, "contribute", "good.jsonl", "--dry-run")
-    assert Contributions(Membership.find("club")).all() == []
+    assert Contributions(ClubFolder.find("club")).all() == []
 
 
 def test_an_offer_counts_once_and_can_be_made_again_after_its_withdrawal(finished, capsys):
@@ -97,7 +97,7 @@ def test_an_offer_counts_once_and_can_be_made_again_after_its_withdrawal(finishe
     finished.run(capsys, "contribute", "--withdraw", code)
     assert "[bold]garden plan.jsonl" in finished.run(capsys, "contribute")
     finished.run(capsys, "contribute", "[bold]garden plan.jsonl")
-    assert [(one.code, one.state) for one in Contributions(Membership.find("club")).all()] == [(code, State.WAITING)]
+    assert [(one.code, one.state) for one in Contributions(ClubFolder.find("club")).all()] == [(code, State.WAITING)]
 
 
 @pytest.mark.parametrize("more", [[], ["data.packing=true"], ["data.validation=chats.jsonl"]])

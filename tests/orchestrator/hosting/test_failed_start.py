@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from actors.participant.storage.state_dir import CORRECTIONS
 from orchestrator.cli.joining import hosted_join
-from orchestrator.hosting import life_events as life
-from orchestrator.hosting.lobby import MAX_FAILURE, left_corrections
-from orchestrator.hosting.training import Training
+from orchestrator.hosting.folder.host_record import Training
+from orchestrator.hosting.life import events as life
+from orchestrator.hosting.network.lobby import MAX_FAILURE, left_corrections
 
 
 def test_the_host_reads_a_short_and_printable_reason(under_way, monkeypatch):

@@ -17,14 +17,14 @@ from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting import take_over
-from orchestrator.hosting.governance import Governance
-from orchestrator.hosting.leaving import is_sealed_for, what_is_left
-from orchestrator.hosting.membership import Membership
-from orchestrator.hosting.notice import Ending, Fallback, Notice
-from orchestrator.hosting.settings import DEFAULTS
-from orchestrator.hosting.training import Training
-from orchestrator.hosting.version_results import checkpoint_of
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.folder.host_record import Training
+from orchestrator.hosting.folder.settings import DEFAULTS
+from orchestrator.hosting.folder.version_results import checkpoint_of
+from orchestrator.hosting.formats.notice import Ending, Fallback, Notice
+from orchestrator.hosting.people import take_over
+from orchestrator.hosting.people.governance import Governance
+from orchestrator.hosting.people.leaving import is_sealed_for, what_is_left
 from orchestrator.trustee.key_folder import local_keys
 from tests.orchestrator.hosting.homes import Machines, copy_kept_files
 from tests.releases.clubs import state_home
@@ -34,7 +34,7 @@ pytestmark = pytest.mark.connected
 
 def rules(homes, name):
     homes.at(name)
-    return Governance(Membership.find("club"))
+    return Governance(ClubFolder.find("club"))
 
 
 def approve(homes, capsys, name, printed):
@@ -51,7 +51,7 @@ def opened_by(homes, *names):
     """Return the keys of the model as these people get them with their trustee keys, from the first one's disk."""
     keys = [(homes.at(name), *local_keys())[-1].key for name in names]
     homes.at(names[0])
-    club = Membership.find("club")
+    club = ClubFolder.find("club")
     store = Store.open(club.url)
     sealed = load_keys(store, load_manifest(store, checkpoint_of(club.notice.versions[0])))
     return sealed.combine({sealed.terms.trustees.index(str(key.public)): sealed.shares_of(key) for key in keys})
@@ -89,8 +89,8 @@ def test_the_host_alone_changes_no_rule_also_with_keys_that_she_has_made_up(fini
     }
     proposal = replace(olga.charter, number=2, previous=olga.charter.digest, signatures=(), **{change: changes[change]})
     for key in (olga.own_key.key, false):
-        post_consent(Store.open(Membership.find("club").url), proposal, key)
-    notice = replace(Membership.find("club").notice, charters=(*olga.charters, proposal))
+        post_consent(Store.open(ClubFolder.find("club").url), proposal, key)
+    notice = replace(ClubFolder.find("club").notice, charters=(*olga.charters, proposal))
     owner = Training.find("club").owner()
     copy_kept_files(finished)
 
@@ -107,10 +107,10 @@ def test_a_lost_key_is_replaced_once_every_stage_has_been_opened_through_the_new
     replace_lost_key(finished, capsys)
     Machines(finished, ["Olga", "Ada"]).settle()
     charter = rules(finished, "Ada").charter
-    assert not is_sealed_for(Membership.find("club"), charter) and opened_by(finished, "Olga", "Ada") == keys
+    assert not is_sealed_for(ClubFolder.find("club"), charter) and opened_by(finished, "Olga", "Ada") == keys
 
     Machines(finished).settle()
-    assert is_sealed_for(Membership.find("club"), charter)
+    assert is_sealed_for(ClubFolder.find("club"), charter)
     assert opened_by(finished, "Bo", "Ada") == opened_by(finished, "Olga", "Bo") == keys
 
 
@@ -136,7 +136,7 @@ def test_a_change_does_not_count_if_a_dealer_has_split_wrong_keys(finished, caps
     replace_lost_key(finished, capsys)
     Machines(finished).settle()
 
-    club = Membership.find("club")
+    club = ClubFolder.find("club")
     store = Store.open(club.url)
     manifest = load_manifest(store, checkpoint_of(club.notice.versions[0]))
     assert load_keys(store, manifest) == load_first_keys(store, manifest)
@@ -163,7 +163,7 @@ def test_a_successor_invites_and_the_former_host_decides_nothing(finished, capsy
     assert "does not host club any more" in finished.run(capsys, "ticket", "--name", "Eve", code=2)
     former = Training.find("club").owner()
     charters = rules(finished, "Bo").charters
-    notice = replace(Membership.find("club").notice, number=9, charters=charters)
+    notice = replace(ClubFolder.find("club").notice, number=9, charters=charters)
     with pytest.raises(ValueError, match="has not signed it"):
         Notice.parse(notice.signed(former), former.ca_pem, charters)
 
@@ -177,7 +177,7 @@ def test_nobody_makes_herself_the_host(finished):
 
 def test_a_member_leaves_only_once_others_have_her_stage_her_copies_and_new_shares(finished, capsys):
     finished.at("Bo")
-    club = Membership.find("club")
+    club = ClubFolder.find("club")
     store = Store.open(club.url)
     assert "Nobody else has stage" in what_is_left(club) and not store.exists(LEAVING)
 
@@ -210,7 +210,7 @@ def test_the_host_and_the_last_two_trustees_cannot_be_removed(finished, capsys):
 def test_the_members_derive_the_same_notice_to_serve_without_the_host_and_nothing_else(finished):
     _, (training, _) = finished.gather("train.steps=8", continues=True)
     authority = Training.find("club").owner().ca_pem
-    signed = (Membership.find("club").folder / NOTICE).read_bytes()
+    signed = (ClubFolder.find("club").folder / NOTICE).read_bytes()
     assert training.fallback is None  # only Olga has her stage
     ending = Ending(f"t{training.first_timeline:04}-c0000000048", "ab", training.first_timeline + 1, "Ada Bo")
     with pytest.raises(ValueError, match="allowed no serving"):

@@ -9,13 +9,13 @@ import pytest
 from actors.membership.view import Member
 from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.charter import Charter
-from orchestrator.hosting import life_events as life
-from orchestrator.hosting.goals import Goal, Refusal, Resume, Wish, next_goal
-from orchestrator.hosting.guest_life import FOLLOWS, REPORT_S, SLOW_WATCH_S, UNFINISHED_S, WATCH_S, GuestLife
-from orchestrator.hosting.host_life import INSPECT_S, RETURN_S, TELL_S, HostLife
-from orchestrator.hosting.notice import Fallback, Notice
-from orchestrator.hosting.phase import Phase, Version, VersionState
-from orchestrator.hosting.standing import Standing
+from orchestrator.hosting.folder.stored_state import StoredState
+from orchestrator.hosting.formats.notice import Fallback, Notice
+from orchestrator.hosting.formats.versions import Phase, Version, VersionState
+from orchestrator.hosting.life import events as life
+from orchestrator.hosting.life.goals import Goal, HostRequest, Refusal, Resume, next_goal
+from orchestrator.hosting.life.guest_life import FOLLOWS, REPORT_S, SLOW_WATCH_S, UNFINISHED_S, WATCH_S, GuestLife
+from orchestrator.hosting.life.host_life import INSPECT_S, RETURN_S, TELL_S, HostLife
 from orchestrator.planning.offers import Shortfall
 from orchestrator.run.participants.invitations import RunData
 
@@ -40,11 +40,11 @@ TRAINS_1 = notice(1, FIRST)
 SERVES_1 = notice(2, done(FIRST), answering=1)
 TRAINS_2 = notice(3, done(FIRST), SECOND, answering=1)
 SERVES_2 = notice(4, done(FIRST), done(SECOND), answering=2)
-AGAIN = Wish("s2", "t2", "b.jsonl", continues=True)
+AGAIN = HostRequest("s2", "t2", "b.jsonl", continues=True)
 
 
 def begun(stored, **more):
-    return Standing(stored, **{"has_begun": True, "has_decided": True, "manifests": frozenset({"c1", "c2"})} | more)
+    return StoredState(stored, **{"has_begun": True, "has_decided": True, "manifests": frozenset({"c1", "c2"})} | more)
 
 
 def ended(stored, last):
@@ -61,30 +61,30 @@ def summary(goal):
 @pytest.mark.parametrize(
     ("standing", "wish", "expected"),
     [
-        (Standing(), Wish(), ("trains 1 from 0", 0, "")),
-        (Standing(), AGAIN, Refusal),
-        (Standing(TRAINS_1), Wish(), ("trains 1 from 0", 0, "")),
-        (begun(TRAINS_1), Wish(), Resume),
+        (StoredState(), HostRequest(), ("trains 1 from 0", 0, "")),
+        (StoredState(), AGAIN, Refusal),
+        (StoredState(TRAINS_1), HostRequest(), ("trains 1 from 0", 0, "")),
+        (begun(TRAINS_1), HostRequest(), Resume),
         (begun(TRAINS_1), replace(AGAIN, abandons=True), Refusal),
-        (begun(TRAINS_1, has_finished=True), Wish(), Resume),
-        (ended(TRAINS_1, done(FIRST)), Wish(), ("serves", 1, "-serve")),
+        (begun(TRAINS_1, has_finished=True), HostRequest(), Resume),
+        (ended(TRAINS_1, done(FIRST)), HostRequest(), ("serves", 1, "-serve")),
         (ended(TRAINS_1, done(FIRST)), AGAIN, ("trains 2 from 1", 1, "-v2")),
-        (begun(SERVES_1), Wish(), Resume),
-        (begun(replace(SERVES_1, founders=FOUNDERS[1:])), Wish(), ("serves", 1, "-serve-3")),
-        (begun(replace(SERVES_1, level=1)), Wish(), ("serves", 1, "-serve-3")),
-        (begun(SERVES_1), Wish("s1", "t1", continues=True), ("trains 2 from 1", 1, "-v2")),
+        (begun(SERVES_1), HostRequest(), Resume),
+        (begun(replace(SERVES_1, founders=FOUNDERS[1:])), HostRequest(), ("serves", 1, "-serve-3")),
+        (begun(replace(SERVES_1, level=1)), HostRequest(), ("serves", 1, "-serve-3")),
+        (begun(SERVES_1), HostRequest("s1", "t1", continues=True), ("trains 2 from 1", 1, "-v2")),
         (begun(SERVES_1, manifests=frozenset()), AGAIN, Resume),
-        (begun(SERVES_1), Wish(serves=2), Refusal),
-        (Standing(TRAINS_2, manifests=frozenset({"c1"})), AGAIN, ("trains 2 from 1", 1, "-v2")),
-        (begun(TRAINS_2), Wish(), Resume),
+        (begun(SERVES_1), HostRequest(serves=2), Refusal),
+        (StoredState(TRAINS_2, manifests=frozenset({"c1"})), AGAIN, ("trains 2 from 1", 1, "-v2")),
+        (begun(TRAINS_2), HostRequest(), Resume),
         (begun(TRAINS_2), AGAIN, Resume),
         (begun(TRAINS_2), replace(AGAIN, text="changed"), Resume),
         (begun(TRAINS_2), replace(AGAIN, abandons=True), Resume),
         (begun(TRAINS_2), replace(AGAIN, settings="s3"), Refusal),
-        (begun(TRAINS_2), Wish(serves=1), Refusal),
+        (begun(TRAINS_2), HostRequest(serves=1), Refusal),
         (begun(TRAINS_2), replace(AGAIN, settings="s3", abandons=True), ("trains 3 from 1", 1, "-v3")),
         (begun(TRAINS_2, has_decided=False), replace(AGAIN, settings="s3"), ("trains 3 from 1", 1, "-v3")),
-        (begun(TRAINS_2), Wish(abandons=True), ("serves", 1, "-serve-4")),
+        (begun(TRAINS_2), HostRequest(abandons=True), ("serves", 1, "-serve-4")),
         (ended(TRAINS_2, done(SECOND)), AGAIN, ("serves", 2, "-v2-serve")),
         (ended(TRAINS_2, done(SECOND)), replace(AGAIN, text="new", is_restarted=True), ("serves", 2, "-v2-serve")),
         (ended(TRAINS_2, replace(SECOND, state=VersionState.DIVERGED)), AGAIN, ("serves", 1, "-serve-4")),
@@ -94,8 +94,8 @@ def summary(goal):
         (begun(SERVES_2), replace(AGAIN, start=2), ("trains 3 from 2", 2, "-v3")),
         (begun(SERVES_2), replace(AGAIN, text="more"), ("trains 3 from 2", 2, "-v3")),
         (begun(SERVES_2), replace(AGAIN, text="more", start=1), ("trains 3 from 1", 2, "-v3")),
-        (begun(SERVES_2), Wish(serves=1), ("serves", 1, "-serve-5")),
-        (begun(replace(SERVES_2, answering=1)), Wish(serves=1), Resume),
+        (begun(SERVES_2), HostRequest(serves=1), ("serves", 1, "-serve-5")),
+        (begun(replace(SERVES_2, answering=1)), HostRequest(serves=1), Resume),
         (begun(replace(SERVES_2, answering=1)), replace(AGAIN, text="more"), ("trains 3 from 1", 1, "-v3")),
     ],
 )
@@ -111,13 +111,13 @@ def test_what_a_host_does_next(standing, wish, expected):
 def test_a_host_skips_the_number_and_the_timeline_with_which_the_members_may_serve():
     standing = ended(replace(TRAINS_1, fallback=Fallback({}, {})), done(FIRST))
     after_rollback = CheckpointId(TRAINS_1.first_timeline + 1, 6)
-    goal = next_goal(replace(standing, manifests=frozenset({"c1", after_rollback.folder})), Wish())
+    goal = next_goal(replace(standing, manifests=frozenset({"c1", after_rollback.folder})), HostRequest())
     assert (goal.number, goal.first_timeline) == (3, after_rollback.timeline + 2)
 
 
 def test_changed_data_wait_for_the_next_version():
-    assert "next version will take them" in next_goal(begun(TRAINS_2), Wish(text="changed")).note
-    assert not next_goal(begun(TRAINS_2), Wish(text="t2")).note
+    assert "next version will take them" in next_goal(begun(TRAINS_2), HostRequest(text="changed")).note
+    assert not next_goal(begun(TRAINS_2), HostRequest(text="t2")).note
 
 
 @pytest.mark.parametrize(
@@ -152,8 +152,8 @@ def guest(standing):
 
 
 def gathering_host(standing=None):
-    machine = HostLife(Wish(text="t1"))
-    (draft,) = machine.handle(0, life.Inspected(standing or Standing()))
+    machine = HostLife(HostRequest(text="t1"))
+    (draft,) = machine.handle(0, life.Inspected(standing or StoredState()))
     machine.handle(0, life.Drafted(notice(draft.goal.number, *draft.goal.versions, founders=())))
     return machine
 
@@ -171,7 +171,7 @@ def test_a_later_run_waits_a_while_for_all_members_of_the_last_one(comes):
 
 
 def test_a_guest_applies_and_then_starts_with_the_founded_notice():
-    machine = guest(Standing())
+    machine = guest(StoredState())
     draft = answer(notice(1, FIRST, founders=()))
     assert machine.handle(0, draft)[-1] == life.Ask(draft.answers[0])
     assert kinds(machine.handle(0, draft)) == [life.Wait]
@@ -191,7 +191,7 @@ def test_a_guest_shows_her_notice_to_a_host_with_an_old_folder_and_keeps_it(offe
 
 
 def test_a_guest_leaves_a_start_that_has_decided_nothing_when_the_host_has_gone_back():
-    machine = guest(Standing(notice(2, replace(FIRST, run="restart"))))
+    machine = guest(StoredState(notice(2, replace(FIRST, run="restart"))))
     assert kinds(machine.handle(0, answer(TRAINS_1, "decision"))) == [life.Keep, life.StartRun]
 
 
@@ -247,14 +247,14 @@ def test_a_founder_who_has_gone_does_not_hold_the_start_up():
 
 
 def test_a_host_with_an_early_copy_adopts_the_training_that_a_guest_shows():
-    machine = gathering_host(Standing(notice(1, FIRST, founders=())))
+    machine = gathering_host(StoredState(notice(1, FIRST, founders=())))
     effects = machine.handle(0, life.Corrected(TRAINS_1, b"signed", has_decided=True))
     assert effects[1:] == [life.CloseLobby(), life.Keep(TRAINS_1, b"signed", has_begun=True), life.Inspect()]
     assert machine.handle(0, life.Inspected(begun(TRAINS_1))) == [life.StartRun(TRAINS_1)]
 
 
 def running_host(standing, wish=None):
-    machine = HostLife(wish or Wish())
+    machine = HostLife(wish or HostRequest())
     assert life.StartRun in kinds(machine.handle(0, life.Inspected(standing)))
     return machine
 
@@ -303,12 +303,12 @@ def test_a_worse_version_does_not_take_over_until_the_host_says_so(loss, answeri
     first = replace(done(Version(1, run="a")), loss=2.0)
     second = Version(2, parent=1, run="b")
     standing = ended(notice(3, first, second, answering=1), replace(done(second), first_loss=2.0, loss=loss))
-    assert next_goal(standing, Wish(is_restarted=True)).answering == answering
-    assert next_goal(standing, Wish(serves=2)).answering == 2
+    assert next_goal(standing, HostRequest(is_restarted=True)).answering == answering
+    assert next_goal(standing, HostRequest(serves=2)).answering == 2
 
 
 def failed_founder():
-    machine = guest(Standing())
+    machine = guest(StoredState())
     machine.handle(0, answer(TRAINS_1))
     assert machine.handle(1, life.RunEnded("failed", failure="Too little memory.")) == [life.Ask()]
     return machine
@@ -323,16 +323,16 @@ def test_a_founder_who_fails_before_the_first_step_makes_the_host_cut_again():
     olga.handle(0, life.Planned(TRAINS_1))
     olga.handle(TELL_S, life.Tick())
     assert olga.handle(20, life.Corrected(TRAINS_1, b"", False, "Too little memory.", "a")) == [life.Inspect()]
-    said, stop = olga.handle(20, life.Inspected(Standing(TRAINS_1)))
+    said, stop = olga.handle(20, life.Inspected(StoredState(TRAINS_1)))
     assert "Ada could not start: Too little memory." in said.text and stop == life.StopRun()
     assert olga.handle(21, life.RunEnded("stopped")) == [life.End(restarts=True)]
-    assert next_goal(Standing(TRAINS_1), Wish(is_restarted=True)).number == 2
+    assert next_goal(StoredState(TRAINS_1), HostRequest(is_restarted=True)).number == 2
 
     assert ada.handle(30, answer(notice(2, FIRST, founders=())))[-1] == life.End(restarts=False)
     assert failed_founder().handle(1 + REPORT_S, life.Answered(())) == [life.End(restarts=False)]
 
 
-@pytest.mark.parametrize(("peer_id", "standing"), [("stranger", Standing(TRAINS_1)), ("a", begun(TRAINS_1))])
+@pytest.mark.parametrize(("peer_id", "standing"), [("stranger", StoredState(TRAINS_1)), ("a", begun(TRAINS_1))])
 def test_nobody_but_a_founder_stops_a_start_and_nobody_stops_a_run_that_has_begun(peer_id, standing):
     machine = running_host(begun(TRAINS_1))
     machine.handle(0, life.Corrected(TRAINS_1, b"", False, "A pretext.", peer_id))

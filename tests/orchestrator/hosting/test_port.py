@@ -11,8 +11,8 @@ import pytest
 from actors.discovery import port_mapping
 from actors.interface.config import MeshConfig
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.port import SILENT_S, SilentPort, opened_port, with_port
-from orchestrator.hosting.training import Training
+from orchestrator.hosting.folder.host_record import Training
+from orchestrator.hosting.network.port import SILENT_S, SilentPort, opened_port, with_port
 from tests.ports import free_ports
 
 MAPPED = MeshConfig(listen="127.0.0.1", map_port=True)

@@ -7,11 +7,11 @@ from pathlib import Path
 
 from checkpoint.config import CheckpointConfig
 from orchestrator.config.validation import validated
-from orchestrator.hosting.member import start_lines
-from orchestrator.hosting.notice import Application, stored_notice
-from orchestrator.hosting.settings import DEFAULTS
-from orchestrator.hosting.starts import Gathering
-from orchestrator.hosting.training import Training
+from orchestrator.hosting.folder.host_record import Training
+from orchestrator.hosting.folder.settings import DEFAULTS
+from orchestrator.hosting.folder.start import start_lines
+from orchestrator.hosting.formats.notice import Application, stored_notice
+from orchestrator.hosting.versions.starts import Gathering
 from orchestrator.planning.offers import Offer
 from orchestrator.telemetry.report_folders import folder_of_run
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.notice import store_notice, stored_notice
-from orchestrator.hosting.settings import check_unchanged
-from orchestrator.hosting.training import Training, checked_person
+from orchestrator.hosting.folder.host_record import Training, checked_person
+from orchestrator.hosting.folder.settings import check_unchanged
+from orchestrator.hosting.formats.notice import store_notice, stored_notice
 
 STORED = Path(__file__).parent / "format_1"
 AUTHORITY = (STORED / "authority.crt").read_bytes()

@@ -16,18 +16,18 @@ from checkpoint.load import load_manifest
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.hosting.membership import Membership, checkpoint_place
-from orchestrator.hosting.phase import Phase, Version, VersionState
-from orchestrator.hosting.settings import DEFAULTS
-from orchestrator.hosting.standing import Standing, mark_damaged
-from orchestrator.hosting.version_data import (
+from orchestrator.hosting.folder.club_folder import ClubFolder, checkpoint_place
+from orchestrator.hosting.folder.settings import DEFAULTS
+from orchestrator.hosting.folder.stored_state import StoredState, mark_damaged
+from orchestrator.hosting.folder.version_results import checkpoint_of, host_standing
+from orchestrator.hosting.formats.versions import Phase, Version, VersionState
+from orchestrator.hosting.versions.version_data import (
     empty_data_folder,
     keep_data,
     name_validation,
     validation_of,
     with_club_validation,
 )
-from orchestrator.hosting.version_results import checkpoint_of, host_standing
 from orchestrator.run.resolve import resolve_data
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
 from orchestrator.simulation.runtime.club import ClubWorld, club_spec
@@ -55,7 +55,7 @@ def samples(config):
 
 
 def test_the_next_version_has_the_same_stages_a_new_schedule_and_an_answering_parent(finished):
-    before = Membership.find("club").notice
+    before = ClubFolder.find("club").notice
     write_chats(finished.folders["Olga"] / "more.jsonl", range(30))
     settings = "data.source=more.jsonl", "train.steps=20", "optimizer.lr=0.002", "optimizer.warmup_steps=4"
     config, notices = finished.gather(*settings, continues=True)
@@ -105,7 +105,7 @@ def test_pairs_are_scored_by_the_last_version(finished):
     config, _ = finished.gather("data.source=pairs.jsonl", "train.objective=dpo", "train.steps=4", continues=True)
     (scoring,) = config.codec_steps.scoring
     assert scoring.start == 40 and config.total_steps == 44 + len(scoring)
-    assert Membership.find("club").notice.versions[-1].validation.startswith("pairs")
+    assert ClubFolder.find("club").notice.versions[-1].validation.startswith("pairs")
 
 
 @pytest.mark.parametrize(
@@ -186,7 +186,7 @@ def test_a_training_with_an_unusual_end_is_served_by_its_best_good_checkpoint(la
     ):
         world.until(lambda: world.newest and world.newest.finished, 300)
         runs = StoredRuns(world.store(world.named("s0r0")), StubCrypto(world._secrets, ""))
-        standing = host_standing(Standing(notice(0, Version(1))), runs, steps)
+        standing = host_standing(StoredState(notice(0, Version(1))), runs, steps)
         assert world.step < 40 and standing.has_finished
         (version,) = standing.versions
         assert version.state is VersionState.FINISHED and checkpoint_of(version).commit == 2

@@ -13,9 +13,9 @@ from orchestrator.cli.main import main
 from orchestrator.config.run_config import RunConfig
 from orchestrator.gateway.errors import ApiError
 from orchestrator.gateway.keys import KeyFile
-from orchestrator.hosting.contributions import Contributions, State
-from orchestrator.hosting.feedback import Feedback
-from orchestrator.hosting.membership import Membership
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.versions.contributions import Contributions, State
+from orchestrator.hosting.versions.feedback import Feedback
 from orchestrator.member_page.access import admit, home_key
 from orchestrator.member_page.page import MemberPage
 from orchestrator.member_page.rendering import rendered
@@ -141,7 +141,7 @@ def test_corrections_stay_at_home_until_they_are_contributed_and_then_the_next_v
     (path,) = Feedback(site_folder(page.homes.folders["Ada"])).files()
     (row,) = map(json.loads, path.read_text().splitlines())
     assert [one.get("weight") for one in row["messages"]] == [None, 0, None, None]
-    assert Contributions(Membership.find("club")).all() == [] and str(path) in page.homes.run(capsys, "contribute")
+    assert Contributions(ClubFolder.find("club")).all() == [] and str(path) in page.homes.run(capsys, "contribute")
 
     assert page.call("/api/contribute", {})[0] == 200
     view = page.call("/api/club")[1]
@@ -170,7 +170,7 @@ def test_a_request_is_approved_by_its_code_and_a_withdrawn_one_is_gone(page, cap
     code = homes.run(capsys, "trustee", "rule", "trustees").partition("Its code is ")[2].partition(".")[0]
     said = homes.run(capsys, "export", "club", "out", "--request", "export.request")
     assert "of the trustees Olga, " in said and "owner" not in said
-    mailbox.post(Store.open(Membership.find("club").url), mailbox.REQUESTS, [("", pending_requests()[0].to_bytes())])
+    mailbox.post(Store.open(ClubFolder.find("club").url), mailbox.REQUESTS, [("", pending_requests()[0].to_bytes())])
     copy_kept_files(homes)
     homes.at("Ada")
     rule, export = page.call("/api/club")[1]["questions"]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from orchestrator.config.validation import validated
-from orchestrator.hosting.settings import DEFAULTS
+from orchestrator.hosting.folder.settings import DEFAULTS
 from orchestrator.planning.offers import Offer, Shortfall, cut_stages
 
 

@@ -6,7 +6,7 @@ from fractions import Fraction
 
 import pytest
 
-from orchestrator.hosting.membership import Membership
+from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.ledger.shares_config import SharesConfig
 from orchestrator.shares.division import VersionData, shares_of
 from orchestrator.shares.lineage import lineage_of
@@ -18,7 +18,7 @@ from tests.orchestrator.hosting.conftest import finished  # noqa: F401
 @pytest.mark.parametrize(("weight", "expected"), [(0, {}), (1, {"Ada": Fraction(3, 16), "Di": Fraction(1, 16)})])
 def test_data_count_by_their_weight_beside_the_three_of_training(finished, weight, expected):  # noqa: F811
     stored = StoredRuns()
-    runs = lineage_of(stored, stored.add(Membership.find("club").training_records(1)), None).runs
+    runs = lineage_of(stored, stored.add(ClubFolder.find("club").training_records(1)), None).runs
     data = [VersionData(1, runs[0].stored.first_timeline, {"Ada": Fraction(3, 4), "Di": Fraction(1, 4)})]
     shares = shares_of(runs, SharesConfig(data_weight=weight), Payees().of, data)
     assert {one.name: one.data for one in shares if one.data} == expected

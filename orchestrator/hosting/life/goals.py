@@ -7,13 +7,13 @@ from dataclasses import dataclass, replace
 from actors.transport.wire.levels import NEWEST_LEVEL
 from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.charter import Charter
-from orchestrator.hosting.notice import Notice
-from orchestrator.hosting.phase import Phase, Version, VersionState, is_worse, version_of
-from orchestrator.hosting.standing import Standing
+from orchestrator.hosting.folder.stored_state import StoredState
+from orchestrator.hosting.formats.notice import Notice
+from orchestrator.hosting.formats.versions import Phase, Version, VersionState, is_worse, version_of
 
 
 @dataclass(frozen=True)
-class Wish:
+class HostRequest:
     """What the host's command asks for. People repeat it every day, so asking twice must do nothing twice."""
 
     settings: str = ""
@@ -78,7 +78,7 @@ class Refusal:
     reason: str
 
 
-def next_goal(standing: Standing, wish: Wish) -> Goal | Resume | Refusal:
+def next_goal(standing: StoredState, wish: HostRequest) -> Goal | Resume | Refusal:
     """Return what the host does at the start of her command.
 
     A training that the host may have voted in (`has_begun`) goes on, unless the command asks for another. If it has
@@ -109,7 +109,7 @@ def next_goal(standing: Standing, wish: Wish) -> Goal | Resume | Refusal:
     return goal
 
 
-def _asks_for_another(training: Version, wish: Wish) -> bool:
+def _asks_for_another(training: Version, wish: HostRequest) -> bool:
     if wish.is_restarted:
         return False
     if wish.continues:
@@ -117,7 +117,7 @@ def _asks_for_another(training: Version, wish: Wish) -> bool:
     return bool(wish.serves or wish.abandons)
 
 
-def _data_note(training: Version, wish: Wish) -> str:
+def _data_note(training: Version, wish: HostRequest) -> str:
     if not training.text or wish.text == training.text:
         return ""
     begun = f"Version {training.number} goes on with the data with which it has begun"
@@ -126,7 +126,7 @@ def _data_note(training: Version, wish: Wish) -> str:
     return f"The data have changed. {begun}, and the next version will take them: see `tessera host --continue`."
 
 
-def _why_not_abandoned(training: Version, wish: Wish, *, has_decided: bool) -> Refusal | None:
+def _why_not_abandoned(training: Version, wish: HostRequest, *, has_decided: bool) -> Refusal | None:
     if training.number == 1:
         return Refusal("Version 1 is still being trained: repeat the command with which it has begun until it ends.")
     if has_decided and not wish.abandons:
@@ -137,19 +137,19 @@ def _why_not_abandoned(training: Version, wish: Wish, *, has_decided: bool) -> R
     return None
 
 
-def _first_goal(notice: Notice | None, wish: Wish) -> Goal | Refusal:
+def _first_goal(notice: Notice | None, wish: HostRequest) -> Goal | Refusal:
     if wish.continues or wish.serves:
         return Refusal("This club has no finished version yet: leave --continue, --from and --serve out.")
     number = 1 if notice is None else notice.number + 1
     return Goal(number, (_new_version(1, 0, wish),), first_timeline=number - 1)
 
 
-def _new_version(number: int, parent: int, wish: Wish) -> Version:
+def _new_version(number: int, parent: int, wish: HostRequest) -> Version:
     return Version(number, parent=parent, data=wish.data, settings=wish.settings, text=wish.text)
 
 
 def _later_goal(
-    notice: Notice, versions: tuple[Version, ...], standing: Standing, wish: Wish
+    notice: Notice, versions: tuple[Version, ...], standing: StoredState, wish: HostRequest
 ) -> Goal | Resume | Refusal:
     """Return what follows when no training is under way."""
     usable = [one.number for one in versions if one.is_usable]
@@ -197,7 +197,7 @@ def _later_goal(
     return replace(goal, report=report, note=note)
 
 
-def _has_trained(newest: Version, wish: Wish) -> bool:
+def _has_trained(newest: Version, wish: HostRequest) -> bool:
     """Whether the newest version is the one that `--continue` asks for."""
     if newest.number == 1 or newest.state is VersionState.ABANDONED or wish.start not in (0, newest.parent):
         return False

@@ -17,9 +17,9 @@ from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError
 from orchestrator.gateway.choices import Choice
-from orchestrator.hosting.notice import Notice, stored_notice
-from orchestrator.hosting.phase import Version, version_of
-from orchestrator.hosting.version_results import checkpoint_of, with_losses
+from orchestrator.hosting.folder.version_results import checkpoint_of, with_losses
+from orchestrator.hosting.formats.notice import Notice, stored_notice
+from orchestrator.hosting.formats.versions import Version, version_of
 from orchestrator.ledger.ledger_file import NAME, LedgerFile
 from orchestrator.ledger.serving_file import RunIdentity
 from orchestrator.run.missed_records import MissedDecisions, SharedTallies
@@ -29,24 +29,24 @@ from orchestrator.trustee.stored_runs import StoredRuns
 
 
 @dataclass(frozen=True)
-class Membership:
+class ClubFolder:
     """This machine's place in one club. Its methods raise ValueError and OSError."""
 
     folder: Path
     notice: Notice
 
     @staticmethod
-    def all(run_id: str = "") -> list[Membership]:
+    def all(run_id: str = "") -> list[ClubFolder]:
         """Return those of a club, or of all clubs for an empty id, the one that has changed last first."""
         folders = [one for one in joined_folders(run_id) if (one / NOTICE).exists()]
         folders.sort(key=lambda one: (one / NOTICE).stat().st_mtime, reverse=True)
         notices = ((one, stored_notice(one, (one / one.name / "ca.pem").read_bytes())) for one in folders)
-        return [Membership(folder, notice) for folder, notice in notices if notice is not None]
+        return [ClubFolder(folder, notice) for folder, notice in notices if notice is not None]
 
     @staticmethod
-    def find(run_id: str = "") -> Membership | None:
+    def find(run_id: str = "") -> ClubFolder | None:
         """Return that of a club, or for an empty id of the club that has changed last. Raises ConfigError."""
-        return next(iter(Membership.all(run_id)), None)
+        return next(iter(ClubFolder.all(run_id)), None)
 
     @cached_property
     def url(self) -> str:
@@ -122,9 +122,9 @@ class Membership:
         return folders[max(own)]
 
 
-def club_named(run_id: str) -> Membership:
+def club_named(run_id: str) -> ClubFolder:
     """Return this machine's club of this name, or its newest one. Raises ConfigError."""
-    club = Membership.find(run_id)
+    club = ClubFolder.find(run_id)
     if club is None:
         what = f"no club called {run_id}" if run_id else "no club"
         raise ConfigError(f"This machine is in {what}, and only a club has versions. `tessera host` starts one.")
@@ -146,5 +146,5 @@ def checkpoint_place(place: str, version: int, commit: int | None) -> str:
         raise ConfigError("--version and --commit both choose a checkpoint. Leave one of them out.")
     if version:
         return club_named(place).checkpoint(version)
-    club = Membership.find(place) if place and commit is None and not Path(place).exists() else None
+    club = ClubFolder.find(place) if place and commit is None and not Path(place).exists() else None
     return club.checkpoint(club.notice.answering) if club is not None and club.notice.answering else place

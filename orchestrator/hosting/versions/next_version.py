@@ -23,13 +23,13 @@ from orchestrator.data.fingerprint import has_same_tokens
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.stored.kept_tokens import ValidationSet
 from orchestrator.data.tokens.tokenizer import FURTHER_TEMPLATES
-from orchestrator.hosting.goals import Goal
-from orchestrator.hosting.notice import Notice
-from orchestrator.hosting.phase import Version, version_of
-from orchestrator.hosting.settings import with_noticed_sources
-from orchestrator.hosting.version_data import empty_data_folder, keep_data, with_club_validation
-from orchestrator.hosting.version_results import checkpoint_of
-from orchestrator.hosting.version_sources import Accepted, with_contributions
+from orchestrator.hosting.folder.settings import with_noticed_sources
+from orchestrator.hosting.folder.version_results import checkpoint_of
+from orchestrator.hosting.formats.notice import Notice
+from orchestrator.hosting.formats.versions import Version, version_of
+from orchestrator.hosting.life.goals import Goal
+from orchestrator.hosting.versions.version_data import empty_data_folder, keep_data, with_club_validation
+from orchestrator.hosting.versions.version_sources import Accepted, with_contributions
 from orchestrator.run.checkpoints.calibration import saved_run
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.data_sizes import with_data_sizes

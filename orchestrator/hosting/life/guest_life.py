@@ -6,9 +6,9 @@ import math
 from dataclasses import replace
 from enum import Enum, auto
 
-from orchestrator.hosting import life_events as life
-from orchestrator.hosting.notice import Notice
-from orchestrator.hosting.standing import Standing
+from orchestrator.hosting.folder.stored_state import StoredState
+from orchestrator.hosting.formats.notice import Notice
+from orchestrator.hosting.life import events as life
 
 WATCH_S = 10.0
 """The time between two questions of a guest whose run makes no progress."""
@@ -52,7 +52,7 @@ class GuestLife:
 
     def __init__(self) -> None:
         self.state = State.INSPECTING
-        self._standing = Standing()
+        self._standing = StoredState()
         self._is_asking = False
         self._draft: life.Answer | None = None
         """The host's notice to which this machine applies."""
@@ -155,7 +155,7 @@ class GuestLife:
         own = self._standing.notice
         newest = self._newest(answers)
         if newest is not None and newest.notice.founders:
-            self._standing = Standing(newest.notice)
+            self._standing = StoredState(newest.notice)
             self._draft = None
             keep = life.Keep(newest.notice, newest.signed)
             if newest.notice.settings.get("checkpoint.admission") == "trustees":

@@ -28,8 +28,8 @@ from checkpoint.sealing.charter import Charter, begins_with, is_chain
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.s3 import S3Service
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.charters import obeys
-from orchestrator.hosting.phase import Phase, Version, VersionState, version_of
+from orchestrator.hosting.formats.charters import obeys
+from orchestrator.hosting.formats.versions import Phase, Version, VersionState, version_of
 from orchestrator.planning.offers import Offer
 from orchestrator.run.participants.invitations import RunData, write_roster
 from sharding.train_config import TrainConfig

@@ -19,7 +19,7 @@ from actors.transport.tunnel.client import attached, described
 from actors.transport.tunnel.protocol import DEFAULT_PORT as RELAY_PORT
 from actors.transport.tunnel.relay_pass import RelayPass
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.training import Training
+from orchestrator.hosting.folder.host_record import Training
 
 HOME_NETWORKS = tuple(map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10")))
 USE_A_RELAY = (

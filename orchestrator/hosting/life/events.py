@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from orchestrator.hosting.goals import Goal
-from orchestrator.hosting.notice import Application, Notice
-from orchestrator.hosting.standing import Standing
+from orchestrator.hosting.folder.stored_state import StoredState
+from orchestrator.hosting.formats.notice import Application, Notice
+from orchestrator.hosting.life.goals import Goal
 from orchestrator.planning.offers import Shortfall
 
 Present = Mapping[str, Application]
@@ -20,7 +20,7 @@ Present = Mapping[str, Application]
 class Inspected:
     """What the member's folder says. It is the first event, and it answers `Inspect`."""
 
-    standing: Standing
+    standing: StoredState
 
 
 @dataclass(frozen=True)

@@ -14,10 +14,10 @@ from checkpoint.sealing.charter import Charter
 from checkpoint.sealing.resealing import has_trustees_of
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.governance import Governance
-from orchestrator.hosting.member import end_command
-from orchestrator.hosting.membership import Membership, club_named
-from orchestrator.hosting.phase import pinned_checkpoints
+from orchestrator.hosting.folder.club_folder import ClubFolder, club_named
+from orchestrator.hosting.folder.start import end_command
+from orchestrator.hosting.formats.versions import pinned_checkpoints
+from orchestrator.hosting.people.governance import Governance
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.trustee.members import FURTHER_MACHINE
 
@@ -47,7 +47,7 @@ def leave_for_good(run_id: str, say: Callable[[str], None], sleep: Callable[[flo
     say(f"{club.notice.run_id} needs this machine no more. Your credit stays. You can delete {club.folder}.")
 
 
-def what_is_left(club: Membership) -> str:
+def what_is_left(club: ClubFolder) -> str:
     """Take the next step of a departure, and return what it waits for; an empty text once it is complete.
 
     Raises ValueError, OSError.
@@ -78,7 +78,7 @@ def what_is_left(club: Membership) -> str:
     return ""
 
 
-def is_sealed_for(club: Membership, charter: Charter) -> bool:
+def is_sealed_for(club: ClubFolder, charter: Charter) -> bool:
     """Whether the trustees of a charter are shown to open all versions and the newest checkpoint. Raises StoreError."""
     store = Store.open(club.url)
     stored = [id for id in checkpoint_ids(store) if store.exists(id.manifest)]

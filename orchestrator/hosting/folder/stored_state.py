@@ -18,9 +18,9 @@ from checkpoint.sealing.charter import Charter, followed, stored_charters
 from checkpoint.states.snapshot_folder import delete_snapshots_from
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
-from orchestrator.hosting.charters import install_succession
-from orchestrator.hosting.notice import Notice, store_notice
-from orchestrator.hosting.phase import Phase, Version
+from orchestrator.hosting.formats.charters import install_succession
+from orchestrator.hosting.formats.notice import Notice, store_notice
+from orchestrator.hosting.formats.versions import Phase, Version
 
 FINISHED = "finished.notice"
 """In a member's folder: the number of the notice whose training this machine has seen to its end."""
@@ -31,7 +31,7 @@ DAMAGED = "damaged.checkpoints"
 
 
 @dataclass(frozen=True)
-class Standing:
+class StoredState:
     """All that the state machines know of the disk."""
 
     notice: Notice | None = None
@@ -70,7 +70,7 @@ class Standing:
         return self.settled or (self.notice.versions if self.notice else ())
 
 
-def standing_of(folder: Path, participant: Path, notice: Notice | None) -> Standing:
+def standing_of(folder: Path, participant: Path, notice: Notice | None) -> StoredState:
     """Return what any member knows. Raises OSError, StoreError.
 
     Args:
@@ -79,16 +79,16 @@ def standing_of(folder: Path, participant: Path, notice: Notice | None) -> Stand
         notice: the stored one.
     """
     if notice is None or not notice.founders:
-        return Standing(notice)
+        return StoredState(notice)
     mark = folder / FINISHED
     has_finished = mark.exists() and mark.read_bytes() == str(notice.number).encode()
     has_saved = notice.phase is Phase.TRAINING and newest_timeline(folder) >= notice.first_timeline
     charters = followed(notice.charters, stored_charters(Store.open(str(folder / KEPT)), notice.run_id))
-    standing = Standing(notice, has_begun=True, has_decided=True, has_finished=has_finished, amended=charters)
+    standing = StoredState(notice, has_begun=True, has_decided=True, has_finished=has_finished, amended=charters)
     if has_finished or has_saved:
         return standing
     if not has_begun(participant, notice.first_timeline):
-        return Standing(notice, amended=charters, is_unconfirmed=is_unconfirmed(folder, notice))
+        return StoredState(notice, amended=charters, is_unconfirmed=is_unconfirmed(folder, notice))
     return replace(standing, has_decided=_has_decided(participant, notice.run_id))
 
 

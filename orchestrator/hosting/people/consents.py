@@ -7,14 +7,14 @@ from functools import partial
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.store import Store
-from orchestrator.hosting.charters import trustee_name
-from orchestrator.hosting.governance import Governance, Question
-from orchestrator.hosting.membership import Membership
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.formats.charters import trustee_name
+from orchestrator.hosting.people.governance import Governance, Question
 from orchestrator.trustee.command import open_requests
 from orchestrator.trustee.consent import ExportRequest
 
 
-def open_questions(club: Membership) -> list[Question]:
+def open_questions(club: ClubFolder) -> list[Question]:
     """Return what this machine's person can agree to now. Raises ValueError, OSError."""
     if not club.notice.charters:
         return []

@@ -21,10 +21,10 @@ from checkpoint.compat.moved import deprecated
 from checkpoint.format.names import PARTICIPANT_NAME
 from checkpoint.sealing.charter import Charter
 from checkpoint.sealing.keys import PublicKey
-from orchestrator.hosting import life_events as life
-from orchestrator.hosting.life_events import Present as Present
-from orchestrator.hosting.notice import Application, Correction, Notice, store_notice
-from orchestrator.hosting.training import Training
+from orchestrator.hosting.folder.host_record import Training
+from orchestrator.hosting.formats.notice import Application, Correction, Notice, store_notice
+from orchestrator.hosting.life import events as life
+from orchestrator.hosting.life.events import Present as Present
 from orchestrator.planning.offers import Shortfall
 
 log = logging.getLogger("tessera.hosting")

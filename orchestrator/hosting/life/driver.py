@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Protocol
 
-from orchestrator.hosting.life_events import Effect, Event
+from orchestrator.hosting.life.events import Effect, Event
 
 log = logging.getLogger("tessera.hosting")
 TICK_S = 1.0

@@ -20,10 +20,10 @@ from checkpoint.catalog import catalog
 from checkpoint.format.names import ascii_name
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import NO_CORPUS
-from orchestrator.hosting.notice import Ending, Notice
-from orchestrator.hosting.phase import is_worse, version_of
-from orchestrator.hosting.standing import Standing
-from orchestrator.hosting.version_results import host_standing
+from orchestrator.hosting.folder.stored_state import StoredState
+from orchestrator.hosting.folder.version_results import host_standing
+from orchestrator.hosting.formats.notice import Ending, Notice
+from orchestrator.hosting.formats.versions import is_worse, version_of
 from orchestrator.run.participants.founding import founding_signature
 from orchestrator.trustee.stored_runs import StoredRuns
 from sharding.config import CodecConfig
@@ -79,7 +79,7 @@ def ending_of(notice: Notice, runs: StoredRuns) -> Ending | None:
     training = notice.in_training
     if notice.fallback is None or training is None:
         return None
-    version = host_standing(Standing(notice), runs, training.last_commit).versions[-1]
+    version = host_standing(StoredState(notice), runs, training.last_commit).versions[-1]
     manifests = (one.manifest for one in catalog(runs.store) if one.manifest is not None)
     last = next((one for one in manifests if one.id.commit == training.last_commit or one.ends_early), None)
     if not version.is_usable or last is None:

@@ -27,7 +27,7 @@ from checkpoint.storage.bundles import Bundle
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError
 from orchestrator.data.corpus.pairs import PAIR_FIELD
-from orchestrator.hosting.membership import Membership
+from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.trustee.members import FURTHER_MACHINE
 
 OFFER = "contribution-"
@@ -104,7 +104,7 @@ class Contribution:
 class Contributions:
     """Those of a club, as one member's machine knows them. All methods raise ValueError and OSError."""
 
-    def __init__(self, club: Membership) -> None:
+    def __init__(self, club: ClubFolder) -> None:
         self._club = club
         self._run_id = club.notice.run_id
         if not (club.notice.charters and club.notice.settings.get("checkpoint.keepers")):
@@ -241,7 +241,7 @@ class Contributions:
         return [one.bundle for one in kept]
 
 
-def accepted_files(club: Membership | None) -> list[tuple[Contribution, Path | None]]:
+def accepted_files(club: ClubFolder | None) -> list[tuple[Contribution, Path | None]]:
     """Return what the next version is to learn, each with its file if that is here. Raises ValueError, OSError."""
     if club is None or not (club.notice.charters and club.notice.settings.get("checkpoint.keepers")):
         return []

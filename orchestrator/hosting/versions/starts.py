@@ -18,14 +18,14 @@ from checkpoint.storage.store import Store
 from orchestrator.config.checks import check
 from orchestrator.config.loading import as_yaml
 from orchestrator.config.run_config import RunConfig
-from orchestrator.hosting.charters import with_charter
-from orchestrator.hosting.fallback import serving_after, signed_lists
-from orchestrator.hosting.goals import Goal
-from orchestrator.hosting.life_events import Present
-from orchestrator.hosting.notice import Fallback, Notice, run_hash, with_first_version
-from orchestrator.hosting.phase import Phase, version_of
-from orchestrator.hosting.settings import as_noticed
-from orchestrator.hosting.training import Training
+from orchestrator.hosting.folder.host_record import Training
+from orchestrator.hosting.folder.settings import as_noticed
+from orchestrator.hosting.formats.charters import with_charter
+from orchestrator.hosting.formats.notice import Fallback, Notice, run_hash, with_first_version
+from orchestrator.hosting.formats.versions import Phase, version_of
+from orchestrator.hosting.life.events import Present
+from orchestrator.hosting.life.goals import Goal
+from orchestrator.hosting.versions.fallback import serving_after, signed_lists
 from orchestrator.planning.fitting import choice_sentence
 from orchestrator.planning.offers import Shortfall, chosen_cut
 from orchestrator.run.checkpoints.resume import resolve_checkpoint

@@ -31,11 +31,11 @@ from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.holding_marks import from_marks, stored_marks
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.charters import change_lines, founding_lines, trustee_name, with_charter
-from orchestrator.hosting.member import printable
-from orchestrator.hosting.membership import Membership
-from orchestrator.hosting.standing import is_unconfirmed, mark_confirmed
-from orchestrator.hosting.training import checked_person, person_group
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.folder.host_record import checked_person, person_group
+from orchestrator.hosting.folder.start import printable
+from orchestrator.hosting.folder.stored_state import is_unconfirmed, mark_confirmed
+from orchestrator.hosting.formats.charters import change_lines, founding_lines, trustee_name, with_charter
 from orchestrator.output.standard_streams import can_ask
 from orchestrator.trustee.key_folder import KeyFolder, local_keys
 from orchestrator.trustee.members import FURTHER_MACHINE, member_key
@@ -75,7 +75,7 @@ def ask(question: Question, console: Console, *, is_confirmed: bool = False) -> 
 class Governance:
     """A club's rules as one member's machine knows them now. All methods raise ValueError and OSError."""
 
-    def __init__(self, club: Membership) -> None:
+    def __init__(self, club: ClubFolder) -> None:
         self._club = club
         self._name = club.folder.name
         self._run_id = club.notice.run_id

@@ -17,10 +17,10 @@ from checkpoint.compat.moved import deprecated
 from checkpoint.sealing.charter import Charter
 from orchestrator.config.run_config import ConfigError
 from orchestrator.doctor.greeting import TIMEOUT_S, Greeter, frame, read_frame
-from orchestrator.hosting.guest_life import WATCH_S as WATCH_S
-from orchestrator.hosting.life_events import Answer as Answer
-from orchestrator.hosting.lobby import REFUSED
-from orchestrator.hosting.notice import Correction, Notice
+from orchestrator.hosting.formats.notice import Correction, Notice
+from orchestrator.hosting.life.events import Answer as Answer
+from orchestrator.hosting.life.guest_life import WATCH_S as WATCH_S
+from orchestrator.hosting.network.lobby import REFUSED
 
 
 def ask_all(

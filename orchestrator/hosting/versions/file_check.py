@@ -13,10 +13,10 @@ from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.pairs import PAIR_FIELD
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.export.sample_display import show_samples
-from orchestrator.hosting.contributions import MAX_BYTES, Contribution, Contributions, State
-from orchestrator.hosting.feedback import Feedback
-from orchestrator.hosting.member import printable
-from orchestrator.hosting.membership import Membership
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.folder.start import printable
+from orchestrator.hosting.versions.contributions import MAX_BYTES, Contribution, Contributions, State
+from orchestrator.hosting.versions.feedback import Feedback
 from orchestrator.run.data_summary import file_lines
 from orchestrator.saved.saved_tokenizer import stored_tokenizer
 from orchestrator.telemetry.format.text import size
@@ -26,7 +26,7 @@ CHAT_TOKENS = 4096
 """A file is checked with rows of this length, since a later version may have longer ones than the last."""
 
 
-def check_file(club: Membership, path: Path, field: str, samples: int, console: Console) -> str:
+def check_file(club: ClubFolder, path: Path, field: str, samples: int, console: Console) -> str:
     """Print what `tessera data` would, and return the field that the file is read with. Raises ValueError, OSError."""
     if not path.is_file():
         raise ConfigError(f"{path} is no file. Name one file of text, JSON, CSV or Parquet, which may be compressed.")
@@ -37,7 +37,7 @@ def check_file(club: Membership, path: Path, field: str, samples: int, console: 
     return field
 
 
-def offer_file(club: Membership, path: Path, field: str, samples: int, console: Console) -> Contribution:
+def offer_file(club: ClubFolder, path: Path, field: str, samples: int, console: Console) -> Contribution:
     """Check a file and offer it. The host's own needs no verdict. Raises ValueError, OSError."""
     known = Contributions(club)
     one = known.offer(path, check_file(club, path, field, samples, console))
@@ -48,7 +48,7 @@ def offer_file(club: Membership, path: Path, field: str, samples: int, console: 
 
 
 def show_contribution(
-    club: Membership, known: Contributions, one: Contribution, samples: int, console: Console
+    club: ClubFolder, known: Contributions, one: Contribution, samples: int, console: Console
 ) -> None:
     """Print a summary and samples of a file that has arrived. Raises ValueError, OSError."""
     if one.state is State.WITHDRAWN:
@@ -59,13 +59,13 @@ def show_contribution(
         _show(club, path, one.file, one.field, samples, console)
 
 
-def _has_pairs(club: Membership, path: Path) -> bool:
+def _has_pairs(club: ClubFolder, path: Path) -> bool:
     with contextlib.suppress(ValueError):  # reading it as text then says what is wrong, if anything
         return bool(OpenTokens(*_settings(club, path, PAIR_FIELD))().description.train_windows)
     return False
 
 
-def _settings(club: Membership, path: Path, field: str) -> tuple[DataConfig, TrainConfig]:
+def _settings(club: ClubFolder, path: Path, field: str) -> tuple[DataConfig, TrainConfig]:
     hashed = club.notice.data.tokenizer_hash
     train = TrainConfig(seq_len=club.notice.settings.get("train.seq_len", TrainConfig.seq_len), validate_every=0)
     if field == PAIR_FIELD:
@@ -73,7 +73,7 @@ def _settings(club: Membership, path: Path, field: str) -> tuple[DataConfig, Tra
     return DataConfig(str(path), field, stored_tokenizer(club.url, hashed), holdout=0.0, tokenizer_hash=hashed), train
 
 
-def _show(club: Membership, path: Path, name: str, field: str, samples: int, console: Console) -> None:
+def _show(club: ClubFolder, path: Path, name: str, field: str, samples: int, console: Console) -> None:
     data, train = _settings(club, path, field)
     if OpenTokens(data, train).corpora(lambda: None)[0].index is not None:
         train = replace(train, seq_len=max(train.seq_len, CHAT_TOKENS))

@@ -11,7 +11,7 @@ from checkpoint.storage.bundles import Bundle, size_of
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.stored.shared_tokens import shared_files
-from orchestrator.hosting.notice import Notice
+from orchestrator.hosting.formats.notice import Notice
 
 SHARED = "shared.tokens"
 """In a member's folder. It has a folder with the files of the newest version's bundle."""

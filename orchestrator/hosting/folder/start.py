@@ -9,10 +9,10 @@ from pathlib import Path
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
 from actors.participant.storage.participant_folder import LOCK
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.hosting.charters import trustee_name
-from orchestrator.hosting.notice import Notice
-from orchestrator.hosting.phase import is_worse, loss_before, version_of
-from orchestrator.hosting.standing import last_members
+from orchestrator.hosting.folder.stored_state import last_members
+from orchestrator.hosting.formats.charters import trustee_name
+from orchestrator.hosting.formats.notice import Notice
+from orchestrator.hosting.formats.versions import is_worse, loss_before, version_of
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.local.run_claim import is_locked
 from orchestrator.telemetry.incidents.incident import names

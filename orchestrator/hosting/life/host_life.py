@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from enum import Enum, auto
 
-from orchestrator.hosting import life_events as life
-from orchestrator.hosting.goals import Goal, Refusal, Resume, Wish, next_goal
-from orchestrator.hosting.notice import Notice
-from orchestrator.hosting.standing import Standing
+from orchestrator.hosting.folder.stored_state import StoredState
+from orchestrator.hosting.formats.notice import Notice
+from orchestrator.hosting.life import events as life
+from orchestrator.hosting.life.goals import Goal, HostRequest, Refusal, Resume, next_goal
 from orchestrator.planning.offers import Shortfall
 from orchestrator.telemetry.incidents.incident import names
 
@@ -52,10 +52,10 @@ class HostLife:
         wish: what the command asks for.
     """
 
-    def __init__(self, wish: Wish) -> None:
+    def __init__(self, wish: HostRequest) -> None:
         self.state = State.INSPECTING
         self._wish = wish
-        self._standing = Standing()
+        self._standing = StoredState()
         self._notice: Notice | None = None
         """The one that the lobby offers, or whose run is under way."""
         self._present: life.Present = {}
@@ -114,7 +114,7 @@ class HostLife:
                 return self._ended(end)
         return []
 
-    def _begin(self, now: float, standing: Standing) -> list[life.Effect]:
+    def _begin(self, now: float, standing: StoredState) -> list[life.Effect]:
         self._standing = standing
         goal = next_goal(standing, self._wish)
         if isinstance(goal, Refusal):
@@ -128,7 +128,7 @@ class HostLife:
         self.state = State.DRAFTING
         return [*notes, life.Draft(goal)]
 
-    def _needs_another_run(self, standing: Standing) -> bool:
+    def _needs_another_run(self, standing: StoredState) -> bool:
         """Whether the run has to end now: for a new charter, or because a provisional run has fetched what it was for.
 
         A new charter waits for the end of a training, unless it names another host.
@@ -173,7 +173,7 @@ class HostLife:
             return [life.Publish(self._notice), life.ShowLobby(self._present, outcome)]
         self.state = State.TELLING
         self._notice = outcome
-        self._standing = Standing(outcome)
+        self._standing = StoredState(outcome)
         self._untold = {one.peer_id for one in outcome.founders[1:]}  # the first one is the host
         self._due_at = now + TELL_S
         return [life.Keep(outcome), life.Publish(outcome), life.ShowLobby(self._present, None)]

@@ -13,15 +13,17 @@ from checkpoint.format.errors import DamagedError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.charter import followed, stored_charters
-from orchestrator.hosting.notice import Notice
-from orchestrator.hosting.phase import Phase, Version, VersionState
-from orchestrator.hosting.standing import Standing
+from orchestrator.hosting.folder.stored_state import StoredState
+from orchestrator.hosting.formats.notice import Notice
+from orchestrator.hosting.formats.versions import Phase, Version, VersionState
 from orchestrator.trustee.stored_runs import StoredRuns
 
 READABLE = (CheckpointState.GOOD, CheckpointState.DIVERGED)
 
 
-def host_standing(standing: Standing, runs: StoredRuns, last_commit: int, damaged: Collection[str] = ()) -> Standing:
+def host_standing(
+    standing: StoredState, runs: StoredRuns, last_commit: int, damaged: Collection[str] = ()
+) -> StoredState:
     """Return a member's standing with what only the host has to know. Raises StoreError.
 
     Args:

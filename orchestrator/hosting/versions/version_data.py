@@ -22,7 +22,7 @@ from orchestrator.data.samples.source import CorpusTokens, MixedTokens, OpenToke
 from orchestrator.data.stored.kept_tokens import ValidationSet, keep_ids
 from orchestrator.data.stored.shared_tokens import all_sources
 from orchestrator.data.tokens.tokenised import Tokenised
-from orchestrator.hosting.phase import Version
+from orchestrator.hosting.formats.versions import Version
 
 DATA = "training.data"
 SETTINGS = "settings.json"

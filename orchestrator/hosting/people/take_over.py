@@ -8,13 +8,13 @@ from dataclasses import replace
 
 from actors.transport.security.identity import Owner
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.hosting.charters import install_succession
-from orchestrator.hosting.governance import Governance
-from orchestrator.hosting.member import end_command
-from orchestrator.hosting.membership import Membership, club_named
-from orchestrator.hosting.port import opened_port, with_port
-from orchestrator.hosting.settings import asked_settings
-from orchestrator.hosting.training import TICKETS, Training
+from orchestrator.hosting.folder.club_folder import ClubFolder, club_named
+from orchestrator.hosting.folder.host_record import TICKETS, Training
+from orchestrator.hosting.folder.settings import asked_settings
+from orchestrator.hosting.folder.start import end_command
+from orchestrator.hosting.formats.charters import install_succession
+from orchestrator.hosting.network.port import opened_port, with_port
+from orchestrator.hosting.people.governance import Governance
 from orchestrator.run.local.join_lock import running_join
 
 NEXT_OWNER = "next.owner"
@@ -24,7 +24,7 @@ LOOK_S = 1.0
 
 def is_succeeded(training: Training) -> bool:
     """Whether another member has become the host of a training that this machine has hosted. Raises ValueError."""
-    club = Membership.find(training.run_id)
+    club = ClubFolder.find(training.run_id)
     if club is None or not club.notice.charters:
         return False
     return Governance(club).charter.authority != training.owner().ca_pem.decode()

@@ -19,9 +19,9 @@ from orchestrator.config.loading import MEASURED_SETTINGS, as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.validation import validated
 from orchestrator.data.config import NO_CORPUS
-from orchestrator.hosting.notice import Notice
-from orchestrator.hosting.phase import pinned_checkpoints
-from orchestrator.hosting.training import Training
+from orchestrator.hosting.folder.host_record import Training
+from orchestrator.hosting.formats.notice import Notice
+from orchestrator.hosting.formats.versions import pinned_checkpoints
 from orchestrator.run.participants.run_settings import flat, is_decided
 from orchestrator.trustee.members import check_hosted_trustees
 from sharding.generic.version import requirement

@@ -13,9 +13,9 @@ from orchestrator.data.config import DataConfig, MixedSource
 from orchestrator.data.digest import digest
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.tokens.tokenised import cache_folder
-from orchestrator.hosting.contributions import Contribution
-from orchestrator.hosting.phase import Source
-from orchestrator.hosting.version_data import data_name
+from orchestrator.hosting.formats.versions import Source
+from orchestrator.hosting.versions.contributions import Contribution
+from orchestrator.hosting.versions.version_data import data_name
 
 Accepted = Sequence[tuple[Contribution, Path | None]]
 NOT_HERE = "it has not arrived here yet"

@@ -1,0 +1,1 @@
+"""A member's state directory, and what it says about the club."""

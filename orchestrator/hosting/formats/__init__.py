@@ -1,0 +1,1 @@
+"""What members sign and store: versions, notices and charters."""

@@ -1,0 +1,1 @@
+"""How the commands of members reach each other, with or without a run."""

@@ -1,0 +1,1 @@
+"""Requests about a club's people: admissions, trustees, departures and the host."""

@@ -1,0 +1,1 @@
+"""Makes the config and the data of the next run."""
