@@ -61,6 +61,12 @@ def test_a_drawn_world_holds(seed):
     assert world.step >= story_of(seed).steps or 0 < world.step == world.newest.best.last_commit
 
 
+def test_a_stop_writes_its_checkpoint_again_if_a_disk_is_lost_before_its_part_is_copied():
+    """The manifest once waited for that copy until the stop gave up, ten minutes later and without a checkpoint."""
+    world = play(story_of(884_160))
+    assert {Trouble.STOP, Trouble.WIPED_DISK} <= world.met
+
+
 def test_a_stop_at_a_commit_whose_snapshot_is_due_writes_it_once():
     world = play(Story(0, (1, 1), KEEPERS, (Incident(Trouble.STOP, 10, (0,), 5),), steps=11))
     assert Trouble.STOP in world.met

@@ -273,6 +273,17 @@ class CheckpointSaver(Part):
             context.send_members(SaveOrdered(context.decision.slot, tuple(sorted(holders))))
         return False
 
+    def order_if_interrupted(self, holders: Iterable[str]) -> None:
+        """As the leader of a stop, order the last checkpoint again if one of its writers has been lost.
+
+        Its parts may be only on that writer's disk, and the manifest would wait in vain for their copies.
+        """
+        context = self._context
+        place = self._place(context.step)
+        begun = [one for one in (self._now, self._watched) if one is not None and one.place == place]
+        if context.setup.checkpoint.keepers and any(one.holders.keys() - context.peers.reachable for one in begun):
+            self.order(holders)
+
     @on_message(SaveOrdered)
     def ordered(self, peer: str, message: SaveOrdered) -> None:
         """Begin the checkpoint anew, since a member that has restarted knows nothing of an earlier attempt."""

@@ -99,6 +99,8 @@ class WorkPhase(Phase):
         message = Halted(context.decision.slot, tuple(lost_stages(context, reports, reports.missing_stages())))
         for peer in sorted(context.peers.stopping & context.peers.reachable):
             context.send(peer, message)
+        if context.setup.orders_checkpoints and not reports.missing_stages():
+            self._checkpoint_saver.order_if_interrupted(reports.workers())
         return self.name
 
     def _reloads(self) -> bool:
