@@ -4,13 +4,16 @@ from __future__ import annotations
 
 FIRST_LEVEL = 10
 """The level of every decision and file that names none. It never changes."""
-NEWEST_LEVEL = 11
-"""It is released, with version 0.5.0. So the next change that members must agree on has to raise it."""
+NEWEST_LEVEL = 12
+"""It is not released yet, so changes that members must agree on join it. Versions 0.5.0 and 0.6.0 have level 11."""
+LAST_TO_SPEAK_FIRST = 12
+"""Releases up to this level speak all earlier ones: runs that 0.5.0 and 0.6.0 have stored may still be at the first."""
 
 
 def speaks(newest: int, level: int) -> bool:
     """Whether a release with this newest level can take part in a run of that level."""
-    return max(FIRST_LEVEL, newest - 1) <= level <= newest
+    oldest = FIRST_LEVEL if newest <= LAST_TO_SPEAK_FIRST else newest - 1
+    return oldest <= level <= newest
 
 
 def what_to_install(newest: int, level: int) -> str:
