@@ -26,6 +26,8 @@ MODULES = {
     "checkpoint.slices": "checkpoint.format.slices",
     "checkpoint.store": "checkpoint.storage.store",
     "checkpoint.writer": "checkpoint.part_writer",
+    "orchestrator.cli.joining.background": "orchestrator.joining.background",
+    "orchestrator.cli.joining.packages": "orchestrator.joining.packages",
     "orchestrator.cli.joining.join_lock": "orchestrator.run.local.join_lock",
     "orchestrator.cli.reference": "orchestrator.run.reference_driver",
     "orchestrator.ledger.chain": "orchestrator.verification.proven_run",

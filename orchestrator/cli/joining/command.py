@@ -42,7 +42,7 @@ def run_joining_command(options: argparse.Namespace, command_line: str, console:
 
         return revoke(options.run, options.names, options.address, options.owner, console)
     if options.command in ("pause", "resume"):
-        from orchestrator.cli.joining.background import pause
+        from orchestrator.joining.background import pause
 
         return pause(options.run, console, resume=options.command == "resume")
     from orchestrator.cli.joining.join import How, is_renewed, join_run

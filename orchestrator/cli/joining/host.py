@@ -14,7 +14,6 @@ from rich.console import Console
 from actors.limits.allowance import Allowance
 from actors.transport.security.identity import chain_as_der
 from actors.transport.security.vouchers import Voucher
-from orchestrator.cli.joining.background import STARTED_AGAIN, Waiting, comes_back, service_unit, start_again
 from orchestrator.cli.joining.hosted_join import join_hosted
 from orchestrator.cli.joining.join import How
 from orchestrator.cli.joining.ticket import HOSTED
@@ -34,6 +33,7 @@ from orchestrator.hosting.host import (
 from orchestrator.hosting.life.events import RunEnded
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.people.take_over import is_succeeded, take_over
+from orchestrator.joining.background import STARTED_AGAIN, Waiting, comes_back, service_unit, start_again
 from orchestrator.member_page.page import MemberPage
 from orchestrator.member_page.server import RunNow
 from orchestrator.output.standard_streams import finish_output

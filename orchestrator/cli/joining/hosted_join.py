@@ -17,14 +17,6 @@ from actors.transport.security.credentials import RunCrypto
 from checkpoint.format.errors import StoreError
 from checkpoint.sealing.charter import Charter, machine_code
 from checkpoint.storage.store import Store
-from orchestrator.cli.joining.background import (
-    STARTED_AGAIN,
-    Waiting,
-    comes_back,
-    service_unit,
-    start_again,
-    start_in_background,
-)
 from orchestrator.cli.joining.join import (
     WHAT_IS_SENT,
     How,
@@ -64,6 +56,14 @@ from orchestrator.hosting.network.port import with_ports
 from orchestrator.hosting.people.governance import Governance, ask
 from orchestrator.hosting.versions.fallback import ending_of
 from orchestrator.hosting.versions.shared_text import with_shared_tokens
+from orchestrator.joining.background import (
+    STARTED_AGAIN,
+    Waiting,
+    comes_back,
+    service_unit,
+    start_again,
+    start_in_background,
+)
 from orchestrator.member_page.page import MemberPage
 from orchestrator.member_page.server import RunNow
 from orchestrator.output.standard_streams import finish_output

@@ -22,7 +22,6 @@ from nacl.signing import VerifyKey
 from actors.limits.config import LimitsConfig
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.store import FileInfo, Store
-from orchestrator.cli.joining.background import Waiting
 from orchestrator.hosting.duties import Duties
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.formats.notice import Notice
@@ -30,6 +29,7 @@ from orchestrator.hosting.life.driver import LifeDriver
 from orchestrator.hosting.life.events import Event
 from orchestrator.hosting.network.lobby import LobbyPort
 from orchestrator.hosting.people.take_over import take_over
+from orchestrator.joining.background import Waiting
 from orchestrator.planning.offers import Offer
 from orchestrator.simulation.life.driver import SimulatedDriver, Watcher
 from orchestrator.simulation.life.machine import STATE, Machine
@@ -131,7 +131,7 @@ def _clocks(world: MachineWorld) -> Replacements:
     timed += ["actors.participant.checkpoints", "actors.participant.storage.kept_folder"]
     timed += ["orchestrator.cli.joining.ticket"]
     dated = [f"{SECURITY}.{one}" for one in ("identity", "vouchers", "credentials")]
-    dated += ["orchestrator.run.participants.tickets", "orchestrator.cli.joining.join"]
+    dated += ["orchestrator.run.participants.tickets", "orchestrator.joining.ticket_config"]
     return {
         **{f"{module}.time": clock for module in timed},
         **{f"{module}.datetime": Calendar for module in dated},
@@ -207,7 +207,7 @@ def _network(world: MachineWorld) -> Replacements:
         f"{GUEST}.HostedJoin._why_unreachable": lambda self: "nobody answers",
         f"{GUEST}.measure_speed": _nothing,
         f"{GUEST}.advertised": lambda config, *given: nullcontext(config),
-        "orchestrator.cli.joining.join._with_addresses": lambda mesh, ticket: replace(mesh, listen="memory:1"),
+        "orchestrator.joining.ticket_config._with_addresses": lambda mesh, ticket: replace(mesh, listen="memory:1"),
     }
 
 

@@ -11,7 +11,6 @@ from functools import partial
 
 from rich.console import Console
 
-from orchestrator.cli.joining.background import STARTED_AGAIN
 from orchestrator.cli.joining.host import host_command
 from orchestrator.cli.joining.hosted_join import join_hosted
 from orchestrator.cli.joining.join import How, is_renewed
@@ -19,6 +18,7 @@ from orchestrator.cli.joining.ticket import print_ticket
 from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.joining.background import STARTED_AGAIN
 from orchestrator.run.interrupts import INTERRUPTED
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.simulation.life.machine import CLUB, Machine

@@ -19,7 +19,6 @@ from actors.participant.storage.state_dir import KEPT
 from checkpoint.storage.bundles import WISH
 from checkpoint.storage.store import Store
 from orchestrator.cli.joining import hosted_join
-from orchestrator.cli.joining.background import Waiting
 from orchestrator.cli.joining.join import is_renewed, prepare
 from orchestrator.cli.main import main
 from orchestrator.config.loading import given_keys, load
@@ -27,6 +26,7 @@ from orchestrator.hosting import host
 from orchestrator.hosting.duties import Duties
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.network.lobby import LobbyPort
+from orchestrator.joining.background import Waiting
 from orchestrator.planning.offers import Offer
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.trustee.key_folder import local_keys

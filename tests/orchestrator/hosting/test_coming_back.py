@@ -65,7 +65,7 @@ def printed(finished, capsys):
 def days_later(days):
     later = Mock(now=lambda zone: datetime.now(UTC) + timedelta(days=days))
     tickets = patch("orchestrator.run.participants.tickets.datetime", later)
-    return tickets, patch("orchestrator.cli.joining.join.datetime", later)
+    return tickets, patch("orchestrator.joining.ticket_config.datetime", later)
 
 
 def test_a_used_ticket_lasts_for_years_and_an_unused_one_ends(printed):

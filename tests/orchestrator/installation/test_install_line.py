@@ -10,11 +10,11 @@ from unittest import mock
 
 import pytest
 
-from orchestrator.cli.joining.packages import INSTALLER, install_needed
 from orchestrator.cli.main import main
 from orchestrator.hosting.folder.host_record import Training
 from orchestrator.installation.import_path import ROOT
 from orchestrator.installation.install_line import install_command
+from orchestrator.joining.packages import INSTALLER, install_needed
 from sharding.packages import TORCH, torch_command
 
 

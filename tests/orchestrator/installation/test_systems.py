@@ -14,11 +14,11 @@ import pytest
 
 from actors.discovery import port_mapping
 from actors.interface.shard_needs import gpus_per_shard
-from orchestrator.cli.joining import background
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.doctor.machine import check_wsl
 from orchestrator.installation.import_path import ROOT
+from orchestrator.joining import background
 from orchestrator.run.local import sleep
 
 WSL = "6.6.87.2-microsoft-standard-WSL2"

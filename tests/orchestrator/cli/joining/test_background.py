@@ -17,10 +17,10 @@ from rich.console import Console
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, Allowance
 from actors.limits.config import LimitsConfig
 from actors.participant.process_lifetime import ProcessLifetime
-from orchestrator.cli.joining import background
-from orchestrator.cli.joining.background import Waiting, comes_back, service_unit
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import ConfigError
+from orchestrator.joining import background
+from orchestrator.joining.background import Waiting, comes_back, service_unit
 from orchestrator.run.local.join_lock import joined_folder, only_join
 
 

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from orchestrator.cli.joining import background
 from orchestrator.config.run_config import ConfigError
+from orchestrator.joining import background
 
 IN_NAMES = "ab n%$\\'\";#{}~é世"
 
