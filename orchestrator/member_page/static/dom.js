@@ -13,15 +13,19 @@ export function button(label, onclick, className = '') {
   return Object.assign(make('button', className, label), {type: 'button', onclick});
 }
 
+// Not `localStorage.key`, which is a method of every storage.
+export const keepKey = key => localStorage.setItem('key', key);
+
 // The QR code has the key after a #, which a browser sends to nobody.
 const given = new URLSearchParams(location.hash.slice(1)).get('key');
 if (given) {
-  localStorage.key = given;
+  keepKey(given);
   history.replaceState(null, '', '/');
 }
 
 export async function call(path, {method, body, signal} = {}) {
-  const headers = localStorage.key ? {Authorization: `Bearer ${localStorage.key}`} : {};
+  const key = localStorage.getItem('key');
+  const headers = key ? {Authorization: `Bearer ${key}`} : {};
   const content = body && JSON.stringify(body);
   const reply = await fetch(path, {method: method ?? (body ? 'POST' : 'GET'), body: content, headers, signal});
   if (reply.ok) return reply;

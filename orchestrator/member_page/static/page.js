@@ -1,6 +1,6 @@
 // The club as a member thinks of it. A card is drawn again only when its content has changed.
 import {offerModels, startChat} from '/chat.js';
-import {button, byId, call, json, make, reasonOf} from '/dom.js';
+import {button, byId, call, json, keepKey, make, reasonOf} from '/dom.js';
 
 const REFRESH_MS = 3000;
 const CREDIT_MS = 60000;
@@ -169,7 +169,7 @@ for (const tab of document.querySelectorAll('nav button')) {
 }
 byId('key').onsubmit = event => {
   event.preventDefault();
-  localStorage.key = byId('key-text').value.trim();
+  keepKey(byId('key-text').value.trim());
   location.reload();
 };
 document.addEventListener('club-changed', refresh);

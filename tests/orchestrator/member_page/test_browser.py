@@ -8,6 +8,7 @@ from playwright.sync_api import expect
 from tests.browser import NARROW, ask, browser_at, needs_chromium, screenshot, send
 from tests.orchestrator.gateway.support import until
 from tests.orchestrator.hosting.homes import write_chats
+from tests.orchestrator.member_page.conftest import opened
 
 pytestmark = [pytest.mark.connected, pytest.mark.slow, needs_chromium]
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -53,3 +54,21 @@ def test_markup_of_the_model_a_question_and_a_file_stays_text_on_wide_and_narrow
         tab.get_by_role("button", name="Club").click()
         expect(tab.locator("#people")).to_be_visible()
         screenshot(tab, "markup-narrow-club")
+
+
+def test_a_typed_key_and_the_key_of_the_qr_code_outlast_a_reload(finished, tmp_path):
+    with opened(finished, tmp_path, require_keys=True) as page, browser_at(page.url) as tab:
+        sent = set()
+        tab.on("request", lambda request: sent.add(request.headers.get("authorization")))
+        typed, scanned = page.keys.create("laptop"), page.keys.create("phone")
+        tab.locator("#key-text").fill(typed)
+        tab.get_by_role("button", name="Use this key").click()
+        expect(tab.locator("#people")).to_contain_text("Olga")
+
+        page.keys.revoke("laptop")
+        tab.goto(f"{page.url}/?again#key={scanned}")
+        expect(tab.locator("#people")).to_contain_text("Olga")
+        tab.reload()
+        expect(tab.locator("#people")).to_contain_text("Olga")
+        expect(tab.locator("#key")).to_be_hidden()
+        assert sent - {None} == {f"Bearer {typed}", f"Bearer {scanned}"}
