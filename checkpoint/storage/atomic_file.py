@@ -74,5 +74,7 @@ def _set_mode(path: str, mode: int) -> None:
     """Set the permissions. A file system without them, such as FAT, keeps those of the new file: its user's only."""
     try:
         os.chmod(path, mode)
-    except PermissionError:
+    except OSError as error:
+        if not (isinstance(error, PermissionError) or is_unsupported(error)):
+            raise
         warn_unsupported("permissions", os.path.dirname(path))

@@ -11,13 +11,15 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeR
 
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.hosting import backup
+from orchestrator.run.interrupts import end_with_terminal, sigterm_raises
 from orchestrator.telemetry.format.text import size
 
 
 def backup_command(file: str, console: Console) -> int:
     """Write the backup, and return the exit code. Raises ValueError, OSError."""
     path = absolute_path(file, "FILE")
-    with _bar("Writing the backup", console) as progress:
+    end_with_terminal()
+    with sigterm_raises(), _bar("Writing the backup", console) as progress:
         clubs = backup.write_backup(path, progress)
     places = "".join(f", and all that {one.name} has of {one.parent.name}" for one in clubs)
     console.print(
@@ -32,21 +34,31 @@ def backup_command(file: str, console: Console) -> int:
 
 def restore_command(file: str, console: Console) -> int:
     """Restore a backup, say how to go on, and return the exit code. Raises ValueError, OSError."""
-    say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
-    with _bar("Reading the backup", console) as progress:
-        restored = backup.restore_backup(absolute_path(file, "FILE"), progress)
+    try:
+        with _bar("Reading the backup", console) as progress:
+            restored = backup.restore_backup(absolute_path(file, "FILE"), progress)
+    except backup.PartlyRestoredError as error:
+        _tell(error.restored, console)
+        raise
+    _tell(restored, console)
+    return 0
+
+
+def _tell(restored: backup.Restored, console: Console) -> None:
+    say = partial(console.print, highlight=False, markup=False, emoji=False, soft_wrap=True)
+    for path in restored.mended:
+        say(f"{path} was damaged, and is now as the backup has it.")
     if restored.keys:
         say(f"Restored the trustee key{'s' * (len(restored.keys) > 1)} of {', '.join(restored.keys)}.")
     for folder, count in restored.added.items():
-        has = f"It has got {count:,} files that only the backup had" if count else "The backup adds nothing to it"
+        has = f"It has got {count:,} files that only the backup had" if count else "The backup adds no file to it"
         say(f"This machine is {folder.name} in {folder.parent.name} already, and keeps what it has. {has}.")
     for folder in restored.clubs:
         command = backup.command_line(folder)
         how = f"This command brings it back:\n{command}" if command else "Repeat your command to bring it back."
         say(f"This machine is {folder.name} in {folder.parent.name} again, and will catch up with the others. {how}")
-    if not (restored.keys or restored.added or restored.clubs):
+    if not (restored.keys or restored.added or restored.clubs or restored.mended):
         say("This machine has all that is in the backup.")
-    return 0
 
 
 @contextlib.contextmanager

@@ -6,6 +6,8 @@ It is a ZIP archive of parts of the state folder, with the file `tessera-backup.
 from __future__ import annotations
 
 import contextlib
+import errno
+import glob
 import json
 import os
 import shlex
@@ -18,13 +20,15 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
-from typing import Any
+from typing import Any, BinaryIO
 
+import psutil
 import yaml
 
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, PAUSE
 from actors.participant.storage.state_dir import CORRECTIONS, KEPT, NOTICE, joined_folders, state_folder
 from checkpoint.storage.atomic_file import atomic_write
+from checkpoint.storage.zip_entries import Entry, Listing, content, listing
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.host_record import TICKETS
 from orchestrator.hosting.formats.notice import stored_notice
@@ -41,8 +45,23 @@ COMMAND = "command.json"
 HOST_CONFIG = "host.yaml"
 
 OTHER_STATE = ("trustees", "grants", "api-keys.json")
-LEFT_OUT = ("*lock", "*.log", "*.tmp", "*/states/frozen/*", "*/offload/*", f"*/{REBUILT}/*", f"*/{CORRECTIONS}/*")
-"""What belongs to a process, or can be fetched or computed again."""
+LEFT_OUT = (
+    *(f"joined/*/*/{name}" for name in ("*.lock", "*.log", LEAVE, LEFT_FOR_LIMIT, PAUSE, REBUILT, CORRECTIONS)),
+    *(f"joined/*/{{own}}/{{own}}/{name}" for name in ("lock", "*.log", "offload", "states/frozen")),
+    "trustees/*/lock",
+)
+"""What belongs to a process, or can be fetched or computed again. `{own}` is the member's name.
+
+Each is a whole path in the state folder, because people's names are names of files, too: `revoked.names/Sherlock`.
+"""
+TEMPORARY = ".*.tmp"
+"""The name of a file that `atomic_write` has not finished."""
+KEY_FILES = (KEY_FILE, "identity.key", "owner.key")
+BY_TIME = "chat.conversations"
+"""The files in this folder are shown in the order of their times, so a restore brings those back."""
+FAT_BYTES = (1 << 32) - 1
+ENTRY_BYTES = 400
+"""About what the archive needs for the two headers of a file."""
 ADDED = (KEPT, TICKETS, DATA)
 """The parts of a member's folder to which an old backup may add files. All else of a present folder is newer."""
 Progress = Callable[[int, int], None]
@@ -58,9 +77,9 @@ def remember_command(folder: Path, arguments: Sequence[str], settings: Mapping[s
             section, _, name = key.rpartition(".")
             (nested.setdefault(section, {}) if section else nested)[name] = value
         contents[HOST_CONFIG] = yaml.safe_dump(nested, allow_unicode=True)
-    for name, content in contents.items():
+    for name, text in contents.items():
         with contextlib.suppress(OSError), atomic_write(folder / name) as file:  # a full disk must not stop the run
-            file.write(content.encode())
+            file.write(text.encode())
 
 
 def command_line(folder: Path) -> str:
@@ -75,38 +94,75 @@ def command_line(folder: Path) -> str:
 def write_backup(path: Path, progress: Progress = lambda done, total: None) -> list[Path]:
     """Write the file, and return the folders of the clubs in it. Commands may run meanwhile.
 
-    Raises ConfigError if there is nothing to keep, or if the file is there and is no backup. Raises OSError.
+    Links are followed. Raises ConfigError if there is nothing to keep, if a part cannot be read, if the file is there
+    and is no backup, or if it cannot be written. An earlier backup then stays as it is.
     """
     state = state_folder()
     clubs = [one for one in joined_folders("") if (one / one.name).is_dir()]
-    files = [one for top in (*clubs, *(state / name for name in OTHER_STATE)) for one in _kept_files(top)]
+    files = [one for top in (*clubs, *(state / name for name in OTHER_STATE)) for one in _kept_files(top, state)]
     if not files:
         raise ConfigError(f"There is nothing to back up: {state} has no club and no key.")
-    if path.is_dir() or state in path.resolve().parents:
+    if path.is_dir() or path.resolve().parent in _folders_of(files) or state.resolve() in path.resolve().parents:
         raise ConfigError(f"{path} cannot be the backup. Name a file on another disk, such as /media/usb/club.backup.")
-    if path.exists() and path.stat().st_size:
-        _check_replaceable(path, {one.relative_to(state).as_posix() for one in files})
+    if not path.parent.is_dir():
+        raise ConfigError(f"{path} cannot be written, because there is no folder {path.parent}. Is the disk connected?")
     total = sum(size for _, size in _sizes(files))
+    needed = total + ENTRY_BYTES * len(files)
+    try:
+        if path.exists() and path.stat().st_size:
+            _check_replaceable(path, files)
+        for left in path.parent.glob(f".{glob.escape(path.name)}.*.tmp"):  # by a backup that was killed
+            left.unlink(missing_ok=True)
+        _check_room(path, needed)
+        _write_archive(path, files, lambda done: progress(done, total))
+    except OSError as error:
+        if error.errno == errno.EFBIG:
+            raise _too_large(path, needed) from None
+        is_source = error.filename is not None and Path(error.filename) in files
+        what = f"{error.filename} cannot be read" if is_source else f"{path} cannot be written"
+        raise ConfigError(f"{what}: {error.strerror or error}. No backup was made or replaced.") from None
+    return clubs
+
+
+def _write_archive(path: Path, files: Sequence[Path], progress: Callable[[int], None]) -> None:
     done = 0
     with atomic_write(path) as file, zipfile.ZipFile(file, "w", strict_timestamps=False) as archive:
         archive.writestr(INDEX, json.dumps({"format": FORMAT}))
         for one, size in _sizes(files):
             with contextlib.suppress(FileNotFoundError):  # a newer checkpoint or snapshot has replaced it
-                archive.write(one, one.relative_to(state).as_posix())
+                archive.write(one, one.relative_to(state_folder()).as_posix())
             done += size
-            progress(done, total)
-    return clubs
+            progress(done)
 
 
-def _kept_files(top: Path) -> Iterator[Path]:
-    for path in [top] if top.is_file() else sorted(top.rglob("*")):
-        is_left_out = any(fnmatchcase(f"/{path.relative_to(top.parent)}", pattern) for pattern in LEFT_OUT)
-        if (
-            path.is_file()
-            and not is_left_out
-            and not (path.parent == top and path.name in (LEAVE, LEFT_FOR_LIMIT, PAUSE))
-        ):
-            yield path
+def _kept_files(path: Path, state: Path, above: tuple[Path, ...] = ()) -> Iterator[Path]:
+    """Yield the files at or below a path. `above` are the real places of the folders that lead to it."""
+    if _is_left_out(path.relative_to(state).parts):
+        return
+    if path.is_file():
+        yield path
+    elif path.is_dir() and (real := path.resolve()) not in above:
+        try:
+            inside = sorted(path.iterdir())
+        except FileNotFoundError:  # a newer checkpoint has replaced it
+            return
+        except OSError as error:
+            raise ConfigError(f"{path} cannot be read: {error.strerror}. No backup was made or replaced.") from None
+        for one in inside:
+            yield from _kept_files(one, state, (*above, real))
+    elif path.is_symlink() and not path.exists():
+        raise ConfigError(f"{path} is a link to {path.readlink()}, which is not there. Connect that disk first.")
+
+
+def _is_left_out(parts: tuple[str, ...]) -> bool:
+    own = glob.escape(parts[2]) if len(parts) > 2 else ""
+    patterns = (one.format(own=own).split("/") for one in LEFT_OUT)
+    is_named = any(len(one) == len(parts) and all(map(fnmatchcase, parts, one)) for one in patterns)
+    return is_named or fnmatchcase(parts[-1], TEMPORARY)
+
+
+def _folders_of(files: Sequence[Path]) -> set[Path]:
+    return {folder.resolve() for folder in {one.parent for one in files}}
 
 
 def _sizes(files: Sequence[Path]) -> Iterator[tuple[Path, int]]:
@@ -115,33 +171,74 @@ def _sizes(files: Sequence[Path]) -> Iterator[tuple[Path, int]]:
             yield path, path.stat().st_size
 
 
-def _check_replaceable(path: Path, names: set[str]) -> None:
-    """Somebody who types `backup` for `restore` on a new machine must not lose the only copy of a key."""
-    try:
-        with _opened(path) as archive:
-            keys = [one for one in archive.namelist() if one.endswith((f"/{KEY_FILE}", "/identity.key", "/owner.key"))]
-            here = {(state_folder() / name).read_bytes() for name in names if name.endswith(".key")}
-            lacking = [one for one in keys if archive.read(one) not in here]
-    except ConfigError:
-        raise ConfigError(f"{path} exists, and is no backup of Tessera. Name another file.") from None
-    if lacking:
-        raise ConfigError(f"{path} has a key that this machine lacks ({lacking[0]}). Restore it, or name another file.")
-
-
-@contextlib.contextmanager
-def _opened(path: Path) -> Iterator[zipfile.ZipFile]:
-    """Raises ConfigError for a file that is no backup or is damaged, also if that turns out within the block."""
-    try:
-        with zipfile.ZipFile(path) as archive:
-            if INDEX not in archive.namelist() or archive.getinfo(INDEX).file_size > 1 << 16:
-                raise zipfile.BadZipFile("it has no index")
-            if json.loads(archive.read(INDEX))["format"] != FORMAT:
-                raise ConfigError(f"{path} is a backup of a later version of Tessera. Install that version.")
-            yield archive
-    except (zipfile.BadZipFile, zlib.error, EOFError, NotImplementedError, json.JSONDecodeError, KeyError) as error:
+def _check_room(path: Path, needed: int) -> None:
+    if needed > FAT_BYTES and _file_system(path.parent) in ("vfat", "msdos"):
+        raise _too_large(path, needed)
+    if needed > (free := shutil.disk_usage(path.parent).free):
+        beside = " beside the earlier one, which stays until the new one is whole" if path.exists() else ""
         raise ConfigError(
-            f"{path} is damaged, or no file of `tessera backup` ({error}). Nothing was changed."
-        ) from None
+            f"The backup needs {needed / 1e6:,.0f} MB{beside}, but {path.parent} has {free / 1e6:,.0f} MB free. "
+            "Make room there, or name a file on a larger disk."
+        )
+
+
+def _file_system(folder: Path) -> str:
+    mounts = {Path(one.mountpoint): one.fstype for one in psutil.disk_partitions(all=True)}
+    real = folder.resolve()
+    return next((mounts[one] for one in (real, *real.parents) if one in mounts), "")
+
+
+def _too_large(path: Path, needed: int) -> ConfigError:
+    return ConfigError(
+        f"{path.parent} takes no file of {needed / 1e6:,.0f} MB. FAT32, which many USB sticks have, ends at 4 GiB: "
+        "format the stick as exFAT, or name a file on another disk."
+    )
+
+
+def _check_replaceable(path: Path, files: Sequence[Path]) -> None:
+    """Somebody who types `backup` for `restore` on a new machine must not lose the only copy of a key."""
+    here = {one.read_bytes() for one in files if one.name in KEY_FILES}
+    with path.open("rb") as file:
+        try:
+            entries = _listing(file, path).entries
+        except ConfigError:
+            raise ConfigError(f"{path} exists, and is no backup of Tessera. Name another file.") from None
+        for key in filter(_is_key, entries):
+            with contextlib.suppress(zipfile.BadZipFile):  # a damaged key opens nothing
+                if b"".join(content(file, key)) not in here:
+                    raise ConfigError(
+                        f"{path} has a key that this machine lacks ({key.name}). Restore it, or name another file."
+                    )
+
+
+def _is_key(entry: Entry) -> bool:
+    return PurePosixPath(entry.name).name in KEY_FILES
+
+
+def _listing(file: BinaryIO, path: Path) -> Listing:
+    """Return the files of a backup, without its index. Raises ConfigError for any other file, and OSError."""
+    found = listing(file)
+    entries = [one for one in found.entries if one.name != INDEX and not one.name.endswith("/")]
+    for one in entries:
+        parts = PurePosixPath(one.name).parts
+        if not parts or parts[0] not in ("joined", *OTHER_STATE) or ".." in parts or "\0" in one.name:
+            raise _no_backup(path, f"it has the file {one.name[:80]!r}")
+    if not entries:
+        raise _no_backup(path, "none of its files can be found")
+    index = next((one for one in found.entries if one.name == INDEX and one.size <= 1 << 16), None)
+    try:
+        version = json.loads(b"".join(content(file, index)))["format"] if index else FORMAT
+    except zipfile.BadZipFile:  # the other files have checksums of their own
+        version = FORMAT
+    except (ValueError, LookupError, TypeError):
+        raise _no_backup(path, "its index names no format") from None
+    if version != FORMAT:
+        raise ConfigError(f"{path} is a backup of a later version of Tessera. Install that version.")
+    return Listing(entries, [] if INDEX in found.lost else found.lost, found.is_complete)
+
+
+def _no_backup(path: Path, reason: str) -> ConfigError:
+    return ConfigError(f"{path} is damaged, or no file of `tessera backup` ({reason}). Nothing was changed.")
 
 
 @dataclass
@@ -154,17 +251,32 @@ class Restored:
     """For each folder that was here, the number of files that only the backup had."""
     keys: list[str] = field(default_factory=list)
     """The names of the trustee keys that were not here."""
+    mended: list[Path] = field(default_factory=list)
+    """The files that were here, but damaged."""
+
+
+class PartlyRestoredError(ConfigError):
+    """A backup is damaged, and all that is whole in it was restored. `missing` has the names of the other files."""
+
+    def __init__(self, message: str, restored: Restored | None = None, missing: Sequence[str] = ()) -> None:
+        super().__init__(message)
+        self.restored = restored or Restored()
+        self.missing = list(missing)
 
 
 def restore_backup(path: Path, progress: Progress = lambda done, total: None) -> Restored:
-    """Bring back what this machine lacks. Nothing that is here is replaced. Raises ConfigError, OSError."""
+    """Bring back what this machine lacks. Of the files that are here, only those that cannot be read are replaced.
+
+    Raises PartlyRestoredError after restoring the rest of a damaged backup, ConfigError and OSError.
+    """
     state = state_folder()
     state.mkdir(mode=0o700, parents=True, exist_ok=True)
     restored = Restored()
     with tempfile.TemporaryDirectory(prefix="restoring-", dir=state) as name:
         unpacked = Path(name)
-        _unpack(path, unpacked, progress)
+        missing, is_complete = _unpack(path, unpacked, progress)
         clubs = {one: state / one.relative_to(unpacked) for one in sorted(unpacked.glob("joined/*/*"))}
+        restored.mended = _mend(unpacked, state, clubs)
         strangers = [here for saved, here in clubs.items() if _is_another(saved, here)]
         for here in strangers:
             _check_unused(here)
@@ -177,34 +289,79 @@ def restore_backup(path: Path, progress: Progress = lambda done, total: None) ->
         for saved, here in clubs.items():
             if (here / here.name).is_dir():
                 restored.added[here] = sum(_move_missing(saved / part, here / part) for part in ADDED)
-                for part in (NOTICE, COMMAND, HOST_CONFIG):
+                keys = (one.relative_to(saved) for pattern in ("*/*.key", "*/*.pem") for one in saved.glob(pattern))
+                for part in (NOTICE, COMMAND, HOST_CONFIG, *keys):
                     _move_missing(saved / part, here / part)
             else:
                 _move_missing(saved, here)
                 restored.clubs.append(here)
         for other in OTHER_STATE[1:]:
             _move_missing(unpacked / other, state / other)
+    if missing or not is_complete:
+        lacks = [f"{name} is missing." for name in missing]
+        lacks += ["Its end is missing, with an unknown number of files."] * (not is_complete)
+        text = "\n".join([f"{path} is damaged. All that is whole in it was restored.", *lacks])
+        raise PartlyRestoredError(
+            f"{text}\nRestore an older backup, too: it adds only what is missing.", restored, missing
+        )
     return restored
 
 
-def _unpack(path: Path, folder: Path, progress: Progress) -> None:
-    """Read all files first, so that a damaged backup changes nothing."""
-    with _opened(path) as archive:
-        entries = [one for one in archive.infolist() if one.filename != INDEX and not one.is_dir()]
-        total = sum(one.file_size for one in entries)
+def _unpack(path: Path, folder: Path, progress: Progress) -> tuple[list[str], bool]:
+    """Unpack what is whole, the keys first. Return the names of the other files, and whether these are all."""
+    with path.open("rb") as archive:
+        found = _listing(archive, path)
+        total = sum(one.size for one in found.entries)
         if total > (free := shutil.disk_usage(folder).free):
             raise ConfigError(f"{path} needs {total / 1e9:.1f} GB in {folder.parent}, which has {free / 1e9:.1f} GB.")
+        missing = list(found.lost)
         done = 0
-        for entry in entries:
-            parts = PurePosixPath(entry.filename).parts
-            if parts[0] not in ("joined", *OTHER_STATE) or ".." in parts:
-                raise zipfile.BadZipFile(f"it has the file {entry.filename[:80]!r}")
-            target = folder.joinpath(*parts)
+        for entry in sorted(found.entries, key=_is_key, reverse=True):
+            target = folder / entry.name
             _make_private(target.parent)
-            with archive.open(entry) as source, atomic_write(target) as file:
-                shutil.copyfileobj(source, file)
-            done += entry.file_size
+            try:
+                with atomic_write(target) as file:
+                    file.writelines(content(archive, entry))
+                if BY_TIME in target.parts:
+                    os.utime(target, (entry.modified, entry.modified))
+            except (zipfile.BadZipFile, OSError) as error:
+                if isinstance(error, OSError) and error.errno != errno.EIO:  # that is a bad place on the stick
+                    raise
+                missing.append(entry.name)
+            done += entry.size
             progress(done, total)
+    return sorted(missing), found.is_complete
+
+
+def _mend(unpacked: Path, state: Path, clubs: Mapping[Path, Path]) -> list[Path]:
+    """Replace the keys, certificates and settings that cannot be read here, and return them.
+
+    An old vote must never come back in this way, and the keepers repair checkpoints themselves.
+    """
+    saved = list(unpacked.glob(f"trustees/*/{KEY_FILE}"))
+    for folder, here in clubs.items():
+        if not _is_another(folder, here):
+            saved += [one for pattern in ("*.json", "*.yaml", "*/*.key", "*/*.pem") for one in folder.glob(pattern)]
+    mended = []
+    for one in saved:
+        if _is_unreadable(here := state / one.relative_to(unpacked)) and not _is_unreadable(one):
+            with atomic_write(here) as file:
+                file.write(one.read_bytes())
+            mended.append(here)
+    return mended
+
+
+def _is_unreadable(path: Path) -> bool:
+    """Whether a file is empty or zeroed, as after a power cut, or is JSON that does not parse."""
+    if not path.is_file():
+        return False
+    data = path.read_bytes()
+    try:
+        if path.suffix == ".json":
+            json.loads(data)
+    except ValueError:
+        return True
+    return not data.strip(b"\0")
 
 
 def _make_private(folder: Path) -> None:
@@ -216,7 +373,8 @@ def _make_private(folder: Path) -> None:
 def _is_another(saved: Path, here: Path) -> bool:
     """Whether a folder has the name of the saved one but another key, as after a command that came before a restore."""
     keys = [folder / folder.name / "identity.key" for folder in (saved, here)]
-    return keys[1].exists() and keys[0].exists() and keys[0].read_bytes() != keys[1].read_bytes()
+    are_keys = all(one.exists() and not _is_unreadable(one) for one in keys)
+    return are_keys and keys[0].read_bytes() != keys[1].read_bytes()
 
 
 def _check_unused(folder: Path) -> None:
@@ -251,5 +409,5 @@ def _move_missing(saved: Path, here: Path) -> int:
         return 0
     count = sum(one.is_file() for one in saved.rglob("*")) if saved.is_dir() else 1
     _make_private(here.parent)
-    saved.rename(here)
+    shutil.move(saved, here)  # a link may lead to another disk
     return count

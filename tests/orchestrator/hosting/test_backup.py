@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import errno
+import os
+import random
 import shlex
 import shutil
 import stat
 import zipfile
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from actors.participant.storage.state_dir import state_folder
 from orchestrator.config.loading import config_hash
+from orchestrator.hosting import backup
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import Training
+from orchestrator.member_page.conversations import Conversation, Conversations
 from orchestrator.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.trustee.members import kept_here
 from tests.orchestrator.hosting.homes import Homes
@@ -83,24 +90,148 @@ def test_a_backup_replaces_no_other_file_and_no_key_that_only_it_has(finished, c
     assert "has a key that this machine lacks" in finished.run(capsys, "backup", file, code=2)
 
 
-def flip(path):
-    data = bytearray(path.read_bytes())
-    data[len(data) // 2] ^= 1
-    path.write_bytes(data)
-
-
 def escape(path):
     with zipfile.ZipFile(path, "a") as archive:
         archive.writestr("joined/../../../escaped", "x")
 
 
-@pytest.mark.parametrize(
-    "damage", [flip, escape, lambda path: path.write_bytes(path.read_bytes()[:-100]), lambda path: path.write_text("")]
-)
-def test_a_damaged_backup_changes_nothing(finished, capsys, tmp_path, file, damage):
+def empty_index(path):
+    with zipfile.ZipFile(path, "w") as archive:
+        archive.writestr(backup.INDEX, "[]")
+        archive.writestr("api-keys.json", "{}")
+
+
+@pytest.mark.parametrize("damage", [escape, empty_index, lambda path: path.write_text("")])
+def test_a_file_that_is_no_backup_changes_nothing(finished, capsys, tmp_path, file, damage):
     finished.run(capsys, "backup", file)
     damage(tmp_path / "club.backup")
     shutil.rmtree(site_folder(finished.folders["Olga"]))
     before = contents()
     assert "Nothing was changed" in finished.run(capsys, "restore", file, code=2)
     assert contents() == before and not list(tmp_path.rglob("escaped"))
+
+
+def lose_and_restore(homes, capsys, file, code=0):
+    shutil.rmtree(state_folder())
+    return homes.run(capsys, "restore", file, code=code)
+
+
+def test_people_whose_names_look_like_files_of_a_process_stay_revoked(finished, capsys, file):
+    names = ["Sherlock", "lock", "offload", "x.log", "x.tmp"]
+    for name in names:
+        Training.find("club").revoke(name)
+    finished.run(capsys, "backup", file)
+    with zipfile.ZipFile(file) as archive:
+        assert [one for one in archive.namelist() if one.endswith("lock") and "revoked" not in one] == []
+    lose_and_restore(finished, capsys, file)
+    assert sorted(Training.find("club").revoked()) == names
+
+
+def test_a_linked_folder_is_followed_and_a_missing_disk_replaces_no_backup(finished, capsys, tmp_path, file):
+    saved = contents()
+    kept = site_folder(finished.folders["Olga"]) / "kept.checkpoints"
+    disk = kept.rename(tmp_path / "disk")
+    kept.symlink_to(disk)
+    (disk / "circle").symlink_to(disk)
+    finished.run(capsys, "backup", file)
+    assert "cannot be the backup" in finished.run(capsys, "backup", str(next(disk.glob("t0*")) / "b"), code=2)
+    shutil.rmtree(disk)
+    assert f"is a link to {disk}" in finished.run(capsys, "backup", file, code=2)
+    lose_and_restore(finished, capsys, file)
+    assert contents() == saved
+
+
+@pytest.mark.slow
+def test_each_flipped_bit_gives_a_whole_restore_or_names_what_is_missing(finished, tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fsync", lambda handle: None)
+    path = tmp_path / "club.backup"
+    backup.write_backup(path)
+    saved, whole = contents(), path.read_bytes()
+    with zipfile.ZipFile(path) as archive:
+        headers = [one.header_offset + place for one in archive.infolist() for place in range(30 + len(one.filename))]
+        parts = range(len(whole)), headers, range(archive.start_dir, len(whole)), range(len(whole) - 22, len(whole))
+    rng = random.Random(0)
+    outcomes = set()
+    for number in range(200):
+        data = bytearray(whole)
+        data[rng.choice(parts[number % 4])] ^= 1 << rng.randrange(8)
+        path.write_bytes(data)
+        shutil.rmtree(state_folder())
+        named = []
+        try:
+            backup.restore_backup(path)
+        except backup.PartlyRestoredError as error:
+            named = error.missing
+        back = contents()
+        lacking = {one.as_posix() for one in saved.keys() - back.keys()}
+        assert back.items() <= saved.items() and lacking <= set(named) and len(lacking) <= 1, number
+        outcomes.add(len(lacking))
+    assert outcomes == {0, 1}
+
+
+def test_a_backup_that_is_cut_off_gives_its_beginning_and_says_so(finished, capsys, tmp_path, file):
+    saved = contents()
+    finished.run(capsys, "backup", file)
+    os.truncate(file, os.path.getsize(file) - 100)
+    lose_and_restore(finished, capsys, file)
+    assert contents() == saved
+    os.truncate(file, os.path.getsize(file) // 2)
+    assert "Its end is missing" in lose_and_restore(finished, capsys, file, code=2)
+    assert contents() and contents().items() < saved.items()
+
+
+def test_emptied_files_are_mended_but_no_vote(finished, capsys, file):
+    finished.run(capsys, "backup", file)
+    saved = contents()
+    site = site_folder(finished.folders["Olga"])
+    for name in ("notice.json", "Olga/identity.key", "Olga/vote"):
+        (site / name).write_bytes(b"")
+    assert "notice.json was damaged" in finished.run(capsys, "restore", file)
+    assert [one.name for one, data in contents().items() if data != saved[one]] == ["vote"]
+
+
+def test_conversations_come_back_in_their_order(finished, capsys, file):
+    own = Conversations(site_folder(finished.folders["Olga"]), "")
+    for day, name in enumerate("bca"):
+        own.save(name, Conversation(exchanges=[{"question": name, "answers": []}]))
+        os.utime(next(state_folder().rglob(f"{name}.json")), (1e9 + day * 86_400,) * 2)
+    finished.run(capsys, "backup", file)
+    lose_and_restore(finished, capsys, file)
+    assert list(own.titles()) == ["a", "c", "b"]
+
+
+def test_a_stick_that_cannot_take_the_backup_is_named_and_keeps_the_earlier_one(
+    finished, capsys, tmp_path, monkeypatch
+):
+    (stick := tmp_path / "stick").mkdir()
+    file = stick / "club.backup"
+    assert "Is the disk connected?" in finished.run(capsys, "backup", str(stick / "gone" / "b"), code=2)
+    (stick / ".club.backup.killed.tmp").write_text("half")
+    finished.run(capsys, "backup", str(file))
+    earlier = file.read_bytes()
+
+    def refusal():
+        said = finished.run(capsys, "backup", str(file), code=2)
+        assert list(stick.iterdir()) == [file] and file.read_bytes() == earlier and ".tmp" not in said
+        return said
+
+    with monkeypatch.context() as patched:
+        patched.setattr(shutil, "disk_usage", lambda folder: SimpleNamespace(free=len(earlier) // 2))
+        assert "beside the earlier one" in refusal()
+    with monkeypatch.context() as patched:
+        patched.setattr(backup, "FAT_BYTES", 1000)
+        mount = SimpleNamespace(mountpoint=str(stick), fstype="vfat")
+        patched.setattr(backup.psutil, "disk_partitions", lambda all: [mount])
+        assert "exFAT" in refusal()
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+        assert f"{file} cannot be written: No space" in refusal()
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "fsync", Mock(side_effect=OSError(errno.EFBIG, "File too large")))
+        assert "FAT32" in refusal()
+
+
+def test_a_share_without_permissions_keeps_the_backup(finished, capsys, monkeypatch, file):
+    monkeypatch.setattr(os, "chmod", Mock(side_effect=OSError(errno.EOPNOTSUPP, "Operation not supported")))
+    finished.run(capsys, "backup", file)
+    assert zipfile.is_zipfile(file)
