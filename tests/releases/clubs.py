@@ -1,4 +1,4 @@
-"""The clubs that a release has left on its members' disks; `4eb6c0e/README.md` says how they were made."""
+"""The clubs that a release has left on its members' disks; the README beside each archive says how it was made."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ from tests.releases.conftest import FOLDER
 HOST, GUESTS, INVITED = "Olga", ("Ada", "Bo"), "Cy"
 PEOPLE = (HOST, *GUESTS)
 MOMENTS = ("training", "finished")
+"""Of the club of release 4eb6c0e."""
+TWO_VERSIONS = "two-versions"
+"""The club of release e267680."""
 
 
 def unpack_club(moment: str, to: Path) -> dict[str, Path]:
-    """Unpack the club of one of the `MOMENTS`. Return each person's folder, which is both HOME and working folder."""
+    """Unpack the club of one of the `MOMENTS`, or `TWO_VERSIONS`. Return each person's HOME and working folder."""
     to.mkdir(parents=True, exist_ok=True)
-    archive = FOLDER / "4eb6c0e" / f"club-{moment}.tar.xz"
+    (archive,) = FOLDER.glob(f"*/club-{moment}.tar.xz")
     subprocess.run(["tar", "--no-same-owner", "-xJf", archive, "-C", to], check=True)
     return {name: to / name for name in (*PEOPLE, INVITED)}
 
