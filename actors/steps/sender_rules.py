@@ -23,9 +23,10 @@ from actors.steps.core.step_state import StepContext
 from actors.steps.durability import messages as durability
 from actors.steps.forwarding import messages as forwarding
 from actors.steps.pipeline import messages as pipeline
-from actors.steps.planning.record_bounds import MAX_TEXT, are_counts, is_profile
+from actors.steps.planning.record_bounds import MAX_TEXT, are_counts, is_packed_work, is_profile
 from actors.steps.schema.bitmap import is_below
 from actors.steps.schema.message import Message
+from actors.steps.schema.packed_work import PackedWork
 from actors.steps.state_transfer import messages as transfer
 
 Rule = Callable[[StepContext, str, Any], str]
@@ -35,7 +36,15 @@ Rule = Callable[[StepContext, str, Any], str]
 def _report(context: StepContext, report: MemberReport) -> str:
     if not are_counts([report.tokens_per_s]):
         return f"it computes {report.tokens_per_s} tokens/s"
+    if report.earlier is not None and not _is_own_work(context, report.earlier, len(report.earlier_losses)):
+        return "its microbatches are not those of a round"
     return _indices(context, report.counted)
+
+
+def _is_own_work(context: StepContext, packed: PackedWork, steps: int) -> bool:
+    """The level is not asked for, since a receiver that is behind may not know yet that it has risen."""
+    setup = context.setup
+    return len(packed.names) == 1 and packed.fits(min(steps, setup.averaging.interval), setup.num_microbatches, 1)
 
 
 def _indices(context: StepContext, indices: Iterable[int], purpose: Purpose = Purpose.TRAIN) -> str:
@@ -58,7 +67,9 @@ def _ready(context: StepContext, sender: str, message: leading.ReadyToCommit) ->
     sent = (*message.traffic.boundary.values(), message.traffic.averaging, message.traffic.control)
     if not (are_counts(sent) and is_profile(message.profile) and len(message.parameter_hash) <= MAX_TEXT):
         return "its figures are impossible"
-    if not message.tally.is_plausible(len(message.counted) * context.setup.train.microbatch_size // 2):
+    if message.packed is not None and not _is_own_work(context, message.packed, context.setup.averaging.interval):
+        return "its microbatches are not those of a round"
+    if not message.tally.is_plausible(len(message.all_counted) * context.setup.train.microbatch_size // 2):
         return "it has margins of more pairs than it has counted"
     return _indices(context, message.counted)
 
@@ -76,13 +87,14 @@ def _is_round(context: StepContext, order: leading.StartAveraging) -> bool:
     """Replicas weight their part by the round's length, so it must be that of the microbatches, which they sign."""
     setup = context.setup
     if order.step < 0 or not context.is_local(order.step):
-        return order.length == 1 and order.bitmaps is None
+        return order.length == 1 and not order.has_local_steps
     count = order.length * setup.num_microbatches
-    if order.bitmaps is None or not 0 < order.length <= setup.rounds.length(order.step):
+    if not order.has_local_steps or not 0 < order.length <= setup.rounds.length(order.step):
         return False
-    if len(order.bitmaps) > len(context.view.members) or not all(
-        is_below(one, count) for one in order.bitmaps.values()
-    ):
+    bitmaps = order.bitmaps or {}
+    if len(bitmaps) > len(context.view.members) or not all(is_below(one, count) for one in bitmaps.values()):
+        return False
+    if order.packed is not None and not is_packed_work(context, order.packed, order.length):
         return False
     if order.absent is not None:  # it sees only its own microbatches, and signs the length instead
         return context.cuts_orders

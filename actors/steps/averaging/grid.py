@@ -5,13 +5,15 @@ cell's column adds the row's values and sends the sum to the owner. The result r
 talks to its row and its column, and sends about twice its vector, as with a single level.
 If that is still too many links, the grid has a further dimension.
 
-Fewer replicas are left over than there are rows. Each joins one row, and adds nothing.
+The replicas that are left over join the rows in turn. They add nothing, so they send their vector only once. The leader
+leaves those with slow uplinks over.
 """
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from itertools import accumulate
 from operator import mul
@@ -20,6 +22,8 @@ from actors.steps.core.step_state import StepContext
 
 LINK_SHARE = 3 / 8
 """Of a participant's links, for averaging. The others are for microbatches, orders and gossip."""
+SEATING_LEVEL = 12
+"""The level of the protocol from which an order's weights say who is left over."""
 
 
 @dataclass(frozen=True)
@@ -36,9 +40,14 @@ class Grid:
         return math.prod(self.sides)
 
     @property
+    def rows(self) -> int:
+        """The number of rows, over all further dimensions."""
+        return self.cells // self.sides[0]
+
+    @property
     def links(self) -> int:
         """Of one replica at most."""
-        return sum(side - 1 for side in self.sides) + (self.replicas > self.cells)
+        return sum(side - 1 for side in self.sides) + math.ceil((self.replicas - self.cells) / self.rows)
 
     @cached_property
     def _strides(self) -> tuple[int, ...]:
@@ -53,7 +62,7 @@ class Grid:
         owner = self.owner(chunk)
         row = self.sides[0]
         if place >= self.cells:
-            return 0, (place - self.cells) * row + owner % row
+            return 0, (place - self.cells) % self.rows * row + owner % row
         for level, (side, stride) in enumerate(zip(self.sides, self._strides, strict=True)):
             if steps := owner // stride % side - place // stride % side:
                 return level, place + steps * stride
@@ -68,8 +77,8 @@ class Grid:
             stride = self._strides[level]
             first = place - place // stride % side * stride
             found |= {other: level for other in range(first, first + side * stride, stride) if other != place}
-            if level == 0 and (left_over := self.cells + place // side) < self.replicas:
-                found[left_over] = 0
+            if level == 0:
+                found |= dict.fromkeys(range(self.cells + place // side, self.replicas, self.rows), 0)
         return found
 
 
@@ -77,6 +86,26 @@ def grid_of(context: StepContext, replicas: int) -> Grid | None:
     """Return the grid for a round of so many replicas; None where a single level keeps within the bound on links."""
     setup = context.setup
     return grid_for(replicas, setup.averaging_links or (int(LINK_SHARE * setup.max_links) if context.is_large else 0))
+
+
+def seated(context: StepContext, group: Sequence[str], weights: tuple[int, ...]) -> tuple[tuple[str, ...], Grid | None]:
+    """Return the replicas of a round in the order of their places, and their grid if they need one."""
+    grid = grid_of(context, len(group))
+    if grid is None or context.decision.level < SEATING_LEVEL:
+        return tuple(group), grid
+    return with_left_over(grid, group, weights)
+
+
+def with_left_over(grid: Grid, group: Sequence[str], weights: tuple[int, ...]) -> tuple[tuple[str, ...], Grid]:
+    """Return places and grid in which the replicas of weight 0 add nothing. They may be half of all at most."""
+    if len(weights) != len(group) or not 0 < 2 * weights.count(0) <= len(group):
+        return tuple(group), grid
+    adding = [peer for peer, weight in zip(group, weights, strict=True) if weight]
+    sides = (len(adding) // grid.rows, *grid.sides[1:])
+    if sides[0] < 2:
+        return tuple(group), grid
+    slow = [peer for peer, weight in zip(group, weights, strict=True) if not weight]
+    return (*adding, *slow), replace(grid, sides=sides)
 
 
 @lru_cache(maxsize=64)

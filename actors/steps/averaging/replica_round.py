@@ -10,7 +10,7 @@ from typing import Any
 
 from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, SliceOut
 from actors.steps.averaging.formats import AverageFormat, format_of_step
-from actors.steps.averaging.grid import grid_of
+from actors.steps.averaging.grid import seated
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize
 from actors.steps.averaging.part_sizes import PartSizes, steps_of
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
@@ -176,7 +176,7 @@ class ReplicaRound(Part):
         group = order.groups[context.me.stage]
         format_ = format_of_step(context.setup, context.me.stage, order.step, len(values), len(group))
         self._judged = None
-        grid = grid_of(context, len(group))
+        group, grid = seated(context, group, order.weights_of(context.me.stage))
         if self.sizes is not None and not context.setup.codec_steps.prepares(order.step):
             self._judged = self.sizes, format_
             work = order.work.get(context.me.peer_id, ())

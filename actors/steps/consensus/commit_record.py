@@ -9,6 +9,7 @@ from typing import Any
 
 from actors.steps.schema.bitmap import from_bitmap
 from actors.steps.schema.message import ADDED
+from actors.steps.schema.packed_work import PackedWork
 from sharding.plan.pairs import NO_TALLY, PairTally
 
 MAX_SLICES = 512
@@ -160,6 +161,8 @@ class LocalSteps:
     """Of each step."""
     counted: dict[str, bytes]
     """Participant name -> bitmap of the microbatches that it counted, numbered through the round."""
+    packed: PackedWork | None = field(default=None, metadata=ADDED)
+    """In a long round, this takes the place of `counted`."""
 
 
 @dataclass(frozen=True)
@@ -226,6 +229,8 @@ class CommitRecord:
         """Participant name -> the microbatches that it counted; those of a round are numbered through."""
         if self.local_steps is None:
             return {name: tuple(indices) for name, indices in self.counted.items()}
+        if self.local_steps.packed is not None:
+            return self.local_steps.packed.work
         return {name: from_bitmap(bitmap) for name, bitmap in self.local_steps.counted.items()}
 
     def single_steps(self) -> list[CommitRecord]:
@@ -238,8 +243,9 @@ class CommitRecord:
         if local is None:
             return [self]
         length = len(local.losses)
-        counted: list[dict[str, list[int]]] = [{name: [] for name in local.counted} for _ in range(length)]
-        for name, indices in self.work.items():
+        work = self.work
+        counted: list[dict[str, list[int]]] = [{name: [] for name in work} for _ in range(length)]
+        for name, indices in work.items():
             for index in indices:
                 counted[index // local.microbatches][name].append(index % local.microbatches)
 

@@ -22,6 +22,7 @@ from actors.steps.consensus.timeline import plausible_rollbacks
 from actors.steps.schema.bitmap import from_marks, to_marks
 from actors.steps.schema.digest import digest
 from actors.steps.schema.message import ADDED
+from actors.steps.schema.packed_work import PackedWork
 from actors.steps.schema.size import size_of
 from actors.transport.wire.levels import FIRST_LEVEL
 from checkpoint.format.best_step import BestStep
@@ -395,3 +396,20 @@ class MemberReport:
     """By that plan. A new leader continues with the newest one that a member knows."""
     held_before: tuple[Holding, ...] = field(default=(), metadata=ADDED)
     """In view 0: what it knows to have been held in the runs that this one resumes."""
+    earlier: PackedWork | None = field(default=None, metadata=ADDED)
+    """In a long round: what it has counted in the steps that are complete. `counted` then has only the others."""
+    earlier_losses: tuple[float, ...] = field(default=(), metadata=ADDED)
+    """The loss of each of these steps."""
+
+    @cached_property
+    def earlier_counted(self) -> dict[int, float]:
+        """The microbatches in `earlier` -> the loss of their step."""
+        if (earlier := self.earlier) is None:
+            return {}
+        indices = (index for indices in earlier.work.values() for index in indices)
+        return {index: self.earlier_losses[index // earlier.microbatches] for index in indices}
+
+    @property
+    def all_counted(self) -> set[int]:
+        """The training microbatches of the round whose gradient its shards hold."""
+        return self.counted.keys() | self.earlier_counted.keys()

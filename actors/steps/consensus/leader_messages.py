@@ -10,6 +10,7 @@ from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.planned_route import PlanNumber, RouteTable, SlowLink
 from actors.steps.schema.bitmap import from_bitmap
 from actors.steps.schema.message import ADDED, SlotMessage
+from actors.steps.schema.packed_work import PackedWork
 from actors.steps.schema.signed_sum import SignedSum
 from sharding.plan.pairs import NO_TALLY, PairTally
 
@@ -98,6 +99,13 @@ class StartAveraging(SlotMessage):
     """Stage -> how much of the average each replica of its group adds, where their uplinks differ."""
     absent: bytes | None = field(default=None, metadata=ADDED)
     """In a member's part (`cut_orders.py`), in place of `groups`: a bitmap of the other replicas of its stage."""
+    packed: PackedWork | None = field(default=None, metadata=ADDED)
+    """In a long round, this takes the place of `bitmaps`."""
+
+    @property
+    def has_local_steps(self) -> bool:
+        """Whether it ends a round of local steps."""
+        return self.bitmaps is not None or self.packed is not None
 
     def weights_of(self, stage: int) -> tuple[int, ...]:
         """Return the weights of a stage; none for equal ones."""
@@ -106,6 +114,8 @@ class StartAveraging(SlotMessage):
     @cached_property
     def work(self) -> dict[str, tuple[int, ...]]:
         """Peer id -> exactly the microbatches that it must have counted, numbered through the round."""
+        if self.packed is not None:
+            return self.packed.work
         if self.bitmaps is None:
             return self.counted
         return {peer: from_bitmap(bitmap) for peer, bitmap in self.bitmaps.items()}
@@ -145,6 +155,13 @@ class ReadyToCommit(SlotMessage):
     equal totals if all have counted the same pass of each microbatch."""
     tally: PairTally = field(default=NO_TALLY, metadata=ADDED)
     """The margins of the counted microbatches, on the last stage of a preference tuning."""
+    packed: PackedWork | None = field(default=None, metadata=ADDED)
+    """In a long round, this takes the place of `counted`."""
+
+    @property
+    def all_counted(self) -> tuple[int, ...]:
+        """The microbatches that the sender has counted, in whichever form they came."""
+        return self.counted if self.packed is None else next(iter(self.packed.work.values()), ())
 
 
 @dataclass(frozen=True)

@@ -1,8 +1,8 @@
 """Whether the messages of a run fit on the wire. Pure functions.
 
-Proposals grow with members and microbatches; plans and reports with microbatches; the roster, which travels in pages,
-with each key that joins. What would make one of them too large is refused before it happens: a config at the start, a
-participant when it asks.
+Proposals grow with members and with the microbatches of a step; plans and reports with these microbatches; the roster,
+which travels in pages, with each key that joins. What would make one of them too large is refused before it happens: a
+config at the start, a participant when it asks. A round of local steps ends early if its routes fill their room.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from actors.steps.consensus.decision import ROSTER, Decision
+from actors.steps.schema.packed_work import MAX_CELLS
 from actors.steps.schema.size import MAX_BYTES, Size
 
 FIXED = Size(16 << 10, 256)
@@ -37,6 +38,13 @@ MAX_FOR_NEWCOMERS = 250_000
 
 USUAL_NAME = 16
 
+COUNTED = Size(12, 1)
+"""A microbatch with its loss in a report."""
+PACKED_WORK = Size(128 << 10)
+"""The least room for the packed work of a round."""
+PLAIN_WORK = Size(16 << 10, 1024)
+"""What a message takes at most before it packs its microbatches."""
+
 
 @dataclass(frozen=True)
 class RunShape:
@@ -48,6 +56,8 @@ class RunShape:
     liars: int = 0
     interval: int = 1
     """Steps of a round at most."""
+    packs: bool = True
+    """Whether long rounds are packed, as they are from level 12 on."""
 
     def largest_message(self, name_lengths: Iterable[int], remembered: Size) -> Size:
         """Return the bounds for members with such names, and this much more in a decision."""
@@ -55,19 +65,30 @@ class RunShape:
         members = (MEMBER + SIGNED_AVERAGE if self.liars else MEMBER) * len(lengths) + Size(NAMES * sum(lengths))
         counted = Size(3, 1) * (self.microbatches * self.stages) + Size(96, 2) * self.stages
         losses = Size()
+        own = COUNTED * (self.microbatches * self.interval)
         if self.interval > 1:
-            bitmaps = Size(self.microbatches * self.interval // 8 + 80, 1) * len(lengths)
-            counted = bitmaps + Size(96, 2) * self.stages + Size(18, 2) * self.interval
+            work = Size(self.microbatches * self.interval // 8) * len(lengths)
             losses = Size(9, 1) * (self.interval + self.validation_microbatches)
+            packed_own = COUNTED * self.microbatches + PLAIN_WORK + losses
+            if self.packs and (PACKED_WORK + packed_own).nbytes < (work + own).nbytes:  # else packing keeps within both
+                work = PACKED_WORK
+                own = packed_own
+            counted = work + Size(80, 1) * len(lengths) + Size(96, 2) * self.stages + Size(18, 2) * self.interval
         decision = members + counted + PROFILE * min(len(lengths), MAX_PROFILES) + remembered
         row = Size(32 + 3 * self.stages, 5 + self.stages)
         routes = row * (self.microbatches + self.validation_microbatches) + Size(210, 3) * len(lengths)
         either = Size(max(decision.nbytes, routes.nbytes), max(decision.entries, routes.entries))
-        return FIXED + either + losses + Size(12, 1) * (self.microbatches * self.interval)
+        return FIXED + either + losses + own
+
+    def room_for_work(self, names: Iterable[str]) -> int:
+        """Return the bytes that the packed work of a round may take with these members."""
+        lengths = [len(name.encode()) for name in names]
+        return PACKED_WORK.nbytes + max(0, MAX_BYTES - self.largest_message(lengths, RESERVE).nbytes)
 
     def can_begin(self, members: int) -> bool:
         """Whether a run of this many participants fits."""
-        return self.largest_message([USUAL_NAME] * members, RESERVE).weight <= MAX_BYTES
+        is_short = self.stages * self.microbatches * self.interval <= MAX_CELLS
+        return is_short and self.largest_message([USUAL_NAME] * members, RESERVE).weight <= MAX_BYTES
 
     def has_room(self, decision: Decision, *, newcomer: str | None = None) -> bool:
         """Whether the run can continue with a decision. `newcomer`: name of a participant that it gives a stage."""

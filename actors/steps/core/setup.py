@@ -122,6 +122,8 @@ class StepSetup(StepSections):
     """False in a run that only answers requests: its leaders decide changes of view, and plan no step."""
     wished_stage: int = -1
     """The stage that this participant asks for if it has none."""
+    plain_work_bytes: int = 16 << 10
+    """A message packs a round's microbatches if they would take more. With `few` at 0, all do."""
 
     stages = Alias[int]("layout.stages")
     max_share = Alias[float]("layout.max_model_share")

@@ -32,6 +32,7 @@ from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.shard_jobs import Payload, Purpose
 from actors.steps.core.timers import AdaptiveTimeouts
+from actors.steps.schema.packed_work import PACKING_LEVEL
 from checkpoint.format.best_step import BestStep
 
 LARGE_ANSWER_BYTES = 16 << 10
@@ -371,7 +372,13 @@ class StepContext:
         """Says what fits into the messages of this run."""
         setup = self.setup
         interval = setup.averaging.interval
-        return RunShape(setup.stages, setup.num_microbatches, setup.most_validations, setup.liars, interval)
+        packs = self.decision.level >= PACKING_LEVEL or self.view.number == 0  # the first decision sets the level
+        return RunShape(setup.stages, setup.num_microbatches, setup.most_validations, setup.liars, interval, packs)
+
+    def packs_work(self, plain_bytes: int) -> bool:
+        """Whether microbatches of the round under way travel as `PackedWork`, if they would else take so many bytes."""
+        is_long = plain_bytes > (self.setup.plain_work_bytes if self.setup.few else 0)
+        return is_long and self.decision.level >= PACKING_LEVEL and self.step >= 0 and self.is_local(self.step)
 
     @property
     def last_stage(self) -> int:

@@ -52,9 +52,9 @@ class AveragePhase(Phase):
         if excluded & averaging.members:
             slot.disruptions.count(sender)
             return self._break_off(f"{context.names(excluded)} cannot take part")
-        fits = report.commit == context.step and set(report.counted) == averaging.expected(sender)
+        fits = report.commit == context.step and report.all_counted == averaging.expected(sender)
         if sender in averaging.members and not fits:
-            slot.disruptions.miscounted(sender, averaging.expected(sender) - report.counted.keys())
+            slot.disruptions.miscounted(sender, averaging.expected(sender) - report.all_counted)
             return self._break_off(f"{context.name(sender)} has counted other microbatches than planned")
         return self.name
 

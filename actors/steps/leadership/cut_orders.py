@@ -10,6 +10,7 @@ from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.leader_messages import PackedRows, Plan, StartAveraging
 from actors.steps.consensus.planned_route import ORIGIN, RouteTable
 from actors.steps.schema.bitmap import from_bitmap, is_below, to_bitmap
+from actors.steps.schema.packed_work import PackedWork
 
 Rows = dict[int, tuple[int, ...]]
 
@@ -91,12 +92,14 @@ def cut_averaging(view: CommittedView, order: StartAveraging) -> Callable[[Voter
         peer = member.peer_id
         stage = member.stage
         bitmaps = order.bitmaps
+        whole = order.packed
         return replace(
             order,
             groups={},
             absent=absent[stage],
             counted={peer: order.counted[peer]} if peer in order.counted else {},
             bitmaps=bitmaps and ({peer: bitmaps[peer]} if peer in bitmaps else {}),
+            packed=whole and PackedWork.of({peer: order.work.get(peer, ())}, [[peer]], whole.steps, whole.microbatches),
             weights={stage: weights} if (weights := order.weights_of(stage)) else None,
         )
 

@@ -163,7 +163,11 @@ class WorkPhase(Phase):
         """Whether another local step follows. A stop, or a member that could leave, does not wait for more."""
         context = self._context
         slot = self._slot
-        if slot.planner.round.begun >= slot.planner.round.length or context.peers.stopping:
+        if (
+            slot.planner.round.begun >= slot.planner.round.length
+            or context.peers.stopping
+            or slot.planner.round.is_full()
+        ):
             return False
         return not (self._switch_offs.going or lets_leave(context, slot.admission_queue, slot.member_reports))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.averaging.replica_round import ReplicaRound
@@ -16,6 +17,7 @@ from actors.steps.consensus.leader_messages import (
     StartAveraging,
 )
 from actors.steps.consensus.messages import BallotRejected
+from actors.steps.consensus.room import COUNTED
 from actors.steps.core.events import GradientExported, Resumed
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message
@@ -27,6 +29,7 @@ from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
 from actors.steps.pipeline.stage_worker import StageWorker
 from actors.steps.planning.signed_averages import sign_average, statement_of
+from actors.steps.schema.packed_work import PackedWork
 from actors.steps.schema.signed_sum import SignedSum
 
 Order = Plan | StartAveraging | Heartbeat
@@ -252,6 +255,9 @@ class PlanFollower(Part):
             tally=worker.tally,
             snapshots=context.rollback_candidates if order.signed else (),
         )
+        if digest and context.packs_work((COUNTED * len(report.counted)).weight):
+            packed = PackedWork.of({"": report.counted}, [[""]], order.length, context.setup.num_microbatches)
+            report = replace(report, counted=(), packed=packed)
         self._ready = report
         self._heartbeats = 0
         context.plan.reported = report

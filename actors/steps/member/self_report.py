@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 from actors.run_events.participant import JoinDenied
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import ReportUpdate
 from actors.steps.consensus.membership_messages import AdmissionRequest, RequestDenied, StageRequest
 from actors.steps.consensus.messages import DecisionRequest
+from actors.steps.consensus.room import COUNTED
 from actors.steps.core.effects import Departed
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, is_guest, writers
 from actors.steps.durability.messages import StoreAccess
 from actors.steps.pipeline.stage_worker import StageWorker
+from actors.steps.schema.packed_work import PackedWork
 
 MOST_TOLD = 16
 """Unusable checkpoints that a report lists."""
@@ -25,6 +28,17 @@ ASKED = 3
 """Replicas that a joiner asks besides a committee, and other participants if it knows of no voter that it can reach."""
 FEW_PEERS = 8
 """Among more, a joiner does not ask all again whenever a link forms, which would ask each once for every other."""
+
+
+def packed_report(context: StepContext, report: MemberReport) -> MemberReport:
+    """Pack the steps of a long round whose losses a plan has named. A leader needs single losses only of the others."""
+    if not (context.plan.losses and context.packs_work((COUNTED * len(report.counted)).weight)):
+        return report
+    losses = context.plan.losses[: context.setup.rounds.length(context.step)]
+    size = context.setup.num_microbatches
+    later = {index: loss for index, loss in report.counted.items() if index >= len(losses) * size}
+    earlier = PackedWork.of({"": report.counted.keys() - later.keys()}, [[""]], len(losses), size)
+    return replace(report, counted=later, earlier=earlier, earlier_losses=losses)
 
 
 class SelfReport(Part):
@@ -50,7 +64,7 @@ class SelfReport(Part):
         unreachable = self.unreachable()
         self._missed = frozenset(unreachable)
         may_restore = context.setup.members_return and not context.held.built  # its disk may have the commit
-        return MemberReport(
+        report = MemberReport(
             context.me.generation,
             context.held.commit if context.held.applying is None else context.held.applying.commit,
             dict(self._worker.counted) if context.ready else {},
@@ -73,6 +87,7 @@ class SelfReport(Part):
             context.own_routes(),
             held_before=context.setup.held_before if context.view.number == 0 else (),
         )
+        return packed_report(context, report)
 
     def unreachable(self) -> tuple[str, ...]:
         """Members that this participant cannot reach. In a large mesh, gossip tells the leader who is gone."""

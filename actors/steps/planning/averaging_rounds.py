@@ -8,10 +8,11 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from actors.steps.averaging.grid import grid_of
-from actors.steps.averaging.ownership import weights_for
+from actors.steps.averaging.grid import SEATING_LEVEL, grid_of, seated
+from actors.steps.averaging.ownership import grid_weights, weights_for
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, StartAveraging
+from actors.steps.consensus.room import FIXED, PACKED_WORK
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.commit_proposal import (
     commit_record,
@@ -24,6 +25,8 @@ from actors.steps.planning.commit_proposal import (
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.planning.signed_averages import disproved, has_signed, statement_of
 from actors.steps.schema.bitmap import to_bitmap
+from actors.steps.schema.packed_work import PackedWork
+from actors.steps.schema.size import MAX_BYTES
 from sharding.plan.pairs import NO_TALLY, PairTally
 
 MAX_MISMATCHES = 2
@@ -51,6 +54,10 @@ class AveragingOutcome:
     """Members without which the step continues, as they contradict others again and again -> how."""
     disputed: tuple[int, ...] = ()
     """Stages whose replicas report different parameters again and again, without a majority."""
+
+
+def _is_too_large(decision: Decision) -> bool:
+    return decision.weight > MAX_BYTES - FIXED.weight
 
 
 class AveragingRounds:
@@ -92,14 +99,23 @@ class AveragingRounds:
         self._advancing = set()
         paxos = context.paxos
         self._order = StartAveraging(paxos.slot, paxos.promised, number, context.step, groups, counted, self._wrong > 0)
-        single_level = {stage: group for stage, group in groups.items() if grid_of(context, len(group)) is None}
-        weights = {stage: weights_for(context.speeds.uplinks(group)) for stage, group in single_level.items()}
-        if unequal := {stage: found for stage, found in weights.items() if found}:
+        if unequal := {stage: found for stage, group in groups.items() if (found := self._weights(group))}:
             self._order = replace(self._order, weights=unequal)
-        if context.is_local(context.step):
+        size = context.setup.num_microbatches
+        if context.packs_work(len(workers) * (length * size // 8 + 1)):
+            packed = PackedWork.of(counted, list(groups.values()), length, size)
+            self._order = replace(self._order, counted={}, length=length, packed=packed)
+        elif context.is_local(context.step):
             bitmaps = {peer: to_bitmap(indices) for peer, indices in counted.items()}
             self._order = replace(self._order, counted={}, length=length, bitmaps=bitmaps)
         return self._order
+
+    def _weights(self, group: Sequence[str]) -> tuple[int, ...]:
+        context = self._context
+        rates = context.speeds.uplinks(group)
+        if grid_of(context, len(group)) is None:
+            return weights_for(rates)
+        return grid_weights(rates) if context.decision.level >= SEATING_LEVEL else ()
 
     def stop(self) -> None:
         """End the round."""
@@ -130,6 +146,8 @@ class AveragingRounds:
     def add(self, sender: str, message: ReadyToCommit) -> bool:
         """Add a report; returns whether all members are ready."""
         self.reports[sender] = message
+        if self._context.is_large:  # the record has the profiles of only some members
+            self._context.speeds.learn_uplinks({sender: message.profile.up_bytes_per_s})
         return len(self.reports) >= len(self.members) and self.members <= self.reports.keys()
 
     def stalled(self, sender: str, message: AveragingStalled, late: Collection[str] = ()) -> str:
@@ -196,7 +214,7 @@ class AveragingRounds:
         if context.view.tolerated and not closing and (unsigned := self._unsigned(order)):
             reasons = dict.fromkeys(unsigned, "it has not signed the average that it reports")
             return AveragingOutcome(error=f"{context.names(unsigned)} cannot take part", contradicting=reasons)
-        is_local = order.bitmaps is not None
+        is_local = order.has_local_steps
         microbatches = range(0 if closing else context.setup.num_microbatches)
         losses = step_losses if is_local else [member_reports.counted.loss(index) for index in microbatches]
         sources = [context.name(peer) for peer in member_reports.workers() if member_reports.reports[peer].data_ok]
@@ -204,8 +222,13 @@ class AveragingRounds:
         if context.setup.train.has_pairs:
             tally = sum((reports[peer].tally for peer in order.groups[context.last_stage]), NO_TALLY)
             record = replace(record, tally=tally, validation_tally=held_out)
-        record = round_record(context, record, losses) if is_local else record
-        return AveragingOutcome(step_decision(context, order, reports, record, closing=closing))
+        record = round_record(context, record, losses, order.packed) if is_local else record
+        decision = step_decision(context, order, reports, record, closing=closing)
+        # `RoundProgress.is_full` ends a round at half of its room, so only repeats of most of it get here.
+        if order.packed is not None and len(order.packed.data) > PACKED_WORK.nbytes and _is_too_large(decision):
+            error = "so much of the round was repeated that its record does not fit a message; lower averaging.interval"
+            return AveragingOutcome(error=error, fatal=True)
+        return AveragingOutcome(decision)
 
     def _unsigned(self, order: StartAveraging) -> list[str]:
         found = []
@@ -221,7 +244,7 @@ class AveragingRounds:
     def _mismatch(self, order: StartAveraging, error: str, *, diverged: bool) -> AveragingOutcome:
         """Repeat the round: at once without replicas that are provably wrong, in the end without the minority."""
         self._wrong += 1
-        left_out = disproved(self._context.proofs, order, self.reports, partial(grid_of, self._context))
+        left_out = disproved(self._context.proofs, order, self.reports, seated=partial(seated, self._context))
         if left_out or self._wrong <= MAX_MISMATCHES:
             return AveragingOutcome(error=error, diverged=diverged, contradicting=left_out)
         left_out = contradicting(self._context, order, self.reports)

@@ -20,6 +20,7 @@ from actors.steps.core.step_state import StepContext
 from actors.steps.core.voter_choice import with_voters
 from actors.steps.planning.record_bounds import MAX_TEXT
 from actors.steps.schema.bitmap import to_bitmap
+from actors.steps.schema.packed_work import PackedWork
 
 
 def clip_factor(norm: float, clip: float) -> float:
@@ -114,7 +115,7 @@ def disagreement(
             return f"the replicas of stage {stage} ({names}) have different averages"
         if not all(same_squares(report.sum_of_squares, reports[0].sum_of_squares) for report in reports):
             return f"the replicas of stage {stage} ({names}) have different norms"
-        counts = Counter(index for report in reports for index in report.counted)
+        counts = Counter(index for report in reports for index in report.all_counted)
         if counts != expected:
             odd = sorted(index for index in {*counts, *expected} if counts[index] != expected.get(index, 0))
             times = ", ".join(f"{index} {counts[index]} times" for index in odd[:4])
@@ -152,7 +153,7 @@ def contradicting(context: StepContext, order: StartAveraging, prepared: Mapping
 
 
 def _miscounted(order: StartAveraging, peer: str, prepared: Mapping[str, ReadyToCommit]) -> bool:
-    return sorted(prepared[peer].counted) != sorted(order.work.get(peer, ()))
+    return sorted(prepared[peer].all_counted) != sorted(order.work.get(peer, ()))
 
 
 def _average_of(report: ReadyToCommit) -> tuple[str, str, str]:
@@ -187,7 +188,7 @@ def commit_record(
         seconds=context.now - context.times.decided_at,
         validation_loss=_mean(validated),
         leader=context.me.name,
-        counted={name: list(report.counted) for name, report in by_name.items()},
+        counted={name: list(report.all_counted) for name, report in by_name.items()},
         hashes={name: report.parameter_hash for name, report in by_name.items()},
         throughput={name: report.tokens_per_s for name, report in by_name.items()},
         boundary_bytes=dict(boundary),
@@ -203,12 +204,19 @@ def commit_record(
     )
 
 
-def round_record(context: StepContext, record: CommitRecord, losses: Sequence[float]) -> CommitRecord:
-    """Return the record of a round of local steps with these losses, from what `commit_record` makes of it."""
+def round_record(
+    context: StepContext, record: CommitRecord, losses: Sequence[float], packed: PackedWork | None = None
+) -> CommitRecord:
+    """Return the record of a round of local steps with these losses, from what `commit_record` makes of it.
+
+    `packed`: the work that the leader has ordered and the reports have confirmed, by peer id, if the round is long.
+    """
     setup = context.setup
     steps = range(record.step, record.step + len(losses))
-    counted = {name: to_bitmap(indices) for name, indices in record.counted.items()}
-    local = LocalSteps(tuple(losses), tuple(map(setup.learning_rate, steps)), setup.num_microbatches, counted)
+    counted = {} if packed else {name: to_bitmap(indices) for name, indices in record.counted.items()}
+    if packed is not None:
+        packed = replace(packed, groups=tuple(tuple(map(context.name, group)) for group in packed.groups))
+    local = LocalSteps(tuple(losses), tuple(map(setup.learning_rate, steps)), setup.num_microbatches, counted, packed)
     return replace(record, commit=steps.stop, tokens=record.tokens * len(steps), counted={}, local_steps=local)
 
 
@@ -219,7 +227,7 @@ def with_own_part(record: CommitRecord, me: Voter, report: ReadyToCommit) -> Com
     return replace(
         record,
         counted={name: list(report.counted)} if local is None else {},
-        local_steps=local and replace(local, counted={name: to_bitmap(report.counted)}),
+        local_steps=local and replace(local, counted={name: to_bitmap(report.all_counted)}),
         hashes={name: report.parameter_hash},
         throughput={name: report.tokens_per_s},
         stages={name: me.stage},

@@ -28,6 +28,8 @@ class CountedMicrobatches:
         """Microbatches that any participant has counted in this step. If one is missing, its gradient was lost."""
         self.formerly: dict[str, set[int]] = {}
         """Peer -> microbatches that it had counted before it was cut off or reported otherwise."""
+        self.removals = 0
+        """How often counted microbatches were removed."""
         self._counters: dict[int, dict[str, int]] = {}
         """Microbatch -> members that have counted it -> their stage."""
         self._doubles: set[int] = set()
@@ -63,6 +65,7 @@ class CountedMicrobatches:
             counters[peer] = stage
 
     def _remove(self, peer: str, indices: Set[int]) -> None:
+        self.removals += 1
         self.interrupted.add(peer)
         self.formerly.setdefault(peer, set()).update(indices)
         for index in indices:

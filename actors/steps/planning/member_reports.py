@@ -74,7 +74,9 @@ class MemberReports:
         """Count what a member has counted, if it is of this step."""
         if report.commit == self._context.step:
             most = self._context.most_microbatches
-            self.counted.report(peer, {index: loss for index, loss in report.counted.items() if index < most})
+            known = self.counted.counted.get(peer, {})
+            counted = {index: known.get(index, loss) for index, loss in report.earlier_counted.items()} | report.counted
+            self.counted.report(peer, {index: loss for index, loss in counted.items() if index < most})
         else:
             self.counted.forget(peer)
 

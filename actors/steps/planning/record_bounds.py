@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from actors.steps.consensus.commit_record import MAX_SLICES, SUMMED, CommitRecord, StepProfile, StepTimeline
+from actors.steps.consensus.commit_record import MAX_SLICES, SUMMED, CommitRecord, LocalSteps, StepProfile, StepTimeline
 from actors.steps.consensus.decision import Decision
 from actors.steps.core.step_state import StepContext
 from actors.steps.schema.bitmap import is_below
+from actors.steps.schema.packed_work import PACKING_LEVEL, PackedWork
 
 MAX_COUNT = 2**48
 """Bytes that a participant sends in a step, and its tokens/s. The sum over all participants fits 64 bits."""
@@ -53,9 +54,22 @@ def is_round(context: StepContext, record: CommitRecord) -> bool:
     return (
         0 < len(local.losses) == len(local.rates) <= setup.rounds.length(context.step)
         and (local.microbatches, record.counted, record.round) == (setup.num_microbatches, {}, None)
-        and local.counted.keys() == record.stages.keys()
+        and _names_workers(context, record, local)
         and all(is_below(one, len(local.losses) * local.microbatches) for one in local.counted.values())
     )
+
+
+def is_packed_work(context: StepContext, packed: PackedWork, steps: int) -> bool:
+    """Whether this can be the work of so many steps, at the run's level."""
+    setup = context.setup
+    return context.decision.level >= PACKING_LEVEL and packed.fits(steps, setup.num_microbatches, setup.stages)
+
+
+def _names_workers(context: StepContext, record: CommitRecord, local: LocalSteps) -> bool:
+    if local.packed is None:
+        return local.counted.keys() == record.stages.keys()
+    names_all = not local.counted and set(local.packed.names) == record.stages.keys()
+    return names_all and is_packed_work(context, local.packed, len(local.losses))
 
 
 def is_record(context: StepContext, decision: Decision, record: CommitRecord) -> bool:

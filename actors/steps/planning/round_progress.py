@@ -15,6 +15,12 @@ from actors.steps.core.round_bounds import planned_length
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, others_have_store
 from actors.steps.planning.member_reports import MemberReports
+from actors.steps.schema.packed_work import PACKING_LEVEL, added_bytes
+
+FULL = 0.5
+"""The share of its room at which a round ends. The rest is for what is repeated after a loss, and for newcomers."""
+SURELY_FITS = 1 << 15
+"""Stages times microbatches of a round whose routes need not be measured."""
 
 
 class RoundProgress:
@@ -39,6 +45,11 @@ class RoundProgress:
         self._awaited: set[str] = set()
         """Workers that have been late for longer than it was worth waiting."""
         self._absent_since = math.inf
+        self._complete = (0, -1, frozenset[str]())
+        """How many of the first steps lacked nothing, after how many removals of work, and with which workers."""
+        self._packed_bytes = 0
+        """Estimated for the first `_measured` steps."""
+        self._measured = 0
 
     @property
     def is_local(self) -> bool:
@@ -70,13 +81,34 @@ class RoundProgress:
         if self.place >= 0 and (missing := self._missing(self.place)):
             return missing
         self.begun = max(self.begun, max(counted.ever_counted, default=0) // size + 1)
-        for place in range(self.begun):
+        complete, *unchanged = self._complete
+        for place in range(complete if unchanged == [counted.removals, counted.workers] else 0, self.begun):
+            self._complete = (place, counted.removals, counted.workers)
             if missing := self._missing(place):
                 self.place = place
                 return missing
             if place == len(self.losses):
                 self.losses.append(sum(counted.loss(index) for index in self._indices(place)) / size)
         return []
+
+    def is_full(self) -> bool:
+        """Whether the round should end after its complete steps, since their routes fill half of their room."""
+        context = self._context
+        stages = range(context.setup.stages)
+        if context.decision.level < PACKING_LEVEL or len(stages) * context.most_microbatches <= SURELY_FITS:
+            return False
+        numbers = {one.peer_id: n for stage in stages for n, one in enumerate(context.view.replicas(stage), 1)}
+        holders = self._member_reports.counted.holders
+
+        def row(place: int) -> list[list[int]]:
+            return [[numbers.get(peer, 0) for peer in holders(index)] for index in self._indices(place)]
+
+        rows = [row(self._measured - 1)] if self._measured else []
+        for place in range(self._measured, self.begun):
+            rows = [*rows[-1:], row(place)]
+            self._packed_bytes += added_bytes(rows)
+        self._measured = self.begun
+        return self._packed_bytes > FULL * context.shape.room_for_work(one.name for one in context.view.members)
 
     def begin_step(self) -> list[int]:
         """Turn to the next step; return its microbatches."""

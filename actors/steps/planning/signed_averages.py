@@ -7,7 +7,7 @@ Where replicas report different averages, signed sums prove who is wrong; see `s
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -84,13 +84,19 @@ def disproved(
     order: StartAveraging,
     reports: Mapping[str, ReadyToCommit],
     grid_of: Callable[[int], Grid | None] = lambda replicas: None,
+    seated: Callable[[Sequence[str], tuple[int, ...]], tuple[tuple[str, ...], Grid | None]] | None = None,
 ) -> dict[str, str]:
-    """Return replicas that the signed sums of a round prove wrong -> how. It needs no majority."""
+    """Return replicas that the signed sums of a round prove wrong -> how. It needs no majority.
+
+    `seated` returns the places and the grid of a group with these weights. Without it, `grid_of` gives the grid.
+    """
     found: dict[str, str] = {}
     for stage, group in order.groups.items():
         if len({(reports[peer].average_hash, reports[peer].sum_of_squares) for peer in group}) == 1:
             continue
-        owner = partial(owner_of, group=group, weights=order.weights_of(stage), grid=grid_of(len(group)))
+        weights = order.weights_of(stage)
+        places, grid = seated(group, weights) if seated else (group, grid_of(len(group)))
+        owner = partial(owner_of, group=places, weights=weights, grid=grid)
         claims = {
             peer: _Claim(reports[peer].average_hash, reports[peer].sum_of_squares, reports[peer].sums) for peer in group
         }

@@ -16,13 +16,14 @@ from itertools import accumulate, pairwise
 from actors.steps.consensus.committed_view import Route
 from actors.steps.routing.connected_workers import connected
 from actors.steps.routing.route_choice import RouteChoice
+from actors.steps.schema.packed_work import GOLDEN as GOLDEN
+from actors.steps.schema.packed_work import lane_stride
 
 LANE_WIDTH = 2
 """Workers of the largest stage in a lane. With one, a straggler cannot be told from the others of its routes."""
 MAX_NEIGHBOURS = 8
 """Of a worker in each direction. A route has more only to reach those that have counted its microbatch, to avoid late
 workers, or if all others have as many."""
-GOLDEN = (math.sqrt(5) - 1) / 2
 
 
 @dataclass
@@ -39,11 +40,7 @@ class LaneChoice(RouteChoice):
         self._count = max(1, min(self.microbatches, max(map(len, self.stages)) // LANE_WIDTH))
         self._lanes = [self._divided(stage) for stage in self.stages]
         """Stage -> lane -> workers."""
-        self._stride = next(
-            stride
-            for stride in range(round(GOLDEN * self.microbatches), 2 * self.microbatches + 1)
-            if math.gcd(stride, self.microbatches) == 1
-        )
+        self._stride = lane_stride(self.microbatches)
         """Microbatches in a row go to lanes far apart, so that all lanes fill at the same pace."""
         self._stage_of = {worker: number for number, stage in enumerate(self.stages) for worker in stage}
         self._is_origin = frozenset(self.origins)
@@ -77,6 +74,7 @@ class LaneChoice(RouteChoice):
 
     def choose(self, index: int, holders: Route) -> tuple[str, Route]:
         """Return origin and replicas for a microbatch; see `RouteChoice`."""
+        index %= self.microbatches  # all steps of a round get the same routes, so its record names few exceptions
         lane = index * self._stride % self.microbatches * self._count // self.microbatches
         first = self._best(0, lane, index, "", holders)
         origin, first = self._with_origin(first, is_held=first == holders[0])

@@ -29,6 +29,10 @@ from actors.steps.state_transfer.messages import (
 )
 from actors.steps.state_transfer.weight_transfer import WeightFetcher
 
+# A home receives about ten times as fast as it sends, and a provider's uplink also carries its microbatches. So a
+# newcomer to a large stage asks more replicas, but leaves most of them to other newcomers.
+LARGE_STAGE_PROVIDERS = 12
+REPLICAS_A_PROVIDER = 4
 MAX_AHEAD = 16
 """Averages that are kept while their state is missing. With more of them, a newer state is requested."""
 REQUEST_HEARTBEATS = 5
@@ -84,7 +88,10 @@ class StateFetcher(Part):
     def _ask(self) -> None:
         """Ask all replicas of this stage; in a large mesh a few, and others the next time."""
         context = self._context
-        able = context.some_of(self._able(), MAX_PROVIDERS, self._asked) if context.is_large else self._able()
+        able = self._able()
+        if context.is_large:
+            count = max(MAX_PROVIDERS, min(LARGE_STAGE_PROVIDERS, len(able) // REPLICAS_A_PROVIDER))
+            able = context.some_of(able, count, self._asked)
         if not able:
             context.timeouts.after(context.now, ("catchup",), context.setup.heartbeat_s, "")
             return

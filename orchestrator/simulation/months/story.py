@@ -38,6 +38,8 @@ class Feature(StrEnum):
     FROZEN = "frozen weights"
     """Only the first replica of each stage has the pretrained model. The others fetch it, and prove it by its hash."""
     ADMISSION = "admission by trustees"
+    PACKED_ROUNDS = "packed rounds"
+    """With local steps, messages name a round's microbatches as those of a long round do."""
 
 
 class Trouble(StrEnum):
@@ -57,7 +59,14 @@ class Trouble(StrEnum):
     """All homes begin with the release before, and change it one after another. The host then raises the level."""
 
 
-APART = (Feature.PATIENCE, Feature.PACKING, Feature.PREFERENCE, Feature.FROZEN, Feature.ADMISSION)
+APART = (
+    Feature.PATIENCE,
+    Feature.PACKING,
+    Feature.PREFERENCE,
+    Feature.FROZEN,
+    Feature.ADMISSION,
+    Feature.PACKED_ROUNDS,
+)
 """Each of these is drawn by itself, so that adding one leaves the rest of every seed's story as it is."""
 LAST_STEP = "fault at the last step"
 NAMES = (*CONFIGS, *Feature, *Trouble, LAST_STEP)

@@ -17,6 +17,7 @@ from actors.participant.runtime import ParticipantRuntime
 from actors.run_events.checks import WorkDisputed
 from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.core import effects
+from actors.steps.core.setup import StepSetup
 from actors.transport.wire.levels import NEWEST_LEVEL
 from checkpoint.admissions import Approval, spans_of
 from checkpoint.catalog import checkpoint_ids
@@ -83,9 +84,7 @@ class MonthsWorld(ClubWorld):
             stack.enter_context(repeatable_sealing(story.seed))
             stack.enter_context(failing_disks(self._full, self._cut_off))
             stack.enter_context(patch("actors.shards.supervisor.log.error", self._shards_failed))
-            if Feature.COMMITTEE in story.features:  # otherwise it would take ten homes
-                setup = "actors.participant.runtime.step_setup"
-                stack.enter_context(patch(setup, lambda spec: replace(step_setup(spec), committee_size=3)))
+            stack.enter_context(patch("actors.participant.runtime.step_setup", self._step_setup))
             spec = story.spec(bucket)
             self.pretrained = ""
             if Feature.FROZEN in story.features:
@@ -105,6 +104,13 @@ class MonthsWorld(ClubWorld):
     def _add(self, name: str, stage: int, replica: int, **changes: Any) -> Home:
         model = replace(self.spec.model, pretrained="" if replica else self.pretrained)
         return super()._add(name, stage, replica, model=model, **changes)
+
+    def _step_setup(self, spec: ParticipantSpec) -> StepSetup:
+        """A committee would else take ten homes, and packed work a round of thousands of microbatches."""
+        setup = step_setup(spec)
+        if Feature.COMMITTEE in self.story.features:
+            setup = replace(setup, committee_size=3)
+        return replace(setup, plain_work_bytes=0) if Feature.PACKED_ROUNDS in self.story.features else setup
 
     def _release(self, spec: ParticipantSpec, *given: Any) -> ParticipantRuntime:
         is_old = self._upgrades and spec.name not in self._upgraded

@@ -36,7 +36,7 @@ def test_the_setting_that_is_too_large_is_named() -> None:
 def test_a_round_with_too_many_microbatches_is_refused_with_the_interval_that_fits() -> None:
     def check_interval(interval: int) -> None:
         config = RunConfig(averaging=AveragingConfig(interval))
-        check(replace(config, train=replace(config.train, num_microbatches=500)))
+        check(replace(config, train=replace(config.train, num_microbatches=2000)))
 
     with pytest.raises(ConfigError, match=r"an interval of at most \d+") as refused:
         check_interval(1000)

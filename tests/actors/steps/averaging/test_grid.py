@@ -10,8 +10,9 @@ import pytest
 
 from actors.steps.averaging.allreduce import WINDOW, AllReduce
 from actors.steps.averaging.formats import average_format
-from actors.steps.averaging.grid import grid_for
+from actors.steps.averaging.grid import grid_for, with_left_over
 from actors.steps.averaging.messages import AllReducePhase
+from actors.steps.averaging.ownership import grid_weights
 from actors.steps.core import arrays
 from sharding.codecs.gradient_layout import GradientLayout
 
@@ -95,3 +96,25 @@ def test_values_that_are_not_finite_are_not_passed_on(phase):
         return type(out)(out.to, out.phase, out.chunk, out.values * np.nan) if spoils else out
 
     assert {one.spoilt_by for one in Round(11, 5, 11, meddle=meddle).at.values()} - {""} == {"p004"}
+
+
+@pytest.mark.parametrize(("replicas", "slow"), [(26, 1), (40, 4), (50, 25), (200, 31)])
+def test_any_replicas_can_be_left_over_and_each_chunk_reaches_its_owner(replicas, slow):
+    rates = [1.0] * slow + [4.0] * (replicas - slow)
+    random.Random(0).shuffle(rates)
+    group = [f"p{place:03}" for place in range(replicas)]
+    places, grid = with_left_over(grid_for(replicas, 24), group, grid_weights(rates))
+    assert {peer for peer, rate in zip(group, rates, strict=True) if rate == 1} <= set(places[grid.cells :])
+    for chunk in range(0, grid.cells, 7):
+        parents = {place: grid.parent(place, chunk) for place in range(replicas)}
+        for place in range(replicas):
+            assert grid.children(place, chunk) == {one: up[0] for one, up in parents.items() if up and up[1] == place}
+        assert [place for place, up in parents.items() if up is None] == [grid.owner(chunk)]
+        assert all(up[1] < grid.cells for up in parents.values() if up)
+
+
+def test_weights_that_would_leave_over_more_than_half_or_do_not_fit_are_ignored():
+    group, grid = tuple(map(str, range(30))), grid_for(30, 24)
+    for weights in ((), (0,) * 30, (0,) * 16 + (1,) * 14, (0, 1)):
+        assert with_left_over(grid, group, weights) == (group, grid)
+    assert grid_weights([1.0] * 15 + [1.05] * 15) == ()
