@@ -1,4 +1,4 @@
-"""The clubs of the last release come back with this code, and train a second version. They need no root."""
+"""The clubs of earlier releases come back with this code, and train a further version. They need no root."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from sharding.optimizers.builder import build_whole_optimizer
 from tests.browser import NARROW, ask, browser_at, needs_chromium, screenshot
 from tests.orchestrator.hosting.homes import write_chats
 from tests.ports import free_ports
-from tests.releases.clubs import PEOPLE, command_of, site_folder, unpack_club
+from tests.releases.clubs import PEOPLE, TWO_VERSIONS, command_of, site_folder, unpack_club
+from tests.releases.conftest import FOLDER
 
 pytestmark = pytest.mark.system
 QUESTION = {"messages": [{"role": "user", "content": "Cook 3?"}], "temperature": 0, "max_tokens": 4, "logprobs": True}
@@ -159,3 +160,20 @@ def test_a_finished_club_trains_on_with_a_restored_machine_and_goes_back(tmp_pat
         )
         assert json.loads(bo.run("verify", "club", "--version", "2", "--json"))["steps"] == 4
         assert "Steps: 44," in (club.export(ada, arguments=["--version", "2"]) / "README.md").read_text()
+
+
+def test_a_club_with_two_versions_and_a_replaced_key_trains_a_third_and_answers_with_all(tmp_path):
+    homes, port = unpack_club(TWO_VERSIONS, tmp_path), free_ports(1)[0]
+    with loopback_club({name: homes[name] for name in PEOPLE}) as club:
+        club.consents = False
+        olga, ada, _ = club.friends
+        for one in club.friends:
+            one.command = command_of(one.folder, port)
+        olga.command += ["--continue", *MORE, "train.steps=2"]
+        for one in club.friends:
+            one.switch_on()
+        club.await_trained(3)
+        assert answer(ada)[1] == 22
+        for model, expected in json.loads((FOLDER / "e267680" / "answers.json").read_text()).items():
+            assert answer(ada, model)[0] == pytest.approx(expected, abs=1e-5)
+        assert "garden.jsonl" in json.dumps(json.loads(ada.run("versions", "--json"))[2])
