@@ -19,6 +19,8 @@ from sharding.devices import BF16_CAPABILITY, DeviceProperties, may_pin
 
 AMD_WITH_BF16 = ("gfx908", "gfx90a", "gfx94", "gfx95", "gfx11", "gfx12")
 """These architectures have matrix instructions for bf16. torch says that all AMD cards support the type."""
+FREE_MARGIN = 0.05
+"""This share of a card stays free under a limit. Under WSL, calls can fail before all memory is used."""
 
 
 class Accelerator:
@@ -63,7 +65,7 @@ class Accelerator:
         return 0, 0
 
     def limit_to_free_memory(self) -> None:
-        """Let this process's allocations fail beyond what is free on a GPU now."""
+        """Let this process's allocations fail shortly before they take all that is free on a GPU now."""
 
     def peak_memory(self) -> int:
         """Return the most bytes that this process had on the device at any time."""
@@ -115,7 +117,7 @@ class _Nvidia(Accelerator):
     def limit_to_free_memory(self) -> None:
         free, total = self.memory()
         _, reserved = self.own_memory()
-        torch.cuda.set_per_process_memory_fraction(min(1.0, (free + reserved) / total))
+        torch.cuda.set_per_process_memory_fraction(min(1.0, max(0.0, (free + reserved) / total - FREE_MARGIN)))
 
     def peak_memory(self) -> int:
         return torch.cuda.max_memory_allocated()

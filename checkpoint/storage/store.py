@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import posixpath
-import shutil
 import uuid
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from typing import Any, Protocol, TypeVar
 
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.atomic_file import fsync_folder, fsync_handle
+from checkpoint.storage.free_space import free_bytes
 from checkpoint.storage.retry import RetryPolicy
 from checkpoint.storage.urls import open_place
 
@@ -194,7 +194,7 @@ class Store:
         if not self._local:
             return None
         try:
-            return shutil.disk_usage(self._root).free
+            return free_bytes(self._root)
         except OSError:
             return None
 

@@ -65,7 +65,8 @@ def examine(config: RunConfig, addresses: Sequence[str], greeter: Greeter | None
 
 def check_before_joining(config: RunConfig, console: Console) -> None:
     """Do the quick checks, and print what is wrong. Raises ConfigError for an unusable folder or a wrong GPU."""
-    for one in (*check_packages(), *check_wsl(), *check_memory(), *check_shared_memory(config), *check_open_files()):
+    windows = check_wsl(lan=config.serve.lan)
+    for one in (*check_packages(), *windows, *check_memory(), *check_shared_memory(config), *check_open_files()):
         if one.level is not Level.GOOD:
             _say(one, console)
     for one in check_folders(config):

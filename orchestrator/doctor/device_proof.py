@@ -53,7 +53,7 @@ def show_proof(local: LocalConfig, *, as_json: bool, console: Console) -> int:
         "versions": version_line(),
         "system": f"{'WSL' if is_wsl() else platform.system()} {platform.machine()} {platform.mac_ver()[0]}".strip(),
         "nvidia_driver": driver.version if driver else None,
-        "trials": [{"verdict": one.verdict, **asdict(one)} for one in results],
+        "trials": [_reported(one) for one in results],
     }
     text = json.dumps(report, indent=1) + "\n"
     if as_json:
@@ -66,10 +66,14 @@ def show_proof(local: LocalConfig, *, as_json: bool, console: Console) -> int:
     return int(not passed)
 
 
-def check_own_devices(config: RunConfig, console: Console) -> None:
-    """Run the short form on each GPU that will compute. Raises ConfigError for one whose results are wrong.
+def _reported(result: TrialResult) -> dict[str, object]:
+    return {"verdict": result.verdict} | {name: one for name, one in asdict(result).items() if name != "unusable"}
 
-    An error is only a warning: it may pass, as when a game fills the card, and in a run it harms nobody else.
+
+def check_own_devices(config: RunConfig, console: Console) -> None:
+    """Run the short form on each GPU that will compute. Raises ConfigError for an unusable or a wrong one.
+
+    Any other error is only a warning: it may pass, as when a game fills the card, and in a run it harms nobody else.
     """
     local = config.local
     if local.device != "mps" and not (local.wants_cards and may_have_cards()):
@@ -77,6 +81,8 @@ def check_own_devices(config: RunConfig, console: Console) -> None:
     console.print("Comparing this machine's GPU with its CPU ...", highlight=False)
     for card in range(local.world_size):
         results = list(results_of(local, (*SHORT, *["LoRA on 4 bits"] * (config.model.frozen == "nf4")), card))
+        if unusable := next((one.unusable for one in results if one.unusable), ""):
+            raise ConfigError(f"This machine does not take part, because {unusable}.")
         if wrong := next((one for one in results if one.wrong), None):
             raise ConfigError(
                 f"This machine's GPU computes wrongly ({wrong.name}, {wrong}), so it does not take part: run "

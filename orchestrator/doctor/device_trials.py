@@ -25,6 +25,8 @@ from orchestrator.doctor.trial_result import TrialResult
 from sharding.accelerators import accelerator
 from sharding.codecs.base import Array, Arrays
 from sharding.config import AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
+from sharding.devices import UnusableGpuError
+from sharding.engine.device_choice import is_out_of_memory
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.generation.batch import Batch, NewSequence, SamplingRule
 from sharding.generation.engine import ServingEngine
@@ -92,6 +94,8 @@ def run_trials(replica: Replica, names: Sequence[str]) -> Iterator[TrialResult]:
             result.fail(f"the other replica: {error}")
         except Exception as error:  # an untried device may raise anything, and that is what the report is for
             result.fail(f"{type(error).__name__}: {error}")
+            if isinstance(error, UnusableGpuError) and not is_out_of_memory(error.__cause__ or error):
+                result.unusable = f"{error.problem}. {error.remedy}"
             replica.exchange(_PartnerError(result.error))
         yield result
 

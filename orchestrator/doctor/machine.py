@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import os
 import platform
@@ -17,6 +18,7 @@ from packaging.requirements import Requirement
 
 from actors.participant.storage.state_dir import state_folder
 from actors.transport.connections.sockets import own_addresses
+from checkpoint.storage.free_space import WINDOWS_DRIVE, free_bytes
 from checkpoint.storage.user_folders import UnusableFolderError
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.tokens.tokenised import cache_folder
@@ -37,10 +39,18 @@ SHARED_MEMORY = Path("/dev/shm")
 PROXIES = ("HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY")
 DISTRIBUTION = "tessera-train"
 NVIDIA_DRIVER = Path("/proc/driver/nvidia/version")
+FIREWALL_RULE = (
+    "New-NetFirewallHyperVRule -Name Tessera -DisplayName Tessera -Direction Inbound -Protocol TCP "
+    "-LocalPorts 7470,7471 -VMCreatorId '{40E0AC32-46A5-438A-A0B2-2B479E8F2E90}'"
+)
+"""It opens the usual ports of a host and of the member's page. The id is that of WSL."""
 
 
-def check_wsl() -> Iterator[Finding]:
-    """Under WSL, name the settings of Windows that matter. Their file is outside this Linux, and is not read."""
+def check_wsl(*, lan: bool = False) -> Iterator[Finding]:
+    """Under WSL, name the settings of Windows that matter. Their file is outside this Linux, and is not read.
+
+    lan: whether the member's page is to be open to the home network.
+    """
     if not is_wsl():
         return
     memory = size(psutil.virtual_memory().total)
@@ -50,6 +60,12 @@ def check_wsl() -> Iterator[Finding]:
         "more, and networkingMode=mirrored lets others connect to it. Then run `wsl --shutdown`"
     )
     yield Finding("WSL", Level.WARNING, text, remedy)
+    with contextlib.suppress(OSError):
+        if (free := shutil.disk_usage(WINDOWS_DRIVE).free) < shutil.disk_usage("/").free:
+            yield good("WSL", f"drive C: has {size(free)} free, which is less than this Linux reports, so that counts")
+    who = "Other devices at home reach the page" if lan else "Others can connect to this machine"
+    text = f"{who} only with networkingMode=mirrored, which needs Windows 11, and a rule of the Hyper-V firewall"
+    yield Finding("WSL", Level.WARNING, text, f"For that, run in PowerShell as an administrator: {FIREWALL_RULE}")
 
 
 def check_memory() -> Iterator[Finding]:
@@ -111,7 +127,7 @@ def check_folders(config: RunConfig) -> Iterator[Finding]:
             text = f"{folder}, for {name}, cannot be written"
             yield Finding("folders", Level.PROBLEM, text, f"Change the owner or mode of {there}")
             continue
-        free = shutil.disk_usage(there).free
+        free = free_bytes(there)
         if free < MIN_DISK:
             yield Finding("folders", Level.PROBLEM, f"{folder}, for {name}, has {size(free)} left", "Free disk space")
         least = free if least is None else min(least, free)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from checkpoint.storage.atomic_file import fsync_folder, fsync_handle
 from checkpoint.storage.file_lock import FileLock
+from checkpoint.storage.free_space import free_bytes
 from checkpoint.storage.urls import local_path
 from orchestrator.telemetry.format.text import size
 
@@ -79,8 +80,7 @@ def new_folder(folder: Path, needed: int, *, overwrite: bool) -> Iterator[Path]:
             raise ExportError(f"Another export is writing {folder}. Wait for it, or name another folder.")
         check_folder(folder, overwrite=overwrite)
         shutil.rmtree(unfinished, ignore_errors=True)
-        disk = shutil.disk_usage(folder)
-        if disk.total and disk.free < needed:  # some network file systems state no size
+        if shutil.disk_usage(folder).total and free_bytes(folder) < needed:  # some network file systems state no size
             raise ExportError(too_full)
         unfinished.mkdir()
         yield unfinished

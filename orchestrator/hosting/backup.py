@@ -28,6 +28,7 @@ import yaml
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, PAUSE
 from actors.participant.storage.state_dir import CORRECTIONS, KEPT, NOTICE, joined_folders, state_folder
 from checkpoint.storage.atomic_file import atomic_write
+from checkpoint.storage.free_space import free_bytes
 from checkpoint.storage.zip_entries import Entry, Listing, content, listing
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.host_record import TICKETS
@@ -174,7 +175,7 @@ def _sizes(files: Sequence[Path]) -> Iterator[tuple[Path, int]]:
 def _check_room(path: Path, needed: int) -> None:
     if needed > FAT_BYTES and _file_system(path.parent) in ("vfat", "msdos"):
         raise _too_large(path, needed)
-    if needed > (free := shutil.disk_usage(path.parent).free):
+    if needed > (free := free_bytes(path.parent)):
         beside = " beside the earlier one, which stays until the new one is whole" if path.exists() else ""
         raise ConfigError(
             f"The backup needs {needed / 1e6:,.0f} MB{beside}, but {path.parent} has {free / 1e6:,.0f} MB free. "
@@ -290,7 +291,8 @@ def restore_backup(path: Path, progress: Progress = lambda done, total: None) ->
             if (here / here.name).is_dir():
                 restored.added[here] = sum(_move_missing(saved / part, here / part) for part in ADDED)
                 keys = (one.relative_to(saved) for pattern in ("*/*.key", "*/*.pem") for one in saved.glob(pattern))
-                for part in (NOTICE, COMMAND, HOST_CONFIG, *keys):
+                lost = [str(one) for one in keys if (here / one).parent.is_dir()]  # by a damaged backup
+                for part in (NOTICE, COMMAND, HOST_CONFIG, *lost):
                     _move_missing(saved / part, here / part)
             else:
                 _move_missing(saved, here)
@@ -312,7 +314,7 @@ def _unpack(path: Path, folder: Path, progress: Progress) -> tuple[list[str], bo
     with path.open("rb") as archive:
         found = _listing(archive, path)
         total = sum(one.size for one in found.entries)
-        if total > (free := shutil.disk_usage(folder).free):
+        if total > (free := free_bytes(folder)):
             raise ConfigError(f"{path} needs {total / 1e9:.1f} GB in {folder.parent}, which has {free / 1e9:.1f} GB.")
         missing = list(found.lost)
         done = 0

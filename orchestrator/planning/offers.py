@@ -17,6 +17,7 @@ import numpy as np
 from annotated_types import Interval, MaxLen
 
 from actors.shards.memory_fit import FreeMemory
+from checkpoint.storage.free_space import free_bytes
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.installation.import_path import ROOT
 from orchestrator.planning.fitting import fitted, is_tight, with_type
@@ -124,7 +125,8 @@ def own_offer(config: RunConfig, name: str) -> Offer:
         beside = None if local.ignore_memory_estimate else int(USABLE_MEMORY * free.machine)
         offer = replace(offer, has_bf16=free.has_bf16, machine_bytes=beside)
     if needs_weights:
-        offer = replace(offer, disk_bytes=max(0, room_for_weights(config.model, downloads=downloads) - SPARE_DISK))
+        room = room_for_weights(config.model, downloads=downloads, free_bytes=free_bytes)
+        offer = replace(offer, disk_bytes=max(0, room - SPARE_DISK))
     will_install = config.mesh.has_ticket and bool(installer()) and not has_bitsandbytes()
     return replace(offer, has_4_bits=has_4_bits or will_install)
 

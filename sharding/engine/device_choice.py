@@ -23,6 +23,8 @@ BF16_WIDTH = 1024
 """Narrower models stay in fp32 on a processor. Their products are much smaller than the one that is measured."""
 OUT_OF_MEMORY = ("out of memory", "ALLOC_FAILED", "can't allocate memory")
 """CUDA, cuBLAS and the CPU's allocator raise plain RuntimeErrors with these words."""
+FULL_UNDER_WSL = "device not ready"
+"""That is how the driver of Windows can report a card that is nearly full."""
 
 
 def choose_device(kind: str) -> str:
@@ -120,7 +122,8 @@ def _on_all_ranks(holds: bool, device: str, local: LocalConfig) -> bool:
 
 def is_out_of_memory(error: BaseException) -> bool:
     """Whether an error says that a device has no memory left."""
-    return isinstance(error, MemoryError | torch.OutOfMemoryError) or any(one in str(error) for one in OUT_OF_MEMORY)
+    words = (*OUT_OF_MEMORY, FULL_UNDER_WSL) if is_wsl() else OUT_OF_MEMORY
+    return isinstance(error, MemoryError | torch.OutOfMemoryError) or any(one in str(error) for one in words)
 
 
 @contextmanager

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 
 from sharding.config import ModelConfig
@@ -30,17 +31,24 @@ def check_access(model: ModelConfig) -> bool:
     return bool(missing)
 
 
-def room_for_weights(model: ModelConfig, *, downloads: bool) -> int:
-    """Return the free bytes for downloads and quantised weights, with those of the model's earlier downloads."""
+def _reported_bytes(folder: Path) -> int:
+    return shutil.disk_usage(folder).free
+
+
+def room_for_weights(
+    model: ModelConfig, *, downloads: bool, free_bytes: Callable[[Path], int] = _reported_bytes
+) -> int:
+    """Return the free bytes for downloads and quantised weights, with those of the model's earlier downloads.
+
+    `free_bytes` returns those of the disk that has a folder, and raises OSError if there is no such folder.
+    """
+
+    def room(folder: Path) -> int:
+        for one in (folder.absolute(), *folder.absolute().parents):  # the folder need not exist yet
+            with contextlib.suppress(OSError):
+                return free_bytes(one)
+        return 0
+
     if not downloads:
-        return _free_bytes(cache_folder())
-    free = min(_free_bytes(cache_folder()), _free_bytes(repository_folder(model.pretrained)))
-    return free + downloaded_bytes(model.pretrained)
-
-
-def _free_bytes(folder: Path) -> int:
-    """The folder need not exist yet."""
-    for one in (folder.absolute(), *folder.absolute().parents):
-        with contextlib.suppress(OSError):
-            return shutil.disk_usage(one).free
-    return 0
+        return room(cache_folder())
+    return min(room(cache_folder()), room(repository_folder(model.pretrained))) + downloaded_bytes(model.pretrained)

@@ -25,6 +25,8 @@ MEASURED_FLOPS = 2e9
 REPEATS = 3
 TOLERANCE_4_BITS = 0.03
 """The relative error of a product, which is rounded to bf16."""
+OLDEST_4_BIT_CARD = (6, 0)
+"""bitsandbytes has no kernels below this capability, and ends the process when one is missing."""
 
 
 def measured_flops(model: ModelConfig, seq_len: int, participants: int) -> float:
@@ -92,11 +94,15 @@ def multiplies_4_bits(device: str, dtype: torch.dtype) -> bool:
     """Whether bitsandbytes' fused product and its widening run on a device, and give a CPU's results."""
     import torch
 
+    from sharding.accelerators import NVIDIA, accelerator
     from sharding.parallel.frozen import QuantizedMatrix
     from sharding.parallel.slices import ParameterSlice
     from sharding.pretrained.stored import MemoryTensor
     from sharding.pretrained.value_types import quantize
 
+    kind = accelerator(device)
+    if kind is NVIDIA and (kind.properties().capability or OLDEST_4_BIT_CARD) < OLDEST_4_BIT_CARD:
+        return False
     shape = (128, 128)
     values = torch.randn(shape, generator=torch.Generator().manual_seed(0))
     source = MemoryTensor("NF4", shape, quantize(values.numpy().ravel(), "NF4"))

@@ -61,3 +61,14 @@ def test_a_wrong_second_card_does_not_join_and_a_full_one_is_a_warning(monkeypat
     assert "could not be checked: out of memory" in said.getvalue()
     with pytest.raises(ConfigError, match=r"computes wrongly.*gradient.*local\.device=cpu"):
         check_before_joining(load(None, ["local.data_parallel=2"]), Console(file=said))
+
+
+@pytest.mark.slow
+def test_a_card_that_torch_cannot_use_is_refused_with_the_line_that_mends_it(monkeypatch):
+    """The trial's processes are real, and are shown no card."""
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    monkeypatch.setattr(device_proof, "may_have_cards", lambda: True)
+    monkeypatch.setattr(device_proof, "has_nvidia_gpu", lambda: True)
+    monkeypatch.setattr(device_proof, "SHORT", ("serving",))
+    with pytest.raises(ConfigError, match=r"does not take part, because torch .* cannot use .*local\.device=cpu"):
+        check_before_joining(load(), Console(file=io.StringIO()))

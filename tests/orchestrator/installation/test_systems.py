@@ -6,20 +6,26 @@ import os
 import platform
 import plistlib
 import queue
+import shutil
 import subprocess
 import sys
 import time
+from types import SimpleNamespace
 
 import pytest
 
 from actors.discovery import port_mapping
 from actors.interface.shard_needs import gpus_per_shard
+from checkpoint.storage.free_space import free_bytes
+from checkpoint.storage.store import Store
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.doctor.machine import check_wsl
 from orchestrator.installation.import_path import ROOT
 from orchestrator.joining import background
 from orchestrator.run.local import sleep
+from sharding.config import ModelConfig
+from sharding.pretrained.access import room_for_weights
 
 WSL = "6.6.87.2-microsoft-standard-WSL2"
 
@@ -69,8 +75,22 @@ def test_the_doctor_names_the_settings_of_wsl(monkeypatch):
     monkeypatch.setattr(platform, "release", lambda: "6.8")
     assert not list(check_wsl())
     monkeypatch.setattr(platform, "release", lambda: WSL)
-    (found,) = check_wsl()
-    assert all(word in found.remedy for word in ("instanceIdleTimeout", "memory", "mirrored"))
+    settings, *_, port = check_wsl(lan=True)
+    assert all(word in settings.remedy for word in ("instanceIdleTimeout", "memory", "mirrored"))
+    assert "Other devices at home" in port.text and "Windows 11" in port.text
+    assert "New-NetFirewallHyperVRule" in port.remedy and "7470,7471" in port.remedy
+
+
+def test_under_wsl_no_more_is_free_than_on_the_drive_of_windows(monkeypatch, tmp_path):
+    sizes = {"/mnt/c": 5 << 30, "/mnt/d": 70 << 30}
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=sizes.get(str(path), 1 << 40)))
+    monkeypatch.setattr(platform, "release", lambda: "6.8")
+    assert Store.open(str(tmp_path)).free_bytes() == 1 << 40
+    monkeypatch.setattr(platform, "release", lambda: WSL)
+    for_weights = room_for_weights(ModelConfig(), downloads=False, free_bytes=free_bytes)
+    assert Store.open(str(tmp_path)).free_bytes() == for_weights == 5 << 30
+    assert free_bytes("/mnt/d") == 70 << 30
+    assert any("drive C:" in one.text for one in check_wsl())
 
 
 def test_launchd_runs_the_same_command_with_the_users_variables(program, tmp_path, monkeypatch):
