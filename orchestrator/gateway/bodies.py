@@ -224,6 +224,11 @@ class Tool(_Fields):
     function: Function
 
 
+def can_be_offered(tool: object) -> bool:
+    """Whether a tool is a function. One that names no kind at all counts, so that its mistakes are reported."""
+    return not isinstance(tool, dict) or not isinstance(tool.get("type"), str) or tool["type"] == "function"
+
+
 class Turn(_Fields):
     """One message of a conversation."""
 
@@ -284,6 +289,12 @@ class ChatBody(Body):
     chat_template_kwargs: Shallow = {}
     add_generation_prompt: bool = True
     continue_final_message: bool = False
+
+    @field_validator("tools", mode="before")
+    @classmethod
+    def _only_functions(cls, given: object) -> object:
+        """Agents also send tools that only their vendor's servers have, such as a search, and do without them."""
+        return list(filter(can_be_offered, given)) if isinstance(given, list) else given
 
     @property
     def alternatives(self) -> int | None:

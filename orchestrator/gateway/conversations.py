@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import json
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from orchestrator.gateway.bodies import ChatBody, EarlierCall, Turn
 from orchestrator.gateway.chat_formats import ChatFormat
 from orchestrator.gateway.errors import ApiError
+from orchestrator.gateway.message_forms import Messages, forms, left_out, mark_of
 from orchestrator.gateway.vocabulary import Vocabulary
 
 CALL_REQUEST = 'Answer by calling one of these functions, as {"name": ..., "arguments": {...}}:'
@@ -22,18 +23,56 @@ def conversation_ids(body: ChatBody, vocabulary: Vocabulary, context: int) -> li
     """Return the ids of the prompt. Raises ApiError."""
     has_tools = vocabulary.form.has_tools
     tools = [one.model_dump(exclude={"strict"}) for one in body.callable_tools(has_tools=has_tools)]
-    messages = _with_tools(body.messages, vocabulary.form) if has_tools else _as_text(body.messages)
+    offered = [{"type": "function", "function": tool} for tool in tools] if tools and has_tools else None
+    variables = _variables(body, vocabulary)
+    turns = body.messages
     if tools and not has_tools:
         listed = "\n".join(json.dumps(tool, ensure_ascii=False) for tool in tools)
-        messages[-1]["content"] += f"\n\n{CALL_REQUEST}\n{listed}"
+        turns = [
+            *turns[:-1],
+            turns[-1].model_copy(update={"content": f"{turns[-1].content}\n\n{CALL_REQUEST}\n{listed}"}),
+        ]
+
+    def render(messages: Messages) -> str:
+        opens = body.add_generation_prompt and not body.continue_final_message
+        return vocabulary.tokenizer.template.render(
+            messages, add_generation_prompt=opens, tools=offered, variables=variables
+        )
+
     return vocabulary.chat_ids(
-        messages,
+        _fitting(turns, vocabulary.form, render) if vocabulary.is_chat else [],
         context,
-        tools=[{"type": "function", "function": tool} for tool in tools] if tools and has_tools else None,
-        variables=_variables(body, vocabulary),
+        tools=offered,
+        variables=variables,
         add_generation_prompt=body.add_generation_prompt,
         continues=body.continue_final_message,
     )
+
+
+def _fitting(turns: list[Turn], form: ChatFormat, render: Callable[[Messages], str]) -> Messages:
+    """Return the first form of which the template writes all texts. Raises ApiError if it always leaves one out.
+
+    If it refuses every form, they are returned as they are, so that the client gets the template's reason.
+    """
+    marked = [one.model_copy(update={"content": one.content and mark_of(number)}) for number, one in enumerate(turns)]
+    tried: list[Messages] = []
+    lost: list[int] = []
+    for messages, marks in zip(_all_forms(turns, form), _all_forms(marked, form), strict=True):
+        if marks not in tried:
+            tried.append(marks)
+            if (missing := left_out(marks, render)) == []:
+                return messages
+            lost = lost or missing or []
+    if lost:
+        field = f"messages[{lost[0]}]"
+        raise ApiError(f"This model's chat template would leave the text of `{field}` out.", param=field)
+    return next(_all_forms(turns, form))
+
+
+def _all_forms(turns: list[Turn], form: ChatFormat) -> Iterator[Messages]:
+    if form.has_tools:
+        yield from forms(_with_tools(turns, form))
+    yield from forms(_as_text(turns))
 
 
 def _variables(body: ChatBody, vocabulary: Vocabulary) -> dict[str, Any]:

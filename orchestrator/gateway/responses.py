@@ -8,9 +8,11 @@ from collections.abc import Iterator, Sequence
 from itertools import count
 from typing import Any
 
+from pydantic import Field
+
 from actors.serving.requests import Finish, Request
 from orchestrator.gateway.answers import Piece
-from orchestrator.gateway.bodies import Body, ChatBody
+from orchestrator.gateway.bodies import Body, ChatBody, can_be_offered
 from orchestrator.gateway.errors import ApiError
 from orchestrator.gateway.foreign_fields import refuse_unless_neutral
 from orchestrator.gateway.replies import Json, Reply, as_json
@@ -40,6 +42,8 @@ class ResponsesBody(ChatBody):
     """The chat that a request stands for."""
 
     repeated: Json
+    namespaced: dict[str, Json] = Field(default_factory=dict)
+    """For each function of a namespace, by the name that the model is shown: its own `name` and its `namespace`."""
 
     @classmethod
     def prepared(cls, given: Json) -> Json:
@@ -55,20 +59,42 @@ class ResponsesBody(ChatBody):
         if not (isinstance(tools, list) and isinstance(options, dict)):
             raise ApiError("`tools` must be a list, and `text` an object.")
         system = [{"role": "system", "content": given["instructions"]}] if given.get("instructions") else []
+        functions = [one for tool in tools for one in _functions(tool)]
+        offered = [tool for tool in tools if _functions(tool)]
+        inner = [one for one in functions if isinstance(one, dict) and one.get("namespace")]
         chat = {
             "messages": system + _messages(given.get("input")),
             "max_completion_tokens": given.get("max_output_tokens"),
-            "tools": list(map(_nested, tools)),
+            "tools": list(map(_nested, functions)),
+            "namespaced": {_flat(one)["name"]: {key: one.get(key) for key in ("name", "namespace")} for one in inner},
             "tool_choice": _nested(choice),
             "response_format": options.get("format", given.get("response_format")),
             "verbosity": options.get("verbosity"),
-            "repeated": {name: given.get(name, default) for name, default in _REPEATED.items()},
+            "repeated": {name: given.get(name, default) for name, default in _REPEATED.items()} | {"tools": offered},
         }
         return super().prepared(given | chat)
 
 
+def _functions(tool: object) -> list[object]:
+    """Return the functions of a namespace, or else the tool itself if it can be offered."""
+    match tool:
+        case {"type": "namespace", "name": str(name), "tools": list(inner)}:
+            functions = filter(can_be_offered, inner)
+            return [one | {"namespace": name} if isinstance(one, dict) else one for one in functions]
+        case {"type": "namespace"}:
+            raise ApiError("A namespace must have a `name` and a list of `tools`.", param="tools")
+    return [tool] if can_be_offered(tool) else []
+
+
+def _flat(function: Json) -> Json:
+    """Return a function or a call with a name that has its namespace, since templates know no namespaces."""
+    if not (namespace := function.get("namespace")):
+        return function
+    return function | {"name": f"{str(namespace).removesuffix('__')}__{function.get('name')}"}
+
+
 def _nested(tool: object) -> object:
-    return {"function": tool, **tool} if isinstance(tool, dict) else tool
+    return {"function": _flat(tool), **tool} if isinstance(tool, dict) else tool
 
 
 def _messages(items: object) -> list[Json]:
@@ -87,7 +113,7 @@ def _messages(items: object) -> list[Json]:
             case {"type": "function_call"}:
                 if not messages or messages[-1]["role"] != "assistant":
                     messages.append({"role": "assistant", **thought})
-                messages[-1].setdefault("tool_calls", []).append({"id": item.get("call_id"), "function": item})
+                messages[-1].setdefault("tool_calls", []).append({"id": item.get("call_id"), "function": _flat(item)})
             case {"type": "function_call_output", "output": output}:
                 messages.append({"role": "tool", "tool_call_id": item.get("call_id"), "content": output})
             case {"role": role, "content": content}:
@@ -108,6 +134,7 @@ class ResponsesReply(Reply):
         super().__init__(model, body, requests)
         assert isinstance(body, ResponsesBody)
         self._items: list[Json] = []
+        self._namespaced = body.namespaced
         self._numbers = count()
         self._response = body.repeated | {
             "id": _new_id("resp"),
@@ -151,10 +178,11 @@ class ResponsesReply(Reply):
         if piece.text or (piece.finish and not (self._items or piece.calls)):
             yield from self._write("message", piece.text)
         for call in piece.calls:
-            yield from self._open(type="function_call", id=_new_id("fc"), call_id=call.id, name=call.name, arguments="")
+            named = self._namespaced.get(call.name, {"name": call.name})
+            yield from self._open(type="function_call", id=_new_id("fc"), call_id=call.id, **named, arguments="")
             self._items[-1]["arguments"] = call.arguments
             yield self._about_item("function_call_arguments.delta", delta=call.arguments)
-            yield self._about_item("function_call_arguments.done", name=call.name, arguments=call.arguments)
+            yield self._about_item("function_call_arguments.done", name=named["name"], arguments=call.arguments)
         if piece.finish:
             yield from self._close("incomplete" if piece.finish is Finish.LENGTH else "completed")
 
