@@ -14,7 +14,7 @@ from sharding.architecture import Architecture, LayerCosts, parse_architecture
 from sharding.length_switch import LengthSwitch, length_switch
 from sharding.overrides import apply_overrides
 
-FrozenType = Literal["model", "bf16", "int8", "nf4"]
+FrozenType = Literal["model", "bf16", "int8", "int6", "nf4", "published"]
 PresetName = Literal["tiny-1.5m", "small-6m", "10m", "50m", "125m", "350m", "1b", "3b", "8b"]
 
 
@@ -93,7 +93,8 @@ class ModelConfig:
     """Bytes that it keeps of a token for the backward pass, in fp32."""
     frozen: FrozenType = "model"
     """How LoRA's frozen weights are held. `model`: in the type that a shard computes with. `bf16` takes 2 bytes a
-    parameter, `int8` 1.06, and `nf4` 0.56 (QLoRA; it needs the extra `nf4`). Embedding and head are not quantised."""
+    parameter, `int8` 1.06, `int6` 0.81, and `nf4` 0.56 (QLoRA; it needs the extra `nf4`). Embedding and head are not
+    quantised. `published` keeps the format of a model that is published quantised, and is the default for one."""
     published_4bit: Literal["", "nf4", "fp4"] = ""
     """From `pretrained`: its matrices are published in this format of bitsandbytes, and are used as they are."""
     lora_dropout: Annotated[float, Interval(ge=0, le=0.9)] = 0.0
@@ -119,6 +120,10 @@ class ModelConfig:
     """The `LayerCosts` of its kinds of layers, one after the other."""
     transformers_version: str = ""
     """The version of transformers that all machines of such a run must have, without its last number."""
+    published_format: Literal["", "fp8", "mxfp4", "int4", "int8"] = ""
+    """From `pretrained`: its matrices are published as codes of this kind, with scales."""
+    published_bytes: Annotated[float, Interval(ge=0, le=4)] = 0.0
+    """From `pretrained`: the bytes that a parameter of such a matrix takes with `frozen=published`."""
 
     @property
     def generic(self) -> Architecture | None:

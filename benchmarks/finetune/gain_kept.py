@@ -118,6 +118,13 @@ def measure(folder: Path, study: Study = Study()) -> dict[str, float]:
     return figures
 
 
+def untuned_losses(folder: Path, model: str, types: Sequence[str], study: Study = Study()) -> dict[str, float]:
+    """Return a model's held-out loss with each of these values of `model.frozen`, as `measure` finds them."""
+    given = [f"model.pretrained={model}", f"data.source={write_prose(folder)}", *COMMON, *study.settings]
+    configs = {one: resolve_data(load(None, [*given, f"model.frozen={one}"])) for one in types}
+    return {name: _held_out_loss(config, study.held_out_rows, {}) for name, config in configs.items()}
+
+
 def _tuned_adapter(config: RunConfig, *, is_control: bool) -> dict[str, Tensor]:
     """Train, and return the adapter's matrices by name. In the control, only the last stage learns."""
     model = config.model

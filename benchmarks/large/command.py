@@ -11,6 +11,8 @@ PARTS: dict[str, tuple[str, ...]] = {
     "frozen_bytes": ("frozen_bytes_per_parameter",),
     "frozen_speed": ("speed_vs_peft_nf4",),
     "frozen_losses": ("loss_error_vs_peft_nf4", *(f"validation_loss_{name}" for name in ("bf16", "int8", "nf4"))),
+    "six_bits": ("int6_loss_excess",),
+    "published_bytes": ("resident_bytes_over_file",),
     "gpu_memory": ("memory_estimate_error",),
     "packing": ("bytes_per_real_token_ratio", "packing_speedup", "packed_loss_error"),
     "predicted": (

@@ -280,7 +280,9 @@ def _add_writer_choice(generate: argparse.ArgumentParser) -> None:
     generate.add_argument("--device", default="cpu", help="torch's name, such as cuda (default: cpu)")
     generate.add_argument("--dtype", choices=("fp32", "bf16"), default="fp32", help="bf16 needs half the memory")
     generate.add_argument(
-        "--frozen", choices=("model", "bf16", "int8", "nf4"), help="hold the weights so (default: as in the training)"
+        "--frozen",
+        choices=("model", "bf16", "int8", "int6", "nf4"),
+        help="hold the weights so (default: as in the training)",
     )
 
 

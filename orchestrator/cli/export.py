@@ -19,6 +19,7 @@ from orchestrator.export.saved_model import SavedModel, with_saved_model
 from orchestrator.export.text_stream import without_control_codes
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.telemetry.format.text import count, size
+from sharding.plan.frozen_sizes import ROUNDED
 
 
 def export_command(options: argparse.Namespace, console: Console) -> int:
@@ -51,7 +52,7 @@ def export_command(options: argparse.Namespace, console: Console) -> int:
             say(f"Of the base model's files, it leaves out {', '.join(written.left_out)}.")
         if saved.model.pretrained and saved.base is None:
             say("The base model was not found, so its licence and its settings are left out. --base names its folder.")
-        if saved.model.frozen in ("int8", "nf4") and not saved.model.published_4bit:
+        if saved.model.frozen in ROUNDED and not saved.model.published_4bit:
             result = "It is merged into" if not options.adapter else "The line below puts it on"
             say(
                 f"The adapter was trained on weights in {saved.model.frozen}. {result} the original ones, so the loss "

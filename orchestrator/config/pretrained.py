@@ -12,6 +12,7 @@ from sharding.config import ModelConfig
 from sharding.generic.version import check_transformers
 from sharding.inspection.settings import pretrained_settings
 from sharding.pretrained.files import commit_of
+from sharding.pretrained.formats import PUBLISHED
 from sharding.pretrained.hub import PretrainedError
 
 # Usual peak learning rates. The default of a training from scratch would erase what the model knows.
@@ -42,6 +43,11 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
         raise ConfigError(f"model.pretrained decides the sizes of the model. Leave model.preset={model.preset} out.")
     revision = decided.pop("model.revision", "")
     tokenizer = decided.pop("data.tokenizer", model.pretrained)
+    if decided.get(
+        "model.published_format"
+    ):  # it can also be widened, as a full fine-tuning needs it, or rounded again
+        decided.pop("model.frozen", None)
+        given = ({"model.frozen": PUBLISHED} if model.lora_rank or config.serve.only else {}) | given
     for key, value in decided.items():
         found = getattr(model, key.removeprefix("model."))
         if key in given and found != value and not key.startswith(CHANGEABLE):
@@ -143,6 +149,10 @@ def _check_frozen(model: ModelConfig) -> None:
         raise ConfigError(
             f"The model {model.pretrained} is published in 4 bits, so only adapters can be trained: set "
             "model.lora_rank=16 and model.frozen=nf4, or use the model that it was made from."
+        )
+    if model.frozen == PUBLISHED and not model.published_format:
+        raise ConfigError(
+            "model.frozen=published needs a model that is published in FP8, MXFP4 or compressed-tensors. Leave it out."
         )
     if model.frozen != "model" and not model.lora_rank:
         raise ConfigError(

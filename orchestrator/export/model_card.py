@@ -10,6 +10,7 @@ from orchestrator.export.base_model import base_name, is_from_hub
 from orchestrator.export.saved_model import SavedModel
 from orchestrator.telemetry.format.text import count, shorten
 from sharding.config import ModelConfig
+from sharding.plan.frozen_sizes import ROUNDED
 from sharding.plan.presets import adapted_matrices
 
 BOUNDARIES = (
@@ -42,7 +43,9 @@ def model_card(saved: SavedModel, parameters: int, dtype: str, *, adapter: bool)
             f"LoRA: rank {model.lora_rank}, alpha {model.lora_alpha:g}, on {', '.join(adapted_matrices(model))}"
             + ("" if adapter else "; merged")
         )
-    if model.frozen in ("int8", "nf4"):
+    if model.published_format:
+        facts.append(f"Base weights: published in {model.published_format}" + ("" if adapter else ", and widened here"))
+    if model.frozen in ROUNDED:
         facts.append(f"Base weights during the training: quantised to {model.published_4bit or model.frozen}")
     if manifest.loss is not None:
         facts.append(f"Training loss: {manifest.loss:.4f} nats a token")

@@ -18,13 +18,15 @@ import numpy.typing as npt
 from checkpoint.format.slices import DTYPE_BYTES
 from checkpoint.storage.atomic_file import fsync_handle
 from sharding.pretrained.files import INDEX, SINGLE
-from sharding.pretrained.published import COMPANIONS, published_tensor
+from sharding.pretrained.published import parameter_names, published_tensor
 from sharding.pretrained.stored import StoredTensor, TensorSource, stored_tensors
-from sharding.pretrained.value_types import LEVELS
+from sharding.pretrained.value_types import QUANTIZED
 
 Floats = npt.NDArray[np.float32]
 TYPES = {"float32": "F32", "bfloat16": "BF16", "float16": "F16", "int64": "I64"}
 """torch's name -> that of the format."""
+ACTIVATION_SCALES = (".input_scale", ".input_zero_point", ".activation_scale", "attn.k_scale", "attn.v_scale")
+"""Quantised models have these for kernels that also round activations. They mean nothing beside widened weights."""
 PIECE_VALUES = 1 << 19
 """Of a tensor that are in memory together."""
 
@@ -74,13 +76,14 @@ def read_weights(path: Path) -> dict[str, Weight]:
 
 
 def weights_of(stored: Mapping[str, StoredTensor]) -> dict[str, Weight]:
-    """Return the tensors that have one of TYPES. A matrix in bitsandbytes' 4 bits is widened, and counts as bf16."""
-    types = {theirs: ours for ours, theirs in TYPES.items()} | dict.fromkeys(LEVELS, "bfloat16")
+    """Return the tensors that have one of TYPES. A quantised matrix is widened, and counts as bf16."""
+    types = {theirs: ours for ours, theirs in TYPES.items()} | dict.fromkeys(QUANTIZED, "bfloat16")
 
     def weight(name: str, one: TensorSource) -> Weight:
         return Weight(name, one.shape, types[one.dtype], lambda: map(one.floats, row_ranges(one.shape or (1,))))
 
-    found = {name: published_tensor(stored.get, name) for name in stored if not name.endswith(COMPANIONS)}
+    names = [name for name in parameter_names(stored) if not name.endswith(ACTIVATION_SCALES)]
+    found = {name: published_tensor(stored.get, name) for name in names}
     return {name: weight(name, one) for name, one in found.items() if one is not None and one.dtype in types}
 
 

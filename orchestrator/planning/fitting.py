@@ -15,9 +15,10 @@ from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import PlannedParticipant
 from sharding.codecs.formats import UNCALIBRATED_RATIO
 from sharding.config import CodecConfig, FrozenType
+from sharding.plan.frozen_sizes import BYTES_PER_PARAMETER, ROUNDED
 from sharding.plan.partition import whole_stage
 
-FROZEN_WORTH: dict[FrozenType, float] = {"model": 1.0, "bf16": 1.05, "int8": 1.1, "nf4": 1.5}
+FROZEN_WORTH: dict[FrozenType, float] = {"model": 1.0, "bf16": 1.05, "int8": 1.1, "int6": 1.2, "nf4": 1.5}
 
 # How many times as fast a choice has to make a step. The more it costs in loss, the higher the number.
 TRANSFORM_WORTH = 1.25
@@ -81,6 +82,10 @@ def variants(
             local.compute_type(model.dtype, has_bf16=one.on_gpu and one.has_bf16) == "bf16" for one in machines
         )
         frozen = [one for one in FROZEN_WORTH if not (one == "bf16" and in_bf16)]
+    if tight and model.frozen == "published" and "model.frozen" not in given:  # rounding again must save a fifth
+        frozen += [
+            one for one in FROZEN_WORTH if one in ROUNDED and BYTES_PER_PARAMETER[one] < 0.8 * model.published_bytes
+        ]
     if tight and not local.activation_checkpointing and "local.activation_checkpointing" not in given:
         recomputes.append(True)
     has_codec = config.codec.name != CodecConfig.name or any(key.startswith("codec.") for key in given)
@@ -89,7 +94,7 @@ def variants(
         codecs += [replace(transform, bits=TWO_STAGE_BITS)] * tight + [transform]
     for kind, again, codec in product(frozen, recomputes, codecs):
         sections = replace(model, frozen=kind), replace(local, activation_checkpointing=again)
-        worth = FROZEN_WORTH[kind] * OTHER_WORTH**again * TRANSFORM_WORTH ** (codec is not config.codec)
+        worth = FROZEN_WORTH.get(kind, 1.0) * OTHER_WORTH**again * TRANSFORM_WORTH ** (codec is not config.codec)
         worth *= TWO_STAGE_WORTH ** (codec.bits != config.codec.bits)
         variant = replace(config, model=sections[0], local=sections[1], codec=codec)
         if len(frozen) > 1:

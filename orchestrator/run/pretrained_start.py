@@ -27,6 +27,7 @@ from sharding.pretrained.published import NO_BITSANDBYTES, has_bitsandbytes
 LOSS_COSTS = {
     "bf16": "That costs no loss if the model is published in bf16, as most are.",
     "int8": "On SmolLM2-360M and SmolLM2-1.7B, that changed the validation loss by less than 0.5 %.",
+    "int6": "That rounds far less than nf4 does, and more than int8.",
     "nf4": "That raised the loss of SmolLM2-1.7B by 16 %, and of SmolLM2-360M by 4 to 6 %, where int8 cost nothing.",
 }
 """`scripts/bench large --only frozen_losses` and `scripts/bench finetune --only gain_kept` measure them."""
@@ -84,8 +85,14 @@ def _check_adapter(model: ModelConfig) -> None:
 
 def frozen_lines(model: ModelConfig) -> Iterator[str]:
     """Yield what the choice of `model.frozen` saves, and what it costs in loss."""
+    published = f"Its weights are published in {model.published_format}"
     if model.published_4bit:
         yield f"Its weights are published in 4 bits ({model.published_4bit}). They are not rounded again."
+    elif model.frozen == "published":
+        how = "are widened to fp32, since few values share a scale" if model.published_bytes == 4 else "stay so"
+        yield f"{published}, and {how}: {model.published_bytes:.2f} bytes each."
+    elif model.frozen == "model" and model.published_format:
+        yield f"{published}, and are widened to the type that is computed with."
     elif model.frozen != "model":
         size = BYTES_PER_PARAMETER[model.frozen]
         yield f"The frozen weights are held in {model.frozen}, {size:.2f} bytes each. {LOSS_COSTS[model.frozen]}"

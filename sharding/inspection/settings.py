@@ -11,8 +11,9 @@ from sharding.config import ModelConfig
 from sharding.generic.version import MissingLibraryError, check_transformers, installed_version
 from sharding.pretrained.families import OtherArchitectureError, model_config, settings_of
 from sharding.pretrained.files import SINGLE, WeightFiles
+from sharding.pretrained.formats import quantization_settings
 from sharding.pretrained.hub import PretrainedError, explained, model_file, needs_download
-from sharding.pretrained.published import COMPANIONS, quantization_settings
+from sharding.pretrained.published import parameter_names
 from sharding.pretrained.stored import stored_tensors
 
 
@@ -27,7 +28,7 @@ def pretrained_settings(source: str, revision: str, implementation: str = "auto"
         check_transformers()
         from sharding.inspection.inspection import inspect_model
 
-        names = [name for name in _tensor_names(source, revision) if not name.endswith(COMPANIONS)]
+        names = parameter_names(_tensor_names(source, revision))
         return inspect_model(config, names) | quantization
     except (PretrainedError, MissingLibraryError) as error:
         raise PretrainedError(str(error)) from None

@@ -90,7 +90,7 @@ def load_frozen(name: str, layer: Freezable, model: ModelConfig, device: str, va
         source = in_memory(values(name, held.shape))
         if quantizes and (kind := quantized_type(model)):
             source = MemoryTensor(kind, held.shape, quantize(source.floats(range(held.shape[0])).ravel(), kind))
-    if is_linear and source.dtype in QUANTIZED:
+    if is_linear and source.dtype in QUANTIZED and model.frozen != "bf16":
         return QuantizedMatrix(source.dtype, source.pieces(), held, device)
     dtype = torch.bfloat16 if rounded else TORCH_TYPES.get(source.dtype, torch.float32)
     dense = torch.empty(held.sizes, dtype=dtype, device=device if is_linear else "cpu")

@@ -1,4 +1,4 @@
-"""Frozen matrices in 16, 8 or 4 bits, which are widened a few rows at a time for each product.
+"""Frozen matrices in 16, 8, 6 or 4 bits, which are widened a few rows at a time for each product.
 
 They are no parameters of torch, so DeepSpeed neither moves, converts nor splits them, and a backward pass keeps nothing
 for them.
@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -23,7 +24,7 @@ from sharding.parallel.slices import ParameterSlice
 from sharding.plan import frozen_sizes
 from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.published import NO_BITSANDBYTES, has_bitsandbytes
-from sharding.pretrained.value_types import BLOCK, Items
+from sharding.pretrained.value_types import BLOCK, BYTE_VALUES, LEVELS, QUANTIZED, Items, code_kind
 
 DECODED_ROWS = 512
 """Up to so many rows, bitsandbytes decides by the card and the shape whether its fused 4-bit product is faster."""
@@ -141,7 +142,7 @@ class QuantizedMatrix(FrozenMatrix):
     """Holds the blocks of the whole matrix that touch its slice, so all layouts compute with the same values.
 
     Args:
-        dtype: NF4, FP4 or INT8.
+        dtype: a key of QUANTIZED.
         pieces: of the whole matrix, as `TensorSource.pieces` yields them.
         held: this rank's slice.
         device: that holds the blocks.
@@ -150,7 +151,7 @@ class QuantizedMatrix(FrozenMatrix):
     def __init__(self, dtype: str, pieces: Iterable[tuple[range, Items]], held: ParameterSlice, device: str) -> None:
         self.shape = held.sizes
         self._kind = dtype.lower()
-        self._operators = None if dtype == "INT8" else bitsandbytes_operators()
+        self._operators = bitsandbytes_operators() if dtype in LEVELS else None
         width = held.shape[1]
         row, column = held.offsets
         rows, columns = held.sizes
@@ -160,19 +161,21 @@ class QuantizedMatrix(FrozenMatrix):
         self._skipped_columns = column if kept is None else column % BLOCK
         first, self._skipped_values = divmod(row * self._width, BLOCK)
         count = math.ceil((self._skipped_values + rows * self._width) / BLOCK)
-        size, code_type = (BLOCK, torch.int8) if dtype == "INT8" else (BLOCK // 2, torch.uint8)
-        self._codes = torch.empty(count, size, dtype=code_type, device=device)
-        self._scales = torch.empty(count, dtype=torch.float32, device=device)
-        self.nbytes = self._codes.nbytes + self._scales.nbytes
+        none = np.empty(0, QUANTIZED[dtype])
+        kinds = {name: torch.from_numpy(none[name].copy()) for name in none.dtype.names or ()}
+        self._parts = [torch.empty(count, *one.shape[1:], dtype=one.dtype, device=device) for one in kinds.values()]
+        """The codes, the scales, and any zero points."""
+        self._codes, self._scales = self._parts[:2]
+        self.nbytes = sum(one.nbytes for one in self._parts)
         for place, blocks in _kept_blocks(pieces, kept, range(first, first + count)):
-            self._codes[place].copy_(torch.from_numpy(blocks["codes"].copy()))
-            self._scales[place].copy_(torch.from_numpy(blocks["scale"].copy()))
+            for name, part in zip(kinds, self._parts, strict=True):
+                part[place].copy_(torch.from_numpy(blocks[name].copy()))
 
     def rows(self, rows: slice, like: Tensor) -> Tensor:
         """Return some rows, with the type and device of another tensor."""
         start, stop = (self._skipped_values + row * self._width for row in (rows.start, rows.stop))
         blocks = slice(start // BLOCK, -(-stop // BLOCK))
-        values = self._widened(self._codes[blocks], self._scales[blocks], like)
+        values = self._widened([one[blocks] for one in self._parts], like)
         whole_rows = values.view(-1).narrow(0, start % BLOCK, stop - start).view(-1, self._width)
         return whole_rows.narrow(1, self._skipped_columns, self.shape[1])
 
@@ -181,22 +184,28 @@ class QuantizedMatrix(FrozenMatrix):
         alike = [one for one in others if isinstance(one, QuantizedMatrix) and one._kind == self._kind]
         if len(alike) < len(others) or len(self._scales) * BLOCK != math.prod(self.shape):
             return super().stacked(others, like)
-        codes = torch.cat([one._codes for one in (self, *alike)])
-        scales = torch.cat([one._scales for one in (self, *alike)])
-        return self._widened(codes, scales, like).view(-1, *self.shape)
+        parts = zip(*(one._parts for one in (self, *alike)), strict=True)
+        return self._widened([torch.cat(one) for one in parts], like).view(-1, *self.shape)
 
-    def _widened(self, codes: Tensor, scales: Tensor, like: Tensor) -> Tensor:
-        codes = codes.to(like.device)
-        scales = scales.to(like.device)
+    def _widened(self, parts: Sequence[Tensor], like: Tensor) -> Tensor:
+        codes, scales, *zeros = (one.to(like.device) for one in parts)
         if self._operators is not None:
             shape = (len(scales), BLOCK)
             values: Tensor = self._operators.dequantize_4bit.default(
                 codes, scales, BLOCK, self._kind, shape, like.dtype
             )
             return values
-        if like.is_cpu:  # the tile stays in its cache, and operands of mixed types would be converted apart anyway
-            return codes.to(like.dtype).mul_(scales[:, None])
-        return torch.mul(codes, scales[:, None], out=like.new_empty(codes.shape))
+        if not scales.is_floating_point():
+            scales = (scales.int() << 23).view(torch.float32)
+        scales = scales.view(-1, 1)
+        if self._kind == "int6":
+            return _widened_int6(codes, scales, like)
+        levels = _levels(code_kind(self._kind.upper()), codes, like).view(len(scales), -1)
+        # On a CPU the tile stays in the cache, and operands of mixed types would be converted apart anyway.
+        if like.is_cpu or zeros or levels.is_floating_point():
+            levels = levels.to(like.dtype)
+            return (levels.sub_(zeros[0].view(-1, 1)) if zeros else levels).mul_(scales)
+        return torch.mul(levels, scales, out=like.new_empty(levels.shape))
 
     def product(self, x: Tensor) -> Tensor:
         """Return x W'. For few rows, as in decoding, a GPU has a kernel that widens nothing in its memory."""
@@ -212,6 +221,36 @@ class QuantizedMatrix(FrozenMatrix):
             weight = self._codes[blocks].view(-1, 1), (tile.stop - tile.start, inputs), self._scales[blocks]
             parts.append(self._operators.gemm_4bit.default(x, *weight, BLOCK, self._kind))
         return parts[0] if len(parts) == 1 else torch.cat(parts, -1)
+
+
+def _widened_int6(codes: Tensor, scales: Tensor, like: Tensor) -> Tensor:
+    """The levels stay in the upper six bits of a byte, and the scales make up for that."""
+    low = codes & 3
+    rest = torch.add(low[:, 32:], torch.add(low[:, 16:32], low[:, :16], alpha=4), alpha=4) << 2
+    quarters = scales / 4
+    if like.is_cpu:
+        return torch.cat((codes & -4, rest), 1).to(like.dtype).mul_(quarters)
+    values = like.new_empty(len(codes), BLOCK)
+    torch.mul(codes & -4, quarters, out=values[:, :48])
+    torch.mul(rest, quarters, out=values[:, 48:])
+    return values
+
+
+def _levels(kind: str, codes: Tensor, like: Tensor) -> Tensor:
+    """Return what blocks of codes stand for, before their scales: as integers, or anew in the type of `like`."""
+    if kind == "INT8":
+        return codes
+    if kind == "FP8" and codes.is_cuda:
+        return codes.view(torch.float8_e4m3fn).to(like.dtype)
+    return _byte_table(kind, like.dtype, like.device).index_select(0, codes.view(-1).int()).view(like.dtype)
+
+
+@cache
+def _byte_table(kind: str, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return the values of each byte as one integer, so that they are gathered from a vector and not as rows."""
+    values = torch.from_numpy(BYTE_VALUES[kind]).to(dtype)
+    whole = {2: torch.int16, 4: torch.int32, 8: torch.int64}[values[0].nbytes]
+    return values.view(whole).view(-1).to(device)
 
 
 def _kept_blocks(

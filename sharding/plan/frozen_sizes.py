@@ -8,8 +8,10 @@ from sharding.config import ModelConfig
 from sharding.plan.partition import StageSpec, stage_parameters, trained_parameters
 from sharding.plan.presets import largest_matrix, table_width
 
-BYTES_PER_PARAMETER = {"bf16": 2.0, "int8": 1 + 4 / 64, "nf4": 0.5 + 4 / 64}
+BYTES_PER_PARAMETER = {"bf16": 2.0, "int8": 1 + 4 / 64, "int6": 0.75 + 4 / 64, "nf4": 0.5 + 4 / 64}
 """A quantised matrix has one fp32 scale for each 64 values."""
+ROUNDED = ("int8", "int6", "nf4")
+"""The types that Tessera rounds weights to."""
 
 # So many values of a frozen matrix are widened at a time. A CPU keeps them in its cache, and a GPU needs few calls.
 CPU_TILE = 1 << 21
@@ -33,6 +35,21 @@ class WeightBytes:
         return self.parameters + self.frozen + self.embedding
 
 
+def held_bytes(model: ModelConfig, *, of_experts: bool = True) -> float:
+    """Return the bytes of a parameter of the frozen matrices; 0 if they have the type that is computed with."""
+    if model.frozen != "published":
+        return BYTES_PER_PARAMETER.get(model.frozen, 0.0)
+    has_experts = model.generic is not None and model.generic.has_router
+    is_wide = model.published_format == "mxfp4" and has_experts and not of_experts  # as in gpt-oss
+    return BYTES_PER_PARAMETER["bf16"] if is_wide else model.published_bytes
+
+
+def unpacking_bytes(model: ModelConfig) -> float:
+    """Return the bytes that a GPU needs for each value while it unpacks codes, beside the widened ones."""
+    kind = model.published_format if model.frozen == "published" else model.frozen
+    return {"int6": 2.6, "int4": 2.0, "mxfp4": 2.25}.get(kind, 0.0)
+
+
 def weight_bytes(model: ModelConfig, stage: StageSpec, size: int, *, on_gpu: bool) -> WeightBytes:
     """Return what the weights of a stage take if it computes with values of `size` bytes."""
     count = stage_parameters(model, stage)
@@ -42,10 +59,13 @@ def weight_bytes(model: ModelConfig, stage: StageSpec, size: int, *, on_gpu: boo
         return WeightBytes(size * (count - on_host), embedding=size * on_host)
     trained = trained_parameters(model, stage) if model.lora_rank else 0
     blocks = count - trained - (stage.embedding + stage.head) * table  # norms and biases are too few to matter
+    held = held_bytes(model) * blocks
     if model.generic:  # routers and the projections of Mamba are not
-        blocks = sum(one.size for layer in stage.layers for one in model.generic.kind(layer).matrices)
+        matrices = [one for layer in stage.layers for one in model.generic.kind(layer).matrices]
+        blocks = sum(one.size for one in matrices)
+        held = sum(one.size * held_bytes(model, of_experts=one.experts > 0) for one in matrices)
     others = count - blocks - (stage.embedding + stage.head) * table
-    frozen = round(BYTES_PER_PARAMETER[model.frozen] * blocks) + 2 * table * stage.head
+    frozen = round(held) + 2 * table * stage.head
     return WeightBytes(size * others, frozen, 2 * table * stage.embedding)
 
 
@@ -58,8 +78,8 @@ def tile_bytes(model: ModelConfig, size: int, *, on_gpu: bool) -> int:
     """Return the memory of the part of a frozen matrix that is widened for a product, or of a group of experts."""
     kinds = model.generic.kinds if model.generic and model.lora_rank and on_gpu else ()
     if experts := max((one.size for kind in kinds for one in kind.matrices if one.experts), default=0):
-        gathered = BYTES_PER_PARAMETER.get(model.frozen, 0)
+        gathered = held_bytes(model) + unpacking_bytes(model)
         return round((size + gathered) * min(GPU_TILE, max(experts, largest_matrix(model))))
-    if model.frozen == "model" or BYTES_PER_PARAMETER[model.frozen] == size:
+    if model.frozen == "model" or held_bytes(model) == size:
         return 0
-    return size * min(GPU_TILE if on_gpu else CPU_TILE, largest_matrix(model))
+    return round((size + unpacking_bytes(model)) * min(GPU_TILE if on_gpu else CPU_TILE, largest_matrix(model)))

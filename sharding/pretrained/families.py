@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from sharding.pretrained.formats import quantization_settings
 from sharding.pretrained.hub import CONFIG, PretrainedError, model_file, read_json
-from sharding.pretrained.published import quantization_settings
 
 KNOWN = "Llama 2 and 3, SmolLM2, Mistral, Qwen2.5 and Qwen3"
 CLASSES = {

@@ -9,7 +9,7 @@ from pathlib import Path
 from sharding.config import ModelConfig
 from sharding.pretrained.files import SINGLE, WeightFiles
 from sharding.pretrained.hub import explained, needs_download
-from sharding.pretrained.published import COMPANIONS
+from sharding.pretrained.published import part_names
 from sharding.pretrained.ranges import HubFile, Span, span_bytes
 from sharding.pretrained.stage_tensors import stored_names
 from sharding.pretrained.stored import StoredTensor, stored_tensors
@@ -56,8 +56,8 @@ class ModelTensors:
         """Download what is missing of these tensors, and return the files that hold them."""
         by_file: dict[str, list[StoredTensor]] = {}
         for name in names:
-            stored = next(filter(self._entry, stored_names(self._model, name)), name)
-            for part in (stored + ending for ending in ("", *COMPANIONS)):
+            candidates = map(part_names, stored_names(self._model, name))
+            for part in next((parts for parts in candidates if any(map(self._entry, parts))), ()):
                 if (tensor := self._entry(part)) is not None:
                     by_file.setdefault(self._file_of(part), []).append(tensor)
         with explained(self._model.pretrained, self._model.revision):

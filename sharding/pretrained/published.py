@@ -1,22 +1,24 @@
-"""Models that are published quantised. Those in bitsandbytes' 4 bits are read as they are. Does not import torch."""
+"""Models that are published quantised. Their matrices are put together from several tensors.
+
+bitsandbytes' 4 bits are read here, and the other formats in `scaled_matrices.py`. Does not import torch.
+"""
 
 from __future__ import annotations
 
 import importlib.util
 import json
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
+from sharding.pretrained.formats import quantization_settings as quantization_settings
 from sharding.pretrained.hub import PretrainedError
+from sharding.pretrained.scaled_matrices import CODES, ENDINGS, SCALES, Find, scaled_matrix
 from sharding.pretrained.stored import StoredTensor, TensorSource
 from sharding.pretrained.value_types import BLOCK, QUANTIZED, Floats, Items
 
-Find = Callable[[str], StoredTensor | None]
-"""Returns the tensor of a model's files that has a name."""
 STATES = {"NF4": ".quant_state.bitsandbytes__nf4", "FP4": ".quant_state.bitsandbytes__fp4"}
 COMPANIONS = (*STATES.values(), ".absmax", ".quant_map", ".nested_absmax", ".nested_quant_map")
 """These endings of its name give the other tensors that belong to a matrix in 4 bits."""
@@ -29,23 +31,18 @@ def has_bitsandbytes() -> bool:
     return importlib.util.find_spec("bitsandbytes") is not None
 
 
-def quantization_settings(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what a config.json says about quantised weights. Raises ValueError with the name of another format."""
-    if not (given := config.get("quantization_config") or config.get("quantization")):
-        return {}
-    given = given if isinstance(given, dict) else {}
-    is_4bit = given.get("load_in_4bit")
-    kind = given.get("bnb_4bit_quant_type", "fp4")
-    unnamed = "MLX" if config.get("quantization") else "a method that it does not name"
-    method = given.get("quant_method") or ("bitsandbytes" if is_4bit or given.get("load_in_8bit") else unnamed)
-    if method == "bitsandbytes":
-        if is_4bit and kind in ("nf4", "fp4"):
-            return {"published_4bit": kind, "frozen": "nf4"}
-        method = f"bitsandbytes' {kind if is_4bit else 'LLM.int8'}"
-    raise ValueError(
-        f"its weights are quantised with {' '.join(str(method).split()):.40}, and only bitsandbytes' 4 bits are read; "
-        "use the model that it was made from, with model.frozen=nf4 or int8"
-    )
+def part_names(name: str) -> list[str]:
+    """Return the names of all tensors that may belong to a parameter, its own first."""
+    return [name + ending for ending in ("", *COMPANIONS, *ENDINGS)]
+
+
+def parameter_names(names: Collection[str]) -> list[str]:
+    """Return the names that the tensors of a model's files would have if none were quantised."""
+    stems = {name.removesuffix(end) for name in names for end in CODES if name.endswith(end)}
+    packed = {stem for stem in stems if any(stem + end in names for end in SCALES)}
+    whole = packed | set(names)
+    parts = {name for name in names for end in ENDINGS if name.endswith(end) and name.removesuffix(end) in whole}
+    return sorted(name for name in whole - parts if not name.endswith(COMPANIONS))
 
 
 @dataclass(frozen=True, eq=False)
@@ -82,7 +79,7 @@ class PublishedMatrix(TensorSource):
 
 
 def published_tensor(find: Find, name: str) -> TensorSource | None:
-    """Return a tensor of a model's files, put together from its parts if it has 4 bits. Raises PretrainedError."""
+    """Return a tensor of a model's files, put together from its parts if it is quantised. Raises PretrainedError."""
     if (tensor := find(name)) is not None:
         for dtype, ending in STATES.items():
             if (state := find(name + ending)) is not None:
@@ -91,7 +88,10 @@ def published_tensor(find: Find, name: str) -> TensorSource | None:
                 except (ValueError, LookupError, TypeError, ArithmeticError, RecursionError) as error:
                     reason = str(error).rstrip(".")
                     raise PretrainedError(f"The 4 bits of {name} in {tensor.path} cannot be read: {reason}.") from None
-    return tensor
+    try:
+        return scaled_matrix(find, name) or tensor
+    except ValueError as error:
+        raise PretrainedError(f"The quantised tensor {name} cannot be read: {str(error).rstrip('.')}.") from None
 
 
 def _matrix(dtype: str, codes: StoredTensor, state: StoredTensor, find_part: Find) -> PublishedMatrix:

@@ -17,7 +17,7 @@ from filelock import FileLock
 
 from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.stored import StoredTensor, TensorSource
-from sharding.pretrained.value_types import QUANTIZED, quantize, to_floats
+from sharding.pretrained.value_types import quantize, to_floats
 
 UNUSED_DAYS = 30
 LOCK_TIMEOUT_S = 900.0
@@ -42,8 +42,8 @@ def content_hash(tensor: TensorSource) -> bytes:
 
 
 def quantized(original: TensorSource, dtype: str) -> TensorSource:
-    """Return a tensor in NF4 or INT8. One that is quantised already stays as it is. Raises PretrainedError."""
-    if original.dtype in QUANTIZED:
+    """Return a tensor in NF4, INT6 or INT8. One that has that type already stays as it is. Raises PretrainedError."""
+    if original.dtype == dtype:
         return original
     folder = cache_folder()
     try:

@@ -18,10 +18,11 @@ from sharding.pretrained.files import SINGLE, WeightFiles
 from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.names import EMBEDDING, HEAD, IN_BLOCK, hub_name, is_adapter
 from sharding.pretrained.new_tokens import with_added_rows
-from sharding.pretrained.published import Find, published_tensor
+from sharding.pretrained.published import part_names, published_tensor
 from sharding.pretrained.quantized_cache import quantized
+from sharding.pretrained.scaled_matrices import Find
 from sharding.pretrained.stored import TensorSource, stored_tensors
-from sharding.pretrained.value_types import ITEM_TYPES, PLAIN, QUANTIZED, stored_bytes
+from sharding.pretrained.value_types import ITEM_TYPES, PLAIN, QUANTIZED, SCALED, stored_bytes
 
 Shapes = Mapping[str, tuple[int, ...]]
 TYPE_BYTES = {"F32": 4, "BF16": 2, "F16": 2}
@@ -103,11 +104,12 @@ def stage_files(model: ModelConfig, stage: StageSpec, files: WeightFiles) -> lis
     """Return the names of the files that hold tensors of a stage."""
     if not files.index:
         return [SINGLE]
-    holding = (
-        next((files.index[one] for one in stored_names(model, name) if one in files.index), "")
-        for name in stage_shapes(model, stage)
-    )
-    return sorted(set(holding) - {""})
+    holding: set[str] = set()
+    for name in stage_shapes(model, stage):
+        candidates = map(part_names, stored_names(model, name))
+        found = ({files.index[part] for part in parts if part in files.index} for parts in candidates)
+        holding |= next(filter(None, found), set())
+    return sorted(holding)
 
 
 def file_header(shapes: Shapes, types: Sequence[str]) -> bytes:
@@ -128,9 +130,8 @@ def file_header(shapes: Shapes, types: Sequence[str]) -> bytes:
 
 def required_tensor(model: ModelConfig, find: Find, name: str, shape: Sequence[int]) -> TensorSource:
     """Return the tensor that has a name in a model's files. Raises PretrainedError if it is not as the settings say."""
-    candidates = (
-        published_tensor(find, one) if model.published_4bit else find(one) for one in stored_names(model, name)
-    )
+    is_quantized = model.published_4bit or model.published_format
+    candidates = (published_tensor(find, one) if is_quantized else find(one) for one in stored_names(model, name))
     where = f"The model {model.pretrained}"
     if (tensor := next(filter(None, candidates), None)) is None:
         raise PretrainedError(f"{where} has no tensor {name}, which its config.json calls for.")
@@ -144,14 +145,16 @@ def required_tensor(model: ModelConfig, find: Find, name: str, shape: Sequence[i
 
 
 def quantized_type(model: ModelConfig) -> str:
-    """Return the type of a run's quantised matrices; empty if it has none."""
+    """Return the type that a run rounds its matrices to, or that bitsandbytes has; empty if there is none."""
     dtype = (model.published_4bit or model.frozen).upper()
     return dtype if dtype in QUANTIZED else ""
 
 
 def held_types(model: ModelConfig) -> set[str]:
     """Return the types that the pretrained tensors of a run may have."""
-    return {*PLAIN, quantized_type(model), "I64" if model.generic else ""} - {""}  # some routers have a table of ids
+    published = SCALED if model.published_format else ()
+    ids = "I64" if model.generic else ""  # some routers have a table of them
+    return {*PLAIN, *published, quantized_type(model), ids} - {""}
 
 
 def held_form(tensor: TensorSource, model: ModelConfig, *, quantizes: bool) -> TensorSource:

@@ -16,6 +16,7 @@ from sharding.pretrained.value_types import (
     BLOCK,
     ITEM_TYPES,
     QUANTIZED,
+    TRANSPOSED,
     Floats,
     Items,
     item_count,
@@ -56,6 +57,9 @@ class TensorSource(ABC):
 
     def floats(self, rows: range) -> Floats:
         """Return some rows in fp32."""
+        if self.dtype == TRANSPOSED:
+            matrices = (expert_matrix(self, one) for one in rows)
+            return np.stack([one.floats(range(one.shape[0])).T for one in matrices])
         width = math.prod(self.shape[1:])
         first, skipped = divmod(rows.start * width, BLOCK if self.dtype in QUANTIZED else 1)
         values = to_floats(self.items(first, item_count(self.dtype, rows.stop * width)), self.dtype)
@@ -101,6 +105,29 @@ class StoredTensor(TensorSource):
     def at(self, index: int) -> StoredTensor:
         """Return one entry of the first dimension, such as the matrix of one expert."""
         return replace(self.rows(index, index + 1), shape=self.shape[1:])
+
+
+@dataclass(frozen=True)
+class _Part(TensorSource):
+    whole: TensorSource
+    skipped: int
+
+    def items(self, first: int, stop: int) -> Items:
+        """Return a range of its items."""
+        return self.whole.items(self.skipped + first, self.skipped + stop)
+
+
+def expert_matrix(experts: TensorSource, index: int) -> TensorSource:
+    """Return one entry of the first dimension. Of TRANSPOSED it is [outputs, inputs]. Raises PretrainedError."""
+    if isinstance(experts, StoredTensor) and experts.dtype not in QUANTIZED:
+        return experts.at(index)
+    shape = experts.shape[1:]
+    if experts.dtype in QUANTIZED and math.prod(shape) % BLOCK:
+        raise PretrainedError(f"Quantised experts of shape {shape} share blocks: use the model that it was made from.")
+    skipped = index * item_count(experts.dtype, math.prod(shape))
+    if experts.dtype == TRANSPOSED:
+        return _Part("MXFP4", shape[::-1], experts, skipped)
+    return _Part(experts.dtype, shape, experts, skipped)
 
 
 def stored_tensors(path: Path) -> dict[str, StoredTensor]:

@@ -4,10 +4,14 @@ A quantised tensor is cut into blocks of 64 consecutive values. Each block is st
 NF4 (Dettmers et al., arXiv 2305.14314) has the codes and scales of bitsandbytes, whose kernels compute with them. The
 rounding is done here, with correctly rounded operations alone, because replicas need the same bytes whichever version
 of that library and whichever device they have.
+
+Matrices that are published quantised are held in such blocks, too, with their own codes. Where the format needs it, a
+block has a scale for each half (G32), or zero points (Z).
 """
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import numpy as np
@@ -17,10 +21,30 @@ Items = npt.NDArray[Any]
 """A flat array as it is stored: of values, or of blocks. bf16 is given as its bits."""
 Floats = npt.NDArray[np.float32]
 BLOCK = 64
-_FOUR_BITS = np.dtype([("codes", "u1", BLOCK // 2), ("scale", "<f4")])
+HALF_BLOCK = BLOCK // 2
+TRANSPOSED = "MXFP4T"
+"""The type of a tensor [experts, inputs, outputs] whose blocks are those of the matrices [outputs, inputs] in MXFP4."""
+_FOUR_BITS = np.dtype([("codes", "u1", HALF_BLOCK), ("scale", "<f4")])
+_MXFP4 = np.dtype([("codes", "u1", HALF_BLOCK), ("scale", "u1", (2,))])
+_CODES = {"FP8": ("u1", BLOCK), "INT8": ("i1", BLOCK), "INT4": ("u1", HALF_BLOCK)}
 PLAIN: dict[str, np.dtype[Any]] = {"F32": np.dtype("<f4"), "BF16": np.dtype("<u2"), "F16": np.dtype("<f2")}
-QUANTIZED = {"NF4": _FOUR_BITS, "FP4": _FOUR_BITS, "INT8": np.dtype([("codes", "i1", BLOCK), ("scale", "<f4")])}
-ITEM_TYPES: dict[str, np.dtype[Any]] = {**PLAIN, **QUANTIZED, "U8": np.dtype("u1"), "I64": np.dtype("<i8")}
+SCALED: dict[str, np.dtype[Any]] = {"MXFP4": _MXFP4, TRANSPOSED: _MXFP4} | {
+    f"{kind}{halves}{zeros}": np.dtype(
+        [("codes", *codes), ("scale", "<f4", shape), *[("zero", "i1", shape)] * len(zeros)]
+    )
+    for kind, codes in _CODES.items()
+    for halves, shape in (("", ()), ("G32", (2,)))
+    for zeros in (("",) if kind == "FP8" else ("", "Z"))
+}
+"""The blocks that published matrices can have."""
+QUANTIZED: dict[str, np.dtype[Any]] = {
+    "NF4": _FOUR_BITS,
+    "FP4": _FOUR_BITS,
+    "INT6": np.dtype([("codes", "i1", BLOCK * 3 // 4), ("scale", "<f4")]),
+    **SCALED,
+}
+_PARTS = {"U8": "u1", "I8": "i1", "F8_E4M3": "u1", "F8_E8M0": "u1", "I32": "<i4", "I64": "<i8"}
+ITEM_TYPES: dict[str, np.dtype[Any]] = {**PLAIN, **QUANTIZED, **{name: np.dtype(one) for name, one in _PARTS.items()}}
 """The plain types have the names that safetensors gives them."""
 LEVELS = {
     "NF4": np.array(
@@ -37,6 +61,47 @@ ROUNDED_AT_ONCE = 1024
 """So many blocks stay in the processor's cache while they are compared with all levels."""
 
 
+def _e4m3() -> Floats:
+    """Return the values of FP8 with 4 bits of exponent, 3 of mantissa, and no infinities."""
+    exponent, mantissa = np.divmod(np.arange(128), 8)
+    sizes = np.where(exponent, (8 + mantissa) * 2.0 ** (exponent - 10), mantissa * 2.0**-9)
+    sizes[-1] = np.nan
+    return np.concatenate([sizes, -sizes]).astype(np.float32)
+
+
+def _pairs(levels: npt.ArrayLike) -> Floats:
+    """Return the two values of each byte, of which the lower four bits come first."""
+    high, low = np.divmod(np.arange(256), 16)
+    pairs: Floats = np.asarray(levels, np.float32).ravel()[np.stack((low, high), -1)]
+    return pairs
+
+
+BYTE_VALUES: dict[str, Floats] = {
+    "FP8": _e4m3()[:, None],
+    "INT8": np.arange(256).astype(np.int8).astype(np.float32)[:, None],
+    "INT4": _pairs(np.arange(-8, 8)),
+    "MXFP4": _pairs(np.outer([1, -1], [0, 0.5, 1, 1.5, 2, 3, 4, 6])),
+}
+"""The one or two values that each byte of codes stands for, before its scale."""
+
+
+def code_kind(dtype: str) -> str:
+    """Return the kind of a quantised type's codes, whatever scales they have."""
+    return "MXFP4" if dtype == TRANSPOSED else dtype.removesuffix("Z").removesuffix("G32")
+
+
+def block_type(kind: str, group: int, *, has_zeros: bool) -> str:
+    """Return the type that holds codes whose scale changes after `group` values. It is F32 if no blocks can."""
+    if kind == "MXFP4":
+        return kind
+    return "F32" if group % HALF_BLOCK else f"{kind}{'G32' if group % BLOCK else ''}{'Z' if has_zeros else ''}"
+
+
+def powers_of_two(exponents: Items) -> Floats:
+    """Return the scales of the Microscaling formats, which are stored as the exponent of an fp32 value."""
+    return np.left_shift(exponents, 23, dtype=np.uint32).view(np.float32)
+
+
 def item_count(dtype: str, values: int) -> int:
     """Return the number of items that hold so many values."""
     return -(-values // BLOCK) if dtype in QUANTIZED else values
@@ -48,7 +113,7 @@ def stored_bytes(dtype: str, values: int) -> int:
 
 
 def quantize(values: Floats, dtype: str) -> Items:
-    """Return the blocks of a flat array in NF4 or INT8. The last block is filled up with zeros."""
+    """Return the blocks of a flat array in NF4, INT6 or INT8. The last block is filled up with zeros."""
     rows = (np.pad(values, (0, -len(values) % BLOCK)) if len(values) % BLOCK else values).reshape(-1, BLOCK)
     blocks = np.empty(len(rows), QUANTIZED[dtype])
     for first in range(0, len(rows), ROUNDED_AT_ONCE):
@@ -60,10 +125,25 @@ def quantize(values: Floats, dtype: str) -> Items:
             if dtype == "INT8":
                 out["codes"] = np.rint(shares * np.float32(127))
                 out["scale"] = largest / np.float32(127)
+            elif dtype == "INT6":
+                out["codes"] = _int6_codes(np.rint(shares * np.float32(31)).astype(np.int8))
+                out["scale"] = largest / np.float32(31)
             else:
                 out["codes"] = _nf4_codes(shares)
                 out["scale"] = largest
     return blocks
+
+
+def _int6_codes(levels: Items) -> Items:
+    """Return 48 bytes for each block. Their upper bits are its first 48 values, and the lower two make up the rest."""
+    rest = levels[:, 48:]
+    codes: Items = levels[:, :48] << 2 | np.concatenate((rest >> 4, rest >> 2, rest), 1) & 3
+    return codes
+
+
+def _int6_levels(codes: Items) -> Items:
+    low = codes & 3
+    return np.concatenate((codes, low[:, :16] << 6 | low[:, 16:32] << 4 | low[:, 32:] << 2), 1) >> 2
 
 
 def _nf4_codes(shares: Floats) -> Items:
@@ -84,6 +164,16 @@ def to_floats(items: Items, dtype: str) -> Floats:
     if dtype not in QUANTIZED:
         return items.astype(np.float32, copy=False)
     codes = items["codes"]
-    shares = LEVELS[dtype][np.stack((codes >> 4, codes & 15), -1)] if dtype in LEVELS else codes
-    values: Floats = (shares.reshape(-1, BLOCK) * items["scale"][:, None]).ravel()
+    kind = code_kind(dtype)
+    if kind in LEVELS:
+        levels = LEVELS[kind][np.stack((codes >> 4, codes & 15), -1)]
+    elif kind == "INT6":
+        levels = _int6_levels(codes)
+    else:
+        levels = codes if kind == "INT8" else BYTE_VALUES[kind][codes]
+    scales = (powers_of_two(items["scale"]) if kind == "MXFP4" else items["scale"]).reshape(-1, 1)
+    levels = levels.reshape(-1, BLOCK // math.prod(items["scale"].shape[1:]))
+    if dtype.endswith("Z"):
+        levels = levels - items["zero"].reshape(-1, 1).astype(np.float32)
+    values: Floats = (levels * scales).ravel()
     return values

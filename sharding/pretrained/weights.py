@@ -8,11 +8,10 @@ import torch
 from torch import Tensor
 
 from sharding.architecture import Stored
-from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.model_tensors import ModelTensors
 from sharding.pretrained.stage_tensors import required_tensor, stored_place
-from sharding.pretrained.stored import MemoryTensor, StoredTensor, TensorSource
-from sharding.pretrained.value_types import PLAIN, to_floats
+from sharding.pretrained.stored import MemoryTensor, TensorSource, expert_matrix
+from sharding.pretrained.value_types import PLAIN, TRANSPOSED, to_floats
 
 TORCH_TYPES = {"F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16}
 TYPES = tuple(TORCH_TYPES.values())
@@ -26,9 +25,9 @@ class PretrainedWeights(ModelTensors):
         place = stored_place(self._model, name, shape)
         tensor = required_tensor(self._model, self.find, place.name, place.shape)
         if place.expert is not None:
-            if not isinstance(tensor, StoredTensor):
-                raise PretrainedError(f"{place.name} has all experts in 4 bits: use the model that it was made from.")
-            tensor = tensor.at(place.expert)
+            if tensor.dtype == TRANSPOSED:
+                return expert_matrix(tensor, place.expert)
+            tensor = expert_matrix(tensor, place.expert)
         return in_memory(held_value(read_whole(tensor), place)) if place.transposed or place.terms else tensor
 
     def read(self, name: str, shape: Sequence[int]) -> Tensor:

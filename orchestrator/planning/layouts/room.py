@@ -16,7 +16,7 @@ from orchestrator.planning.layouts.stage_costs import sized_model
 from orchestrator.planning.machines.participant import PlannedParticipant
 from sharding.config import ModelConfig
 from sharding.local_config import LocalConfig
-from sharding.plan.frozen_sizes import BYTES_PER_PARAMETER
+from sharding.plan.frozen_sizes import BYTES_PER_PARAMETER, ROUNDED, weight_bytes
 from sharding.plan.partition import StageSpec, stage_parameters
 
 PUBLISHED_BYTES = 2
@@ -84,5 +84,8 @@ def disk_bytes(model: ModelConfig, stage: StageSpec, *, downloads: bool) -> floa
     if model.published_4bit:
         tables = (stage.embedding + stage.head) * model.vocab_size * model.hidden_size
         return downloads * (BYTES_PER_PARAMETER["nf4"] * stage_parameters(model, stage) + PUBLISHED_BYTES * tables)
-    quantized = BYTES_PER_PARAMETER[model.frozen] if model.frozen in ("int8", "nf4") else 0.0
+    quantized = BYTES_PER_PARAMETER[model.frozen] if model.frozen in ROUNDED else 0.0
+    if model.published_format:
+        published = weight_bytes(replace(model, frozen="published"), stage, 2, on_gpu=False).total
+        return downloads * published + quantized * stage_parameters(model, stage)
     return (downloads * PUBLISHED_BYTES + quantized) * stage_parameters(model, stage)

@@ -70,7 +70,7 @@ LEARNING_SHARE = 0.25
 """`transform` learns in float64, at this share of the speed at which a CPU trains."""
 LEARNING_FLOPS_PER_S = 70e9
 """It learns on the CPU, so at most at this speed, whatever GPU there is: that of four cores."""
-UNPACKING = {"int8": 1.1, "nf4": 3083 / 2413}
+UNPACKING = {"int8": 1.1, "int6": 1.2, "published": 1.2, "nf4": 3083 / 2413}
 """Passes through quantised weights take this much longer. That of NF4 is torchtune's LoRA over its QLoRA."""
 BLOCK_S = 0.0015
 """Time to start the operations of one block for a microbatch, forward and backward, measured on a CPU core."""

@@ -82,7 +82,8 @@ def _changes(group: Group) -> Iterator[tuple[str, Group]]:
 
 def _fewer_bits(group: Group) -> Iterator[tuple[str, Group]]:
     """Yield the types of frozen weights, beginning with the one that costs the least in loss."""
-    for frozen in get_args(FrozenType) if group[0].model.lora_rank else ():
+    kinds = [one for one in get_args(FrozenType) if one != "published"]  # a model that can have it has it by default
+    for frozen in kinds if group[0].model.lora_rank else ():
         model = dataclasses.replace(group[0].model, frozen=frozen)
         yield f"model.frozen={frozen}", [dataclasses.replace(one, model=model) for one in group]
 

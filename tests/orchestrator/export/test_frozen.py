@@ -43,7 +43,7 @@ def test_a_model_that_is_published_in_4_bits_is_merged_into_its_widened_weights(
     assert (loaded("merged")(IDS).logits - run.logits()).abs().max() < 1e-4
 
 
-@pytest.mark.parametrize("frozen", ["int8", "nf4"])
+@pytest.mark.parametrize("frozen", ["int8", "int6", "nf4"])
 def test_a_pretrained_model_is_served_quantised_as_generate_writes_it(frozen):
     model = served_config(base_model("qwen2.5"), None, [f"model.frozen={frozen}", "layout.stages=2"]).model
     alone, prompt = replace(load_pretrained("base", frozen=frozen), end_ids=()), IDS[0].tolist()

@@ -47,7 +47,7 @@ def only_config(content):
         ("gemma4", {"num_kv_shared_layers": 2}, "share keys and values"),
         ("bert", {"num_hidden_layers": 2}, "its tokens depend on later ones"),
         ("t5", {}, "no causal language model"),
-        ("gpt_oss", {"quantization_config": {"quant_method": "mxfp4"}}, "quantised with mxfp4"),
+        ("gpt_oss", {"quantization_config": {"quant_method": "gptq"}}, "quantised with gptq"),
     ],
 )
 def test_a_model_that_stages_cannot_compute_is_refused_with_the_reason(family, changes, reason):

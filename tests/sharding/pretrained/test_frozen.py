@@ -54,7 +54,7 @@ def test_nf4_has_the_bytes_of_bitsandbytes(dtype):
     assert np.array_equal(blocks["codes"].ravel(), codes.ravel()) and np.array_equal(blocks["scale"], scales)
 
 
-@pytest.mark.parametrize(("dtype", "error"), [("NF4", 0.1), ("INT8", 0.007)])
+@pytest.mark.parametrize(("dtype", "error"), [("NF4", 0.1), ("INT6", 0.028), ("INT8", 0.007)])
 @pytest.mark.parametrize("width", [256, 203])
 def test_a_slice_for_tensor_parallelism_has_the_values_of_the_whole_matrix(dtype, error, width):
     torch.manual_seed(0)
@@ -67,7 +67,7 @@ def test_a_slice_for_tensor_parallelism_has_the_values_of_the_whole_matrix(dtype
     assert torch.equal(matrix.input_gradient(torch.eye(140)), held.of(whole))
 
 
-@pytest.mark.parametrize(("frozen", "error"), [("bf16", 1e-5), ("int8", 0.05), ("nf4", 1e-5)])
+@pytest.mark.parametrize(("frozen", "error"), [("bf16", 1e-5), ("int8", 0.05), ("int6", 0.2), ("nf4", 1e-5)])
 def test_loss_and_gradients_are_those_of_peft(folder, frozen, error):
     """peft has NF4 from bitsandbytes. For the other types, it has the original weights."""
     model = model_config(folder, frozen=frozen, **LORA)
