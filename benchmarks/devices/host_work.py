@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import multiprocessing
 import tempfile
 import time
@@ -25,10 +26,14 @@ from sharding.generic import experts
 from sharding.generic.library import quietly
 from sharding.inspection.settings import pretrained_settings
 from sharding.local_config import LocalConfig
+from sharding.model.loading import frozen_layers
 from sharding.model.stage import build_stage
+from sharding.parallel.frozen import ALWAYS_FUSED_ROWS
 from sharding.plan.partition import partition, whole_stage
 
 EXPERTS = {"num_experts": 128, "num_local_experts": 128, "num_experts_per_tok": 8, "num_hidden_layers": 2}
+WIDE_EXPERTS = {"hidden_size": 512, "moe_intermediate_size": 192, "num_hidden_layers": 2}
+WIDE_EXPERTS |= {"num_experts": 8, "num_local_experts": 8}
 EXPERTS_IN_A_GROUP = 21
 """So many of the 768 x 2,048 matrices of Qwen3-30B-A3B fit into a tile."""
 TOKENS = 64
@@ -66,6 +71,31 @@ def generic_ops_8_requests_ratio() -> float:
     """Operations on a pretended GPU for a token of eight requests over those of one, with six layers of Gemma 3."""
     with tempfile.TemporaryDirectory() as folder, ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as apart:
         return apart.submit(_operations_ratio, tiny_model("gemma3", Path(folder))).result()
+
+
+def expert_bytes(gpu: PretendedGpu, model: ModelConfig) -> tuple[float, float]:
+    """Return the bytes that a layer's experts move for each weight that one token uses: alone, and in groups."""
+    stage = build_stage(model, partition(model, 2)[0], 0, "cuda")
+    module = next(one for one in stage.modules() if experts.is_fused(one))
+    chosen_NK = torch.arange(4)[None].to("cuda")
+    given = torch.ones(1, model.hidden_size).to("cuda", torch.bfloat16), chosen_NK, torch.ones(1, 4).to("cuda")
+    weights = 4 * 3 * math.prod(frozen_layers(module)["down_proj_0.0.weight"].weight_slice.shape)
+    found = []
+    for rows in (ALWAYS_FUSED_ROWS, 0):
+        with patch.object(experts, "ALWAYS_FUSED_ROWS", rows), torch.no_grad(), gpu.counting() as counts:
+            module(*given)
+        found.append(counts.moved_bytes / weights)
+    return found[0], found[1]
+
+
+def _expert_bytes(model: ModelConfig) -> tuple[float, float]:
+    return expert_bytes(pretend(), model)
+
+
+def expert_bytes_per_weight() -> float:
+    """Bytes that a pretended GPU moves for each weight of the experts that one decoded token uses, in nf4."""
+    with tempfile.TemporaryDirectory() as folder, ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as apart:
+        return apart.submit(_expert_bytes, tiny_model("qwen3_moe", Path(folder), "nf4", **WIDE_EXPERTS)).result()[0]
 
 
 def expert_host_ms_ratio() -> float:

@@ -170,6 +170,13 @@ def generic_ops_8_requests_ratio() -> float:
     return host_work.generic_ops_8_requests_ratio()
 
 
+def expert_bytes_per_weight() -> float:
+    """See `host_work`."""
+    from benchmarks.devices import host_work
+
+    return host_work.expert_bytes_per_weight()
+
+
 def expert_host_ms_ratio() -> float:
     """The host's time for a layer with 128 experts in groups, over that with one product for each."""
     from benchmarks.devices import host_work
@@ -202,6 +209,7 @@ FIGURES: dict[str, Callable[[], float]] = {
         repair_bytes_per_parameter,
         generic_ops_8_requests_ratio,
         expert_host_ms_ratio,
+        expert_bytes_per_weight,
     )
 }
 

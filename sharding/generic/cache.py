@@ -46,14 +46,15 @@ class StageCache:
 
         self.inner = transformers.DynamicCache(config=config)
         self._layers = layers
-        held = [self._whole_layer() if keeps_all else one for one in self.inner.layers]
+        held = [self._whole_layer(one) if keeps_all else one for one in self.inner.layers]
         # Models ask the first layer of each kind for the sizes of their masks. On a later stage it would stay empty.
         own = {type(held[layer]): held[layer] for layer in layers}
         self.inner.layers = [one if layer in layers else own.get(type(one), one) for layer, one in enumerate(held)]
         attending = {layer: held[layer] for layer in layers if isinstance(held[layer], transformers.DynamicLayer)}
         self._lengths = self.inner.get_seq_length = _Lengths(attending)
 
-    def _whole_layer(self) -> Any:
+    def _whole_layer(self, usual: Any) -> Any:
+        """Return what takes the place of transformers' cache of a layer."""
         return library().DynamicLayer()
 
     @property

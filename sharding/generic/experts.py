@@ -1,7 +1,8 @@
 """Computes transformers' fused experts with one linear layer for each expert.
 
 So an expert's matrices are read, quantised and updated like all others, and only those in use are ever dequantised.
-On a GPU, experts that are not trained are computed in groups; see `expert_groups.py`.
+On a GPU, experts that are not trained are computed in groups; see `expert_groups.py`. A group is copied and widened
+first, so decoding, whose time is that of reading the weights, takes each expert alone.
 
 Legend: N tokens, K experts of each token, R rows (N x K), D hidden size.
 """
@@ -16,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from sharding.generic.expert_groups import ExpertGroup, expert_groups, grouped_product
-from sharding.parallel.frozen import DenseMatrix
+from sharding.parallel.frozen import ALWAYS_FUSED_ROWS, DenseMatrix
 from sharding.plan.frozen_sizes import experts_in_a_group
 
 MATRICES = ("gate_up_proj", "up_proj", "down_proj")
@@ -60,7 +61,10 @@ def works_in_groups(x: Tensor) -> bool:
 
 def _by_expert(module: Any, x_RD: Tensor, rows: Sequence[int]) -> Tensor:
     """Return the outputs for rows that are sorted by expert."""
-    groups = cache(partial(expert_groups, rows, device=x_RD.device)) if works_in_groups(x_RD) else None
+    is_decoding = not torch.is_grad_enabled() and len(x_RD) <= ALWAYS_FUSED_ROWS * sum(map(bool, rows))
+    groups = (
+        cache(partial(expert_groups, rows, device=x_RD.device)) if works_in_groups(x_RD) and not is_decoding else None
+    )
     project = partial(_project, module, rows=rows, groups=groups)
     if _takes_sorted_rows(module):
         gate, up = project("gate_up_proj", x_RD).chunk(2, -1)
@@ -87,8 +91,8 @@ def _project(
         matrices = [[one.frozen or DenseMatrix(one.weight) for one in part] for part in parts]
         outputs = [grouped_product(x, one, groups(most)) for one in matrices]
     else:
-        own = torch.split(x, list(rows))
-        outputs = [torch.cat([part[expert](own[expert]) for expert in used]) for part in parts]
+        own = torch.split(x, [rows[expert] for expert in used])
+        outputs = [torch.cat([part[expert](one) for expert, one in zip(used, own, strict=True)]) for part in parts]
     y = outputs[0] if len(outputs) == 1 else torch.cat(outputs, -1)
     bias = getattr(module, f"{matrix}_bias", None)
     return y if bias is None else y + torch.cat([bias[expert].expand(rows[expert], -1) for expert in used])

@@ -2,6 +2,7 @@
 
 Each layer has a pool with a place for each token, and a sequence is a list of places. A pass gathers the keys and
 values of its sequences, padded on the left. So the distances between tokens stay as they are, as sliding windows need.
+A layer with such a window gathers only the tokens that its new ones can see.
 Importing this module imports transformers.
 
 Legend: B sequences, T new tokens of each, S all tokens of the longest, K key/value heads, P places, H head size.
@@ -53,18 +54,34 @@ class _PooledLayer(DynamicLayer):  # type: ignore[misc]
         return like.new_empty(like.shape[-3], self._capacity, like.shape[-1])
 
     def update(self, key_states: Tensor, value_states: Tensor, *args: Any, **kwargs: Any) -> tuple[Tensor, Tensor]:
-        """Store the keys and values of the new tokens, [B, K, T, H], and return those of all, [B, K, S, H]."""
+        """Store the keys and values of the new tokens, [B, K, T, H], and return those that they see, [B, K, S, H]."""
         self.pools = self.pools or [self._empty_pool(key_states), self._empty_pool(value_states)]
         places_BS = self._places_BS
         for pool_KPH, new_BKTH in zip(self.pools, (key_states, value_states), strict=True):
             pool_KPH[:, places_BS[:, -new_BKTH.shape[2] :]] = new_BKTH.transpose(0, 1)
+        seen_BS = places_BS[:, self.get_mask_sizes(key_states.shape[2])[1] :]
         self._tokens = places_BS.shape[1]
-        keys, values = (pool_KPH[:, places_BS].transpose(0, 1) for pool_KPH in self.pools)
+        keys, values = (pool_KPH[:, seen_BS].transpose(0, 1) for pool_KPH in self.pools)
         return keys, values
 
     def get_seq_length(self) -> int:
         """Return the number of tokens of each sequence, with its padding."""
         return self._tokens
+
+
+class _WindowedLayer(_PooledLayer):
+    """Keeps all tokens, so that drafts can be taken back, but shows them as transformers' sliding cache does."""
+
+    is_sliding = True
+
+    def __init__(self, window: int) -> None:
+        super().__init__()
+        self.sliding_window = window
+
+    def get_mask_sizes(self, query_length: int) -> tuple[int, int]:
+        """Return how many keys the next pass gets, and the place of the first."""
+        first = max(0, self._tokens - self.sliding_window + 1)
+        return self._tokens + query_length - first, first
 
 
 class PooledCache(StageCache):
@@ -87,8 +104,10 @@ class PooledCache(StageCache):
         self.limit = 0
         """The pools grow beyond so many places only as far as they must. With 0 they always double."""
 
-    def _whole_layer(self) -> Any:
-        return _PooledLayer()
+    def _whole_layer(self, usual: Any) -> Any:
+        # One mask serves all layers with a window, so all of them show the widest.
+        widest = max(getattr(one, "sliding_window", 0) for one in self.inner.layers)
+        return _WindowedLayer(widest) if usual.is_sliding else _PooledLayer()
 
     def select(self, slots: Sequence[int], firsts: Sequence[int], tokens: int) -> Tensor | None:
         """Prepare a pass that adds so many tokens to each sequence, from its position in `firsts` on.
@@ -104,7 +123,7 @@ class PooledCache(StageCache):
             row[:] = own[0]  # the padding repeats an own token, since masking does not remove another sequence's NaN
             row[-len(own) :] = own
         on_device = self._on_device(places_BS)
-        for layer in self._own:
+        for layer in dict.fromkeys(self.inner.layers):  # the model makes masks for other stages' kinds of layers, too
             layer.begin(on_device, cached, self.capacity)
         self._lengths.tokens = cached
         self.visible = None

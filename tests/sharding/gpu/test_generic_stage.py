@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest import mock
 
+import numpy as np
 import pytest
 import torch
 
-from benchmarks.devices.host_work import decoding_counts, tiny_model
+from benchmarks.devices.host_work import WIDE_EXPERTS, decoding_counts, expert_bytes, tiny_model
 from benchmarks.devices.pretended_gpu import Card
 from benchmarks.families.chain import Chain, answer
 from benchmarks.families.equality import LORA, STEPS, config_for
+from sharding.engine.engine import EngineSpec
 from sharding.engine.host_stash import HostStash
+from sharding.generation.batch import Batch, NewSequence
+from sharding.generation.engine import ServingEngine
+from sharding.generic.pooled_cache import _PooledLayer
+from sharding.local_config import LocalConfig
 from sharding.model.interface import PassContext
 from sharding.model.stage import build_stage
-from sharding.plan.partition import partition
+from sharding.plan.partition import partition, whole_stage
 from tests.sharding.generic.conftest import in_own_folder  # noqa: F401 (a fixture)
 from tests.sharding.generic.models import write_model
 from tests.sharding.gpu.processes import on_gpus
@@ -54,7 +61,23 @@ def passes(gpu, model, positions=None):
 PACKED = [*range(30), *range(27)]
 
 
-def on_a_card(gpu, rank, rendezvous, gemma, mixtures):
+def gathered_tokens(model):
+    """Return how many keys each layer gathers for the token after a prompt of 200."""
+    engine = ServingEngine(EngineSpec(model=model, stage=whole_stage(model), local=LocalConfig(device="cuda")), {})
+    engine.generate(Batch(opened=(NewSequence(0, 200, 209),), pieces=((0, 200),), ids=np.ones(200, np.int32)))
+    update, counts = _PooledLayer.update, []
+
+    def counted(*given, **named):
+        keys, values = update(*given, **named)
+        counts.append(keys.untyped_storage().nbytes() // keys[:, :, 0].nbytes)
+        return keys, values
+
+    with mock.patch.object(_PooledLayer, "update", counted):
+        engine.generate(Batch(pieces=((0, 1),), ids=np.ones(1, np.int32)))
+    return counts
+
+
+def on_a_card(gpu, rank, rendezvous, gemma, mixtures, wide):
     found = {}
     with gpu.counting() as found["gemma"]:
         found["texts"] = passes(gpu, gemma), passes(gpu, gemma, PACKED)
@@ -62,7 +85,8 @@ def on_a_card(gpu, rank, rendezvous, gemma, mixtures):
     for model in mixtures:
         with gpu.counting() as counts:
             found[model.frozen] = passes(gpu, model), counts
-    (found["experts"],) = decoding_counts(gpu, mixtures[0], (8,))
+    found["expert bytes"] = expert_bytes(gpu, wide)
+    found["gathered"] = gathered_tokens(gemma)
     return found
 
 
@@ -73,7 +97,8 @@ def old_card(tmp_path_factory):
     sizes = {"num_experts": 32, "num_local_experts": 32, "num_experts_per_tok": 4, "num_hidden_layers": 2}
     mixture = tiny_model("qwen3_moe", tmp_path_factory.mktemp("experts"), **sizes)
     mixtures = [replace(mixture, frozen=frozen) for frozen in ("nf4", "int8", "bf16", "model")]
-    return gemma, mixtures, on_gpus(on_a_card, gemma, mixtures, card=OLD_CARD)[0]
+    wide = tiny_model("qwen3_moe", tmp_path_factory.mktemp("wide"), "nf4", **WIDE_EXPERTS)
+    return gemma, mixtures, on_gpus(on_a_card, gemma, mixtures, wide, card=OLD_CARD)[0]
 
 
 def test_an_old_and_full_card_fuses_attention_and_keeps_masks_aligned(old_card):
@@ -94,6 +119,15 @@ def test_experts_in_groups_give_the_results_of_single_ones_with_few_products(old
         results, counts = found[model.frozen]
         assert results == pytest.approx(passes(None, model), abs=1e-5, rel=1e-3)
         assert 6 <= counts.calls["bmm"] <= 18, "three matrices, two passes, and at most three groups"
-    layers, of_experts, of_attention = 2, 3, 4
-    assert found["experts"].calls["bmm"] == layers * of_experts
-    assert found["experts"].calls["dequantize_4bit"] == layers * (of_experts + of_attention)
+
+
+def test_a_decoded_token_reads_each_weight_of_its_experts_once(old_card):
+    alone, in_groups = old_card[2]["expert bytes"]
+    assert alone <= 1.0 and in_groups > 5
+
+
+def test_a_layer_with_a_window_copies_no_more_than_its_window(old_card):
+    gemma, _, found = old_card
+    labels = [gemma.generic.kind(layer).label for layer in range(gemma.num_layers)]
+    assert set(labels) == {"sliding_attention", "full_attention"}
+    assert found["gathered"] == [4 if one == "sliding_attention" else 201 for one in labels]
