@@ -16,6 +16,7 @@ from orchestrator.output.standard_streams import has_reader, standard_input
 from orchestrator.serving.served_config import is_model
 from sharding.model.sampling import Sampling
 from sharding.pretrained.adapters import is_adapter_source
+from sharding.pretrained.hub import hub_name_in
 
 
 def generate_command(options: argparse.Namespace, console: Console) -> int:
@@ -73,7 +74,7 @@ def _say(line: str) -> None:
 
 def chosen_model(options: argparse.Namespace) -> TextModel:
     """Load the model that the options name. Raises ValueError."""
-    source = options.checkpoints
+    source = hub_name_in(options.checkpoints) or options.checkpoints
     frozen = getattr(options, "frozen", None)
     if is_model(source):
         if options.commit is not None or options.before or (options.base and not is_adapter_source(source)):

@@ -24,6 +24,7 @@ from orchestrator.run.run_connection import connect
 from orchestrator.serving.served_config import is_model
 from sharding.config import ModelConfig
 from sharding.pretrained.adapters import Adapter, is_adapter_source
+from sharding.pretrained.hub import hub_name_in
 
 
 @dataclass(frozen=True)
@@ -45,6 +46,7 @@ def local_target(source: str, commit: int | None, base: str, **where: Any) -> Ta
     """Open a checkpoint, or a model in the format of transformers. `where` has `device` and `dtype`."""
     from orchestrator.export.generation import load_model, load_pretrained  # a run is evaluated without torch
 
+    source = hub_name_in(source) or source
     if is_model(source):
         if commit is not None:
             raise ValueError(f"{source} is a model, and no folder of checkpoints. Leave --commit out.")

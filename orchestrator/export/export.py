@@ -22,6 +22,7 @@ from orchestrator.export.base_model import GENERATION_CONFIG, base_file, is_from
 from orchestrator.export.boundaries import MODULE, boundary_config, boundary_weights, modelling_file
 from orchestrator.export.carried_files import carried_files
 from orchestrator.export.model_card import loader_of, model_card
+from orchestrator.export.modelfile import modelfile
 from orchestrator.export.new_folder import ExportError, check_folder, new_folder
 from orchestrator.export.safetensors_files import write_shards, write_weights
 from orchestrator.export.saved_model import SavedModel
@@ -96,6 +97,7 @@ def export_model(
     parameters = sum(math.prod(one.shape) for one in weights)
     texts = {name: json.dumps(content, indent=2) + "\n" for name, content in configs.items()} | _tokenizer_files(saved)
     texts["README.md"] = model_card(saved, parameters, weights[0].dtype, adapter=adapter)
+    texts |= {} if adapter else modelfile(saved, folder)
     if saved.boundaries:
         weights += boundary_weights(saved)
         texts[f"{MODULE}.py"] = modelling_file(saved)

@@ -21,6 +21,8 @@ from orchestrator.saved.choice import MODELS, choose_checkpoint
 from orchestrator.trustee.key_folder import own_public_key
 from orchestrator.trustee.members import store_named
 from orchestrator.trustee.stored_runs import StoredRuns
+from sharding.pretrained.folders import has_gguf, other_weights
+from sharding.pretrained.hub import hub_name_in
 
 HIDDEN = ".../"
 """Stands for the folders of an absolute path in reports and manifests."""
@@ -49,6 +51,8 @@ def find_checkpoint(
 
     With `best`, the best checkpoint takes the place of the newest one, if the training has kept it.
     """
+    if hub_name_in(place):  # as a store, it would be read over HTTP, whatever HF_HUB_OFFLINE says
+        raise NoCheckpointError(f"{place} is a model's page on the Hub, and no folder of checkpoints.")
     place = store_named(place)
     folder = local_path(place)
     parent, slash, name = (place if folder is None else os.path.abspath(folder)).rstrip("/").rpartition("/")
@@ -98,6 +102,8 @@ def _store_at(place: str) -> tuple[str, str]:
         raise NoCheckpointError("the folder of a checkpoint must keep its name, such as t0000-c0000000120.")
     if (folder := local_path(place)) is not None and not os.path.isdir(folder):
         raise NoCheckpointError("there is no such folder.")
+    if folder is not None and has_gguf(folder):
+        raise NoCheckpointError(f"there is no checkpoint. {other_weights(folder)}")
     raise NoCheckpointError("there is no checkpoint. Name the folder that the run printed at its end, after `Model:`.")
 
 

@@ -22,7 +22,7 @@ from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.config import CodecConfig, LayoutConfig, ModelConfig
 from sharding.inspection.settings import with_installed_transformers
 from sharding.pretrained.adapters import is_adapter_source
-from sharding.pretrained.hub import CONFIG
+from sharding.pretrained.hub import CONFIG, hub_name_in
 
 NO_TRAINING = ("serve.only=true", "checkpoint.url=", "checkpoint.keep_model=false", "train.on_stage_lost=wait")
 NO_DATA = (f"data.source={NO_CORPUS}", "data.mix=[]", "codec.name=dense", "codec.overrides=[]")
@@ -61,7 +61,7 @@ def served_config(
     """
     arguments = {key: value for override in overrides for key, value in from_argument(override).items()}
     given = {key: value for file in config_files(path) for key, value in from_file(file).items()} | arguments
-    source = source or str(arguments.get("checkpoint.resume") or _named_source(given))
+    source = hub_name_in(source) or source or str(arguments.get("checkpoint.resume") or _named_source(given))
     is_resumed = source == given.get("checkpoint.resume") != given.get("checkpoint.url")
     if commit is None and isinstance(
         chosen := (given if is_resumed else arguments).get("checkpoint.resume_commit"), int

@@ -118,6 +118,9 @@ class Adapter:
         matrices = [name for name in self._of_layers() if name.endswith(".lora_A.weight")]
         if outside := [name for name in matrices if not _IN_LAYER.fullmatch(name)]:
             raise self._unusable(f"adapts {outside[0].split('.')[-3]:.80}, and only the model's layers can have LoRA")
+        if not matrices:
+            what = "only the embedding" if self._embedding else "none of the model's layers"
+            raise self._unusable(f"adapts {what}, and a run trains LoRA on the layers")
         return {
             "adapter": self._source,
             "adapter_hash": self.hash,

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
 from itertools import islice
 from pathlib import Path
 
@@ -10,8 +12,9 @@ from sharding.pretrained.hub import CONFIG, PretrainedError
 
 ADAPTER_CONFIG = "adapter_config.json"
 _CONVERT = "Only safetensors are read: save it again with transformers"
+_GGUF = "a model in llama.cpp's format GGUF, which cannot be trained: name the model that it was made from"
 _KINDS = {
-    "*.gguf": "a model in llama.cpp's format GGUF, which cannot be trained: name the model that it was made from",
+    "*.gguf": _GGUF,
     "model-*-of-*.safetensors": "shards of weights without model.safetensors.index.json: fetch that file, too",
     "consolidated*": "weights in the format of Meta's or Mistral's own code: name the model's version for transformers",
     "adapter_model.*": f"an adapter without its {ADAPTER_CONFIG}: fetch that file, too",
@@ -28,7 +31,7 @@ def check_is_model(source: str) -> None:
     """Raise PretrainedError, which says what it is, for a file, or for a folder that lacks a model's config.json."""
     path = Path(os.path.expanduser(source))
     if os.path.isfile(path):
-        if _has_config(path.parent) and path.suffix != ".gguf":
+        if _has_config(path.parent) and not _is_gguf(path):
             raise PretrainedError(f"{source} is one file of a model. Name its folder, {path.parent}.")
         kind = "" if path.suffix == ".safetensors" else _kind_of(path)
         raise PretrainedError(
@@ -54,7 +57,21 @@ def other_weights(source: str) -> str:
             return (
                 f"It has {found.name}, {kind if found.exists() else 'a link to a file that is gone: fetch it again'}."
             )
-    return ""
+    found = next(filter(_is_gguf, sorted(islice(folder.glob("*"), 100))), None)
+    return "" if found is None else f"It has {found.name}, {_GGUF}."
+
+
+def has_gguf(folder: str) -> bool:
+    """Whether a folder has a model of llama.cpp, under any name."""
+    return _GGUF in other_weights(folder)
+
+
+def _is_gguf(file: Path) -> bool:
+    """Ollama's files, and some downloads, have no ending."""
+    if os.path.isfile(file) and file.suffix != ".gguf":
+        with contextlib.suppress(OSError), file.open("rb") as stream:
+            return re.match(rb"GGUF[\x00-\x09]", stream.read(5)) is not None
+    return file.suffix == ".gguf"
 
 
 def _has_config(folder: Path) -> bool:
@@ -62,4 +79,4 @@ def _has_config(folder: Path) -> bool:
 
 
 def _kind_of(file: Path) -> str:
-    return next((kind for pattern, kind in _KINDS.items() if file.match(pattern)), "")
+    return _GGUF if _is_gguf(file) else next((kind for pattern, kind in _KINDS.items() if file.match(pattern)), "")

@@ -17,6 +17,9 @@ from sharding.pretrained.retries import RATE_LIMITED, refusing_server, response_
 
 CONFIG = "config.json"
 HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
+_HUB_PAGE = re.compile(
+    r"(https?://)?(www\.)?(huggingface|hf)\.co/(?P<name>[\w.-]+(/[\w.-]+)?)(?P<rest>[^?#]*)([?#].*)?", re.ASCII | re.I
+)
 COMMIT = re.compile(r"[0-9a-f]{40}")
 MAX_JSON_BYTES = 32 << 20
 """Of a config or an index of tensors. Those of real models have less than a tenth of it."""
@@ -27,6 +30,17 @@ _unanswered: set[Path] = set()
 
 class PretrainedError(ValueError):
     """A pretrained model cannot be fetched or used. The message is one sentence for the user."""
+
+
+def hub_name_in(source: str) -> str:
+    """Return the name of the model whose page on the Hub a URL is, or an empty text. Raises PretrainedError."""
+    if (found := _HUB_PAGE.fullmatch(source)) is None:
+        return ""
+    if found["rest"].strip("/") not in ("", "tree/main"):
+        raise PretrainedError(
+            f"{source} is a page of the Hub. Name the model, {found['name']}, or a folder with its files."
+        )
+    return found["name"]
 
 
 def is_folder(source: str) -> bool:
@@ -57,6 +71,8 @@ def model_file(source: str, revision: str, name: str, *, required: bool = False)
         path = Path(source).expanduser() / name
         return path if path.is_file() else None
     if not HUB_NAME.fullmatch(source):
+        if name_on_hub := hub_name_in(source):
+            raise PretrainedError(f"{source} is a model's page on the Hub. Write its name: {name_on_hub}")
         raise PretrainedError(f"{source} is neither a folder of this machine nor a name such as owner/model.")
     from huggingface_hub import _CACHED_NO_EXIST, constants, errors, hf_hub_download, try_to_load_from_cache
 

@@ -40,7 +40,7 @@ MAX_TEMPLATE = 1 << 20
 _TEMPLATE_FOLDER = "additional_chat_templates"
 _NAMED_TOKENS = tuple(f"{kind}_token" for kind in ("bos", "eos", "unk", "sep", "pad", "cls", "mask"))
 """In the order in which transformers adds them."""
-_KEPT_SETTINGS = ("model_max_length", "clean_up_tokenization_spaces", "padding_side", TOOL_TEMPLATE)
+_KEPT_SETTINGS = ("model_max_length", "clean_up_tokenization_spaces", "padding_side", TOOL_TEMPLATE, FURTHER_TEMPLATES)
 _HAS_MODEL = re.compile(r'"model"\s*:\s*\{')
 _CONVERT = (
     "name a model that has one, or write it with transformers: "

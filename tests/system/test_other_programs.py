@@ -1,0 +1,133 @@
+"""The real Codex and Ollama, if they are on the path. They need only loopback:
+
+unshare --net sh -c 'ip link set lo up; HF_HUB_OFFLINE=1 scripts/test --long tests/system/test_other_programs.py'
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import urllib.request
+from pathlib import Path
+
+import pytest
+import transformers
+
+from orchestrator.cli.main import main
+from tests.orchestrator.data.chat.models import smollm
+from tests.orchestrator.export.runs import base_model, greedy, loaded, train
+from tests.orchestrator.gateway import support
+from tests.orchestrator.gateway.test_agents import turns, vocabulary_of
+from tests.ports import free_ports
+
+pytestmark = [pytest.mark.connected, pytest.mark.slow, pytest.mark.large]
+CODEX_CONFIG = """
+model = "our/model"
+model_provider = "tessera"
+check_for_update_on_startup = false
+analytics.enabled = false
+feedback.enabled = false
+features.plugins = false
+
+[model_providers.tessera]
+name = "Tessera"
+base_url = "{url}"
+"""
+
+
+class Agent(support.Stages):
+    """Asks for a file, and then repeats what the tool has returned."""
+
+    async def generate(self, request):
+        prompt = self.tokenizer.decode(request.prompt, special=True)
+        call = {"name": "exec_command", "arguments": {"cmd": "cat note.txt"}}
+        has_result = "the heron sulks" in prompt
+        self.text = "It says: the heron sulks." if has_result else f"<tool_call>\n{json.dumps(call)}\n</tool_call>"
+        async for update in super().generate(request):
+            yield update
+
+
+@pytest.mark.skipif(not shutil.which("codex"), reason="needs Codex")
+def test_codex_finishes_a_turn_with_a_call_of_a_tool(tmp_path, monkeypatch):
+    monkeypatch.setattr(support, "CONTEXT", 200_000)
+    vocabulary = vocabulary_of("qwen3")
+    stages = Agent(encode=lambda text: vocabulary.tokenizer.encode_with_offsets(text)[0])
+    stages.tokenizer = vocabulary.tokenizer
+    (tmp_path / "note.txt").write_text("the heron sulks")
+    with support.serving(tmp_path, stages=stages, vocabulary=vocabulary) as served:
+        (tmp_path / "config.toml").write_text(CODEX_CONFIG.format(url=served.url))
+        command = ["codex", "exec", "--skip-git-repo-check", "--sandbox", "read-only", "What does note.txt say?"]
+        own = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "CODEX_HOME": str(tmp_path)}
+        done = subprocess.run(command, cwd=tmp_path, env=own, input="", capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0 and done.stdout.strip() == "It says: the heron sulks.", done.stderr
+    assert len(stages.asked) == 2
+
+
+@pytest.fixture
+def ollama(tmp_path, monkeypatch):
+    """Yield a function that imports a folder as the guide does, and returns the reply to a chat or Ollama's refusal."""
+    if not shutil.which("ollama"):
+        pytest.skip("needs Ollama")
+    monkeypatch.chdir(tmp_path)
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    own = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "OLLAMA_HOST": address, "OLLAMA_NO_CLOUD": "1"}
+
+    def chat(folder, messages, **more):
+        made = subprocess.run(["ollama", "create", "mine", "-f", f"{folder}/Modelfile"], env=own, capture_output=True)
+        if made.returncode:
+            return made.stderr.decode()
+        options = {"temperature": 0, "num_predict": 40, "repeat_penalty": 1, "num_thread": 1}
+        body = json.dumps({"model": "mine", "messages": messages, "stream": False, "options": options, **more})
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with direct.open(f"http://{address}/api/chat", body.encode(), 300) as reply:
+            return json.load(reply)
+
+    with subprocess.Popen(["ollama", "serve"], env=own, stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL) as server:
+        try:
+            support.until(lambda: subprocess.run(["ollama", "list"], env=own, capture_output=True).returncode == 0)
+            yield chat
+        finally:
+            server.terminate()
+
+
+def test_ollama_answers_and_stops_as_transformers_does_with_an_export_of_smollm2(ollama):
+    train(f"model.pretrained={smollm()}", "model.lora_rank=1", steps=0)
+    assert main(["export", "kept", "out", "--dtype", "original"]) == 0
+    messages = [{"role": "user", "content": "What is the capital of France?"}]
+    tokenizer = transformers.AutoTokenizer.from_pretrained("out")
+    ids = tokenizer.apply_chat_template(messages, add_generation_prompt=True)["input_ids"]
+    reply = ollama("out", messages)
+    assert (reply["prompt_eval_count"], reply["done_reason"]) == (len(ids), "stop")
+    assert reply["message"]["content"] == tokenizer.decode(greedy(loaded("out", dtype="float32"), ids, 40))
+
+
+@pytest.mark.parametrize(
+    ("family", "template", "scaling", "refusal"),
+    [
+        ("llama 3", "llama3_1", {}, ""),
+        ("qwen2.5", "qwen2_5", {"rope_parameters": {"rope_type": "default", "rope_theta": 1e6}}, ""),
+        ("qwen2.5", "qwen2_5", {}, "rope_scaling"),  # it has YaRN
+        ("qwen3", "qwen3", {}, "unsupported architecture"),
+        ("mistral", "mistral", {}, "unsupported architecture"),
+    ],
+)
+def test_ollama_imports_the_families_that_the_guide_names_with_their_templates(
+    ollama, family, template, scaling, refusal
+):
+    base_model(family, hidden_size=64, head_dim=16, intermediate_size=64, **scaling)
+    settings = {"eos_token": "<|endoftext|>", "chat_template": vocabulary_of(template).tokenizer.template.source}
+    Path("base/tokenizer_config.json").write_text(json.dumps(settings))
+    train("model.pretrained=base")
+    assert main(["export", "kept", "out"]) == 0
+    if refusal:
+        assert refusal in ollama("out", turns("user"))
+        return
+    tokenizer = transformers.AutoTokenizer.from_pretrained("out")
+    for messages in (turns("user"), turns("system", "user", "assistant", "user")):
+        reply = ollama("out", messages, _debug_render_only=True)
+        assert isinstance(reply, dict), reply[-300:]
+        rendered = reply["_debug_info"]["rendered_template"]
+        assert rendered == tokenizer.apply_chat_template(messages, add_generation_prompt=True, tokenize=False)
+    assert ollama("out", turns("user"))["eval_count"] > 0
