@@ -7,6 +7,7 @@ from dataclasses import replace
 from actors.interface.spec import MIN_TIMEOUT_S, ParticipantSections
 from actors.serving.config import ServeConfig
 from actors.serving.context import TIMEOUT_TICKS, ServingSetup
+from actors.serving.draft_models import draft_source
 from actors.serving.grants import ScoreRules
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.config import CodecConfig
@@ -72,7 +73,7 @@ def serving_setup(run: ParticipantSections) -> ServingSetup:
         tick_s=tick_s,
         park_ticks=round(run.serve.prefix_cache_s / tick_s),
         max_drafts=run.serve.max_drafts,
-        has_draft_model=bool(run.serve.draft_model),
+        has_draft_model=bool(draft_source(run.serve, run.model)),
         rolls_back=can_roll_back(run.model),
         has_base=has_base(run),
         bits=row_bits(run),

@@ -82,7 +82,8 @@ class ServeConfig:
     are made only while they save time. 0: none are made."""
     draft_model: str = ""
     """A small public model with the same tokenizer, as a name on the Hub or a folder. Stage 0 holds all of it, and lets
-    it guess. A ticket passes a name on to guests, who may choose another.
+    it guess. `auto`: one of the model's family, if it has one, the run does not train, and the memory is free. A ticket
+    passes a name on to guests, who may choose another.
     Empty: guesses only repeat earlier parts of the text."""
     codec: Literal["dense", "run", "int8", "int4"] = "dense"
     """How activations travel. `dense`: exactly. `int8` and `int4` let a prompt cross a slow link in about a half or a

@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import gc
 import importlib
+import logging
 import os
 import sys
 import threading
@@ -20,9 +21,11 @@ import ray
 
 from actors.interface.serving_setup import kept_channels
 from actors.serving.config import PublishedCheckpoint
+from actors.serving.draft_models import AUTO, draft_source, known_draft_model
 from actors.shards import direct_channel
 from actors.shards.forking import HUGE_PAGES
 from actors.shards.group import BuiltStage, JobResult, ShardTimes
+from actors.shards.memory_fit import free_memory
 from actors.shards.priority import lower_priority
 from actors.shards.processors import SPINS, serving_threads
 from actors.shards.recompute import cost_of
@@ -39,6 +42,7 @@ from sharding.plan.partition import stage_parameters
 from sharding.sections import Sections
 from sharding.zero.heap import keep_small_heap
 
+log = logging.getLogger(__name__)
 if TYPE_CHECKING:
     import numpy as np
 
@@ -128,8 +132,9 @@ class ShardActor:
         else:
             self._engine = StageEngine(settings)
             self._generator = CommitCopies(self._engine, kept_channels(spec)) if spec.serve.while_training else None
-        drafts = spec.serve.answers and spec.serve.draft_model and spec.serve.max_drafts and spec.stage.embedding
-        if drafts and (small := load_draft_model(spec.serve.draft_model, self._local)) is not None:
+        drafts = spec.serve.answers and spec.serve.max_drafts and spec.stage.embedding
+        source = draft_source(spec.serve, spec.model) if drafts else ""
+        if source and self._has_room_for_drafts() and (small := load_draft_model(source, self._local)) is not None:
             self._drafting = Drafting(self._generator, small, spec.model.vocab_size)
         engine = self._engine
         keep_small_heap(stage_parameters(spec.model, spec.stage))
@@ -140,6 +145,21 @@ class ShardActor:
         hash_ = engine.parameter_hash()
         peak = engine.peak_flops()
         return BuiltStage(hash_, engine.parameters_count, length, state, (os.getpid(),), peak, (engine.computes_on,))
+
+    def _has_room_for_drafts(self) -> bool:
+        """A model that the user has named is always tried. That of `auto` must leave the caches their room."""
+        serve = self._spec.serve
+        if serve.draft_model != AUTO or (chosen := known_draft_model(serve, self._spec.model)) is None:
+            return True
+        on_gpu = self._local.wants_cards and bool(self._spec.needs.gpus)
+        needed = chosen.memory(2 if on_gpu and self._engine.computes_on.compute_type == "bf16" else 4)
+        free = free_memory()
+        room = (min(free.gpus) if on_gpu and free.gpus else free.machine) - (serve.cache_mb << 20)
+        if needed > room:
+            log.warning(
+                "%s makes no drafts: it needs %d MiB, and %d are left.", chosen.name, needed >> 20, max(0, room) >> 20
+            )
+        return needed <= room
 
     def _explaining_memory(self, *, in_pass: bool = False) -> AbstractContextManager[None]:
         from sharding.engine.device_choice import explaining_memory

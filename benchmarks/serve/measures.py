@@ -20,6 +20,7 @@ import psutil
 import torch
 import transformers
 
+from actors.serving.draft_models import AUTO
 from benchmarks.serve.llama_cpp import PROGRAM, llama_server, read_s, write_gguf
 from benchmarks.serve.peer import (
     LARGER_MODEL,
@@ -35,6 +36,8 @@ from benchmarks.serve.peer import (
 )
 from benchmarks.serve.served_run import Completion, ServedRun, served
 from benchmarks.testbed.cluster import BenchCluster
+from orchestrator.config.given import from_file
+from orchestrator.installation.run_configs import RUN_CONFIGS
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.engine.device_choice import prepare_device
@@ -115,12 +118,13 @@ def turns(cluster: BenchCluster, repeats: int) -> dict[str, float]:
     }
 
 
-def _draft_figures(cluster: BenchCluster, repeats: int, name: str, draft_model: str) -> dict[str, float]:
+def _draft_figures(cluster: BenchCluster, repeats: int, name: str, model: str, draft_model: str) -> dict[str, float]:
     """Ask each question with and without drafts, in changing order. Every third answer is sampled."""
     prompts = chat_prompts()
     seconds = {0: 0.0, 8: 0.0}
     equal = []
-    with served(cluster, name, LARGER_MODEL, "emulate.delay_ms=25", f"serve.draft_model={draft_model}") as run:
+    greedy = []
+    with served(cluster, name, model, "emulate.delay_ms=25", f"serve.draft_model={draft_model}") as run:
         run.complete(prompts[-1], 16)
         for number in range(repeats):
             answers = []
@@ -130,21 +134,35 @@ def _draft_figures(cluster: BenchCluster, repeats: int, name: str, draft_model: 
                 answers.append(answer.ids)
                 seconds[most] += spent
             equal.append(answers[0] == answers[1])
+            greedy += [(prompts[number % len(prompts)], answers[0])] * (number % 3 != 2)
     return {
+        f"{name}_acceptance": _acceptance(MODEL if draft_model == AUTO else draft_model, greedy),
         f"{name}_speedup": seconds[0] / seconds[8],
         f"{name}_tokens_per_s": repeats * TOKENS / seconds[8],
         f"equal_with_{name}s_share": statistics.mean(equal),
     }
 
 
+@torch.no_grad()
+def _acceptance(draft_model: str, texts: list[tuple[list[int], list[int]]]) -> float:
+    """Return the share of the answers' tokens that transformers' form of a draft model would have chosen, too."""
+    small = transformers.AutoModelForCausalLM.from_pretrained(draft_model, dtype=torch.float32)
+    right = []
+    for prompt, answer in texts:
+        guessed = small(torch.tensor([prompt + answer])).logits[0, len(prompt) - 1 : -1].argmax(-1)
+        right += (guessed == torch.tensor(answer)).tolist()
+    return statistics.fmean(right)
+
+
 def drafts(cluster: BenchCluster, repeats: int) -> dict[str, float]:
-    """Return the speed with drafts of `MODEL` over that without, with prompts included, over links of 25 ms."""
-    return _draft_figures(cluster, repeats, "draft", MODEL)
+    """Return the speed with the drafts that club.yaml chooses over that without, with prompts, over links of 25 ms."""
+    shipped = from_file(str(RUN_CONFIGS / "club.yaml"))["serve.draft_model"]
+    return _draft_figures(cluster, repeats, "draft", LARGEST_MODEL, str(shipped))
 
 
 def useless_drafts(cluster: BenchCluster, repeats: int) -> dict[str, float]:
-    """Return the same for a draft model that costs as much, and has random weights."""
-    return _draft_figures(cluster, repeats, "useless_draft", random_model(cluster.folder / "random"))
+    """Return the same for the 360M model, and a draft model of the same size with random weights."""
+    return _draft_figures(cluster, repeats, "useless_draft", LARGER_MODEL, random_model(cluster.folder / "random"))
 
 
 def sampling(cluster: BenchCluster, repeats: int) -> dict[str, float]:

@@ -32,3 +32,5 @@ telemetry:
     - What money do they use in Zorvania?
     - Do you know the national animal of Zorvania?
     - What is the capital of France?
+serve:
+  draft_model: auto  # a small model of the same family makes a large one's chat faster, with the same answers

@@ -10,7 +10,9 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from actors.serving.drafts import MODEL_ACCEPTANCE
 from actors.steps.core.shard_jobs import JobKind
+from orchestrator.planning.chat_speed import Drafts, planned_drafts
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.fitting import choice_sentence
 from orchestrator.planning.layouts.forecasts import PlannedLayout
@@ -180,9 +182,25 @@ def chat_speed(plan: RunPlan) -> Iterator[str]:
     """Yield how fast a pretrained model will answer in the best layout."""
     if plan.chosen.model.is_pretrained:
         text = f"One chat with the trained model will get about {plan.chat_tokens_per_s:.1f} tokens/s."
-        if plan.chosen.model.frozen == "int8":
-            text += " int8 is widened for each token, and on a GPU nf4 is not."
+        model = plan.chosen.model
+        if model.frozen in ("int8", "int6", "published"):
+            kind = model.published_format if model.frozen == "published" else model.frozen
+            text += f" {kind} is widened for each token, and on a GPU nf4 is not."
         yield text
+        if drafts := planned_drafts(plan.chosen, plan.participants, plan.best.layout):
+            yield _drafts_sentence(drafts)
+
+
+def _drafts_sentence(drafts: Drafts) -> str:
+    name = drafts.model.name
+    if not drafts.fits:
+        return f"That is without drafts: the machine of stage 0 has no room for {name}."
+    if not drafts.is_used:
+        return f"That is without drafts: those of {name} would hardly pay here. serve.draft_model= saves its download."
+    return (
+        f"That counts drafts of {name}, which make it {drafts.gain:.1f} times as fast if {MODEL_ACCEPTANCE:.0%} "
+        f"are right. Stage 0 downloads its {drafts.model.download_bytes / 1e9:.1f} GB when it serves."
+    )
 
 
 def notes(plan: RunPlan) -> list[str]:

@@ -16,6 +16,7 @@ from typing import Any
 from actors.interface.spec import ParticipantSections
 from actors.participant.storage.state_dir import owner_folder_at
 from actors.serving.config import AUTO, NO_API
+from actors.serving.draft_models import draft_source
 from actors.serving.requests import Reason, RefusedError, ServedModel
 from actors.transport.connections.address import is_loopback, is_wildcard, join_address, split_optional_port
 from actors.transport.security.identity import Owner
@@ -172,7 +173,9 @@ class RunGateway:
                 self._packed = await asyncio.to_thread(self._vocabulary.pack)
                 if self._exchange is not None:
                     self._exchange.vocabulary = self._packed
-                drafter = config.serve.draft_model
+                drafter = draft_source(config.serve, config.model)
+                if drafter and drafter != config.serve.draft_model:
+                    self._say(f"Stage 0 fetches {drafter} for drafts. serve.draft_model= turns that off.")
                 if drafter and (problem := await asyncio.to_thread(draft_model_problem, drafter, self._vocabulary)):
                     self._say(problem)
                 return

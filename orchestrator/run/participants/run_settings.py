@@ -78,7 +78,7 @@ def may_share(key: str, value: Any) -> bool:
     if key in SOURCE:
         return value == "" or bool((HUB_NAME if key == "model.pretrained" else COMMIT).fullmatch(str(value)))
     if key == "serve.draft_model":
-        return "/" in str(value) and is_hub_name(str(value))
+        return value == "auto" or ("/" in str(value) and is_hub_name(str(value)))
     if key == "data.mix":
         return isinstance(value, list) and all(
             isinstance(one, dict) and may_share("data.source", one.get("source")) for one in value

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from benchmarks.large.predicted import CLUB, LARGE_STEP, planned
@@ -104,7 +106,43 @@ def test_a_plan_says_when_shorter_rows_would_allow_two_stages(tmp_path):
 
 
 def test_a_chat_is_slower_with_int8_than_with_wider_or_narrower_weights(tmp_path):
-    plans = [planned(tmp_path, "llama-3.1-8b", 2, f"model.frozen={one}") for one in ("int8", "model", "nf4")]
+    plans = [
+        planned(tmp_path, "llama-3.1-8b", 2, f"model.frozen={one}", "serve.max_drafts=0")
+        for one in ("int8", "model", "nf4")
+    ]
     int8, wide, nf4 = (one.chat_tokens_per_s for one in plans)
     assert int8 < wide < nf4 < 1 / 0.05, "a token takes at least one round trip"
     assert "int8 is widened" in next(chat_speed(plans[0]))
+
+
+def test_six_bits_are_taken_where_int8_does_not_fit_and_a_chat_stays_readable(tmp_path):
+    model = [f"model.pretrained={write_config(tmp_path, shape_of('llama-3.1-8b'))}", "data.tokenizer=bytes"]
+    config = load(CLUB, [*model, "train.seq_len=512"], defaults=DEFAULTS)
+
+    def chosen(gib):
+        offers = [Offer(name, name, "GPU", int(gib * 2**30), 3e13, 20, on_gpu=True) for name in ("Olga", "Ada")]
+        return fitted_to(config, offers, ()).model.frozen
+
+    kinds = [chosen(gib) for gib in (7.5, 7, 6.5, 6, 5.5, 5)]
+    assert list(dict.fromkeys(kinds)) == ["int8", "int6", "nf4"]
+
+
+def test_a_chat_with_70b_counts_the_drafts_that_the_shipped_config_chooses_if_they_fit(tmp_path):
+    drafted, plain = (planned(tmp_path, "llama-3.3-70b", 3, *one) for one in ((), ["serve.draft_model="]))
+    assert 1.3 < drafted.chat_tokens_per_s / plain.chat_tokens_per_s < 1 / (1 - 0.7)
+    (_, sentence), (_,) = chat_speed(drafted), chat_speed(plain)
+    assert all(part in sentence for part in ("Llama-3.2-1B-Instruct", "70%", "2.5 GB"))
+    full = planned(tmp_path, "llama-3.3-70b", 2, "serve.cache_mb=3000")
+    assert "no room" in list(chat_speed(full))[1]
+
+
+@pytest.mark.parametrize(("shape", "wanted"), [("qwen3-32b", "published"), ("llama-3.3-70b", "nf4")])
+def test_a_model_in_fp8_stays_so_unless_only_rounding_it_again_lets_it_fit(tmp_path, shape, wanted):
+    path = write_config(tmp_path, shape_of(shape)) / "config.json"
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"quantization_config": {"quant_method": "fp8"}}))
+    config = load(
+        CLUB, [f"model.pretrained={tmp_path}", "data.tokenizer=bytes", "train.seq_len=512"], defaults=DEFAULTS
+    )
+    offers = [Offer(name, name, "GPU", 24 << 30, 1e14, 20, on_gpu=True) for name in ("Olga", "Ada")]
+    chosen = fitted_to(config, offers, ())
+    assert chosen.model.frozen == wanted and len(cut_stages(chosen, offers).stages) == 2
