@@ -6,6 +6,7 @@ too. A wrong guess changes no answer: the gateway warns of another tokenizer, an
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass
 
 from actors.serving.config import ServeConfig
@@ -15,6 +16,7 @@ from sharding.plan.flops import forward_flops
 from sharding.plan.partition import whole_stage
 from sharding.plan.presets import parameter_count
 
+log = logging.getLogger(__name__)
 AUTO = "auto"
 LEAST_RATIO = 2.0
 """A token of the served model must cost so many times as much as one of its draft model."""
@@ -91,6 +93,17 @@ def draft_source(serve: ServeConfig, model: ModelConfig) -> str:
         return serve.draft_model
     chosen = known_draft_model(serve, model) if serve.only else None
     return chosen.name if chosen else ""
+
+
+def has_room(serve: ServeConfig, model: ModelConfig, free_bytes: int, value_bytes: int) -> bool:
+    """Whether the draft model of `auto` leaves the caches their room. One that the user has named is always tried."""
+    if serve.draft_model != AUTO or (chosen := known_draft_model(serve, model)) is None:
+        return True
+    needed = chosen.memory(value_bytes)
+    room = max(0, free_bytes - (serve.cache_mb << 20))
+    if needed > room:
+        log.warning("%s makes no drafts: it needs %d MiB, and %d are left.", chosen.name, needed >> 20, room >> 20)
+    return needed <= room
 
 
 def _token_flops(model: ModelConfig) -> float:

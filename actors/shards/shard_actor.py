@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 import gc
 import importlib
-import logging
 import os
 import sys
 import threading
@@ -21,7 +20,7 @@ import ray
 
 from actors.interface.serving_setup import kept_channels
 from actors.serving.config import PublishedCheckpoint
-from actors.serving.draft_models import AUTO, draft_source, known_draft_model
+from actors.serving.draft_models import draft_source, has_room
 from actors.shards import direct_channel
 from actors.shards.forking import HUGE_PAGES
 from actors.shards.group import BuiltStage, JobResult, ShardTimes
@@ -42,7 +41,6 @@ from sharding.plan.partition import stage_parameters
 from sharding.sections import Sections
 from sharding.zero.heap import keep_small_heap
 
-log = logging.getLogger(__name__)
 if TYPE_CHECKING:
     import numpy as np
 
@@ -147,19 +145,11 @@ class ShardActor:
         return BuiltStage(hash_, engine.parameters_count, length, state, (os.getpid(),), peak, (engine.computes_on,))
 
     def _has_room_for_drafts(self) -> bool:
-        """A model that the user has named is always tried. That of `auto` must leave the caches their room."""
-        serve = self._spec.serve
-        if serve.draft_model != AUTO or (chosen := known_draft_model(serve, self._spec.model)) is None:
-            return True
-        on_gpu = self._local.wants_cards and bool(self._spec.needs.gpus)
-        needed = chosen.memory(2 if on_gpu and self._engine.computes_on.compute_type == "bf16" else 4)
         free = free_memory()
-        room = (min(free.gpus) if on_gpu and free.gpus else free.machine) - (serve.cache_mb << 20)
-        if needed > room:
-            log.warning(
-                "%s makes no drafts: it needs %d MiB, and %d are left.", chosen.name, needed >> 20, max(0, room) >> 20
-            )
-        return needed <= room
+        if self._spec.needs.gpus and free.gpus:
+            value_bytes = 2 if self._engine.computes_on.compute_type == "bf16" else 4
+            return has_room(self._spec.serve, self._spec.model, min(free.gpus), value_bytes)
+        return has_room(self._spec.serve, self._spec.model, free.machine, 4)
 
     def _explaining_memory(self, *, in_pass: bool = False) -> AbstractContextManager[None]:
         from sharding.engine.device_choice import explaining_memory

@@ -118,11 +118,10 @@ def measure(folder: Path, study: Study = Study()) -> dict[str, float]:
     return figures
 
 
-def untuned_losses(folder: Path, model: str, types: Sequence[str], study: Study = Study()) -> dict[str, float]:
-    """Return a model's held-out loss with each of these values of `model.frozen`, as `measure` finds them."""
-    given = [f"model.pretrained={model}", f"data.source={write_prose(folder)}", *COMMON, *study.settings]
-    configs = {one: resolve_data(load(None, [*given, f"model.frozen={one}"])) for one in types}
-    return {name: _held_out_loss(config, study.held_out_rows, {}) for name, config in configs.items()}
+def untuned_loss(folder: Path, model: str, frozen: str, rows: int) -> float:
+    """Return a model's loss on the first of the held-out rows that `measure` has, with a value of `model.frozen`."""
+    given = [f"model.pretrained={model}", f"data.source={write_prose(folder)}", *COMMON, *Study().settings]
+    return _held_out_loss(resolve_data(load(None, [*given, f"model.frozen={frozen}"])), rows, {})
 
 
 def _tuned_adapter(config: RunConfig, *, is_control: bool) -> dict[str, Tensor]:

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from actors.serving.config import ServeConfig
-from actors.serving.draft_models import DRAFT_MODELS, draft_source
+from actors.serving.draft_models import DRAFT_MODELS, draft_source, has_room
 from benchmarks.large.shapes import shape_of
 from orchestrator.run.participants.run_settings import may_share
 
@@ -45,3 +45,10 @@ def test_a_training_and_a_run_without_drafts_get_none_and_a_named_one_stays():
 def test_the_sizes_give_the_published_numbers_of_parameters():
     millions = [one.download_bytes / 2e6 for one in DRAFT_MODELS]
     assert millions == pytest.approx([134.5, 1236, 494, 596, 1000], rel=0.002)
+
+
+@pytest.mark.parametrize(("gib", "value_bytes", "fits"), [(5, 2, True), (3.5, 2, False), (5, 4, False)])
+def test_a_draft_model_of_1b_needs_its_weights_and_leaves_the_caches_free(gib, value_bytes, fits, caplog):
+    assert has_room(SERVES, model("llama-3.3-70b"), int(gib * 2**30), value_bytes) == fits
+    assert ("makes no drafts" in caplog.text) != fits
+    assert has_room(replace(SERVES, draft_model="own/model"), model("llama-3.3-70b"), 0, value_bytes)

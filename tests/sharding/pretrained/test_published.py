@@ -85,6 +85,9 @@ def test_the_logits_are_those_of_transformers_in_no_more_memory_than_is_estimate
     if not sizes and name != "mxfp4_experts":
         matrices = [one.frozen for path, one in frozen_layers(ours).items() if path.startswith("layers.")]
         assert {one.nbytes / np.prod(one.shape) for one in matrices} == {model.published_bytes}
+        in_files = [one for path in folder.glob("*.safetensors") for one in stored.stored_tensors(path).items()]
+        ratio = sum(one.nbytes for one in matrices) / sum(one.nbytes for path, one in in_files if "_proj" in path)
+        assert (ratio <= 1.2) == (name != "int4_groups_of_16")
         assert ("widened to fp32" in next(frozen_lines(model))) == (name == "int4_groups_of_16")
 
 
