@@ -1,10 +1,10 @@
 """Which machine may get the trained weights of which layers, in a club whose trustees decide that.
 
-A machine is admitted by its seat in the charter, or by the approvals of enough trustees. An approval names the
-machine's key, since the host can print a ticket under any name. Her ticket counts as her own approval.
+A machine is admitted by its seat in the newest charter. A seat names the machine's key, since the host can print a
+ticket under any name.
 
     trust/runs/<club>/applicant-<name>    a machine asks for a stage
-    trust/runs/<club>/approval-<name>     a trustee admits it
+    trust/runs/<club>/approval-<name>     of version 0.6.0, where enough of these admitted it without a seat
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from pydantic import TypeAdapter
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding
 from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import Seat, Spans, machine_code
+from checkpoint.sealing.charter import CHARTER, Charter, Seat, Spans, followed, logged_charters, machine_code
 from checkpoint.sealing.keys import PrivateKey, PublicKey
 from checkpoint.storage.store import Store
 
@@ -129,6 +129,9 @@ class Admissions:
         self._rules = rules
         self.approvals: list[Approval] = []
         """Those of the present trustees."""
+        self._charter: Charter | None = None
+        """The newest one that the log has made."""
+        self._logged: list[str] = []
         self._read: set[str] = set()
         self._layers: dict[str, frozenset[int]] = {}
         """By peer id, for the approvals so far."""
@@ -139,7 +142,23 @@ class Admissions:
         return self._rules.admission == "trustees" and bool(self._rules.club)
 
     def read(self, store: Store) -> bool:
-        """Count the approvals that have come to the store, and return whether there were any. Raises StoreError."""
+        """Take the admissions that have come to the store, and return whether there were any. Raises StoreError."""
+        return self._read_charters(store) or (self._charter is None and self.read_approvals(store))
+
+    def _read_charters(self, store: Store) -> bool:
+        if (logged := mailbox.listed(store, mailbox.LOG, CHARTER)) == self._logged:
+            return False
+        stored = logged_charters(store)
+        chain = followed([one for one in stored if one.digest == self._rules.club][:1], stored)
+        self._logged = logged if len(chain) == len(logged) else []  # a wrong file is replaced under the same name
+        if not chain or chain[-1] == self._charter:
+            return False
+        self._charter = chain[-1]
+        self._layers = {}
+        return True
+
+    def read_approvals(self, store: Store) -> bool:
+        """Count only the approvals of version 0.6.0, and return whether there were new ones. Raises StoreError."""
         rules = self._rules
         found = []
         for path in mailbox.listed(store, mailbox.run_folder(rules.training), APPROVAL, self._read):
@@ -166,6 +185,10 @@ class Admissions:
         rules = self._rules
         entries = (one.split() for one in rules.admitted)
         seated = Holding("", "", tuple((int(first), int(stop)) for name, first, stop in entries if name == code)).layers
+        if (charter := self._charter) is not None:
+            if any(machine_code(one.key) == code for one in charter.removed):
+                return frozenset()
+            return seated.union(*(one.layers for one in charter.seats if machine_code(one.key) == code))
         owner = PublicKey.parse(rules.owner)
         own = [one for one in self.approvals if one.code == code]
         signed = {(key, layer) for one in own if (key := PublicKey.parse(one.trustee)) != owner for layer in one.layers}

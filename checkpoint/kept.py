@@ -54,7 +54,7 @@ def wish_for(store: Store, id: CheckpointId) -> None:
     All members keep that checkpoint until `end_wishes`. Raises StoreError.
     """
     store.create(f"{WISHES}/{id.folder}", b"")
-    store.delete(store.files(WISHES).keys() - {f"{WISHES}/{id.folder}"})
+    store.delete(_wishes(store) - {f"{WISHES}/{id.folder}"})
 
 
 def has_wish(store: Store, id: CheckpointId) -> bool:
@@ -65,4 +65,9 @@ def has_wish(store: Store, id: CheckpointId) -> bool:
 def end_wishes(store: Store) -> None:
     """Let the checkpoint of `wish_for` be deleted in its turn."""
     with contextlib.suppress(StoreError):  # the next wish replaces it
-        store.delete(store.files(WISHES))
+        store.delete(_wishes(store))
+
+
+def _wishes(store: Store) -> set[str]:
+    """Return those for checkpoints. The folder has others, too."""
+    return {path for path in store.files(WISHES) if CheckpointId.parse(path.rpartition("/")[2]) is not None}

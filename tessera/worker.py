@@ -203,9 +203,11 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
     settings = request["arguments"]
     options = settings.pop("options", None)
     if options:
-        from orchestrator.hosting.host import loaded_for_host
+        from orchestrator.hosting.host_config import host_config
 
-        config = loaded_for_host(lambda defaults: _config(caller, **settings, defaults=defaults))
+        config, given = host_config(
+            settings["path"], settings["arguments"], options["name"], layers=settings["layers"], warn=caller.warn
+        )
     else:
         config = _config(caller, **settings)
     caller.send(callbacks=config.telemetry.callbacks)
@@ -220,7 +222,7 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
     console = Console(file=file, force_terminal=bool(request["terminal"]), width=width, height=height, quiet=is_quiet)
     command_line = _command_line(command, **settings)
     if options:
-        code = _host(config, options, _given(**settings), command_line, console, caller.watcher)
+        code = _host(config, options, given, command_line, console, caller.watcher)
     else:
         code = runs.run(command, config, command_line, console, caller.watcher)
     if code == 1:
@@ -236,25 +238,13 @@ def _host(
     watcher: runs.Watcher,
 ) -> int:
     """Take part in one run of a club, and return the exit code. Raises StartAgainError if the club is in another."""
-    from orchestrator.doctor.device_proof import check_own_devices
-    from orchestrator.hosting.host import HostCommand, HostOptions, replace_command, training_of
-    from orchestrator.hosting.life.events import RunEnded
-    from orchestrator.run.interrupts import INTERRUPTED
-    from orchestrator.run.local.join_lock import only_join
+    from orchestrator.hosting import runner
+    from orchestrator.hosting.host import HostOptions, training_of
+    from tessera.club_system import CalledMachine
 
     runs.check_command("host", config)
     asked = HostOptions(**options)
-    training = training_of(config, asked)
-    if asked.changes_version:
-        replace_command(config, training, asked, given, console)
-    with only_join(training.folder) as note:
-        check_own_devices(config, console)
-        command = HostCommand(config, training, asked, console, note, given)
-        with command.site() as started, command.watching(watcher.stop):
-            code = runs.run("host", started, command_line, console, watcher)
-        if command.ended(RunEnded(runs.OUTCOMES[code], INTERRUPTED.is_set(), watcher.damaged)) and code:
-            raise StartAgainError
-    return code
+    return runner.host(config, training_of(config, asked), asked, given, console, CalledMachine(command_line, watcher))
 
 
 def _command_line(command: str, path: str | None, layers: Sequence[Mapping[str, Any]], arguments: list[str]) -> str:

@@ -11,6 +11,7 @@ from checkpoint.config import CheckpointConfig
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import data_files
+from checkpoint.sealing.mailbox import ASKING, is_past, reached_entry
 from checkpoint.storage.bundles import WISH
 
 MAX_UNFINISHED = 2
@@ -138,6 +139,13 @@ def has_handed_over(me: str, disks: Mapping[str, Disk], run: RunState, rules: Ch
     return all(len(people_with([path], staying)) >= rules.keepers for path in copied)
 
 
+def past_mail(own: Disk, disks: Collection[Disk]) -> list[str]:
+    """Return the mail of a member that nobody who is present waits for. An asker who returns still has her request."""
+    asking = {path for disk in disks for path in disk.files if path.startswith(ASKING)}
+    entry = reached_entry(own.files)
+    return [path for path, place in own.places.items() if place.kind is Kind.MAIL and is_past(path, entry, asking)]
+
+
 def wanted_files(
     me: str, disks: Mapping[str, Disk], run: RunState, rules: CheckpointConfig, *, repairs: bool
 ) -> Iterator[tuple[str, Place]]:
@@ -154,8 +162,11 @@ def wanted_files(
         return
     of_interest = [one for one in known.items() if one[0] not in own.files or one[1].kind is Kind.DATA]
     parts: dict[Place, list[str]] = {}
+    entry = reached_entry(own.files)
     for path, place in sorted(of_interest, key=lambda one: (one[1].kind, one[0])):
         if place.kind is Kind.WISH or (place.checkpoint is not None and place.checkpoint not in live):
+            continue
+        if place.kind is Kind.MAIL and is_past(path, entry, known):
             continue
         if place.kind is Kind.DATA:
             parts.setdefault(place, []).append(path)

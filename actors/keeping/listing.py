@@ -18,6 +18,7 @@ from blake3 import blake3
 
 from actors.steps.schema.message import Channel
 from checkpoint.format.names import CheckpointId
+from checkpoint.sealing.mailbox import ASKING, LOG, REACHED
 from checkpoint.storage.bundles import HASH, TEXTS, WISH
 
 # The largest file, and all listings of one member together: about 100,000 files.
@@ -66,10 +67,10 @@ class Kind(IntEnum):
     INDEX = 2
     MANIFEST = 3
     MAIL = 4
-    """A request for keys, or an answer."""
+    """A request for keys, an answer, or a file of the club's log."""
     DATA = 5
     WISH = 6
-    """Says that its member needs a checkpoint or a bundle, or leaves for good. It is listed, but never copied."""
+    """Says what its member needs, or that she leaves for good. It is listed, but never copied."""
     TEXT = 7
     """A piece of a `Bundle`."""
 
@@ -92,9 +93,9 @@ _PATHS = {
     Kind.INDEX: rf"{_PART}\.index\.json",
     Kind.MANIFEST: rf"{_ID}/manifest\.json",
     Kind.RECORD: rf"({_ID}/proof-|trust/runs/{_NAME}/|holdings/|records/){_NAME}",
-    Kind.MAIL: rf"trust/(requests|answers/{_NAME})/{_NAME}",
+    Kind.MAIL: rf"(trust/(requests|answers/{_NAME})|{LOG})/{_NAME}",
     Kind.TOKENIZER: r"tokenizer[\w.-]{0,20}\.json|conversations-\w{1,128}\.jinja",
-    Kind.WISH: rf"wishes/{_ID}|{WISH}{HASH}|{LEAVING}",
+    Kind.WISH: rf"wishes/{_ID}|{WISH}{HASH}|{LEAVING}|({REACHED}|{ASKING})[0-9a-f]{{1,20}}",
     Kind.TEXT: rf"{TEXTS}/(?P<bundle>{HASH})/{HASH}",
 }
 

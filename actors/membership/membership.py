@@ -218,8 +218,9 @@ class Membership:
                 self._rejoin.join(tuple(one for one in addresses if one not in self.record.addresses))
             case Update(changes):
                 self._local_record.update(changes)
-            case Revoke(statements):
+            case Revoke(statements, removed):
                 self._statements.apply(statements)
+                self._revocations.expel(removed)
             case Leave() if not self._context.leaving:
                 self._local_record.leave()
                 self._rejoin.stop()

@@ -6,6 +6,8 @@ certified with one. It spreads like any statement, and members keep it until the
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from actors.membership.failure_detector import FailureDetector
 from actors.membership.state.context import MembershipContext
 from actors.membership.state.events import MemberChange, Send
@@ -33,6 +35,14 @@ class Revocations:
     def __init__(self, context: MembershipContext, detector: FailureDetector) -> None:
         self._context = context
         self._detector = detector
+        self._expelled: set[str] = set()
+
+    def expel(self, names: Iterable[str]) -> None:
+        """Keep out the members that a club has removed. Each member learns of that by itself, so nothing is spread."""
+        table = self._context.table
+        self._expelled.update(names)
+        for peer in [peer for peer in table.live if self._expelled.intersection(_revoked_by(table.records[peer]))]:
+            self._detector.expel(peer)
 
     def apply(self, statement: Revocation) -> None:
         """Take a revocation that the run's owner has signed, and pass it on."""
@@ -60,6 +70,8 @@ class Revocations:
         table = self._context.table
         if name := next((name for name in _revoked_by(record) if name in table.revoked), ""):
             context.effects.append(Send(record.peer_id, (), Gossip((table.revoked[name],))))  # so that it ends
+            return "revoked"
+        if self._expelled.intersection(_revoked_by(record)):
             return "revoked"
         if record.ticket and not table.is_live(record.peer_id):
             others = sum(table.records[peer].ticket == record.ticket for peer in table.live)

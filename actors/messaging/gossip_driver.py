@@ -120,6 +120,10 @@ class GossipDriver:
     def revoke(self, statements: Iterable[bytes]) -> None:
         """Take revocations that the run's owner has signed, and spread them."""
         self._handle(events.Revoke(tuple(statements)))
+
+    def expel(self, names: Iterable[str]) -> None:
+        """Keep out the members that a club has removed."""
+        self._handle(events.Revoke((), tuple(names)))
         self._save()
 
     def hint(self, peer: str, reason: str) -> None:

@@ -1,4 +1,4 @@
-"""Reads the trustees' approvals from the store, and asks for this machine's own while it has none."""
+"""Follows whom a club admits and removes, and asks for this machine's own admission while it has none."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from actors.interface.spec import ParticipantSpec
+from actors.participant.storage.state_dir import removed_machines
 from actors.run_events.base import RunEvent
 from actors.run_events.shares import AdmissionAwaited
 from actors.steps.consensus.membership_messages import StageRequest
@@ -25,6 +27,15 @@ BUCKET_LOOK_S = 20.0
 
 CHANGE_S = 120.0
 """Another stage has to be the best for this long before it is asked for, since a trustee may be on the phone."""
+
+
+async def keep_out_removed(folder: Path, expel: Callable[[list[str]], None]) -> None:
+    """Pass on whom the log in a member's folder has removed, until the participant closes. It needs no host."""
+    known: list[str] = []
+    while True:
+        if (removed := removed_machines(folder)) != known:
+            expel(known := removed)
+        await asyncio.sleep(LOOK_S)
 
 
 @dataclass(eq=False, repr=False)

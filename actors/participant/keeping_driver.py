@@ -20,6 +20,7 @@ from actors.keeping.choice import (
     checkpoints_with,
     has_handed_over,
     live_checkpoints,
+    past_mail,
     people_with,
     stage_copies,
 )
@@ -48,6 +49,9 @@ LOOK_S = 0.1
 # A checkpoint fails if no file has arrived anywhere for the first time, or if it lacks people for the second.
 STALLED_S = 600.0
 IMPOSSIBLE_S = 20.0
+
+MAIL_S = 10.0
+"""The time between two looks for mail that nobody waits for any more."""
 
 STRAGGLERS_S = 10.0
 """The time that the last members have to fetch a manifest before the run may end."""
@@ -121,6 +125,8 @@ class KeepingDriver:
         self._problem = ""
         self._full_until = -math.inf
         self._lacked = 0
+        self._past_mail: set[str] = set()
+        self._mail_at = -math.inf
         self._continues = not spec.serve.only
         self._doubted: set[str] = set()
         """The files that the next look verifies again."""
@@ -240,6 +246,7 @@ class KeepingDriver:
             folder.scan(named)
             folders = {path.partition("/")[0] for path in folder.files}
             self._count_copies(run)
+            self._drop_past_mail()
             if self._tidied != (state := (run.newest, self._whole, folders, self._lacked)):
                 self._tidied = state
                 self._tidy(named, run, is_short=folder.room() <= self._lacked)
@@ -250,6 +257,15 @@ class KeepingDriver:
         except (StoreError, OSError) as error:
             problem = str(error).rstrip(".")
         return problem
+
+    def _drop_past_mail(self) -> None:
+        """Mail has to be past at two looks in a row, since it may arrive before the listing that has its wish."""
+        if self._now() < self._mail_at:
+            return
+        self._mail_at = self._now() + MAIL_S
+        past = set(past_mail(Disk("", dict(self._folder.files)), self._disks()))
+        self._folder.drop(past & self._past_mail)
+        self._past_mail = past
 
     def _add(self, one: StoreFile, named: Collection[CheckpointId], run: RunState) -> None:
         """The quota does not keep a member from loading its own stage, nor from taking a proof or a request."""

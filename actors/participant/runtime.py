@@ -34,7 +34,7 @@ from actors.messaging.receiver import Destinations, Receiver
 from actors.messaging.send_queues import send_limits
 from actors.messaging.tensor_admission import TensorAdmission
 from actors.participant.accounts_driver import AccountsDriver
-from actors.participant.admission_driver import AdmissionDriver
+from actors.participant.admission_driver import AdmissionDriver, keep_out_removed
 from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.decision_archive import DecisionArchive
 from actors.participant.decision_history import DecisionHistory
@@ -48,6 +48,7 @@ from actors.participant.serving_driver import ServingDriver, ServingParts
 from actors.participant.status_snapshot import describe_run
 from actors.participant.step_driver import StepDriver
 from actors.participant.storage.stable_storage import StableStorage
+from actors.participant.storage.state_dir import NOTICE
 from actors.run_events.participant import ProcessRestarted, StageRequested, StageServed, StateInDoubt
 from actors.run_events.storage import VoteCopied
 from actors.serving.config import PublishedCheckpoint
@@ -223,6 +224,8 @@ class ParticipantRuntime:
     def start(self, bootstrap: tuple[str, ...]) -> None:
         """Find the mesh through these addresses (host:port), build the shards, and take part in the run."""
         own = self.gossip.core.record.addresses
+        if self.spec.mesh.hosted and self.spec.folder and Path(self.spec.folder).with_name(NOTICE).exists():
+            self._spawn(keep_out_removed(Path(self.spec.folder).parent, self.gossip.expel))
         self.gossip.join(tuple(f"tcp:{address}" for address in bootstrap if f"tcp:{address}" not in own))
         self._spawn(self.shards.open())
         self.log.archive = DecisionArchive.of(self.spec, self.log.add)

@@ -25,7 +25,7 @@ from checkpoint.format.errors import CheckpointError, SealedError, StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.strict_json import MalformedError
-from checkpoint.kept import data_files
+from checkpoint.kept import WISHES, data_files
 from checkpoint.load import load_keys, load_named_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey
@@ -46,6 +46,8 @@ COPY_S = 1800.0
 """After this time the protocol is told, so that its own timeout begins anew. Files that have arrived stay."""
 QUIET_S = 15.0
 """Time that trustees have before the user hears of them."""
+MAX_ASKING = 32
+"""So many of a process's requests stay on the members' disks. It waits for at most one for each version it holds."""
 ASK_AGAIN_S = 4.0
 """If a club's trustees change during a request, their shares do not fit. It is repeated then, ever more rarely."""
 
@@ -71,6 +73,8 @@ class SealedStore:
     _posted_slot: int = -1
     _posting: asyncio.Lock = field(default_factory=asyncio.Lock)
     _fetches: int = 0
+    _asking: list[str] = field(default_factory=list, kw_only=True)
+    """The wishes for the answers to this process's requests."""
     _answers: dict[str, Answers] = field(default_factory=dict)
     """To the newest request, which new shards need not repeat. The key is the hash of a published one, else empty."""
 
@@ -304,7 +308,17 @@ class SealedStore:
         decision = packed(self._proven)
         request = KeyRequest(manifest.id, manifest.digest, me, reply_key.public, run, decision).signed(self.sign)
         await asyncio.to_thread(post_views, store, run, views)
-        await asyncio.to_thread(mailbox.post, store, mailbox.REQUESTS, [("", request.to_bytes())])
+        await asyncio.to_thread(self._post_request, store, request)
         if self.keeping is not None:
             self.keeping.wake()
         return Answers(request, reply_key, wanted)
+
+    def _post_request(self, store: Store, request: KeyRequest) -> None:
+        """On the members' disks, a request and its answers stay only while this process may read them."""
+        prefix = ""
+        if self.keeping is not None:
+            prefix = f"ask-{request.code}-"
+            self._asking = [*self._asking[-MAX_ASKING:], mailbox.ASKING + request.code]
+            store.create(mailbox.ASKING + request.code, b"1")
+            store.delete({path for path in store.files(WISHES) if path.startswith(mailbox.ASKING)} - {*self._asking})
+        mailbox.post(store, mailbox.REQUESTS, [(prefix, request.to_bytes())])

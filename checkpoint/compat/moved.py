@@ -124,11 +124,12 @@ HOSTING = {
     "life.guest_life": "guest_life",
     "life.host_life": "host_life",
     **{f"network.{name}": name for name in ("asking", "lobby", "port")},
-    **{f"people.{name}": name for name in ("consents", "governance", "leaving", "take_over")},
+    **{f"people.{name}": name for name in ("consents", "governance", "leaving")},
+    "succession": "take_over",
     **{f"versions.{name}": name for name in ("contributions", "fallback", "feedback", "file_check", "next_version")},
     **{f"versions.{name}": name for name in ("shared_text", "starts", "version_data", "version_sources")},
 }
-"""Module in a subfolder of `orchestrator.hosting` -> its name in version 0.6.0, which had no subfolders."""
+"""Module of `orchestrator.hosting` -> its name in version 0.6.0, which had no subfolders."""
 MODULES |= {f"orchestrator.hosting.{old}": f"orchestrator.hosting.{new}" for new, old in HOSTING.items()}
 NAMES = {
     "actors.run_events.storage.AcceptorStateStale": "actors.run_events.storage.AcceptorStateNotSaved",

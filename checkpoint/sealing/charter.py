@@ -1,10 +1,12 @@
 """A club's charter says who its trustees, its host and its members are. Only its trustees can change it.
 
-The founders confirm the first charter. Each later one names the hash of the one before, and counts once enough of that
-one's trustees have signed it. Proposals and signatures are files in the store, so they reach every member:
+The founders confirm the first charter. Each later one is the result of an entry of the club's log. It names the hash of
+the one before, and has the votes by which that one's trustees have ordered the entry. So whoever has a sealed
+checkpoint can follow its trustees to the present ones, without the rest of the log.
 
-    trust/runs/<club>/charter-<name>    a charter, with or without enough signatures
-    trust/runs/<club>/consent-<name>    one trustee's signature of a charter
+    log/charter-<hash>                  a charter with its signatures
+    trust/runs/<club>/charter-<name>    of version 0.6.0, in which people signed charters themselves
+    trust/runs/<club>/consent-<name>    one such signature
 """
 
 from __future__ import annotations
@@ -13,8 +15,8 @@ import base64
 import contextlib
 import json
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import asdict, dataclass, replace
-from functools import cached_property
+from dataclasses import asdict, dataclass, fields, replace
+from functools import cached_property, lru_cache
 from itertools import pairwise
 from typing import Literal
 
@@ -29,6 +31,7 @@ from checkpoint.storage.store import Store
 
 CHARTER = "charter-"
 CONSENT = "consent-"
+LOGGED = f"{mailbox.LOG}/{CHARTER}"
 Admission = Literal["host", "trustees"]
 Spans = tuple[tuple[int, int], ...]
 """The first layer of each range, and one past its last."""
@@ -87,12 +90,21 @@ class Charter:
     contacts: tuple[str, ...] = ()
     """The addresses of a new host."""
     signatures: tuple[tuple[str, str], ...] = ()
-    """Each is a public key and its signature of `text`, in hex."""
+    """Each is a public key and its signature, in hex: of `vote_text`, or without an `entry` of `text`."""
+    removed: tuple[Seat, ...] = ()
+    """The machines that stay out for good. One that never had a seat has only a name."""
+    entry: int = 0
+    """The entry of the log that has made it; 0 for the first charter and for those of version 0.6.0."""
+    ballot: str = ""
+    """Names the ballot whose votes are its signatures. Like these, it may differ between members."""
 
     @cached_property
     def text(self) -> bytes:
-        """What trustees sign."""
-        return b"tessera/charter/1\n" + json.dumps(asdict(replace(self, signatures=())), sort_keys=True).encode()
+        """Its content. Without an `entry`, that is what version 0.6.0 has signed."""
+        values = {one.name: getattr(self, one.name) for one in fields(Charter)} | {"signatures": ()}
+        for name in ("ballot",) if self.entry else ("ballot", "removed", "entry"):
+            del values[name]
+        return b"tessera/charter/1\n" + json.dumps(values, sort_keys=True, default=asdict).encode()
 
     @cached_property
     def digest(self) -> str:
@@ -104,15 +116,19 @@ class Charter:
         """By which people compare it. It is long enough that nobody finds two charters with one code."""
         return short_code(self.text, 5)
 
-    @property
+    @cached_property
     def signers(self) -> set[PublicKey]:
         """Those whose signatures are valid."""
-        found = set()
-        for name, signature in self.signatures[: 2 * MAX_TRUSTEES]:
-            with contextlib.suppress(ValueError):
-                if (key := PublicKey.parse(name)).has_signed(self.text, bytes.fromhex(signature)):
-                    found.add(key)
-        return found
+        return valid_signers(self.signatures, vote_text(self.ballot, self.digest) if self.entry else self.text)
+
+    @property
+    def quorum(self) -> int:
+        """The number of trustees that order an entry. Any two such groups share a trustee."""
+        return max(self.threshold, len(self.trustees) // 2 + 1)
+
+    def has_removed(self, key: str, name: str = "") -> bool:
+        """Whether a machine stays out, by its peer id or by the name of its ticket or delegate."""
+        return any((key and one.key == key) or one.name in (name, name.partition("_")[0]) for one in self.removed)
 
     @property
     def trustee_keys(self) -> set[PublicKey]:
@@ -127,27 +143,51 @@ class Charter:
         """Whether it is a sound proposal for the charter after that one. It may lack signatures."""
         if (self.training, self.number, self.previous) != (before.training, before.number + 1, before.digest):
             return False
+        if (before.entry and self.entry <= before.entry) or (self.removed and not self.entry):
+            return False
         with contextlib.suppress(ValueError):
             PublicKey.parse(self.owner)
             count = len(self.trustee_keys)
-            return 2 <= count == len(self.trustees) <= MAX_TRUSTEES and count / 2 < self.threshold <= count
+            is_majority = 2 <= count == len(self.trustees) <= MAX_TRUSTEES and count / 2 < self.threshold <= count
+            return is_majority or (self.trustees, self.threshold) == (before.trustees, before.threshold)
         return False
 
+    def has_quorum_of(self, before: Charter) -> bool:
+        """Whether enough trustees of the charter before it have signed."""
+        return len(self.signers & before.trustee_keys) >= (before.quorum if self.entry else before.threshold)
+
     def follows(self, before: Charter) -> bool:
-        """Whether it has taken the place of that one. A host needs no consent to hand over her own role."""
+        """Whether it may take the place of that one.
+
+        The host alone signs one that changes no rule: in version 0.6.0 to hand over her role, and in a club whose
+        trustees are no members. A log that the trustees order has none of these.
+        """
         if not self.amends(before):
             return False
-        signers = self.signers
-        if len(signers & before.trustee_keys) >= before.threshold:
+        if self.has_quorum_of(before):
             return True
         rules = ("trustees", "threshold", "admission")
         is_unchanged = all(getattr(self, name) == getattr(before, name) for name in rules)
-        # Under the trustees' rule, seats are admissions. Those that approvals have added stay valid without a seat.
         has_same_seats = before.admission == "host" or all(one in before.seats or not one.spans for one in self.seats)
-        return is_unchanged and has_same_seats and PublicKey.parse(before.owner) in signers
+        return is_unchanged and has_same_seats and PublicKey.parse(before.owner) in self.signers
 
 
 _CHARTER = TypeAdapter(Charter)
+
+
+def vote_text(ballot: str, charter: str) -> bytes:
+    """Return what a trustee's program signs in a ballot, given the hash of the charter that holds after the entry."""
+    return f"tessera/vote/1\n{ballot}\n{charter}".encode()
+
+
+def valid_signers(signatures: Sequence[tuple[str, str]], text: bytes) -> set[PublicKey]:
+    """Return who has signed a text, given pairs of a public key and a signature in hex."""
+    found = set()
+    for name, signature in signatures[: 2 * MAX_TRUSTEES]:
+        with contextlib.suppress(ValueError):
+            if (key := PublicKey.parse(name)).has_signed(text, bytes.fromhex(signature)):
+                found.add(key)
+    return found
 
 
 def is_chain(charters: Sequence[Charter]) -> bool:
@@ -161,16 +201,20 @@ def begins_with(charters: Sequence[Charter], first: Sequence[Charter]) -> bool:
 
 
 def post_charters(store: Store, charters: Iterable[Charter]) -> None:
-    """Put charters or proposals into a store, with the signatures that they have. Raises StoreError."""
+    """Put charters or proposals of version 0.6.0 into a store, with their signatures. Raises StoreError."""
     for charter in charters:
         folder = mailbox.run_folder(charter.training)
-        bare = mailbox.document("charter", {"charter": _CHARTER.dump_json(replace(charter, signatures=())).hex()})
+        bare = mailbox.document("charter", {"charter": _unsigned(charter).hex()})
         consents = [_consent(charter, *one) for one in charter.signatures]
         mailbox.post(store, folder, [(CHARTER, bare), *((CONSENT, one) for one in consents)])
 
 
+def _unsigned(charter: Charter) -> bytes:
+    return _CHARTER.dump_json(replace(charter, signatures=()), exclude={"removed", "entry", "ballot"})
+
+
 def post_consent(store: Store, charter: Charter, trustee: PrivateKey) -> None:
-    """Sign a proposal. Raises StoreError."""
+    """Sign a proposal as version 0.6.0 does. That changes nothing in a club with a log. Raises StoreError."""
     signature = trustee.sign(charter.text).hex()
     post_charters(store, [replace(charter, signatures=((str(trustee.public), signature),))])
 
@@ -179,8 +223,33 @@ def _consent(charter: Charter, trustee: str, signature: str) -> bytes:
     return mailbox.document("consent", {"charter": charter.digest, "trustee": trustee, "signature": signature})
 
 
+def charter_file(charter: Charter) -> tuple[str, bytes]:
+    """Return the path and the content under which a charter of the log is stored."""
+    return LOGGED + charter.digest, _CHARTER.dump_json(charter)
+
+
+@lru_cache(maxsize=1024)
+def _parsed(data: bytes) -> Charter:
+    """The same object keeps its checked signatures."""
+    return _CHARTER.validate_json(data)
+
+
+def logged_charters(store: Store) -> list[Charter]:
+    """Return those in the folder of the log. Their signatures have yet to be checked. Raises StoreError."""
+    found = []
+    for data in mailbox.contents(store, mailbox.LOG, CHARTER):
+        with contextlib.suppress(ValueError):  # any member may have put it there
+            found.append(_parsed(data))
+    return found
+
+
 def stored_charters(store: Store, training: str) -> list[Charter]:
-    """Return all charters and proposals in a store, each with its valid signatures. Raises StoreError."""
+    """Return all charters in a store, those of the log first. Raises StoreError."""
+    return [*(one for one in logged_charters(store) if one.training == training), *signed_charters(store, training)]
+
+
+def signed_charters(store: Store, training: str) -> list[Charter]:
+    """Return the charters and proposals of version 0.6.0, each with its valid signatures. Raises StoreError."""
     folder = mailbox.run_folder(training)
     found: dict[str, Charter] = {}
     for data in mailbox.contents(store, folder, CHARTER):
@@ -197,14 +266,35 @@ def stored_charters(store: Store, training: str) -> list[Charter]:
 def _consents(store: Store, folder: str) -> Iterator[tuple[str, str, str]]:
     for data in mailbox.contents(store, folder, CONSENT):
         with contextlib.suppress(ValueError):
-            fields = mailbox.open_document("consent", data)
-            yield fields.text("charter", 64), fields.text("trustee", 256), fields.text("signature", 128)
+            consent = mailbox.open_document("consent", data)
+            yield consent.text("charter", 64), consent.text("trustee", 256), consent.text("signature", 128)
+
+
+def branches(known: Sequence[Charter], stored: Sequence[Charter]) -> list[tuple[Charter, ...]]:
+    """Return each chain that goes on from a known one, the best first and the known one last.
+
+    A log has one chain, but version 0.6.0 could sign rivals. The best chain has the most charters that the trustees
+    have ordered, and then the most that they have signed. So a late signature displaces nothing.
+    """
+    found = [tuple(known)]
+    seen = {one.digest for one in known}
+    for chain in found if known else ():
+        before = chain[-1]
+        signers = {str(key) for key in before.trustee_keys} | {*before.trustees, before.owner}
+        for after in stored:
+            if after.previous == before.digest and after.digest not in seen and after.follows(before):
+                seen.add(after.digest)
+                own = tuple(one for one in after.signatures if one[0] in signers)
+                found.append((*chain, after if own == after.signatures else replace(after, signatures=own)))
+    return sorted(found, key=chain_rank, reverse=True)
+
+
+def chain_rank(chain: Sequence[Charter]) -> tuple[int, int, int]:
+    """Return what `branches` sorts by."""
+    agreed = [after for before, after in pairwise(chain) if after.has_quorum_of(before)]
+    return sum(bool(one.entry) for one in agreed), len(agreed), len(chain)
 
 
 def followed(known: Sequence[Charter], stored: Sequence[Charter]) -> tuple[Charter, ...]:
-    """Return a chain with all that has followed it. Of two that follow one charter, all members take the same."""
-    chain = list(known)
-    while chain and (after := next((one for one in stored if one.follows(chain[-1])), None)) is not None:
-        signers = {str(key) for key in chain[-1].trustee_keys} | {*chain[-1].trustees, chain[-1].owner}
-        chain.append(replace(after, signatures=tuple(one for one in after.signatures if one[0] in signers)))
-    return tuple(chain)
+    """Return a chain with all that has followed it: the best of its `branches`."""
+    return branches(known, stored)[0]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import secrets
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, lru_cache
 
 from blake3 import blake3
 from cryptography.exceptions import InvalidSignature, InvalidTag
@@ -31,6 +31,7 @@ class PublicKey:
         return f"{self.name}.tk1{base64.b32encode(self.raw + checksum).decode().rstrip('=').lower()}"
 
     @classmethod
+    @lru_cache(maxsize=1024)
     def parse(cls, text: str) -> PublicKey:
         """Read a key. Raises ValueError, whose message is the end of a sentence about it."""
         found = PUBLIC_KEY.fullmatch(text)

@@ -5,17 +5,24 @@ trust/answers/<request>/<name>
 trust/runs/<run>/genesis-<name>        signed by the owner
 trust/runs/<run>/view-<number>-<name>  the decision that has ended a view
 t0000-c0000000120/proof-<name>         the decision or the member that names this manifest
+log/<name>                             the charters of a club, and what its trustees' programs tell each other
 
 Anybody who can write to the store can add files, so readers check each. Names end at random, so that nobody can take
 one first.
+
+On the members' disks, two kinds of names mark mail that is deleted again:
+
+e<entry>-...    it matters until the club's log has gone past this entry
+ask-<code>-...  a participant's request or an answer to it. It matters while the asker has `wishes/ask-<code>`
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
+import re
 import secrets
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
 
 from checkpoint.format.hashing import digest
 from checkpoint.format.strict_json import Fields, JsonObject, MalformedError, VersionMismatchError, encode
@@ -25,6 +32,40 @@ TRUST = "trust"
 REQUESTS = f"{TRUST}/requests"
 VERSION = 1
 MAX_BYTES = 4 << 20
+LOG = "log"
+REACHED = "wishes/entry-"
+"""Begins the name of a member's own file that says how far her log has come. She takes no mail of earlier entries."""
+ASKING = "wishes/ask-"
+LIFETIME = 64
+"""A request to a club lapses after so many entries of its log."""
+_PASSING = re.compile(r"e(?P<entry>\d{10})-|ask-(?P<code>[0-9a-f]{20})-")
+
+
+def until(entry: int) -> str:
+    """Return the prefix of a file that matters until the log has gone past an entry."""
+    return f"e{entry:010}-"
+
+
+def passing_prefix(path: str) -> str:
+    """Return the prefix by which a file is deleted again, which an answer inherits; empty if it stays."""
+    found = _PASSING.match(path.rpartition("/")[2])
+    return found[0] if found else ""
+
+
+def reached_entry(paths: Iterable[str]) -> int:
+    """Return how far the log of a member has come, given her files."""
+    numbers = (path.removeprefix(REACHED) for path in paths if path.startswith(REACHED))
+    return max((int(one) for one in numbers if one.isdecimal()), default=0)
+
+
+def is_past(path: str, entry: int, asking: Container[str] | None = None) -> bool:
+    """Whether mail matters no more, given the log's entry and, if they are known, the wishes of all who are present."""
+    found = _PASSING.match(path.rpartition("/")[2])
+    if found is None:
+        return False
+    return (
+        int(found["entry"]) < entry if found["entry"] else asking is not None and ASKING + found["code"] not in asking
+    )
 
 
 def answers_folder(request: str) -> str:

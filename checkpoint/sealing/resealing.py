@@ -22,7 +22,7 @@ from checkpoint.format.hashing import digest
 from checkpoint.format.holdings import MAX_LAYERS
 from checkpoint.format.seal import SealedKey, SealTerms
 from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import Charter, followed, stored_charters
+from checkpoint.sealing.charter import Charter, branches, chain_rank, stored_charters
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.sealing.shares import KeySet, StoredKey, sealed_key
 from checkpoint.storage.store import Store
@@ -41,15 +41,21 @@ def terms_under(terms: SealTerms, charter: Charter) -> SealTerms:
     return replace(terms, trustees=charter.trustees, threshold=charter.threshold)
 
 
+def chains_from(store: Store, terms: SealTerms) -> list[tuple[Charter, ...]]:
+    """Return the chains that begin with the trustees of these terms, the best first. Raises StoreError."""
+    stored = stored_charters(store, terms.training)
+    chains: list[tuple[Charter, ...]] = []
+    for first in sorted(stored, key=lambda one: one.number):
+        is_covered = any(chain[-1].digest == first.digest for chain in chains)
+        with contextlib.suppress(ValueError):  # any member may have put it there
+            if not is_covered and first.owner == terms.owner and has_trustees_of(terms, first):
+                chains += branches([first], stored)
+    return sorted(chains, key=chain_rank, reverse=True)
+
+
 def charters_after(store: Store, terms: SealTerms) -> tuple[Charter, ...]:
     """Return the charters that the trustees of these terms, and their successors, have signed. Raises StoreError."""
-    stored = stored_charters(store, terms.training)
-    chains = []
-    for first in stored:
-        with contextlib.suppress(ValueError):  # any member may have put it there
-            if first.owner == terms.owner and has_trustees_of(terms, first):
-                chains.append(followed([first], stored)[1:])
-    return max(chains, key=len, default=())
+    return next(iter(chains_from(store, terms)), ())[1:]
 
 
 @dataclass(frozen=True)
@@ -133,9 +139,14 @@ def opened_keys(store: Store, sealed: KeySet, charter: Charter) -> KeySet:
 
 
 def present_keys(store: Store, sealed: KeySet) -> KeySet:
-    """Return the keys of a checkpoint under the newest terms that count. Raises StoreError."""
+    """Return the keys of a checkpoint under the newest terms that count. Raises StoreError.
+
+    A complete dealing goes on counting also if its charter has a rival, as version 0.6.0 allowed.
+    """
     if mailbox.listed(store, sealed.id.folder, OPENED):
-        for charter in reversed(charters_after(store, sealed.terms)):
-            if len((found := opened_keys(store, sealed, charter)).keys) == len(sealed.keys):
+        dealt = {one.charter for one in stored_dealings(store, sealed)}
+        for chain in chains_from(store, sealed.terms):
+            found = opened_keys(store, sealed, chain[-1]) if chain[1:] and chain[-1].digest in dealt else None
+            if found is not None and len(found.keys) == len(sealed.keys):
                 return found
     return sealed

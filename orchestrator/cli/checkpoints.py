@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import sys
 from dataclasses import replace
@@ -13,8 +14,9 @@ from rich.table import Table
 
 from actors.participant.stored_proofs import PROOF
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog
-from checkpoint.format.errors import StoreError
+from checkpoint.format.errors import CheckpointError, StoreError
 from checkpoint.kept import is_kept, missing_bytes
+from checkpoint.load import load_keys
 from checkpoint.sealing.mailbox import changed_files, run_folder
 from checkpoint.storage.rights import probe_rights
 from checkpoint.storage.store import Store
@@ -104,6 +106,8 @@ def _print(found: list[CatalogEntry], url: str, verify: bool, console: Console) 
         check = "all checksums match" if verify else "all files exist (use --verify to check their content)"
         console.print(f"Newest usable checkpoint: {good.id.folder}, {check}.", highlight=False, soft_wrap=True)
         if good.manifest is not None and (seal := good.manifest.seal) is not None:
+            with contextlib.suppress(CheckpointError):  # its keys may have been dealt to other trustees since
+                seal = load_keys(Store.open(url), good.manifest).terms
             console.print(f"It is sealed, and opens only with {seal.needed}.", highlight=False, soft_wrap=True)
 
 

@@ -78,7 +78,16 @@ def _add_club_rules(actions: Subcommands, approve: argparse.ArgumentParser) -> N
     text = "Ask the trustees of your club to change who admits newcomers."
     rule = add_command(actions, "rule", _trustee, text, "tessera trustee rule trustees")
     rule.add_argument("rule", choices=("trustees", "host"), help="as checkpoint.admission")
-    for action in (approve, join, remove, rule):
+    text = "Ask the trustees of your club to delete the weights of a version, to make room."
+    forget = add_command(actions, "forget", _trustee, text, "tessera trustee forget 3")
+    forget.add_argument("number", type=int, metavar="VERSION", help="as `tessera versions` lists it")
+    text = "Refuse a request that waits for your consent."
+    refuse = add_command(actions, "refuse", _trustee, text, "tessera trustee refuse k467-h3xt-fil7-qe7h")
+    refuse.add_argument("code", metavar="CODE", help="as `tessera trustee approve` shows it")
+    text = "Take back a request that you have made of the trustees."
+    withdraw = add_command(actions, "withdraw", _trustee, text, "tessera trustee withdraw")
+    withdraw.add_argument("code", nargs="?", default="", metavar="CODE", help="if you have made several")
+    for action in (approve, join, remove, rule, forget, refuse, withdraw):
         action.add_argument("--club", default="", metavar="RUN", help="its run id, if this machine is in several")
 
 

@@ -88,8 +88,7 @@ def _list(club: ClubFolder, known: Contributions, samples: int, console: Console
             console.print()
     table = Table("code", "from", "file", "size", "state", "in versions", box=None, pad_edge=False)
     for one in found:
-        learned = (version for version in club.notice.versions if any(x.code == one.code for x in version.sources))
-        numbers = ", ".join(str(version.number) for version in learned)
+        numbers = ", ".join(map(str, one.versions))
         cells = one.code, one.person, one.file, size(one.bundle.size), one.state.value, numbers
         table.add_row(*(Text(printable(cell)) for cell in cells))
     console.print(table)

@@ -99,7 +99,9 @@ def share_places(places: Sequence[str], version: int) -> list[str]:
     if club is None or (not version and Path(first).exists()):
         return list(places)
     records = club.records()
-    reports = [str(folder_of_run(first).parent)] if folder_of_run(first).is_dir() else []
+    report = folder_of_run(club.notice.run_id)
+    is_alone = len(ClubFolder.all(club.notice.run_id)) == 1  # reports are named by the run id alone
+    reports = [str(report.parent)] if is_alone and report.is_dir() else []
     if version:
         return [str(club.training_records(version)), *reports, *more]
     return [str(records[min(records)]), *reports, *more] if records else list(places)
@@ -108,4 +110,4 @@ def share_places(places: Sequence[str], version: int) -> list[str]:
 def club_versions(place: str) -> list[VersionData]:
     """Return whose data the versions of a club have learned; nothing if the place is no club. Raises ValueError."""
     club = None if Path(place).exists() else ClubFolder.find(place)
-    return [VersionData(one.number, one.first_timeline, one.people) for one in club.notice.versions] if club else []
+    return [VersionData(one.number, one.first_timeline, one.people) for one in club.versions()] if club else []

@@ -25,14 +25,16 @@ from typing import Any, BinaryIO
 import psutil
 import yaml
 
+from actors.keeping.courier import INCOMING
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, PAUSE
-from actors.participant.storage.state_dir import CORRECTIONS, KEPT, NOTICE, joined_folders, state_folder
+from actors.participant.storage.state_dir import CORRECTIONS, HEARD, KEPT, NOTICE, joined_folders, state_folder
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.free_space import free_bytes
 from checkpoint.storage.zip_entries import Entry, Listing, content, listing
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.host_record import TICKETS
 from orchestrator.hosting.formats.notice import stored_notice
+from orchestrator.hosting.log.voter_file import mark_restored
 from orchestrator.hosting.versions.version_data import DATA
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.telemetry.report_folders import REBUILT
@@ -48,8 +50,10 @@ HOST_CONFIG = "host.yaml"
 OTHER_STATE = ("trustees", "grants", "api-keys.json")
 LEFT_OUT = (
     *(f"joined/*/*/{name}" for name in ("*.lock", "*.log", LEAVE, LEFT_FOR_LIMIT, PAUSE, REBUILT, CORRECTIONS)),
+    *(f"joined/*/*/{name}" for name in (HEARD, INCOMING)),
     *(f"joined/*/{{own}}/{{own}}/{name}" for name in ("lock", "*.log", "offload", "states/frozen")),
     "trustees/*/lock",
+    "trustees/*/*.lock",
 )
 """What belongs to a process, or can be fetched or computed again. `{own}` is the member's name.
 
@@ -400,6 +404,8 @@ def _restore_key(saved: Path, trustees: Path) -> list[str]:
     if same is None and (target / KEY_FILE).exists():
         target = trustees / f"{saved.name}-restored-{zlib.crc32(key):08x}"
     _move_missing(saved, target)
+    if same is None:
+        mark_restored(target)
     return [] if same else [saved.name]
 
 

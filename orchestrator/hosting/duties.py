@@ -1,127 +1,285 @@
-"""What a member's command does for her club beside its run.
+"""What a member's command does for her club for as long as it runs, with or without a run.
 
-It asks her for consent, deals keys to new trustees, and lets her participant fetch the text that she is to keep.
+It carries the mail, follows and orders the log, tells its person what waits for her, deals keys to new trustees, and
+keeps the files that the club has accepted.
 """
 
 from __future__ import annotations
 
 import contextlib
-import logging
-import threading
-from collections.abc import Callable, Iterator
+import math
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from actors.limits.config import LimitsConfig
+from actors.participant.storage.state_dir import NOTICE
 from actors.transport.security.identity import Identity
-from checkpoint.admissions import APPLICANT, APPROVAL
+from checkpoint.admissions import APPLICANT, stored_applicants
+from checkpoint.compat.moved import deprecated
 from checkpoint.format.names import CheckpointId
 from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import CHARTER, CONSENT, Charter, post_charters
-from checkpoint.storage.bundles import keep_only
+from checkpoint.storage.bundles import Bundle, keep_only
+from checkpoint.storage.holding_marks import from_marks, stored_marks
 from checkpoint.storage.store import Store
+from orchestrator.doctor.greeting import Greeter
+from orchestrator.hosting.folder.clock import CLOCK, Clock
 from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.folder.host_record import REVOKED
+from orchestrator.hosting.folder.settings import kept_url
 from orchestrator.hosting.folder.start import printable
-from orchestrator.hosting.formats.charters import change_lines
+from orchestrator.hosting.folder.stored_state import newest_timeline, standing_of
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import pinned_checkpoints
-from orchestrator.hosting.people.governance import Governance
-from orchestrator.hosting.versions.contributions import OFFER, VERDICT, Contributions, State
-from orchestrator.hosting.versions.shared_text import has_room, tokens_of, unpack_tokens
+from orchestrator.hosting.life.driver import repeating
+from orchestrator.hosting.log.club_log import ClubLog
+from orchestrator.hosting.log.first_entry import EarlierClub
+from orchestrator.hosting.log.head import stored_head
+from orchestrator.hosting.log.ordering import Ordering
+from orchestrator.hosting.log.state import ClubState
+from orchestrator.hosting.network.asking import NETWORK, Network
+from orchestrator.hosting.network.mail import Courier, exchange_with_bucket
+from orchestrator.hosting.people.news import News
+from orchestrator.hosting.people.routine import sign_routine
+from orchestrator.hosting.versions.contributions import Contributions
+from orchestrator.hosting.versions.room import delete_forgotten
+from orchestrator.hosting.versions.shared_text import DISK_SHARE, has_room, tokens_of, unpack_tokens
 from orchestrator.hosting.versions.version_data import DATA
 from orchestrator.trustee.dealer import Dealer
-
-log = logging.getLogger("tessera.hosting")
+from orchestrator.trustee.key_folder import local_keys
+from orchestrator.trustee.rules import Policy
+from orchestrator.trustee.service import Trustee
+from orchestrator.trustee.stored_runs import StoredRuns
 
 # The time between two looks into the store. Each request to a bucket costs money.
 LOOK_S = 2.0
 BUCKET_LOOK_S = 30.0
 
+TICK_S = 1.0
+"""The time between two looks at the log, whose files are on this machine."""
+IDLE_S = 15.0
+"""The time between two rounds of the courier while a run is under way and no entry is."""
+BUSY_S = 30.0
+"""For so long after the last news, an entry that is under way gets a round with each look."""
+WHOLE_S = 3.0
+"""Without a run, the time between two rounds with all files."""
+NO_RUN = "none"
+"""As `Policy.config_hash`. Between runs a trustee serves only dealers; the driver of a run serves its participants."""
+
 
 class Duties:
-    """`look` raises ValueError and OSError, and the next call tries again.
+    """One command's work for its club. Call `look` every second, from one thread at a time.
 
     Args:
-        club: with the notice of the run that is under way.
+        club: the member's folder. She need not have heard of a run yet.
         say: tells the person.
         limits: of this machine.
+        clock: of this machine.
+        network: reaches the other members.
     """
 
-    def __init__(self, club: ClubFolder, say: Callable[[str], None], limits: LimitsConfig | None = None) -> None:
-        self._club = club
-        self._say = say
-        self._store = Store.open(club.url)
-        identity = Identity.load_or_create(club.folder / club.folder.name)
-        pinned = {id for one in pinned_checkpoints(club.notice.versions) if (id := CheckpointId.parse(one))}
-        self._dealer = Dealer(self._store, identity.peer_id, identity.sign, pinned, say)
-        self._charters: tuple[Charter, ...] = club.notice.charters
-        self._listed: list[str] | None = None
-        self._asked: set[str] = set()
-        self._keeps_text = bool(club.notice.settings.get("checkpoint.keepers"))
-        self._tokens = tokens_of(club.notice)
-        if self._tokens is not None and not has_room(self._tokens, self._store, limits.disk_gb if limits else 0):
-            say(f"This machine has no room for the training's tokens, which take {self._tokens.size / 1e6:,.0f} MB.")
-            self._tokens = None
-        self._states: dict[str, State] | None = None
+    def __init__(
+        self,
+        club: ClubFolder | Path,
+        say: Callable[[str], None],
+        limits: LimitsConfig | None = None,
+        clock: Clock = CLOCK,
+        network: Network = NETWORK,
+    ) -> None:
+        folder = self._folder = club if isinstance(club, Path) else club.folder
+        self._say: Callable[[str], None] = lambda line: say(printable(line))
+        self._quota_gb = limits.disk_gb if limits else 0
+        self._now = clock.monotonic
+        self._identity = Identity.load_or_create(folder / folder.name)
+        self._ordering = Ordering(folder, clock.monotonic)
+        self.courier = Courier(folder, Greeter(self._identity, folder.parent.name, folder.name), network)
+        self._news = News(self._say)
+        self._earlier: tuple[object, EarlierClub] | None = None
+        self._dealer: tuple[object, Dealer] | None = None
+        self._trustees: tuple[object, list[Trustee]] | None = None
+        self._read: object = None
+        """What the store and the log had when the rules were last read."""
+        self._carried: object = None
+        """What the log had at the last round of the courier."""
+        self._news_at = -math.inf
+        self._due_at = dict.fromkeys(("courier", "whole", "store"), -math.inf)
+        self._lacks_room = False
+        self.offered: list[Bundle] = []
+        """The tokens of the version that the host gathers people for. The log does not have them yet."""
 
-    def look(self) -> None:
-        """Do what the files in the store ask for."""
-        folder = mailbox.run_folder(self._club.notice.run_id)
-        kinds = tuple(f"{folder}/{kind}" for kind in (CHARTER, CONSENT, APPLICANT, APPROVAL, OFFER, VERDICT))
-        listed = [one for one in mailbox.listed(self._store, folder) if one.startswith(kinds)]
-        if listed != self._listed:
-            if self._listed is None and len(self._charters) > 1:  # a trustee finds the chain of a checkpoint there
-                post_charters(self._store, self._charters)
-            self._read_rules(Governance(self._club))
-            if self._keeps_text:
-                self._read_contributions(Contributions(self._club))
-            self._listed = listed
-        if self._keeps_text and not (self._club.folder / DATA / f"v{self._club.notice.versions[-1].number}").is_dir():
-            unpack_tokens(self._tokens, self._store, self._club.folder)
-        self._dealer.work(self._charters[-1])
+    @property
+    def entry(self) -> int:
+        """The last one of the log that this member has."""
+        head = stored_head(self._folder)
+        return head.state.entry if head else 0
 
-    def _read_contributions(self, known: Contributions) -> None:
-        keep_only(self._store, [*known.kept(), *filter(None, [self._tokens])])
-        for one in known.all():
-            is_news = self._states is None or self._states.get(one.code) is not one.state
-            if is_news and known.is_host and one.state is State.WAITING:
-                self._say(printable(f"{one.person} offers {one.file}. `tessera contribute` shows it."))
-            elif is_news and self._states is not None and one.is_own and one.state in (State.ACCEPTED, State.DECLINED):
-                self._say(printable(f"{known.charter.host} has {one.state} {one.file}."))
-        self._states = {one.code: one.state for one in known.all()}
+    def look(self, addresses: Sequence[str] = (), *, has_run: bool = False, is_paced: bool = False) -> None:
+        """Do all that is due. Raises ValueError and OSError, and the next call tries again.
 
-    def _read_rules(self, rules: Governance) -> None:
-        for number in range(len(self._charters), len(rules.charters)):
-            lines = change_lines(rules.charters[:number], rules.charters[number])
-            self._say(printable(f"The trustees have agreed. {' '.join(lines)}"))
-        self._charters = rules.charters
-        for question in rules.questions():
-            if (asked := question.code + question.lines[0]) not in self._asked:
-                self._asked.add(asked)
+        Args:
+            addresses: at which other members may listen.
+            has_run: whether this machine's participant runs, which then copies all files but those of the log.
+            is_paced: whether the caller looks every second, so that costly work is left out most of the time.
+        """
+        club = ClubFolder.at(self._folder)
+        state = self._order(club)
+        for _ in range(3):  # an answer to what has just come goes back at once
+            if not self._carry(club, state, addresses, has_run=has_run):
+                break
+            club = ClubFolder.at(self._folder)
+            state = self._order(club)
+        club = ClubFolder.at(self._folder) if state is not None and state.entry else club
+        if club is None or state is None:
+            return
+        is_kept = bool(club.notice.settings.get("checkpoint.keepers"))
+        if is_kept:
+            kept_url(self._folder)
+        is_store_due = self._is_due("store", LOOK_S if is_kept else BUCKET_LOOK_S) or not is_paced
+        if is_store_due:
+            store = Store.open(club.url)
+            if not is_kept:
+                exchange_with_bucket(self._folder, store, state.entry)
+            self._follow_rules(club, state, store)
+            self._keep_and_deal(club, state, store, has_run=has_run)
+
+    def _is_due(self, what: str, every_s: float) -> bool:
+        if (now := self._now()) < self._due_at[what]:
+            return False
+        self._due_at[what] = now + every_s
+        return True
+
+    def _carry(
+        self, club: ClubFolder | None, state: ClubState | None, addresses: Sequence[str], *, has_run: bool
+    ) -> bool:
+        """Make a round of the courier if one is due, and return whether it has moved anything."""
+        mail = state.entry if state else 0, len(self._ordering.messages)
+        is_new = mail != self._carried
+        self._carried = mail
+        self._news_at = self._now() if is_new else self._news_at
+        is_busy = self._ordering.is_busy and self._now() < self._news_at + BUSY_S
+        if not addresses or (has_run and not (is_new or is_busy or self._is_due("courier", IDLE_S))):
+            return False
+        is_kept = club is not None and club.notice.settings.get("checkpoint.keepers")
+        if club is not None and is_kept and not has_run and self._is_due("whole", WHOLE_S):
+            return self.courier.round(addresses, _pinned(club.notice))
+        return self.courier.round(addresses)
+
+    def carry_all(self, addresses: Sequence[str]) -> None:
+        """Let the next look exchange all files, so that a host has them before this machine applies."""
+        self._due_at["whole"] = -math.inf
+        self.look(addresses, is_paced=True)
+
+    def _order(self, club: ClubFolder | None) -> ClubState | None:
+        def earlier() -> ClubState | None:
+            found = None if club is None else self._before_log(club)
+            return None if found is None else found.state
+
+        def machines() -> list[str]:
+            if club is None:
+                return []
+            store = Store.open(club.url)
+            held = (one.key for one in from_marks(stored_marks(store)))
+            return [*(one.key for one in stored_applicants(store, club.notice.run_id)), *held]
+
+        return self._ordering.look(earlier, machines)
+
+    def _before_log(self, club: ClubFolder) -> EarlierClub | None:
+        """Return the club that this member is bound to, while it has no log. That is from its first decision on."""
+        folder = self._folder
+        notice = club.notice
+        if not (
+            notice.founders and notice.version == 1 and standing_of(folder, folder / folder.name, notice).has_history
+        ):
+            return None
+        store = Store.open(club.url)
+        is_due = (
+            self._earlier is None or notice.settings.get("checkpoint.keepers") or self._now() >= self._due_at["store"]
+        )
+        if is_due:
+            files = (
+                (folder / NOTICE).read_bytes(),
+                mailbox.listed(store, mailbox.run_folder(notice.run_id)),
+                stored_marks(store),
+            )
+            if self._earlier is None or self._earlier[0] != files:
+                self._earlier = files, EarlierClub(folder, notice, store)
+        return self._earlier and self._earlier[1]
+
+    def _follow_rules(self, club: ClubFolder, state: ClubState, store: Store) -> None:
+        """Sign what needs no person, and tell her the rest, whenever something has changed."""
+        applicants = mailbox.listed(store, mailbox.run_folder(club.notice.run_id), APPLICANT)
+        revoked = sorted(path.name for path in (self._folder / REVOKED).glob("*"))
+        read = (
+            state,
+            list(self._ordering.messages),
+            applicants,
+            stored_marks(store),
+            revoked,
+            newest_timeline(self._folder),
+        )
+        if read == self._read and not self._ordering.is_busy:
+            return
+        earlier = None if state.entry else self._before_log(club)
+        sign_routine(club, ClubLog(self._folder, state, self._ordering.messages), store, earlier)
+        if read != self._read:
+            club_log = ClubLog(self._folder, club.state())
+            self._news.tell(club, club_log)
+            if club.notice.settings.get("checkpoint.keepers"):
+                self._keep_files(club, club_log, store)
+        self._read = read
+
+    def _keep_files(self, club: ClubFolder, club_log: ClubLog, store: Store) -> None:
+        tokens = tokens_of(club.notice)
+        if tokens is not None and not has_room(tokens, store, self._quota_gb):
+            if not self._lacks_room:
                 self._say(
-                    printable(f"{question.lines[0]} `tessera trustee approve` shows it, and asks for your consent.")
+                    f"This machine has no room for the training's tokens, which take {tokens.size / 1e6:,.0f} MB."
                 )
+            self._lacks_room = True
+            tokens = None
+        room = DISK_SHARE * min(store.free_bytes() or 0, self._quota_gb * 1e9 or math.inf)
+        keep_only(store, [*Contributions(club, club_log).kept(room), *filter(None, [tokens, *self.offered])])
+        delete_forgotten(store, club.notice)
+
+    def _keep_and_deal(self, club: ClubFolder, state: ClubState, store: Store, *, has_run: bool) -> None:
+        notice = club.notice
+        has_own = (self._folder / DATA / f"v{notice.versions[-1].number}").is_dir()
+        if notice.settings.get("checkpoint.keepers") and not has_own:
+            unpack_tokens(None if self._lacks_room else tokens_of(notice), store, self._folder)
+        if not state.charter.number:
+            return
+        # Half of their lifetime after its requests were made, a dealer begins again.
+        begun = state.entry - state.entry % (mailbox.LIFETIME // 2)
+        pinned = _pinned(notice)
+        if self._dealer is None or self._dealer[0] != (begun, pinned):
+            prefix = mailbox.until(begun + mailbox.LIFETIME)
+            identity = self._identity
+            self._dealer = (begun, pinned), Dealer(store, identity.peer_id, identity.sign, pinned, self._say, prefix)
+        self._dealer[1].work(state.charter)
+        if not has_run:
+            if self._trustees is None or self._trustees[0] != state.charter:
+                policy = Policy(frozenset(), config_hash=NO_RUN)
+                keys = (
+                    one
+                    for one in local_keys(self._folder)
+                    if any(one.key.public in x.trustee_keys for x in state.charters)
+                )
+                runs = StoredRuns(store)
+                self._trustees = (
+                    state.charter,
+                    [Trustee(one, runs, policy, lambda line: None, self._say) for one in keys],
+                )
+            for trustee in self._trustees[1]:
+                trustee.answer_all()
+
+
+def _pinned(notice: Notice) -> set[CheckpointId]:
+    return {id for one in pinned_checkpoints(notice.versions) if (id := CheckpointId.parse(one))}
 
 
 @contextlib.contextmanager
 def doing_duties(folder: Path, notice: Notice, say: Callable[[str], None], limits: LimitsConfig) -> Iterator[None]:
-    """Do a member's duties in the background while the block runs her participant."""
-    club = ClubFolder(folder, notice)
-    has_ended = threading.Event()
-
-    def work() -> None:
-        duties: Duties | None = None
-        problem = ""
-        while not has_ended.wait(LOOK_S if notice.settings.get("checkpoint.keepers") else BUCKET_LOOK_S):
-            try:
-                duties = duties or Duties(club, say, limits)
-                duties.look()
-            except (OSError, ValueError) as error:
-                if str(error) != problem:
-                    log.warning("The club's requests cannot be read now: %s", error)
-                problem = str(error)
-
-    threading.Thread(target=work, name="duties", daemon=True).start()
-    try:
+    """Deprecated: do a member's duties in the background while the block runs her participant. The runner does that."""
+    deprecated("doing_duties")
+    duties = Duties(folder, say, limits)
+    with repeating(lambda: duties.look(has_run=True), LOOK_S, "duties"):
         yield
-    finally:
-        has_ended.set()

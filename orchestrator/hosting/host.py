@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -13,8 +12,9 @@ from rich.console import Console
 
 from actors.limits.allowance import LEAVE
 from actors.membership.state.statements import revocation
-from actors.messaging.gossip_driver import save_revocations
+from actors.messaging.gossip_driver import read_saved, save_revocations
 from actors.participant.decision_archive import publish
+from actors.participant.storage.state_dir import removed_machines
 from actors.transport.connections.address import join_address
 from checkpoint.storage.store import Store
 from orchestrator.config.home_threads import with_most_cores
@@ -24,9 +24,9 @@ from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.digest import digest
 from orchestrator.export.base_model import base_name
 from orchestrator.hosting.backup import remember_command
-from orchestrator.hosting.duties import doing_duties
+from orchestrator.hosting.duties import TICK_S, Duties
 from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.hosting.folder.host_record import DEFAULT_NAME, Training, checked_person, person_group
+from orchestrator.hosting.folder.host_record import DEFAULT_NAME, FILE, Training, checked_person, person_group
 from orchestrator.hosting.folder.settings import (
     DEFAULTS,
     as_noticed,
@@ -35,6 +35,7 @@ from orchestrator.hosting.folder.settings import (
     check_hostable,
     check_new_store,
     check_unchanged,
+    is_in_recipe,
     settings_hash,
     with_own_store,
 )
@@ -47,24 +48,31 @@ from orchestrator.hosting.folder.stored_state import (
     last_members,
     mark_damaged,
     mark_finished,
+    mark_given_up,
     newest_timeline,
     standing_of,
 )
 from orchestrator.hosting.folder.version_results import host_standing
 from orchestrator.hosting.formats.charters import with_charter
-from orchestrator.hosting.formats.notice import Application, Notice, stored_notice, write_founders
-from orchestrator.hosting.formats.versions import Phase, VersionState, version_of
+from orchestrator.hosting.formats.notice import Application, Notice, write_founders
+from orchestrator.hosting.formats.versions import Phase, version_of
 from orchestrator.hosting.life import events as life
-from orchestrator.hosting.life.driver import LifeDriver
+from orchestrator.hosting.life.driver import LifeDriver, logging_failures
 from orchestrator.hosting.life.events import Present
 from orchestrator.hosting.life.goals import Goal, HostRequest, Refusal, next_goal
 from orchestrator.hosting.life.host_life import HostLife
-from orchestrator.hosting.network.lobby import LOOK_S, LobbyPort, left_corrections
-from orchestrator.hosting.network.port import SilentPort, bound_host, opened_port, with_port
-from orchestrator.hosting.versions.contributions import accepted_files
+from orchestrator.hosting.log.changes import Word
+from orchestrator.hosting.log.club_log import ClubLog, upgrade_sentence
+from orchestrator.hosting.log.head import current_notice
+from orchestrator.hosting.network.lobby import LOOK_S, LobbyPort, heard_members, left_corrections
+from orchestrator.hosting.network.port import SilentPort, bound_host, with_port
+from orchestrator.hosting.people.governance import Governance
+from orchestrator.hosting.system import SYSTEM, System
+from orchestrator.hosting.versions.contributions import accepted_codes, accepted_files
 from orchestrator.hosting.versions.next_version import NextVersion, check_continuable
+from orchestrator.hosting.versions.room import room_for_training
 from orchestrator.hosting.versions.shared_text import offer_tokens, with_shared_tokens
-from orchestrator.hosting.versions.starts import Gathering, later_serving_config
+from orchestrator.hosting.versions.starts import Gathering, later_serving_config, next_run
 from orchestrator.hosting.versions.version_data import (
     data_name,
     drop_old_data,
@@ -75,7 +83,7 @@ from orchestrator.hosting.versions.version_data import (
     with_version_data,
 )
 from orchestrator.hosting.versions.version_sources import with_contributions
-from orchestrator.planning.offers import Shortfall, own_offer
+from orchestrator.planning.offers import Offer, Shortfall
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.report import check_report_folder, report_folder
 from orchestrator.run.participants.run_settings import flat
@@ -83,6 +91,9 @@ from orchestrator.run.resolve import resolve_data
 from orchestrator.telemetry.lobby import Arrival, LobbyDisplay, LobbyView
 from orchestrator.trustee.sealed_run import owner_key
 from orchestrator.trustee.stored_runs import StoredRuns
+
+MAX_CALLED = 8
+"""So many members' addresses get her mail without having asked."""
 
 
 @dataclass(frozen=True)
@@ -120,7 +131,9 @@ def training_of(config: RunConfig, options: HostOptions) -> Training:
         raise ConfigError(f"--expect {options.expect} has to be at least 2: it counts you, too.")
     if min(options.start, options.serves) < 0:
         raise ConfigError("Versions count from 1. `tessera versions` lists them.")
-    training = Training.find(config.run_id) or Training(config.run_id, checked_person(options.name or DEFAULT_NAME))
+    training = Training.find(config.run_id, options.name) or Training(
+        config.run_id, checked_person(options.name or DEFAULT_NAME)
+    )
     if options.name and checked_person(options.name) != training.name:
         raise ConfigError(
             f"This machine hosts {config.run_id} as {training.name}: leave --name out to go on, or choose another "
@@ -132,7 +145,8 @@ def training_of(config: RunConfig, options: HostOptions) -> Training:
 def wish_of(config: RunConfig, options: HostOptions, *, is_restarted: bool = False) -> HostRequest:
     """Return what a command asks for. It reads the data, and tokenises them if they are new."""
     text = text_hash(config)
-    accepted = [one.code for one, path in accepted_files(ClubFolder.find(config.run_id)) if path is not None]
+    training = Training.find(config.run_id, options.name)
+    accepted = accepted_codes(ClubFolder.at(training.folder) if training else None)
     return HostRequest(
         settings_hash(asked_settings(config)),
         digest(text, *accepted)[:16] if accepted else text,
@@ -145,24 +159,50 @@ def wish_of(config: RunConfig, options: HostOptions, *, is_restarted: bool = Fal
     )
 
 
-def loaded_for_host(load: Callable[[Mapping[str, Any]], RunConfig]) -> RunConfig:
+def loaded_for_host(load: Callable[[Mapping[str, Any]], RunConfig], name: str = "") -> RunConfig:
     """Return a host's config with the revision of the model that her club has begun with. Raises ConfigError.
 
     Args:
         load: returns the config of the command, given the defaults of its settings.
+        name: hers, if the command has one.
     """
-    config = load(DEFAULTS)
-    training = Training.find(config.run_id)
-    notice = stored_notice(training.folder, training.owner().ca_pem) if training is not None else None
-    if notice is None or not notice.founders or notice.settings.get("model.pretrained") != config.model.pretrained:
+    try:
+        config = load(DEFAULTS)
+    except ValueError:  # the Hub's newest commit may be of a kind that Tessera refuses
+        if (pinned := _with_a_clubs_revision(load, name)) is None:
+            raise
+        return pinned
+    training = Training.find(config.run_id, name)
+    club = ClubFolder.at(training.folder) if training else None
+    if (
+        club is None
+        or not club.notice.founders
+        or club.notice.settings.get("model.pretrained") != config.model.pretrained
+    ):
         return config
-    revision = notice.settings.get("model.revision", "")
+    revision = club.notice.settings.get("model.revision", "")
     # The Hub may have another config.json by now.
     return load({**DEFAULTS, "model.revision": revision}) if revision not in ("", config.model.revision) else config
 
 
+def _with_a_clubs_revision(load: Callable[[Mapping[str, Any]], RunConfig], name: str) -> RunConfig | None:
+    for club in ClubFolder.all():
+        settings = club.notice.settings
+        if settings.get("model.revision") and (club.folder / FILE).exists() and name in ("", club.folder.name):
+            with contextlib.suppress(ValueError):
+                config = load({**DEFAULTS, "model.revision": settings["model.revision"]})
+                if (config.run_id, config.model.pretrained) == (club.notice.run_id, settings.get("model.pretrained")):
+                    return config
+    return None
+
+
 def replace_command(
-    config: RunConfig, training: Training, options: HostOptions, given: frozenset[str], console: Console
+    config: RunConfig,
+    training: Training,
+    options: HostOptions,
+    given: frozenset[str],
+    console: Console,
+    system: System = SYSTEM,
 ) -> None:
     """End the host's command that is running, if this one asks for another run. Raises ValueError, OSError.
 
@@ -170,9 +210,9 @@ def replace_command(
     """
     if running_join(training.folder) is None:
         return
-    if HostCommand(config, training, options, console, lambda text: None, given).asks_for_another_run():
+    if HostCommand(config, training, options, console, lambda text: None, given, system=system).asks_for_another_run():
         console.print("Your earlier `tessera host` ends, and this one takes its place.", highlight=False)
-        end_command(training.folder)
+        end_command(training.folder, system.clock)
 
 
 @contextlib.contextmanager
@@ -200,6 +240,7 @@ class HostCommand:
         note: tells other commands what this one waits for.
         given: see `Gathering`.
         is_restarted: see `HostRequest`.
+        system: of this machine.
     """
 
     def __init__(
@@ -212,7 +253,9 @@ class HostCommand:
         given: frozenset[str] = frozenset(),
         *,
         is_restarted: bool = False,
+        system: System = SYSTEM,
     ) -> None:
+        self._system = system
         config = with_most_cores(config, given)
         check_report_folder(report_folder(config))
         self._training = training
@@ -226,8 +269,14 @@ class HostCommand:
         self._asked = asked_settings(config)
         self._own_settings = {key: value for key, value in flat(as_settings(config)) if key in given}
         self._config = with_own_store(config, self._folder)
-        self._wish = replace(wish_of(config, options, is_restarted=is_restarted), relays=training.relays)
-        self._driver = LifeDriver(HostLife(self._wish), self._execute)
+        wish = wish_of(config, replace(options, name=training.name), is_restarted=is_restarted)
+        self._wish = replace(wish, relays=training.relays)
+        self._driver = LifeDriver(HostLife(self._wish), self._execute, system.clock.monotonic)
+        training.identity()
+        self._duties = Duties(self._folder, self._say, config.limits, system.clock, system.network)
+        self._look = logging_failures(self._duties.look, "duties")
+        self._proposals = 0
+        self._offer: Offer | None = None
         self._lobby_stack = contextlib.ExitStack()
         self._lobby: LobbyPort | None = None
         self._display: LobbyDisplay | None = None
@@ -244,9 +293,9 @@ class HostCommand:
         """Wait until a run can start, and yield its config. `tessera stop` ends the wait with KeyboardInterrupt."""
         standing = self._inspect()
         self._check(standing)
-        take_over_folder(self._folder, self._say)
+        take_over_folder(self._folder, self._say, self._system.clock)
         training = self._training
-        with opened_port(training, self._config.mesh, self._say) as contacts:
+        with self._system.opened_port(training, self._config.mesh, self._say) as contacts:
             if training.invited() and training.contacts and training.contacts[0] not in contacts:
                 self._say(
                     f"Earlier tickets name another address. Friends add this to their command: --address {contacts[0]}"
@@ -269,17 +318,28 @@ class HostCommand:
         return is_known or not changed_settings(self._training, self._asked)
 
     @contextlib.contextmanager
-    def watching(self, stop: Callable[[], None]) -> Iterator[None]:
-        """While the run lasts, call `stop` if the club turns out to be in a later one."""
+    def watching(self, stop: Callable[[], None], steps: Callable[[], int] = int) -> Iterator[None]:
+        """Do her duties while the run lasts, and call `stop` if the club turns out to need another one."""
+        system = self._system
+        folder = self._folder
         self._stop = stop
         notice = self._started
         assert notice is not None
 
         def events() -> list[life.Event]:
-            return [*left_corrections(self._folder, self._owner.ca_pem, notice.charters), life.Tick()]
+            corrections = left_corrections(folder, self._owner.ca_pem, notice.charters)
+            return [*corrections, *heard_members(folder), life.Tick(steps(), self._duties.entry)]
 
-        with self._driver.in_background(events), doing_duties(self._folder, notice, self._say, self._config.limits):
+        with (
+            system.repeating(lambda: self._duties.look(self._members(), has_run=True, is_paced=True), TICK_S, "duties"),
+            self._driver.in_background(events, system.repeating),
+        ):
             yield
+
+    def _members(self) -> list[str]:
+        """Return where members have listened. Most call her, but one who has a new host would not."""
+        saved = read_saved(self._folder / self._training.name).addresses
+        return [one.removeprefix("tcp:") for one in saved][:MAX_CALLED]
 
     def ended(self, end: life.RunEnded) -> bool:
         """Store how the run has ended, and return whether the command has to start again."""
@@ -287,13 +347,39 @@ class HostCommand:
         return self._restarts
 
     def asks_for_another_run(self) -> bool:
-        """Whether the command would not go on with the stored run. It changes nothing."""
+        """Whether the command would not go on with the stored run. It changes nothing that a run uses.
+
+        Raises ConfigError for all that would keep the next run from being drafted, such as data that cannot be read.
+        """
         standing = self._inspect()
         self._check(standing)
         goal = next_goal(standing, self._wish)
         if isinstance(goal, Refusal):
             raise ConfigError(goal.reason)
+        if isinstance(goal, Goal) and standing.outdated and standing.has_history:
+            if not standing.entry or self._lacks_stage_without(standing.outdated):
+                raise ConfigError(f"{upgrade_sentence(standing.outdated)} Nothing has changed.")
+            self._say(upgrade_sentence(standing.outdated))
+        if isinstance(goal, Goal) and goal.in_training is not None and goal.in_training.number > 1:
+            self._next_version(goal).resolved(Console(quiet=True))
         return isinstance(goal, Goal)
+
+    def _lacks_stage_without(self, names: Collection[str]) -> bool:
+        rules = Governance(self._club())
+        seats = tuple(one for one in rules.seats() if one.name not in names)
+        return len(rules.stages_without_seat(replace(rules.charter, seats=seats))) > len(
+            rules.stages_without_seat(rules.charter)
+        )
+
+    def _club(self) -> ClubFolder:
+        club = ClubFolder.at(self._folder)
+        assert club is not None
+        return club
+
+    def _next_version(self, goal: Goal) -> NextVersion:
+        club = self._club()
+        changed = frozenset(changed_settings(self._training, self._asked))
+        return NextVersion(self._config, self._given, changed, club.notice, goal, self._folder, accepted_files(club))
 
     def _check(self, standing: StoredState) -> None:
         """Refuse a config that does not fit the club, before anything is changed."""
@@ -306,10 +392,12 @@ class HostCommand:
             check_unchanged(training, self._asked)
 
     def _wait_in_lobby(self) -> None:
-        time.sleep(LOOK_S)
+        self._system.clock.sleep(LOOK_S)
         if (self._folder / LEAVE).exists():
             raise KeyboardInterrupt
-        for event in [*(self._lobby.events(self._training.revoked()) if self._lobby else ()), life.Tick()]:
+        self._look(is_paced=True)
+        revoked = [*self._training.revoked(), *removed_machines(self._folder)]
+        for event in [*(self._lobby.events(revoked) if self._lobby else ()), life.Tick(entry=self._duties.entry)]:
             self._driver.tell(event)
 
     # Effects
@@ -327,8 +415,12 @@ class HostCommand:
                 keep_notice(
                     self._folder, participant, notice, signed or notice.signed(self._owner), has_begun=has_begun
                 )
+            case life.Propose(notice):
+                self._propose(notice)
             case life.MarkFinished(notice):
                 mark_finished(self._folder, notice)
+            case life.MarkGivenUp(notice):
+                mark_given_up(self._folder, notice)
             case life.MarkDamaged(checkpoint):
                 mark_damaged(self._folder, checkpoint)
             case life.Publish(notice):
@@ -354,13 +446,15 @@ class HostCommand:
     def _inspect(self) -> StoredState:
         folder = self._folder
         store = Store.open(self._config.checkpoint.url)
-        notice = stored_notice(folder, self._owner.ca_pem)
+        notice = current_notice(folder, self._owner.ca_pem)
         standing = standing_of(folder, folder / self._training.name, notice)
         if notice is None:
             return standing
         members = last_members(folder / self._training.name, notice.run_id)
         others = {peer: name for peer, name in members.items() if name != self._training.name}
         standing = replace(standing, members=others)
+        if standing.has_history and self._started is None:
+            standing = replace(standing, outdated=tuple(ClubLog(folder, self._club().state()).outdated()))
         if standing.has_finished:  # the closing decision has the last loss
             publish(folder / self._training.name, store)
         last_commit = notice.versions[-1].last_commit
@@ -379,7 +473,8 @@ class HostCommand:
         return standing
 
     def _draft(self, goal: Goal) -> Notice:
-        notice = stored_notice(self._folder, self._owner.ca_pem)
+        notice = current_notice(self._folder, self._owner.ca_pem)
+        recipe = notice.recipe if notice is not None else {}
         config = self._config
         version = goal.in_training
         if version is None:
@@ -392,19 +487,18 @@ class HostCommand:
                 _, sources = with_contributions(config, self._training.name, (), self._say)
                 version = replace(version, steps=config.train.steps, sources=sources)
             else:
-                assert notice is not None
-                changed = frozenset(changed_settings(self._training, self._asked))
-                accepted = accepted_files(ClubFolder(self._folder, notice))
-                next_version = NextVersion(config, self._given, changed, notice, goal, self._folder, accepted)
-                config, version = next_version.resolved(self._console)
+                config, version = self._next_version(goal).resolved(self._console)
+            recipe = {key: value for key, value in self._own_settings.items() if is_in_recipe(key, value)}
             validation = name_validation(config, self._folder, version.number)
             version = replace(version, validation=validation, tokens=offer_tokens(config, self._say))
+            self._duties.offered = [version.tokens] if version.tokens else []
             goal = replace(goal, versions=(*goal.versions[:-1], version))
-        self._gathering = Gathering(self._training, goal.number, config, self._given, goal)
+        self._gathering = Gathering(self._training, goal.number, config, self._given, goal, recipe)
         name = self._training.name
-        offer = own_offer(replace(self._config, model=config.model), name)
+        offer = self._offer = self._offer or self._system.offer(replace(self._config, model=config.model), name)
         store = with_charter(config.checkpoint, goal.charters) if goal.charters else config.checkpoint
-        own = Application("", str(owner_key(store).key.public), offer, newest_timeline(self._folder))
+        room = room_for_training(self._folder, notice, self._config.limits.disk_gb)
+        own = Application("", str(owner_key(store).key.public), offer, newest_timeline(self._folder), room)
         self._own = {self._training.identity().peer_id: own.named(name, person_group(name))}
         return self._gathering.draft()
 
@@ -414,15 +508,25 @@ class HostCommand:
         self._note(outcome.sentence.rstrip(".") if isinstance(outcome, Shortfall) else "")
         return outcome
 
+    def _propose(self, notice: Notice) -> None:
+        club_log = ClubLog(self._folder, self._club().state())
+        if club_log.state.entry == notice.entry > 0:  # else the state machine drafts again with the next entry
+            self._proposals += 1
+            club_log.answer(next_run(club_log.state, notice, notice.signed(self._owner), self._proposals), Word.AGREES)
+            self._look(is_paced=True)
+
     def _publish(self, notice: Notice) -> None:
         signed = notice.signed(self._owner)
         if self._lobby is None:
             config = self._config
-            self._display = self._lobby_stack.enter_context(LobbyDisplay(config.telemetry, self._console))
+            self._display = self._lobby_stack.enter_context(self._system.lobby_display(config, self._console))
             self._config = replace(config, telemetry=replace(config.telemetry, live_page_port=self._display.port))
             host = bound_host(self._training, config.mesh)
-            self._lobby = self._lobby_stack.enter_context(LobbyPort(self._training, host, signed, notice.charters))
-        self._lobby.publish(signed, is_founded=bool(notice.founders))
+            self._lobby = self._lobby_stack.enter_context(
+                self._system.lobby(self._training, host, signed, notice.charters)
+            )
+        is_logged = notice.founders and notice.version > 1
+        self._lobby.publish(signed, is_founded=bool(notice.founders), entry=notice.entry + 1 if is_logged else 0)
 
     def _show(self, guests: Present, lack: Shortfall | None) -> None:
         assert self._gathering is not None
@@ -431,10 +535,11 @@ class HostCommand:
         model = self._gathering.config.model
         offers = [one.offer for one in (*self._own.values(), *guests.values())]
         arrivals = tuple(Arrival(x.name, x.device, x.memory_bytes, x.flops, x.up_mbps) for x in offers)
-        awaited = tuple(name for name in training.invited() if name not in {one.name for one in offers})
+        known = {*removed_machines(self._folder), *(one.name for one in offers)}
+        awaited = tuple(name for name in training.invited() if name not in known)
         covered = lack.covered if lack else 1.0
         missing = lack.sentence if lack else ""
-        if advice := self._silence.advice(time.monotonic(), awaited=len(awaited), present=len(guests)):
+        if advice := self._silence.advice(self._system.clock.monotonic(), awaited=len(awaited), present=len(guests)):
             missing = f"{missing} {advice}"
         named = base_name(model) if model.is_pretrained else "a new model"
         view = LobbyView(training.run_id, named, training.contacts[0], arrivals, awaited, covered, missing)
@@ -465,7 +570,10 @@ class HostCommand:
             relay=training.address if training.is_relayed else "",
             relays=list(training.further_relays),
         )
-        for line in start_lines(started, notice, training.name, is_restarted=self._wish.is_restarted):
+        charters = self._club().state().charters if self._duties.entry else ()
+        for line in start_lines(
+            started, notice, training.name, is_restarted=self._wish.is_restarted, charters=charters
+        ):
             self._say(line)
         if self._gathering is not None and notice.is_first and started.checkpoint.admission == "trustees":
             self._say(f"Your friends now confirm the list of founders. Its code is {notice.charters[0].code}.")
@@ -476,4 +584,4 @@ class HostCommand:
 
 def _has_history(standing: StoredState) -> bool:
     """Whether the club's first training has begun, so that its settings cannot change any more."""
-    return standing.has_begun or any(one.state is not VersionState.TRAINING for one in standing.versions)
+    return standing.has_begun or standing.has_history

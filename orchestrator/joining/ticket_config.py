@@ -97,8 +97,11 @@ def prepare(ticket: Ticket) -> Path:
     return folder
 
 
-def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str]) -> RunConfig:
-    """Return the config of the participant: the run's settings, and those of this machine. Raises ConfigError."""
+def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str], listen: str = "") -> RunConfig:
+    """Return the config of the participant: the run's settings, and those of this machine. Raises ConfigError.
+
+    It gets a port that is free now, unless the caller names the address to `listen` at.
+    """
     for setting in settings:
         check_free(NEW_NAMES.get(key, key) for key in from_argument(setting))
     if ticket.is_hosted and not ticket.data.vocab_size:  # only the host's notice says which model it is
@@ -123,7 +126,7 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str]) -> Run
     config = dataclasses.replace(
         config,
         run_id=ticket.run_id,
-        mesh=_with_addresses(config.mesh, ticket),
+        mesh=dataclasses.replace(config.mesh, listen=listen) if listen else _with_addresses(config.mesh, ticket),
         model=dataclasses.replace(config.model, vocab_size=known.vocab_size),
         data=dataclasses.replace(config.data, fingerprint=known.fingerprint, tokenizer_hash=known.tokenizer_hash),
     )

@@ -119,8 +119,9 @@ def _safety(rules: Governance | None, status: MeshStatus | None) -> Iterator[Jso
 
 
 def _files(club: ClubFolder, known: Contributions) -> Json:
-    learned = {source.code for one in club.notice.versions if one.is_usable for source in one.sources}
+    usable = {one.number for one in club.notice.versions if one.is_usable}
     files = [one for one in known.all() if one.state is not State.WITHDRAWN]
+    learned = {one.code for one in files if usable.intersection(one.versions)}
     new = [one for one in files if one.state is State.ACCEPTED and one.code not in learned]
     command = "tessera host --config YOUR-CONFIG --continue"
     return {

@@ -130,7 +130,8 @@ class PageServer:
         app.router.add_delete("/api/feedback/{name}", self._drop_feedback)
         app.router.add_post("/api/contribute", self._contribute)
         app.router.add_post("/api/files", self._decide)
-        app.router.add_post("/api/approve", self._approve)
+        app.router.add_post("/api/approve", partial(self._answer_question, agrees=True))
+        app.router.add_post("/api/refuse", partial(self._answer_question, agrees=False))
         app.on_response_prepare.append(_add_headers)
         silent = logging.Logger("tessera.page.http", logging.CRITICAL)  # it would quote the keys of malformed requests
         runner = web.AppRunner(app, handler_cancellation=True, access_log=None, logger=silent, shutdown_timeout=0.5)
@@ -247,7 +248,7 @@ class PageServer:
     # The club
 
     def _membership(self) -> ClubFolder | None:
-        return next((one for one in ClubFolder.all(self._folder.parent.name) if one.folder == self._folder), None)
+        return ClubFolder.at(self._folder)
 
     def _begun(self) -> ClubFolder:
         if (club := self._membership()) is None:
@@ -278,7 +279,9 @@ class PageServer:
         view = {"club": self._folder.parent.name, "me": self._folder.name, "details": now.details}
         if (club := self._membership()) is None:
             return view | {"doing": "This machine is joining.", "waiting": self._waiting()}
-        questions = [{"code": one.code, "lines": one.lines} for one in open_questions(club)]
+        questions = [
+            {"code": one.code, "lines": one.lines, "can_refuse": bool(one.refuse)} for one in open_questions(club)
+        ]
         own = {"questions": questions, "feedback": Feedback(self._folder).items()}
         return view | club_view(club, now.status, self._waiting()) | own
 
@@ -316,19 +319,21 @@ class PageServer:
         await self._change(decide)
         return web.json_response({"text": shown.getvalue()})
 
-    async def _approve(self, request: web.Request) -> web.Response:
+    async def _answer_question(self, request: web.Request, *, agrees: bool) -> web.Response:
         _at_machine(request)
         code = _Decision.model_validate_json(await request.read()).code
 
-        def approve() -> None:
+        def answer() -> None:
             found = [one for one in open_questions(self._begun()) if one.code == code]
             if len(found) != 1:
                 raise ValueError(
                     "This request is not open any more, or not unique. `tessera trustee approve` shows all."
                 )
-            found[0].agree()
+            if (give := found[0].agree if agrees else found[0].refuse) is None:
+                raise ValueError("This cannot be refused. Leave it unanswered.")
+            give()
 
-        await self._change(approve)
+        await self._change(answer)
         return web.json_response({})
 
 
@@ -355,7 +360,7 @@ def _with_html(conversation: Conversation) -> dict[str, Any]:
 
 async def _credit_of(folder: Path) -> dict[str, Any]:
     """Return a member's row of `tessera shares`. Its own process keeps the checking away from the driver."""
-    command = [sys.executable, "-m", "orchestrator", "shares", folder.parent.name, "--json"]
+    command = [sys.executable, "-m", "orchestrator", "shares", f"{folder.parent.name}/{folder.name}", "--json"]
     process = await asyncio.create_subprocess_exec(
         *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.DEVNULL
     )

@@ -22,6 +22,7 @@ from checkpoint.format.seal import SealTerms
 from checkpoint.format.strict_json import Fields, MalformedError
 from checkpoint.load import load_keys, load_named_manifest
 from checkpoint.sealing import mailbox
+from checkpoint.sealing.charter import CHARTER
 from checkpoint.sealing.keys import PrivateKey, PublicKey
 from checkpoint.sealing.requests import Answers, KeyAnswer, KeyRequest, is_withdrawn
 from checkpoint.storage.atomic_file import atomic_write
@@ -116,7 +117,7 @@ def proof_paths(store: Store, manifest: Manifest) -> list[str]:
     id = manifest.id
     indexes = [f"{id.stage(stage.stage)}/{one.index_file}" for stage in manifest.stages for one in stage.parts]
     proofs = mailbox.listed(store, id.folder, PROOF) + mailbox.listed(store, mailbox.run_folder(manifest.run))
-    return [id.manifest, *proofs, *indexes]
+    return [id.manifest, *proofs, *mailbox.listed(store, mailbox.LOG, CHARTER), *indexes]
 
 
 def write_bundle(path: Path, kind: str, store: Store, paths: Iterable[str], **fields: str) -> None:

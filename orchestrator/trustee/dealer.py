@@ -12,12 +12,12 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_first_keys, load_keys, load_manifest
 from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import Charter
+from checkpoint.sealing.charter import Charter, chain_rank
 from checkpoint.sealing.keys import PrivateKey, PublicKey
 from checkpoint.sealing.requests import Answers, KeyRequest
 from checkpoint.sealing.resealing import (
     Dealing,
-    charters_after,
+    chains_from,
     has_trustees_of,
     opened_keys,
     post_dealing,
@@ -50,6 +50,7 @@ class Dealer:
         sign: with its key.
         pinned: the checkpoints of the club's versions.
         say: gets a line for each checkpoint that is done.
+        prefix: of its requests' names, by which they are deleted again; see `mailbox.until`.
     """
 
     def __init__(
@@ -59,7 +60,12 @@ class Dealer:
         sign: Callable[[bytes], bytes],
         pinned: Collection[CheckpointId],
         say: Callable[[str], None] = lambda line: None,
+        prefix: str = "",
     ) -> None:
+        self._prefix = prefix
+        self._refusals = 0
+        self._pause = 0
+        """The calls of `work` that ask nothing. It doubles with each refusal, since every request leaves files."""
         self._store = store
         self._peer_id = peer_id
         self._sign = sign
@@ -71,7 +77,8 @@ class Dealer:
     def work(self, charter: Charter) -> None:
         """Take the next step for each checkpoint that is not sealed for the newest charter. Raises StoreError."""
         seat = charter.seat(self._peer_id)
-        if seat is None or not charter.number:
+        self._pause = max(0, self._pause - 1)
+        if seat is None or not charter.number or self._pause:
             return
         ids = [id for id in checkpoint_ids(self._store) if self._store.exists(id.manifest)]
         places = [(charter.digest, id) for id in ids if id in self._pinned or id == ids[0]]
@@ -113,6 +120,8 @@ class Dealer:
             return True
         elif work.answers.refusals:  # a trustee has known other terms, which the copying of files mends
             del self._open[place]
+            self._pause = self._pause or 1 << min(self._refusals, 10)
+            self._refusals += 1
         return False
 
     def _ask(self, manifest: Manifest, charter: Charter, wanted: KeySet, dealing: str) -> Answers:
@@ -120,7 +129,7 @@ class Dealer:
         run = DEALER + charter.digest
         request = KeyRequest(manifest.id, manifest.digest, self._peer_id, reply.public, run, dealing.encode())
         request = request.signed(self._sign)
-        mailbox.post(self._store, mailbox.REQUESTS, [("", request.to_bytes())])
+        mailbox.post(self._store, mailbox.REQUESTS, [(self._prefix, request.to_bytes())])
         return Answers(request, reply, wanted)
 
 
@@ -146,9 +155,9 @@ def keys_for_dealer(store: Store, request: KeyRequest, manifest: Manifest) -> Ke
     She gets those of her seat in the newest charter that the checkpoint's trustees or their successors have signed.
     """
     assert manifest.seal is not None
-    chain = charters_after(store, manifest.seal)
+    chain = next(iter(chains_from(store, manifest.seal)), ())
     named = request.run.removeprefix(DEALER)
-    if named not in (one.digest for one in chain):
+    if named not in (one.digest for one in chain[1:]) or not chain_rank(chain)[1]:  # the host alone deals nothing
         return None
     seat = chain[-1].seat(request.asker)
     if named != chain[-1].digest or seat is None:

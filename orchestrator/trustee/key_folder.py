@@ -107,9 +107,12 @@ def own_key() -> KeyFolder | None:
     return KeyFolder.load(OWNER) if (folder_of(OWNER) / KEY_FILE).exists() else None
 
 
-def local_keys() -> Iterator[KeyFolder]:
-    """Yield all keys in this user's state folder that can be read. Raises ValueError without a home."""
-    for path in sorted((state_folder() / "trustees").glob(f"*/{KEY_FILE}")):
+def local_keys(member: Path | None = None) -> Iterator[KeyFolder]:
+    """Yield all readable keys in this user's state folder, or in the one that has a `member`'s folder of a club.
+
+    Raises ValueError without a home.
+    """
+    for path in sorted(((member.parents[2] if member else state_folder()) / "trustees").glob(f"*/{KEY_FILE}")):
         with contextlib.suppress(TrusteeError, OSError):  # it may be of another training, whose commands say so
             yield KeyFolder.load(str(path.parent))
 

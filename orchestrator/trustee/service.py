@@ -18,15 +18,17 @@ from checkpoint.format.seal import SealTerms
 from checkpoint.format.strict_json import MalformedError
 from checkpoint.load import load_first_keys, load_named_manifest
 from checkpoint.sealing import mailbox
+from checkpoint.sealing.charter import CHARTER
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.sealing.requests import KeyAnswer, KeyRequest, is_withdrawn
-from checkpoint.sealing.resealing import present_keys
+from checkpoint.sealing.resealing import charters_after, present_keys
 from checkpoint.sealing.shares import KeySet
-from checkpoint.storage.store import Store
+from checkpoint.storage.store import FileInfo, Store
 from orchestrator.trustee.dealer import DEALER, keys_for_dealer
 from orchestrator.trustee.key_folder import KeyFolder, TrusteeError
 from orchestrator.trustee.rules import Policy, Refusal, admission_refusal, granted_layers, run_refusal
 from orchestrator.trustee.stored_runs import UNPROVEN, StoredRuns
+from sharding.plan.layer_shares import LayerShares
 from sharding.plan.partition import is_within
 
 RUNS = f"{mailbox.TRUST}/runs"
@@ -71,6 +73,8 @@ class Trustee:
         self._say = say
         self.store = runs.store
         self._seen: set[str] = set()
+        self._files: dict[str, FileInfo] = {}
+        """The requests at the last look."""
         self._early: dict[str, str] = {}
         """The checkpoint's folder, by request. On the members' disks, a request can arrive before its manifest."""
         self._keys: tuple[str, KeySet] | None = None
@@ -85,12 +89,14 @@ class Trustee:
             # Requests that stay unanswered for good must not cost a look at each of them, three times a second.
             folders = self.store.folders() if self._early else ()
             awaited = {*self._early.values()} & {*folders}
-            known = {name: self.store.files(name).keys() for name in (*awaited, RUNS)} if awaited else {}
+            known = {name: set(self.store.files(name)) for name in (*awaited, RUNS)} if awaited else {}
+            known |= {CHARTER: set(mailbox.listed(self.store, mailbox.LOG, CHARTER))} if awaited else {}
             has_changed = known != self._known
             self._known = known
             for path in [path for path, folder in self._early.items() if has_changed and folder in folders]:
                 del self._early[path]
                 self._seen.discard(path)
+            self._forget_deleted()
             for path in mailbox.listed(self.store, mailbox.REQUESTS, skip=self._seen):
                 self._answer(mailbox.read(self.store, path), path)
                 self._seen.add(path)
@@ -101,6 +107,16 @@ class Trustee:
             return False
         self._problem = ""
         return True
+
+    def _forget_deleted(self) -> None:
+        """A request that was deleted with its answers while its asker was away is answered again when it returns."""
+        if any(map(mailbox.passing_prefix, self._seen)):
+            files = self.store.files(mailbox.REQUESTS)
+            self._seen = {
+                path for path in self._seen if path in files and self._files.get(path, files[path]) == files[path]
+            }
+            self._early = {path: folder for path, folder in self._early.items() if path in self._seen}
+            self._files = files
 
     def _answer(self, data: bytes, path: str) -> None:
         key = self._folder.key
@@ -136,7 +152,9 @@ class Trustee:
             self._say(f"Passing over {path}: {str(error).rstrip('.')}.")
             return
         if answer is not None:
-            mailbox.post(self.store, mailbox.answers_folder(request.code), [("", answer.to_bytes())])
+            mailbox.post(
+                self.store, mailbox.answers_folder(request.code), [(mailbox.passing_prefix(path), answer.to_bytes())]
+            )
 
     def _is_open(self, request: KeyRequest) -> bool:
         """Whether the checkpoint of a request still exists. Requests stay in the store."""
@@ -169,8 +187,19 @@ class Trustee:
             raise TooEarlyError
         if isinstance(wanted, Refusal):
             return KeyAnswer.refusing(request, key, wanted.reason)
-        is_trustee = key.public in map(PublicKey.parse, wanted.terms.trustees)
-        return KeyAnswer.granting(request, key, wanted.shares_of(key)) if is_trustee else None
+        if key.public not in map(PublicKey.parse, wanted.terms.trustees):
+            return None
+        assert manifest.seal is not None
+        terms = manifest.seal
+        seat = charters_after(self.store, terms)[-1].seat(request.asker)
+        assert seat is not None
+        # The log has checked the seat. Like `_grant`, a trustee also counts what she herself has given.
+        with self._folder.given(terms) as given:
+            share = LayerShares(terms.layer_shares, (), 1.0).share(seat.layers | given.of(seat.key, seat.person))
+            if not is_within(share, max(terms.max_share, self._policy.max_share)):
+                return KeyAnswer.refusing(request, key, f"{seat.name} would have had {share:.0%} of the model")
+            given.add(seat.key, seat.person, seat.layers)
+        return KeyAnswer.granting(request, key, wanted.shares_of(key))
 
     def _decided(self, request: KeyRequest, manifest: Manifest) -> KeyAnswer | None:
         try:
@@ -203,6 +232,10 @@ class Trustee:
         decision = proven.decision
         if refused := run_refusal(policy, terms, settings, run.model):
             return refused
+        assert manifest.seal is not None
+        name = next((one.name for one in decision.members if one.peer_id == request.asker), "")
+        if any(one.has_removed(request.asker, name) for one in charters_after(self.store, manifest.seal)[-1:]):
+            return Refusal("the club has removed this machine")
         checkpoint = (manifest.id.timeline, manifest.id.commit, bytes.fromhex(request.manifest))
         if (naming := self._runs.naming(manifest)) is not None:
             before = holdings_of(naming[1], naming[0].model).entries
@@ -252,12 +285,16 @@ class Trustee:
 
 def has_granted(store: Store, request: KeyRequest, trustee: PublicKey) -> bool:
     """Whether the store has a trustee's shares for a request. Raises StoreError."""
+    return any(not one.refusal for one in answers_of(store, request, trustee))
+
+
+def answers_of(store: Store, request: KeyRequest, trustee: PublicKey) -> Iterator[KeyAnswer]:
+    """Yield what a trustee has answered to a request. Raises StoreError."""
     for data in mailbox.contents(store, mailbox.answers_folder(request.code)):
         with contextlib.suppress(MalformedError):
             answer = KeyAnswer.parse(data)
-            if (answer.request, answer.trustee, answer.refusal) == (request.code, trustee, ""):
-                return True
-    return False
+            if (answer.request, answer.trustee) == (request.code, trustee):
+                yield answer
 
 
 @contextlib.contextmanager

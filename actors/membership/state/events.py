@@ -73,6 +73,8 @@ class Revoke:
     """Take statements of the run's owner that revoke invitations, from a user or from this machine's disk."""
 
     statements: tuple[bytes, ...]
+    removed: tuple[str, ...] = ()
+    """Names that the log of a club has removed. They need no statement."""
 
 
 @dataclass(slots=True)

@@ -210,6 +210,15 @@ class KeptFolder:
         self._scanned = None
         self.store.create(path, data)
 
+    def drop(self, paths: Collection[str]) -> None:
+        """Delete small files, and the folders of answers that this empties."""
+        self.store.delete(paths)
+        for path in paths:
+            self.files.pop(path, None)
+            if path.count("/") > 2:
+                with contextlib.suppress(OSError):  # it has further files
+                    (self.path / path).parent.rmdir()
+
     def mark_handed_over(self, *, is_done: bool) -> None:
         """Tell the command with which this member leaves whether others have her files. All have to be listed."""
         if is_done and self._scanned is not None:

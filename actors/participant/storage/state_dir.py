@@ -18,6 +18,24 @@ CORRECTIONS = "corrections.notices"
 """A folder beside it. For each member that has shown a later notice, it has a file that the command reads."""
 CORRECTION = b"correction\n"
 """Begins the request with which a member shows one."""
+MAILBOX = "club.mail"
+"""In a `joined_folder` without `KEPT`: has the files of the club's log."""
+REMOVED = "removed.machines"
+"""In a `joined_folder`: the command lists there whom the log has removed, a name or a peer id on each line."""
+HEARD = "heard.members"
+"""A folder in a `joined_folder`. Until its run has begun, a participant leaves a file for each member who calls."""
+
+
+def mail_folder(folder: Path) -> Path:
+    """Return the store in which a member of a club has the files of its log."""
+    return folder / (KEPT if (folder / KEPT).is_dir() else MAILBOX)
+
+
+def removed_machines(folder: Path) -> list[str]:
+    """Return the names and peer ids in a member's file `REMOVED`."""
+    with contextlib.suppress(OSError, ValueError):
+        return (folder / REMOVED).read_text(encoding="utf-8").split()
+    return []
 
 
 def state_folder() -> Path:
@@ -51,8 +69,9 @@ def joined_folder(run_id: str, name: str) -> Path:
 
 
 def joined_folders(run_id: str) -> list[Path]:
-    """Return those of a run, or of all runs for an empty id."""
-    return sorted(path for path in joined_folder("", "").glob("*/*") if run_id in ("", path.parent.name))
+    """Return those of a run, or of all runs for an empty id. An id such as `club/Ada` also names the participant."""
+    found = joined_folder("", "").glob("*/*")
+    return sorted(path for path in found if run_id in ("", path.parent.name, f"{path.parent.name}/{path.name}"))
 
 
 def kept_stores(run_id: str) -> list[Path]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import sys
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 
 import yaml
@@ -22,20 +22,20 @@ from checkpoint.config import CheckpointConfig
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.host_record import Training, checked_person, free_name, hosted_here, person_group
-from orchestrator.hosting.people.take_over import is_succeeded
+from orchestrator.hosting.guest import HOSTED as HOSTED
+from orchestrator.hosting.succession import is_succeeded
 from orchestrator.installation.install_line import install_command
 from orchestrator.run.participants.guest_store import URL, rights_advice, shared_service, shared_url, store_settings
 from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.names import participant_names
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.participants.site_shares import site_group
-from orchestrator.run.participants.tickets import MAX_ADDRESSES, Settings, Ticket
+from orchestrator.run.participants.tickets import MAX_ADDRESSES, Ticket
 from orchestrator.run.run_connection import RunConnection, connect, is_other_owner, load_owner
 from orchestrator.trustee.sealed_run import readers
 
 ANSWER_S = 10.0
 MAX_MACHINES = 64
-HOSTED: Settings = {"mesh.hosted": True}
 
 
 def print_ticket(
@@ -49,6 +49,7 @@ def print_ticket(
     person: str = "",
     source: str = "",
     renews: bool = False,
+    now: Callable[[], float] = time.time,
 ) -> int:
     """Print the command with which somebody joins the run; return the exit code.
 
@@ -63,6 +64,7 @@ def print_ticket(
         person: who gets them, which names the participants; empty for made-up names.
         source: a git URL or a wheel of Tessera. A second line then installs it before it joins.
         renews: print a ticket for the machine that has this name in a club already, whose certificate has ended.
+        now: returns the Unix time.
 
     Raises ConfigError without the owner's key, or if no participant answers.
     """
@@ -81,9 +83,10 @@ def print_ticket(
             raise ConfigError(
                 f"This machine does not host {training.run_id} any more. Its new host prints the tickets."
             )
+        use_by = round(now() + days * 86400)
         if renews:
-            return _print_renewal(training, person, days, holder)
-        return _print_hosted(training, person, machines, days, holder, install)
+            return _print_renewal(training, person, use_by, holder)
+        return _print_hosted(training, person, machines, use_by, holder, install)
     if renews:
         raise ConfigError("--renew is for the host of a club. `tessera renew` extends the tickets of other runs.")
     if person and not (site or delegate):
@@ -124,7 +127,7 @@ def print_ticket(
     return 0
 
 
-def _print_hosted(training: Training, person: str, machines: int, days: int, holder: str, install: str = "") -> int:
+def _print_hosted(training: Training, person: str, machines: int, use_by: int, holder: str, install: str = "") -> int:
     """Print tickets from the files of a training, so that its host need not run."""
     person = training.person_of(person or _new_name(training.run_id, training.invited()))
     if url := training.asked.get(URL):
@@ -133,17 +136,17 @@ def _print_hosted(training: Training, person: str, machines: int, days: int, hol
         name = training.invite(person)
         if name != person:
             sys.stderr.write(f"This is a further machine of {person}. Together they get one share of the model.\n")
-        ticket = _hosted_ticket(training, name, days, holder or person_group(person))
+        ticket = _hosted_ticket(training, name, use_by, holder or person_group(person))
         _explain(ticket, "wan")
         _print_commands(ticket, install)
     return 0
 
 
-def _print_renewal(training: Training, name: str, days: int, holder: str) -> int:
+def _print_renewal(training: Training, name: str, use_by: int, holder: str) -> int:
     known = next((one for one in training.invited() if one.lower() == name.lower()), None)
     if known is None:
         raise ConfigError(f"--renew needs the --name of a ticket: {', '.join(training.invited()) or 'there is none'}.")
-    ticket = _hosted_ticket(training, known, days, holder or person_group(training.person_of(known)))
+    ticket = _hosted_ticket(training, known, use_by, holder or person_group(training.person_of(known)))
     sys.stderr.write(
         f"{known} runs this in place of her old command, on the same machine. She keeps all that she has.\n"
     )
@@ -151,12 +154,11 @@ def _print_renewal(training: Training, name: str, days: int, holder: str) -> int
     return 0
 
 
-def _hosted_ticket(training: Training, name: str, days: int, holder: str) -> Ticket:
+def _hosted_ticket(training: Training, name: str, use_by: int, holder: str) -> Ticket:
     """A club may rest for years, so a ticket that was used does not end. The host can revoke it."""
     owner = training.owner()
     addresses = tuple((training.name, address) for address in (*training.contacts, *training.further_relays))
     voucher = Voucher.issue(owner, name, training.run_id, DAYS, holder=holder)
-    use_by = round(time.time() + days * 86400)
     authority = chain_as_der(owner.ca_pem)
     ticket = Ticket(training.run_id, name, HOSTED, RunData("", 0, ""), addresses, authority, voucher, use_by=use_by)
     return replace(ticket, earlier_authorities=Succession.load(training.folder / training.name).authorities)

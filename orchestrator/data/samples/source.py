@@ -359,8 +359,17 @@ class MixedTokens(Microbatches):
         """Return a held-out sample, shape [T + 1]."""
         if self.validated_on is not None:
             return self.validated_on.sample_once(number)
-        source, own = turn(self._shares, number)
-        return self._sources[source].validation_sample(own)
+        shares, sources = self._validating
+        source, own = turn(shares, number)
+        return sources[source].validation_sample(own)
+
+    @cached_property
+    def _validating(self) -> tuple[list[Fraction], list[CorpusTokens]]:
+        """The sources that hold something out, with their shares among these."""
+        pairs = list(zip(self._shares, self._sources, strict=True))
+        pairs = [one for one in pairs if one[1].description.validation_windows] or pairs
+        total = sum(share for share, _ in pairs)
+        return [share / total for share, _ in pairs], [tokens for _, tokens in pairs]
 
 
 @dataclass(frozen=True)
@@ -397,11 +406,22 @@ class OpenTokens:
             return self._one(sources[0][0], self.begin, on_build, held)
         shares = shares_of([weight for _, weight in sources])
         parts = [
-            (data.source, share, self._one(data, FirstSample(), on_build, held))
+            (data.source, share, self._part(data, on_build, held))
             for (data, _), share in zip(sources, shares, strict=True)
         ]
+        if self.data.holdout and not any(tokens.description.validation_windows for _, _, tokens in parts):
+            self._one(sources[0][0], FirstSample(), on_build, held)  # it says how much more is needed
         _check_mix([(name, tokens.corpus) for name, _, tokens in parts])
         return MixedTokens(parts, self.train, self.begin)
+
+    def _part(self, data: DataConfig, on_build: Callable[[], None], held: Sequence[Passage]) -> CorpusTokens:
+        """Return one source of a mix. One that is too small to hold anything out is trained on whole."""
+        try:
+            return self._one(data, FirstSample(), on_build, held)
+        except DataError:
+            if not data.holdout:
+                raise
+            return self._one(replace(data, holdout=0.0), FirstSample(), on_build, held)
 
     def corpora(self, on_build: Callable[[], None]) -> list[CorpusIds]:
         """Return the ids of each source, and last those of `data.validation`. They do not depend on any length."""

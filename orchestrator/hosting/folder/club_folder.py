@@ -18,8 +18,13 @@ from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError
 from orchestrator.gateway.choices import Choice
 from orchestrator.hosting.folder.version_results import checkpoint_of, with_losses
-from orchestrator.hosting.formats.notice import Notice, stored_notice
+from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import Version, version_of
+from orchestrator.hosting.log.first_entry import EarlierClub
+from orchestrator.hosting.log.head import FILE as HEAD
+from orchestrator.hosting.log.head import current_notice, stored_head
+from orchestrator.hosting.log.rules import changed
+from orchestrator.hosting.log.state import ClubState
 from orchestrator.ledger.ledger_file import NAME, LedgerFile
 from orchestrator.ledger.serving_file import RunIdentity
 from orchestrator.run.missed_records import MissedDecisions, SharedTallies
@@ -36,17 +41,51 @@ class ClubFolder:
     notice: Notice
 
     @staticmethod
+    def at(folder: Path) -> ClubFolder | None:
+        """Return the club of a member's folder; None until she has heard of a run. Raises ConfigError."""
+        if not _changed_at(folder):
+            return None
+        notice = current_notice(folder, (folder / folder.name / "ca.pem").read_bytes())
+        return None if notice is None else ClubFolder(folder, notice)
+
+    @staticmethod
     def all(run_id: str = "") -> list[ClubFolder]:
-        """Return those of a club, or of all clubs for an empty id, the one that has changed last first."""
-        folders = [one for one in joined_folders(run_id) if (one / NOTICE).exists()]
-        folders.sort(key=lambda one: (one / NOTICE).stat().st_mtime, reverse=True)
-        notices = ((one, stored_notice(one, (one / one.name / "ca.pem").read_bytes())) for one in folders)
-        return [ClubFolder(folder, notice) for folder, notice in notices if notice is not None]
+        """Return those of a club, or of all clubs for an empty id, the one that has changed last first.
+
+        An id such as `club/Ada` also names the member.
+        """
+        return list(filter(None, map(ClubFolder.at, sorted(joined_folders(run_id), key=_changed_at, reverse=True))))
 
     @staticmethod
     def find(run_id: str = "") -> ClubFolder | None:
-        """Return that of a club, or for an empty id of the club that has changed last. Raises ConfigError."""
-        return next(iter(ClubFolder.all(run_id)), None)
+        """Return that of a club, or for an empty id of the club that has changed last.
+
+        Raises ConfigError if this machine is in several clubs of that name.
+        """
+        found = ClubFolder.all(run_id)
+        alike = [one for one in found if one.notice.run_id == found[0].notice.run_id]
+        if len({one.notice.charters[0].digest for one in alike if one.notice.charters}) > 1:
+            *others, last = sorted(one.name for one in alike)
+            raise ConfigError(
+                f"This machine is in several clubs called {alike[0].notice.run_id}. Name one as {', '.join(others)} "
+                f"or {last}, with --club where the command has that option."
+            )
+        return next(iter(found), None)
+
+    @property
+    def name(self) -> str:
+        """By which `find` returns this one, whatever other clubs the machine is in."""
+        return f"{self.notice.run_id}/{self.folder.name}"
+
+    def state(self) -> ClubState:
+        """Return the newest state that this machine knows. Before the log has begun, that is its first entry to be."""
+        if (head := stored_head(self.folder)) is not None:
+            return head.state
+        if not self.notice.charters:
+            raise ConfigError(f"{self.notice.run_id} has no trustees yet: its host still gathers its founders.")
+        earlier = EarlierClub(self.folder, self.notice, Store.open(self.url))
+        first = earlier.first_entry()
+        return earlier.state if first is None else changed(earlier.state, first)
 
     @cached_property
     def url(self) -> str:
@@ -60,8 +99,9 @@ class ClubFolder:
     def versions(self) -> list[Version]:
         """Return all, with the losses that the host has not known when she wrote the notice."""
         runs = StoredRuns(Store.open(self.url))
+        head = stored_head(self.folder)
         found = []
-        for version in self.notice.versions:
+        for version in map(head.state.with_sources, self.notice.versions) if head else self.notice.versions:
             if version.is_usable and version.loss is None:
                 with contextlib.suppress(CheckpointError):  # it has not been copied to this machine yet
                     version = with_losses(version, load_manifest(runs.store, checkpoint_of(version)), runs)
@@ -120,6 +160,10 @@ class ClubFolder:
         if not own:
             raise ConfigError(f"This machine has no records of version {number} yet. It gets them while it takes part.")
         return folders[max(own)]
+
+
+def _changed_at(folder: Path) -> float:
+    return max((path.stat().st_mtime for name in (NOTICE, HEAD) if (path := folder / name).exists()), default=0.0)
 
 
 def club_named(run_id: str) -> ClubFolder:

@@ -102,11 +102,21 @@ class Training:
         return tuple(dict.fromkeys([*self.contacts[:1], *self.further_relays]))
 
     @staticmethod
-    def find(run_id: str) -> Training | None:
-        """Return the training of this id, or for an empty id the one that was started last. Raises ConfigError."""
+    def find(run_id: str, name: str = "") -> Training | None:
+        """Return the training of this id, or for an empty id the one that was started last. Raises ConfigError.
+
+        If this machine has hosted several clubs of one name, the host's `name` or an id such as `club/Ada` chooses.
+        """
         paths = [folder / FILE for folder in joined_folders(run_id) if (folder / FILE).exists()]
+        paths = [one for one in paths if one.parent.name == name] or paths
         if not paths:
             return None
+        if run_id and paths[1:]:
+            hosts = [one.parent.name for one in paths]
+            raise ConfigError(
+                f"This machine hosts several clubs called {run_id}. Choose one: `tessera host` takes --name "
+                f"{' or '.join(hosts)}, and other commands take {run_id}/{hosts[0]} for {run_id}."
+            )
         path = max(paths, key=lambda one: one.stat().st_mtime)
         try:
             return TypeAdapter(Training).validate_json(path.read_bytes())
@@ -125,8 +135,8 @@ class Training:
     def identity(self) -> Identity:
         """Return the certified key of the host's participant, which the first call makes. Raises IdentityError."""
         identity = Identity.load_or_create(self.folder / self.name)
-        owner = self.owner()
         if not identity.has_certificate:
+            owner = self.owner()
             issued = owner.issue(identity.public_key, self.name, self.run_id, holder=person_group(self.name))
             identity.install(issued, owner.ca_pem)
         return identity

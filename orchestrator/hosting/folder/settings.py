@@ -22,7 +22,7 @@ from orchestrator.data.config import NO_CORPUS
 from orchestrator.hosting.folder.host_record import Training
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import pinned_checkpoints
-from orchestrator.run.participants.run_settings import flat, is_decided
+from orchestrator.run.participants.run_settings import flat, is_decided, may_share
 from orchestrator.trustee.members import check_hosted_trustees
 from sharding.generic.version import requirement
 
@@ -83,6 +83,14 @@ def asked_settings(config: RunConfig) -> dict[str, Any]:
     found = {key: value for key, value in flat(as_dict(config)) if is_decided(key) and key not in MEASURED_SETTINGS}
     plain: dict[str, Any] = json.loads(json.dumps(found | {"checkpoint.url": config.checkpoint.url}))
     return plain
+
+
+def is_in_recipe(key: str, value: Any) -> bool:
+    """Whether a setting that a host has chosen goes to her successor. Her data and her machine's settings do not."""
+    is_of_club = key.startswith(
+        ("checkpoint.trustees", "checkpoint.threshold", "checkpoint.admission")
+    )  # the log has them
+    return is_decided(key) and may_share(key, value) and not is_of_club and key not in ("data.source", "data.mix")
 
 
 def settings_hash(asked: Mapping[str, Any]) -> str:

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
 from actors.participant.storage.participant_folder import LOCK
+from checkpoint.sealing.charter import Charter
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.hosting.folder.clock import CLOCK, Clock
 from orchestrator.hosting.folder.stored_state import last_members
-from orchestrator.hosting.formats.charters import trustee_name
+from orchestrator.hosting.formats.charters import trustee_name, with_charter
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import is_worse, loss_before, version_of
 from orchestrator.run.local.join_lock import running_join
@@ -24,32 +26,32 @@ TAKE_OVER_S = 150.0
 MAX_NAMED = 12
 
 
-def take_over_folder(folder: Path, say: Callable[[str], None]) -> None:
+def take_over_folder(folder: Path, say: Callable[[str], None], clock: Clock = CLOCK) -> None:
     """End a participant that has outlived its command, so that this command can start it again. Raises ConfigError."""
     lock = folder / folder.name / LOCK
-    deadline = time.monotonic() + TAKE_OVER_S
+    deadline = clock.monotonic() + TAKE_OVER_S
     if not is_locked(lock):
         return
     say(f"{folder.name} still runs from an earlier command. It saves its state, and then starts again here.")
     (folder / LEAVE).touch()
     try:
         while is_locked(lock):
-            if time.monotonic() > deadline:
+            if clock.monotonic() > deadline:
                 raise ConfigError(f"An earlier process still uses {lock.parent}. End it, or restart this machine.")
-            time.sleep(0.2)
+            clock.sleep(0.2)
     finally:
         for name in (LEAVE, LEFT_FOR_LIMIT):
             (folder / name).unlink(missing_ok=True)
 
 
-def end_command(folder: Path) -> None:
+def end_command(folder: Path, clock: Clock = CLOCK) -> None:
     """Let the command that runs in a member's folder save its state and end, and wait for that. Raises ConfigError."""
-    deadline = time.monotonic() + TAKE_OVER_S
+    deadline = clock.monotonic() + TAKE_OVER_S
     (folder / LEAVE).touch()
     while (other := running_join(folder)) is not None:
-        if time.monotonic() > deadline:
+        if clock.monotonic() > deadline:
             raise ConfigError(f"{other.sentence} It has not ended within {TAKE_OVER_S:.0f} s: end it yourself.")
-        time.sleep(0.2)
+        clock.sleep(0.2)
 
 
 def printable(text: str) -> str:
@@ -87,11 +89,17 @@ def version_lines(notice: Notice) -> Iterator[str]:
             )
 
 
-def start_lines(config: RunConfig, notice: Notice, name: str, *, is_restarted: bool = False) -> Iterator[str]:
+def start_lines(
+    config: RunConfig, notice: Notice, name: str, *, is_restarted: bool = False, charters: Sequence[Charter] = ()
+) -> Iterator[str]:
     """Yield what a member should know at each start: who holds what, who can open the model, and how to go away.
 
-    A command that `is_restarted` for the club's next run says only what may be new.
+    A command that `is_restarted` for the club's next run says only what may be new. `charters` are all that she knows,
+    since the trustees may have changed during the run.
     """
+    if len(charters) > len(notice.charters):
+        config = replace(config, checkpoint=with_charter(config.checkpoint, charters))
+        notice = replace(notice, charters=tuple(charters))
     model = LayerShares.of(config.model, config.layout)
     founders = sorted(notice.founders, key=lambda one: one.stage)
     parts = [f"{one.name} (stage {one.stage}, {model.share(model.layers([one.stage])):.0%})" for one in founders]

@@ -10,22 +10,26 @@ from pathlib import Path
 from actors.interface.spec import STATES
 from actors.participant.storage.acceptor_file import AcceptorFile, AcceptorFileError
 from actors.participant.storage.stable_storage import ACCEPTOR, BEGAN, has_begun
-from actors.participant.storage.state_dir import KEPT
+from actors.participant.storage.state_dir import KEPT, NOTICE
 from actors.steps.consensus.decision import Decision
+from actors.transport.security.identity import Identity
 from actors.transport.tunnel.relay_pass import RelayPass
 from checkpoint.catalog import checkpoint_ids
-from checkpoint.sealing.charter import Charter, followed, stored_charters
+from checkpoint.sealing.charter import Charter, followed, signed_charters
 from checkpoint.states.snapshot_folder import delete_snapshots_from
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
 from orchestrator.hosting.formats.charters import install_succession
 from orchestrator.hosting.formats.notice import Notice, store_notice
-from orchestrator.hosting.formats.versions import Phase, Version
+from orchestrator.hosting.formats.versions import Phase, Version, VersionState
+from orchestrator.hosting.log.head import stored_head
 
 FINISHED = "finished.notice"
 """In a member's folder: the number of the notice whose training this machine has seen to its end."""
 CONFIRMED = "confirmed.charter"
 """In a founder's folder: the hash of the first charter, once her person has confirmed it."""
+GIVEN_UP = "given-up.notice"
+"""In the host's folder: the number of the notice whose run has not begun, because a founder has gone."""
 DAMAGED = "damaged.checkpoints"
 """A folder in the host's. It has a file for each checkpoint that a run could not load."""
 
@@ -47,16 +51,31 @@ class StoredState:
     """The checkpoints whose manifests the host can read."""
 
     amended: tuple[Charter, ...] = ()
-    """The notice's charters and those that the trustees have signed since, if there are any."""
+    """The notice's charters and those that have followed, if there are any."""
     is_unconfirmed: bool = False
     """Whether the club's first training waits for this person to confirm its founders."""
     members: Mapping[str, str] = field(default_factory=dict)
     """The others who have taken part in that run at last, as names by peer id. Only the host needs them."""
+    entry: int = 0
+    """The last one of the log. With 0, the notice is only what this machine has been told."""
+    unprepared: bytes = b""
+    """The signed notice, if the log has it and `keep_notice` has yet to prepare the folder for its run."""
+    is_given_up: bool = False
+    """Whether the host has given up the start of the notice's run."""
+    is_removed: bool = False
+    """Whether the club has removed this machine."""
+    outdated: tuple[str, ...] = ()
+    """The members whose release may lack the log. Only the host needs them."""
 
     @property
     def charters(self) -> tuple[Charter, ...]:
         """All that this machine knows."""
         return self.amended or (self.notice.charters if self.notice else ())
+
+    @property
+    def has_history(self) -> bool:
+        """Whether the club's first training has made a decision, so that no other can take its place."""
+        return bool(self.entry) or self.has_decided or any(x.state is not VersionState.TRAINING for x in self.versions)
 
     @property
     def has_new_host(self) -> bool:
@@ -76,20 +95,32 @@ def standing_of(folder: Path, participant: Path, notice: Notice | None) -> Store
     Args:
         folder: has the notice and the kept checkpoints.
         participant: has the vote.
-        notice: the stored one.
+        notice: as `current_notice` has returned it.
     """
     if notice is None or not notice.founders:
         return StoredState(notice)
-    mark = folder / FINISHED
-    has_finished = mark.exists() and mark.read_bytes() == str(notice.number).encode()
-    has_saved = notice.phase is Phase.TRAINING and newest_timeline(folder) >= notice.first_timeline
-    charters = followed(notice.charters, stored_charters(Store.open(str(folder / KEPT)), notice.run_id))
-    standing = StoredState(notice, has_begun=True, has_decided=True, has_finished=has_finished, amended=charters)
-    if has_finished or has_saved:
-        return standing
-    if not has_begun(participant, notice.first_timeline):
-        return StoredState(notice, amended=charters, is_unconfirmed=is_unconfirmed(folder, notice))
-    return replace(standing, has_decided=_has_decided(participant, notice.run_id))
+    known = StoredState(notice, has_finished=_is_marked(folder / FINISHED, notice))
+    if (head := stored_head(folder)) is not None and head.state.notice.run == notice.run:
+        state = head.state
+        is_prepared = (folder / NOTICE).exists() and (folder / NOTICE).read_bytes() == state.run.encode()
+        is_removed = state.charter.has_removed(Identity.load_or_create(participant).peer_id, participant.name)
+        unprepared = b"" if is_prepared else state.run.encode()
+        known = replace(known, amended=state.charters, entry=state.entry, unprepared=unprepared, is_removed=is_removed)
+    else:
+        signed = signed_charters(Store.open(str(folder / KEPT)), notice.run_id)
+        known = replace(known, amended=followed(notice.charters, signed))
+    if known.has_finished or (notice.phase is Phase.TRAINING and newest_timeline(folder) >= notice.first_timeline):
+        return replace(known, has_begun=True, has_decided=True)
+    if has_begun(participant, notice.first_timeline) and not known.unprepared:
+        known = replace(known, has_begun=True, has_decided=_has_decided(participant, notice.run_id))
+    is_given_up = not known.has_decided and _is_marked(folder / GIVEN_UP, notice)
+    return replace(
+        known, is_given_up=is_given_up, is_unconfirmed=not known.has_begun and is_unconfirmed(folder, notice)
+    )
+
+
+def _is_marked(mark: Path, notice: Notice) -> bool:
+    return mark.exists() and mark.read_bytes() == str(notice.number).encode()
 
 
 def is_unconfirmed(folder: Path, notice: Notice) -> bool:
@@ -157,6 +188,12 @@ def keep_notice(folder: Path, participant: Path, notice: Notice, signed: bytes, 
 def mark_finished(folder: Path, notice: Notice) -> None:
     """Carry out the effect `MarkFinished`. On a full disk the next start hears of the end once more."""
     with contextlib.suppress(OSError), atomic_write(folder / FINISHED) as file:
+        file.write(str(notice.number).encode())
+
+
+def mark_given_up(folder: Path, notice: Notice) -> None:
+    """Carry out the effect `MarkGivenUp`. Raises OSError."""
+    with atomic_write(folder / GIVEN_UP) as file:
         file.write(str(notice.number).encode())
 
 

@@ -12,7 +12,7 @@ from checkpoint.catalog import CatalogEntry, CheckpointState, catalog
 from checkpoint.format.errors import DamagedError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
-from checkpoint.sealing.charter import followed, stored_charters
+from checkpoint.sealing.charter import followed, signed_charters
 from orchestrator.hosting.folder.stored_state import StoredState
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import Phase, Version, VersionState
@@ -37,12 +37,12 @@ def host_standing(
         return standing
     readable = [one for one in catalog(runs.store) if one.state in READABLE]
     versions = list(notice.versions)
-    charters = followed(notice.charters, stored_charters(runs.store, notice.run_id))
-    standing = replace(standing, amended=charters)
+    if not standing.entry:  # a bucket has those of version 0.6.0
+        standing = replace(standing, amended=followed(notice.charters, signed_charters(runs.store, notice.run_id)))
     if notice.phase is Phase.TRAINING:
         own = _proven_of(versions[-1], notice, readable, runs)
         if own:
-            standing = replace(standing, has_begun=True, has_decided=True)
+            standing = replace(standing, has_begun=True, has_decided=True, is_given_up=False)
         if any(one.manifest and (one.id.commit == last_commit or one.manifest.ends_early) for one in own):
             standing = replace(standing, has_finished=True)
             versions[-1] = _closed(versions[-1], own, runs, VersionState.DIVERGED)

@@ -81,11 +81,12 @@ def change_lines(charters: Sequence[Charter], proposal: Charter) -> Iterator[str
             yield f"{trustee_name(known, key)} is no longer a trustee."
     if (proposal.threshold, len(proposal.trustees)) != (before.threshold, len(before.trustees)):
         yield f"The model then opens with {proposal.threshold} of {len(proposal.trustees)} keys."
-    if gone := [one.name for one in before.seats if proposal.seat(one.key) is None]:
+    gone = [one.name for one in before.seats if proposal.seat(one.key) is None]
+    if gone := gone or [one.name for one in proposal.removed if one not in before.removed]:
         yield f"{names(gone)} can get no trained weights any more."
     if proposal.admission != before.admission:
         yield f"Newcomers are admitted by {'the trustees' if proposal.admission == 'trustees' else 'the host alone'}."
     if (proposal.host, proposal.owner, proposal.authority) != (before.host, before.owner, before.authority):
         yield f"{proposal.host} becomes the host in place of {before.host}, at {', '.join(proposal.contacts)}."
-    if new := [one.name for one in proposal.seats if before.seat(one.key) is None]:
-        yield f"The machines that the club has admitted keep their layers: {', '.join(new)}."
+    if new := [one.name for one in proposal.seats if one not in before.seats]:
+        yield f"{names(new)} can get trained weights of {'their stages' if new[1:] else 'a stage'}."

@@ -1,8 +1,12 @@
 """What a host and its guests tell each other before their participants start.
 
-A guest sends an `Application`, and gets the host's newest `Notice`. The host signs its notices, so every member can
-pass them on. Each machine keeps the newest one, and starts from it while the host is off. A guest who gets an older
-notice than her own answers with a `Correction`.
+A guest sends an `Application`, and gets the host's newest `Notice`, which describes one run. There are two formats:
+
+1. Until the club's log has its first entry, the notice is all that members have, so it lists every version and
+   charter. That is so for the founding, and for a club of an earlier release. A guest who then gets an older notice
+   than her own answers with a `Correction`.
+2. Afterwards a notice counts only as an entry of the log. It names the entry that it follows, and has only the versions
+   that its run needs. `ClubState.notice` fills in the rest.
 """
 
 from __future__ import annotations
@@ -84,7 +88,7 @@ class Notice:
     """What `invitation_entries` returns."""
     missing: str = ""
     """While the host gathers people, a sentence that says what it waits for."""
-    version: Literal[1] = 1
+    version: Literal[1, 2] = 1
     in_bf16: bool = False
     """Whether the stages were cut for GPUs that compute in bf16."""
     recomputes: bool = False
@@ -112,6 +116,19 @@ class Notice:
     fallback: Fallback | None = None
     chat_tokens: int = 0
     """The host's `serve.chat_tokens`, for the time in which she is off."""
+    club: str = ""
+    """In format 2, the hash of the club's first charter."""
+    charter: str = ""
+    """In format 2, the hash of the charter that its settings obey."""
+    entry: int = 0
+    """In format 2, the last entry of the log that the host has known."""
+    recipe: dict[str, Any] = field(default_factory=dict)
+    """The shared settings that the host has chosen for the newest training. A successor begins with them."""
+
+    @property
+    def run(self) -> tuple[int, str]:
+        """Equal for all copies of the notice of one run, whatever the log has added to them."""
+        return self.number, self.founding
 
     @property
     def first_timeline(self) -> int:
@@ -129,7 +146,7 @@ class Notice:
         return len(self.versions) == 1 and self.in_training is not None
 
     def continues(self, earlier: Notice, *, has_decided: bool) -> bool:
-        """Whether a member who goes from an earlier notice to this one loses no training.
+        """Whether a member who goes from an earlier notice to this one loses no training. Both are of format 1.
 
         Args:
             earlier: the notice that the member has.
@@ -166,8 +183,14 @@ class Notice:
 
     def signed(self, owner: Owner) -> bytes:
         """Return the notice as it is sent and stored."""
-        values = asdict(self)
+        values = asdict(self if self.version == 1 else self._for_log())
+        for charter in values["charters"]:  # format 1 has none that a log has made
+            del charter["removed"], charter["entry"], charter["ballot"]
         return json.dumps({"notice": values, "signature": owner.sign(_text(values)).hex()}, indent=1).encode()
+
+    def _for_log(self) -> Notice:
+        needed = (one for one in self.versions if one.number in (self.answering, self.versions[-1].number))
+        return replace(self, versions=tuple(one.without_contributions for one in needed), charters=())
 
     @staticmethod
     def parse(data: bytes, authority: bytes, known: Sequence[Charter] = ()) -> Notice:
@@ -176,7 +199,7 @@ class Notice:
         Args:
             data: as it is sent and stored.
             authority: the PEM certificate of the host.
-            known: the reader's charters. A notice whose own go on from these may be signed by a successor.
+            known: the reader's charters. A notice that goes on from these may be signed by a successor.
         """
         try:
             values = json.loads(data)
@@ -184,15 +207,17 @@ class Notice:
             charters = notice.charters
             if known and begins_with(charters, known):
                 authority = charters[-1].authority.encode()
+            authority = next((one.authority.encode() for one in known if one.digest == notice.charter), authority)
             if not is_signed(authority_id(authority), _text(values["notice"]), bytes.fromhex(values["signature"])):
                 raise ValueError("the run's owner has not signed it")
             if "phase" not in values["notice"]:
                 notice = _with_phase(notice)
-            if not charters and notice.founders:
+            if not charters and notice.founders and notice.version == 1:
                 notice = replace(notice, charters=(_first_charter(notice, authority),))
             if "ending" in values:
                 notice = _served(notice, _ENDING.validate_python(values["ending"]))
-            _check_charters(notice, authority)
+            if notice.version == 1:
+                _check_charters(notice, authority)
             return notice
         except (KeyError, TypeError, RecursionError):
             raise ValueError("it is no notice") from None
@@ -209,6 +234,8 @@ class Application:
     offer: Offer
     timeline: int = 0
     """The highest one of its checkpoints and of its last run. The next run begins above it."""
+    room: int | None = None
+    """The bytes that it has for the checkpoints of a training; None if that is not known."""
 
     def to_bytes(self) -> bytes:
         """Return the application as it is sent."""
@@ -226,7 +253,7 @@ class Application:
 
 @dataclass(frozen=True)
 class Correction:
-    """A member's own notice, for a host who has offered an older one."""
+    """A member's own notice: for a host who has offered an older one of format 1, or with the report of a failure."""
 
     signed: str
     """The notice as `Notice.signed` has returned it."""
@@ -326,7 +353,10 @@ def _text(values: object) -> bytes:
 
 
 def stored_notice(folder: Path, authority: bytes) -> Notice | None:
-    """Return the notice in a site's folder; None if it has none. Raises ConfigError for a damaged one."""
+    """Return the notice of the run that a folder is prepared for, if any. Raises ConfigError for a damaged one.
+
+    The club's log may have gone on since: see `current_notice`.
+    """
     try:
         data = (folder / NOTICE).read_bytes()
     except FileNotFoundError:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from fractions import Fraction
 
@@ -36,6 +36,8 @@ class VersionState(StrEnum):
     """Its training has ended without a good checkpoint."""
     DAMAGED = "damaged"
     """No checkpoint of it is whole on the members' disks."""
+    FORGOTTEN = "forgotten"
+    """The trustees have agreed to delete its weights."""
 
 
 @dataclass(frozen=True)
@@ -102,6 +104,11 @@ class Version:
         return {person: Fraction(count, tokens.total()) for person, count in tokens.most_common() if count}
 
     @property
+    def without_contributions(self) -> Version:
+        """It with only the host's sources. The log lists each member's file once, with the versions that learn it."""
+        return replace(self, sources=tuple(one for one in self.sources if not one.code))
+
+    @property
     def is_usable(self) -> bool:
         """Whether it can answer requests, or be the start of another version."""
         return self.state is VersionState.FINISHED
@@ -131,4 +138,5 @@ def version_of(versions: Iterable[Version], number: int) -> Version | None:
 
 def pinned_checkpoints(versions: Iterable[Version]) -> list[str]:
     """Return the folders of the checkpoints that no member deletes."""
-    return [folder for one in versions for folder in (one.checkpoint, *one.damaged) if folder]
+    kept = (one for one in versions if one.state is not VersionState.FORGOTTEN)
+    return [folder for one in kept for folder in (one.checkpoint, *one.damaged) if folder]

@@ -7,12 +7,53 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import Protocol
+from contextlib import AbstractContextManager
+from typing import ParamSpec, Protocol
 
 from orchestrator.hosting.life.events import Effect, Event
 
 log = logging.getLogger("tessera.hosting")
+Given = ParamSpec("Given")
 TICK_S = 1.0
+JOIN_S = 6.0
+"""A thread that has not ended after this time waits for an address that does not answer."""
+Repeat = Callable[[Callable[[], object], float, str], AbstractContextManager[None]]
+"""Has the arguments of `repeating`."""
+
+
+def logging_failures(work: Callable[Given, object], name: str) -> Callable[Given, None]:
+    """Return `work` with its OSError and ValueError logged, each once. A later call may succeed."""
+    problem = ""
+
+    def logged(*given: Given.args, **options: Given.kwargs) -> None:
+        nonlocal problem
+        try:
+            work(*given, **options)
+        except (OSError, ValueError) as error:
+            if str(error) != problem:
+                log.warning("The club's %s cannot be followed now: %s", name, error)
+            problem = str(error)
+
+    return logged
+
+
+@contextlib.contextmanager
+def repeating(work: Callable[[], object], every_s: float, name: str) -> Iterator[None]:
+    """Call `work` again and again in a thread while the block lasts; see `logging_failures`."""
+    is_over = threading.Event()
+    logged = logging_failures(work, name)
+
+    def repeat() -> None:
+        while not is_over.wait(every_s):
+            logged()
+
+    thread = threading.Thread(target=repeat, name=name, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join(JOIN_S)
 
 
 class Life(Protocol):
@@ -23,7 +64,7 @@ class Life(Protocol):
 
 
 class LifeDriver:
-    """Any thread may call it.
+    """Feeds events to a state machine, and carries out its effects. Any thread may call it.
 
     Args:
         life: the state machine.
@@ -47,21 +88,13 @@ class LifeDriver:
                 effects = self._life.handle(self._clock(), events.pop(0))
             events += filter(None, map(self._execute, effects))
 
-    @contextlib.contextmanager
-    def in_background(self, events: Callable[[], Iterable[Event]]) -> Iterator[None]:
+    def in_background(
+        self, events: Callable[[], Iterable[Event]], repeat: Repeat = repeating
+    ) -> AbstractContextManager[None]:
         """Tell the state machine of these events every second, while the block runs this machine's participant."""
-        is_over = threading.Event()
 
         def watch() -> None:
-            while not is_over.wait(TICK_S):
-                try:
-                    for event in events():
-                        self.tell(event)
-                except (OSError, ValueError) as error:  # the run goes on, and the next look may succeed
-                    log.warning("The club's notices cannot be followed now: %s", error)
+            for event in events():
+                self.tell(event)
 
-        threading.Thread(target=watch, name="notices", daemon=True).start()
-        try:
-            yield
-        finally:
-            is_over.set()
+        return repeat(watch, TICK_S, "notices")

@@ -29,6 +29,8 @@ class Tick:
 
     progress: int = 0
     """Any number that changes while the member's run commits steps."""
+    entry: int = 0
+    """The last one of the club's log."""
 
 
 @dataclass(frozen=True)
@@ -66,6 +68,8 @@ class Answered:
     """A guest's answers to `Ask`. There are none if nobody is on."""
 
     answers: tuple[Answer, ...]
+    standing: StoredState | None = None
+    """What her folder says after she has exchanged mail with those who have answered."""
 
 
 @dataclass(frozen=True)
@@ -109,7 +113,14 @@ class Corrected:
     """Hers."""
 
 
-Event = Inspected | Tick | RunEnded | Answered | Drafted | Arrivals | Planned | Told | Corrected
+@dataclass(frozen=True)
+class Heard:
+    """These members have called the host's participant, whose run has not made a decision yet."""
+
+    peer_ids: frozenset[str]
+
+
+Event = Heard | Inspected | Tick | RunEnded | Answered | Drafted | Arrivals | Planned | Told | Corrected
 
 # Effects
 
@@ -133,6 +144,13 @@ class Keep:
 @dataclass(frozen=True)
 class MarkFinished:
     """Store that the training of a notice has ended."""
+
+    notice: Notice
+
+
+@dataclass(frozen=True)
+class MarkGivenUp:
+    """Store that the run of a notice will not begin, so that the next start gathers people again."""
 
     notice: Notice
 
@@ -205,7 +223,7 @@ class Confirm:
 
 @dataclass(frozen=True)
 class ServeWithoutHost:
-    """Work out the notice that serves a training which has ended; see `fallback.py`. `Answered` has it, if any."""
+    """Ask the club to serve a training which has ended; see `fallback.py`. The log then has the notice."""
 
 
 @dataclass(frozen=True)
@@ -237,6 +255,13 @@ class Plan:
 
 
 @dataclass(frozen=True)
+class Propose:
+    """Ask the trustees' programs to make a notice with founders the next entry of the log."""
+
+    notice: Notice
+
+
+@dataclass(frozen=True)
 class ShowLobby:
     """Show the host's person who has come, and what is missing."""
 
@@ -253,6 +278,7 @@ Effect = (
     Inspect
     | Keep
     | MarkFinished
+    | MarkGivenUp
     | MarkDamaged
     | StartRun
     | StopRun
@@ -267,6 +293,7 @@ Effect = (
     | Draft
     | Publish
     | Plan
+    | Propose
     | ShowLobby
     | CloseLobby
 )

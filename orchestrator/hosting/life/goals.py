@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from actors.transport.wire.levels import NEWEST_LEVEL
+from actors.serving.config import ServeConfig
+from actors.transport.wire.levels import NEWEST_LEVEL, speaks
 from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.charter import Charter
 from orchestrator.hosting.folder.stored_state import StoredState
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import Phase, Version, VersionState, is_worse, version_of
+from orchestrator.planning.offers import Shortfall
 
 
 @dataclass(frozen=True)
@@ -54,6 +56,8 @@ class Goal:
     """A sentence for the host's person."""
     charters: tuple[Charter, ...] = ()
     """There are none for the first training, whose founders confirm the first one."""
+    entry: int = 0
+    """The last one of the log."""
 
     @property
     def in_training(self) -> Version | None:
@@ -72,6 +76,11 @@ class Resume:
 
 
 @dataclass(frozen=True)
+class NoRoom(Shortfall):
+    """The members' disks cannot take the checkpoints of another training. The club then serves on."""
+
+
+@dataclass(frozen=True)
 class Refusal:
     """The command cannot be followed."""
 
@@ -82,8 +91,11 @@ def next_goal(standing: StoredState, wish: HostRequest) -> Goal | Resume | Refus
     """Return what the host does at the start of her command.
 
     A training that the host may have voted in (`has_begun`) goes on, unless the command asks for another. If it has
-    also made a decision (`has_decided`), only `--abandon` gives it up.
+    also made a decision (`has_decided`), only `--abandon` gives it up. A run that the log has counts as both, since
+    this folder may be older than the run, unless the host has seen its start fail.
     """
+    if standing.is_given_up or standing.entry:
+        standing = replace(standing, has_begun=not standing.is_given_up, has_decided=not standing.is_given_up)
     notice = standing.notice
     versions = standing.versions
     training = versions[-1] if versions and versions[-1].state is VersionState.TRAINING else None
@@ -95,7 +107,7 @@ def next_goal(standing: StoredState, wish: HostRequest) -> Goal | Resume | Refus
         if refusal := _why_not_abandoned(training, wish, has_decided=standing.has_decided):
             return refusal
         versions = (*versions[:-1], replace(training, state=VersionState.ABANDONED))
-    elif training is not None:  # it cannot have made a step without the host, so it can be dropped
+    elif training is not None:  # it has made no step, so it can be dropped
         versions = versions[:-1]
     if notice is None or not versions:
         return _first_goal(notice, wish)
@@ -170,7 +182,7 @@ def _later_goal(
     ahead = 1 if notice.fallback is None else 2
     saved = (id.timeline for id in map(CheckpointId.parse, standing.manifests) if id is not None)
     timeline = max([notice.first_timeline, *saved]) + ahead
-    goal = Goal(notice.number + ahead, versions, answering, timeline, charters=standing.charters)
+    goal = Goal(notice.number + ahead, versions, answering, timeline, charters=standing.charters, entry=standing.entry)
     is_done = (has_just_ended and wish.is_restarted) or _has_trained(newest, wish)
     if wish.continues and not is_done:
         version = _new_version(newest.number + 1, wish.start or answering, wish)
@@ -183,11 +195,11 @@ def _later_goal(
             f"Version {newest.number} has these settings and data already. To train on with them all the same, add "
             f"--from {answering}."
         )
-    is_same = notice.phase is Phase.SERVING and (notice.answering, notice.versions) == (answering, versions)
-    is_same &= len(notice.charters) == len(standing.charters) and notice.relays == wish.relays
+    is_same = (notice.answering, notice.versions, notice.relays) == (answering, versions, wish.relays)
+    is_same &= notice.phase is Phase.SERVING and not needs_new_run(standing)
     is_same &= any(one.name == notice.host for one in notice.founders)  # else she could only join it, as a guest does
-    # A serving run at an old level of the protocol is replaced, since nothing is lost by that.
-    if is_same and standing.has_begun and notice.level >= NEWEST_LEVEL:
+    # A serving run at a level of the protocol that has ended is replaced, since nothing is lost by that.
+    if is_same and standing.has_begun and speaks(NEWEST_LEVEL, min(notice.level, NEWEST_LEVEL)):
         return Resume(note)
     report = f"{f'-v{answering}' if answering > 1 else ''}-serve"
     if is_same and not standing.has_decided:
@@ -195,6 +207,24 @@ def _later_goal(
     elif not takes_over and notice.founders:  # it has served before, in another run
         report += f"-{goal.number}"
     return replace(goal, report=report, note=note)
+
+
+def needs_new_run(standing: StoredState) -> bool:
+    """Whether the log has an entry that the present run cannot follow while it goes on.
+
+    Most it can: participants take new seats and removals from the log, and trustees deal their shares again.
+    """
+    notice = standing.notice
+    if notice is None or not notice.charters or standing.has_new_host:
+        return notice is not None and standing.has_new_host
+    if not notice.serves:  # a training is not given up for a rule
+        return False
+    charter = standing.charters[-1]
+    staying = [peer for peer, name in standing.members.items() if not charter.has_removed(peer, name)]
+    has_quorum = 2 * (1 + len(staying)) > 1 + len(standing.members)
+    held = ServeConfig(versions=notice.settings.get("serve.versions", [])).numbered_versions
+    holds_forgotten = any(one.state is VersionState.FORGOTTEN and one.number in held for one in notice.versions)
+    return charter.admission != notice.charters[-1].admission or not has_quorum or holds_forgotten
 
 
 def _has_trained(newest: Version, wish: HostRequest) -> bool:

@@ -26,6 +26,7 @@ APPLY_S = 5.0
 """For so long, what the host says is missing may not count this machine yet."""
 FOLLOWS = "The club goes on with its next run. This machine follows by itself."
 CUT_AGAIN = "The club cuts its stages again. Mend the cause and repeat this command to take part."
+REMOVED = "the club has removed it. `tessera leave` ends this command"
 OLD_FOLDER = "{host} offers a notice that lacks a training which this machine knows, probably from an old backup."
 
 
@@ -64,9 +65,12 @@ class GuestLife:
         self._applied_at = math.inf
         self._draft_ends_at = math.inf
         self._fallback_at = math.inf
+        self._fetches_until = math.inf
         self._has_warned = False
         self._failure = ""
         self._report_until = math.inf
+        self._run_notice: Notice | None = None
+        """That of her run."""
 
     def handle(self, now: float, event: life.Event) -> list[life.Effect]:
         """Return the effects of an event, which have to be carried out in their order."""
@@ -80,9 +84,12 @@ class GuestLife:
                 self._standing = standing
             case State.ASKING, life.Tick() if not self._is_asking:
                 return self._ask()
-            case State.ASKING, life.Answered(answers):
+            case State.ASKING, life.Answered(answers, standing):
                 self._is_asking = False
+                self._standing = standing or self._standing
                 return [*self._corrections(answers), *self._answered(now, answers)]
+            case State.RUNNING, life.Tick(entry=entry) if entry > self._standing.entry:
+                return [life.Inspect()]
             case State.RUNNING, life.Tick(progress) if now >= self._watch_at and not self._is_asking:
                 is_stalled = progress == self._progress
                 self._progress = progress
@@ -93,7 +100,10 @@ class GuestLife:
                 return [life.Inspect()]
             case State.RUNNING, life.Inspected(standing):  # it may have seen a decision since
                 self._standing = standing
-                return self._ask()
+                if not self._is_behind():
+                    return self._ask()
+                self.state = State.STOPPING
+                return [*[life.Say(FOLLOWS)] * (not standing.is_removed), life.StopRun()]
             case State.RUNNING, life.Answered(answers):
                 self._is_asking = False
                 if self._newest(answers) is None:
@@ -106,19 +116,33 @@ class GuestLife:
                 return self._ended(now, end)
             case State.REPORTING, life.Answered(answers):
                 return self._report(now, answers)
-            case State.FAILED, life.Answered(answers):
+            case State.FAILED, life.Answered(answers, standing):
                 self.state = State.ENDED
-                return [life.End(restarts=self._newest(answers) is not None)]
+                self._standing = standing or self._standing
+                return [life.End(restarts=self._is_behind() or self._newest(answers) is not None)]
         return []
 
     def _ask(self) -> list[life.Effect]:
         self._is_asking = True
         return [life.Ask(self._draft)]
 
+    def _is_behind(self) -> bool:
+        """Whether the log has gone on to another run than hers, or without her."""
+        notice = self._standing.notice
+        is_other = notice is not None and self._run_notice is not None and notice.run != self._run_notice.run
+        return is_other or self._standing.is_removed
+
     def _may_follow(self, answer: life.Answer) -> bool:
-        """Whether a notice replaces the stored one, and loses no training of it."""
+        """Whether the host gathers people for a later run, or, before the log has begun, has founded one.
+
+        Afterwards only the log says which run there is. Until then a notice must lose no training of the stored one.
+        """
         own = self._standing.notice
         offered = answer.notice
+        if offered.version > 1 or self._standing.entry:
+            charters = [one.digest for one in self._standing.charters[-1:]]
+            is_current = [offered.charter] == charters and offered.entry == self._standing.entry
+            return own is not None and is_current and not offered.founders and offered.number > own.number
         if own is None:
             return True
         hosts = [one.authority for one in self._standing.charters]
@@ -135,9 +159,10 @@ class GuestLife:
         return max(later, key=lambda one: one.rank, default=None)
 
     def _corrections(self, answers: tuple[life.Answer, ...]) -> list[life.Effect]:
-        """Show the own notice to those who have an older one."""
+        """Before the log has begun, show the own notice to those who have an older one. Later the mail does that."""
         own = self._standing.notice
-        behind = [one for one in answers if one.notice != own and not self._may_follow(one)]
+        earlier = (one for one in answers if one.notice.version == 1 and not self._standing.entry)
+        behind = [one for one in earlier if one.notice != own and not self._may_follow(one)]
         effects: list[life.Effect] = [life.Correct(one.address, self._standing.has_decided) for one in behind]
         if own is not None and not self._has_warned and any(one.notice.number > own.number for one in behind):
             self._has_warned = True
@@ -154,6 +179,8 @@ class GuestLife:
         """
         own = self._standing.notice
         newest = self._newest(answers)
+        if self._standing.is_removed:
+            return [life.Wait(REMOVED)]
         if newest is not None and newest.notice.founders:
             self._standing = StoredState(newest.notice)
             self._draft = None
@@ -166,22 +193,31 @@ class GuestLife:
             return self._apply(now, newest)
         if own is None or not own.founders:
             return [life.Wait("")]
-        if self._draft is not None and not answers:
+        if self._draft is not None and self._draft.notice.number > own.number and not answers:
             return self._give_up_draft(now)
+        if any(
+            one.notice.version > 1 and one.notice.number > own.number for one in answers
+        ) and now < self._behind_until(now):
+            return [life.Wait(f"it fetches what the members of {own.run_id} have agreed on")]
         self._draft = None
-        same = max((one for one in answers if one.notice == own), key=lambda one: one.rank, default=None)
+        same = max((one for one in answers if one.notice.run == own.run), key=lambda one: one.rank, default=None)
         if self._standing.is_unconfirmed:
             return [life.Confirm()]
         if self._standing.has_finished and own.fallback is not None and now >= self._fallback_at:
             self._fallback_at = now + HOST_S
-            self._is_asking = True
             return [life.ServeWithoutHost()]
         if self._standing.has_finished:
             self._heard_since = min(now, self._heard_since) if same else math.inf
             if now - self._heard_since < UNFINISHED_S:
                 otherwise = "" if own.fallback is None else "; if the host is off, the members soon begin by themselves"
                 return [life.Wait(f"the model is trained, and {own.host} has yet to begin serving it{otherwise}")]
-        return self._run(now, own, same)
+        prepared = [life.Keep(own, self._standing.unprepared)] if self._standing.unprepared else []
+        return [*prepared, *self._run(now, own, same)]
+
+    def _behind_until(self, now: float) -> float:
+        """Return how long she waits for the entry of a run that another member has shown. A start takes longer."""
+        self._fetches_until = min(self._fetches_until, now + LOBBY_S)
+        return self._fetches_until
 
     def _give_up_draft(self, now: float) -> list[life.Effect]:
         """The lobby has closed. Return to the stored run, unless the host soon tells of her new one."""
@@ -193,7 +229,12 @@ class GuestLife:
     def _apply(self, now: float, draft: life.Answer) -> list[life.Effect]:
         notice = draft.notice
         own = self._standing.notice
-        is_known = self._draft is not None and replace(self._draft.notice, missing=notice.missing) == notice
+        is_known = (
+            self._draft is not None
+            and replace(self._draft.notice, missing=notice.missing, entry=notice.entry, charter=notice.charter)
+            == notice
+        )
+        self._fetches_until = math.inf
         self._draft_ends_at = math.inf
         if is_known:
             missing = notice.missing if now >= self._applied_at + APPLY_S else ""
@@ -206,6 +247,7 @@ class GuestLife:
 
     def _run(self, now: float, notice: Notice, answer: life.Answer | None) -> list[life.Effect]:
         self.state = State.RUNNING
+        self._run_notice = notice
         self._draft = None
         self._watch_at = now + WATCH_S
         self._asks_at = now + SLOW_WATCH_S
@@ -223,11 +265,11 @@ class GuestLife:
         return [*told, life.Wait("this machine tells the host that it could not start"), *self._ask()]
 
     def _ended(self, now: float, end: life.RunEnded) -> list[life.Effect]:
-        notice = self._standing.notice
+        notice = self._run_notice
         assert notice is not None
         is_replaced = self.state is State.STOPPING
         if end.outcome == "failed" and not (is_replaced or end.is_interrupted or end.damaged):
-            reports = bool(end.failure) and notice.is_first and not self._standing.has_decided
+            reports = bool(end.failure) and notice.is_first and not self._standing.has_history
             self.state = State.REPORTING if reports else State.FAILED
             self._failure = end.failure
             self._report_until = now + REPORT_S

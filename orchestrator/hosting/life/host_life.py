@@ -10,7 +10,8 @@ from enum import Enum, auto
 from orchestrator.hosting.folder.stored_state import StoredState
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.life import events as life
-from orchestrator.hosting.life.goals import Goal, HostRequest, Refusal, Resume, next_goal
+from orchestrator.hosting.life.goals import Goal, HostRequest, NoRoom, Refusal, Resume, needs_new_run, next_goal
+from orchestrator.hosting.log.club_log import upgrade_sentence
 from orchestrator.planning.offers import Shortfall
 from orchestrator.telemetry.incidents.incident import names
 
@@ -21,6 +22,8 @@ RETURN_S = 30.0
 Only its founders can serve the result of a training while the host is off."""
 INSPECT_S = 5.0
 """The time between two looks at the folder, for a new charter or for a manifest that the host lacks."""
+SILENT_S = 60.0
+"""A run's first decision needs every founder. If others have called for this long and one has not, she has gone."""
 FORKED = (
     "A member has a training of this club that this machine does not know, and this machine has one that the member "
     "does not know. Nothing is deleted, and that member stays out. To go on with hers, restore a later backup here."
@@ -36,6 +39,8 @@ class State(Enum):
     """The config of the next run."""
     GATHERING = auto()
     """Enough machines."""
+    PROPOSING = auto()
+    """That the trustees' programs order her notice."""
     TELLING = auto()
     """That the founders fetch their notice."""
     RUNNING = auto()
@@ -72,6 +77,12 @@ class HostLife:
         self._is_provisional = False
         """See `Resume`."""
         self._has_warned = False
+        self._draft: Notice | None = None
+        self._proposed: set[tuple[int, str]] = set()
+        """The runs that she has proposed since the log's last entry."""
+        self._heard_at: dict[str, float] = {}
+        """When each member has last called her participant."""
+        self._calls_since = math.inf
 
     def handle(self, now: float, event: life.Event) -> list[life.Effect]:
         """Return the effects of an event, which have to be carried out in their order."""
@@ -79,26 +90,33 @@ class HostLife:
             case State.INSPECTING, life.Inspected(standing):
                 return self._begin(now, standing)
             case State.DRAFTING, life.Drafted(notice):
-                return self._open_lobby(notice)
-            case State.GATHERING, life.Arrivals(present):
+                return self._open_lobby(now, notice)
+            case ((State.GATHERING | State.PROPOSING), life.Arrivals(present)):
                 return self._arrived(now, present)
-            case State.GATHERING, life.Planned(outcome):
+            case ((State.GATHERING | State.PROPOSING), life.Planned(outcome)):
                 return self._planned(now, outcome)
+            case ((State.GATHERING | State.PROPOSING), life.Tick(entry=entry)) if entry != self._standing.entry:
+                return [life.Inspect()]
+            case ((State.GATHERING | State.PROPOSING), life.Inspected(standing)):
+                return self._inspected_in_lobby(now, standing)
             case State.GATHERING, life.Tick() if self._awaited and now >= self._due_at:
                 self._awaited = {}
-                return [life.Plan(self._present)]
-            case State.GATHERING, life.Tick():
+                return self._plan()
+            case ((State.GATHERING | State.PROPOSING), life.Tick()):
                 return [life.ShowLobby(self._present, self._lack)] if self._lack else []
             case State.TELLING, life.Told(peer_id):
                 self._untold.discard(peer_id)
             case State.TELLING, life.Tick() if not self._untold or now >= self._due_at:
                 return [life.CloseLobby(), *self._run(now)]
-            case ((State.GATHERING | State.TELLING), life.Corrected() as shown):
+            case ((State.GATHERING | State.PROPOSING | State.TELLING), life.Corrected() as shown):
                 return self._corrected(shown)
             case State.RUNNING, life.Corrected() as shown:  # the run may have made its first decision since
                 self._shown = shown
                 return [life.Inspect()]
-            case State.RUNNING, life.Tick() if now >= self._due_at:
+            case State.RUNNING, life.Heard(peer_ids):
+                self._calls_since = min(self._calls_since, now)
+                self._heard_at |= dict.fromkeys(peer_ids, now)
+            case State.RUNNING, life.Tick(entry=entry) if now >= self._due_at or entry > self._standing.entry:
                 self._due_at = now + INSPECT_S
                 return [life.Inspect()]
             case State.RUNNING, life.Inspected(standing):
@@ -108,6 +126,7 @@ class HostLife:
                 if self._needs_another_run(standing):
                     self.state = State.STOPPING
                     return [life.StopRun()]
+                return self._give_up_if_silent(now)
             case State.STOPPING, life.Tick():  # a run that was still starting may have missed `StopRun`
                 return [life.StopRun()]
             case ((State.RUNNING | State.STOPPING), life.RunEnded() as end):
@@ -124,20 +143,35 @@ class HostLife:
         if isinstance(goal, Resume):
             self._notice = standing.notice
             self._is_provisional = goal.is_provisional
-            return [*notes, *self._run(now)]
+            return [*notes, *[life.CloseLobby()] * (self._draft is not None), *self._prepared(), *self._run(now)]
         self.state = State.DRAFTING
-        return [*notes, life.Draft(goal)]
+        return [*notes * (self._draft is None), life.Draft(goal)]
+
+    def _prepared(self) -> list[life.Effect]:
+        """Return what makes the folder ready for the run that the log has."""
+        notice = self._standing.notice
+        return [life.Keep(notice, self._standing.unprepared)] if notice and self._standing.unprepared else []
 
     def _needs_another_run(self, standing: StoredState) -> bool:
-        """Whether the run has to end now: for a new charter, or because a provisional run has fetched what it was for.
-
-        A new charter waits for the end of a training, unless it names another host.
-        """
+        """Whether the run has to end now: the log asks for another, or a provisional one has what it was for."""
         assert self._notice is not None
-        is_amended = len(standing.charters) > len(self._notice.charters)
-        if standing.has_new_host or (is_amended and self._notice.serves):
+        if (standing.notice is not None and standing.notice.run != self._notice.run) or needs_new_run(standing):
             return True
         return self._is_provisional and isinstance(next_goal(standing, self._wish), Goal)
+
+    def _give_up_if_silent(self, now: float) -> list[life.Effect]:
+        assert self._notice is not None
+        silent = [
+            one.name for one in self._notice.founders[1:] if self._heard_at.get(one.peer_id, -math.inf) < now - SILENT_S
+        ]
+        last_call = max(self._heard_at.values(), default=-math.inf)
+        if last_call < now - SILENT_S / 2:  # this machine itself may be cut off
+            self._calls_since = math.inf
+        if self._standing.has_decided or not silent or now < self._calls_since + SILENT_S:
+            return []
+        self.state = State.STOPPING
+        note = life.Say(f"{names(silent)} has gone before the run could begin. The others are gathered again.")
+        return [note, life.MarkGivenUp(self._notice), life.StopRun()]
 
     def _run(self, now: float) -> list[life.Effect]:
         assert self._notice is not None
@@ -145,46 +179,90 @@ class HostLife:
         self._due_at = now + INSPECT_S
         return [life.StartRun(self._notice)]
 
-    def _open_lobby(self, draft: Notice) -> list[life.Effect]:
+    def _open_lobby(self, now: float, draft: Notice) -> list[life.Effect]:
         self.state = State.GATHERING
+        if self._draft is None:
+            charter = self._standing.charters[-1:]
+            staying = {
+                peer: name
+                for peer, name in self._standing.members.items()
+                if not any(one.has_removed(peer, name) for one in charter)
+            }
+            self._awaited = {} if draft.is_first else staying
+            self._due_at = math.inf
         self._notice = draft
+        self._draft = draft
         self._lack = None
-        self._awaited = {} if draft.is_first else self._standing.members
-        self._due_at = math.inf
         stored = self._standing.notice
         # The notice of the last run stays until the next one is founded, so a gathering can be given up.
         first: list[life.Effect] = [] if stored is not None and stored.founders else [life.Keep(draft)]
-        return [*first, life.Publish(draft)]
+        return [*first, life.Publish(draft), *(self._arrived(now, self._present) if self._present else ())]
 
     def _arrived(self, now: float, present: life.Present) -> list[life.Effect]:
         self._present = present
         missing = sorted(name for peer, name in self._awaited.items() if peer not in present)
         if not (present and missing):
-            return [life.Plan(present)]
+            return self._plan()
         self._due_at = min(self._due_at, now + RETURN_S)
         share_present = 1 - len(missing) / (1 + len(self._awaited))
         return self._planned(now, Shortfall(share_present, f"{names(missing)} may still come."))
 
+    def _plan(self) -> list[life.Effect]:
+        """Guests bring their mail before they apply. It may show a later end of a training than the draft has."""
+        assert self._draft is not None
+        return [life.Plan(self._present) if self._draft.version == 1 else life.Inspect()]
+
+    def _inspected_in_lobby(self, now: float, standing: StoredState) -> list[life.Effect]:
+        before = self._standing
+        if standing.notice is not None and standing.notice.run in self._proposed:
+            self._standing = standing
+            return self._tell(now, standing.notice, self._prepared())
+        if (standing.entry, standing.versions) != (before.entry, before.versions):
+            self._proposed.clear()
+            return self._begin(now, standing)
+        self._standing = standing
+        return [life.Plan(self._present)]
+
     def _planned(self, now: float, outcome: Notice | Shortfall) -> list[life.Effect]:
-        assert self._notice is not None
+        if isinstance(outcome, NoRoom):
+            self._wish = replace(self._wish, continues=False, start=0)
+            return [life.Say(outcome.sentence), *self._begin(now, self._standing)]
         if isinstance(outcome, Shortfall):
-            self._lack = outcome
-            self._notice = replace(self._notice, missing=outcome.sentence)
-            return [life.Publish(self._notice), life.ShowLobby(self._present, outcome)]
+            self.state = State.GATHERING
+            return self._wait(outcome)
+        if outcome.version == 1:  # the founding, which comes before the log
+            self._standing = StoredState(outcome)
+            return self._tell(now, outcome, [life.Keep(outcome)])
+        self.state = State.PROPOSING
+        self._proposed.add(outcome.run)
+        quorum = self._standing.charters[-1].quorum
+        return [life.Propose(outcome), *self._wait(Shortfall(1.0, f"The run begins once {quorum} trustees are on."))]
+
+    def _wait(self, lack: Shortfall) -> list[life.Effect]:
+        assert self._draft is not None
+        if self._standing.outdated:
+            lack = replace(lack, sentence=f"{lack.sentence} {upgrade_sentence(self._standing.outdated)}".strip())
+        self._lack = lack
+        self._notice = replace(self._draft, missing=lack.sentence)
+        return [life.Publish(self._notice), life.ShowLobby(self._present, lack)]
+
+    def _tell(self, now: float, notice: Notice, keep: list[life.Effect]) -> list[life.Effect]:
         self.state = State.TELLING
-        self._notice = outcome
-        self._standing = StoredState(outcome)
-        self._untold = {one.peer_id for one in outcome.founders[1:]}  # the first one is the host
+        self._notice = notice
+        self._untold = {one.peer_id for one in notice.founders[1:]}  # the first one is the host
         self._due_at = now + TELL_S
-        return [life.Keep(outcome), life.Publish(outcome), life.ShowLobby(self._present, None)]
+        return [*keep, life.Publish(notice), life.ShowLobby(self._present, None)]
 
     def _corrected(self, shown: life.Corrected) -> list[life.Effect]:
-        """Adopt a member's notice if this machine has missed something, and would itself lose nothing by that."""
+        """Before the log has begun, adopt a member's notice if this machine has missed something and loses nothing."""
         own = self._notice
         assert own is not None
         self._shown = None
+        if self._standing.entry or shown.notice.version > 1:
+            return []
         if shown.failure and shown.notice == own:
             return self._cut_again(shown)
+        own = own if own.version == 1 else self._standing.notice or own
         is_ahead = shown.notice.number >= own.number and shown.notice != own
         if not is_ahead and own.continues(shown.notice, has_decided=shown.has_decided):
             return []
@@ -201,6 +279,8 @@ class HostLife:
             self._adopted = keep
             return [note, life.StopRun()]
         self.state = State.INSPECTING
+        self._draft = None
+        self._present = {}
         return [note, life.CloseLobby(), keep, life.Inspect()]
 
     def _cut_again(self, shown: life.Corrected) -> list[life.Effect]:

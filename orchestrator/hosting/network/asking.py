@@ -7,6 +7,7 @@ import socket
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from typing import TypeVar
 
 from actors.steps.consensus.decision import REFERENCE
 from actors.transport.connections.address import split_address
@@ -22,31 +23,68 @@ from orchestrator.hosting.life.events import Answer as Answer
 from orchestrator.hosting.life.guest_life import WATCH_S as WATCH_S
 from orchestrator.hosting.network.lobby import REFUSED
 
+Result = TypeVar("Result")
+
+
+class Network:
+    """How a command reaches other members. The simulation hands in its own."""
+
+    def exchange(self, greeter: Greeter, address: str, request: bytes) -> tuple[str, bytes]:
+        """Return the peer id at an address, and its answer. Raises OSError, ValueError, WireError."""
+        with (
+            socket.create_connection(split_address(address), TIMEOUT_S) as plain,
+            client_context(greeter.identity, gossip=True).wrap_socket(plain) as connection,
+        ):
+            peer_id = peer_id_of(connection)
+            # All at once, or the peer would use this connection for its gossip to this machine's participant.
+            frames = (FrameKind.HELLO, greeter.hello), (FrameKind.NOTICE, request), (FrameKind.BYE, b"")
+            connection.sendall(b"".join(frame(*one) for one in frames))
+            read_frame(connection)
+            return peer_id, read_frame(connection)
+
+    def at_each(self, addresses: Sequence[str], call: Callable[[str], Result]) -> Iterator[Result]:
+        """Make a call for all addresses at once, and yield the results as they come."""
+        pool = ThreadPoolExecutor(max(1, len(addresses)))
+        try:
+            yield from (one.result() for one in as_completed([pool.submit(call, one) for one in addresses]))
+        finally:
+            pool.shutdown(wait=False)
+
+
+NETWORK = Network()
+
 
 def ask_all(
-    greeter: Greeter, addresses: Sequence[str], request: bytes = b"", charters: Sequence[Charter] = ()
+    greeter: Greeter,
+    addresses: Sequence[str],
+    request: bytes = b"",
+    charters: Sequence[Charter] = (),
+    network: Network = NETWORK,
+    reached: Callable[[str], None] = lambda address: None,
 ) -> tuple[Answer, ...]:
-    """Return the notices at these addresses. `charters` are the known ones, by which a new host is believed.
+    """Return the notices at these addresses. Raises ConfigError if the host refuses the application in `request`.
 
-    Raises ConfigError if the host refuses the application in `request`.
+    Args:
+        greeter: who asks.
+        addresses: of members.
+        request: an application, or nothing.
+        charters: the known ones, by which a new host is believed.
+        network: makes the calls.
+        reached: gets each address at which a member has answered, also with a notice that cannot be checked yet.
     """
-    pool = ThreadPoolExecutor(max(1, len(addresses)))
     answers = []
-    try:
-        for call in as_completed([pool.submit(_ask, greeter, address, request, charters) for address in addresses]):
-            if (answer := call.result()) is not None:
-                answers.append(answer)
-                if answer.decision or not answer.notice.founders:  # the host itself, so dead addresses cost no time
-                    break
-        return tuple(answers)
-    finally:
-        pool.shutdown(wait=False)
+    for answer in network.at_each(addresses, lambda one: _ask(greeter, one, request, charters, network, reached)):
+        if answer is not None:
+            answers.append(answer)
+            if answer.decision or not answer.notice.founders:  # the host itself, so dead addresses cost no time
+                break
+    return tuple(answers)
 
 
-def correct(greeter: Greeter, address: str, correction: Correction) -> None:
+def correct(greeter: Greeter, address: str, correction: Correction, network: Network = NETWORK) -> None:
     """Show the own notice to a member that has an older one."""
-    with contextlib.suppress(ConfigError):  # a host of release 4eb6c0eb takes it for a faulty application
-        _ask(greeter, address, correction.to_bytes())
+    with contextlib.suppress(ConfigError):  # a host of version 0.5.0 takes it for a faulty application
+        _ask(greeter, address, correction.to_bytes(), network=network)
 
 
 def ask(greeter: Greeter, addresses: Sequence[str], known: Notice | None, request: bytes = b"") -> Answer | None:
@@ -58,24 +96,18 @@ def ask(greeter: Greeter, addresses: Sequence[str], known: Notice | None, reques
     return max(answers, key=lambda one: one.rank, default=None)
 
 
-def _exchange(greeter: Greeter, address: str, request: bytes) -> tuple[str, bytes]:
-    """Return the peer id at an address, and its answer. Raises OSError, ValueError, WireError."""
-    with (
-        socket.create_connection(split_address(address), TIMEOUT_S) as plain,
-        client_context(greeter.identity, gossip=True).wrap_socket(plain) as connection,
-    ):
-        peer_id = peer_id_of(connection)
-        # All at once, or the peer would use this connection for its gossip to this machine's participant.
-        frames = (FrameKind.HELLO, greeter.hello), (FrameKind.NOTICE, request), (FrameKind.BYE, b"")
-        connection.sendall(b"".join(frame(*one) for one in frames))
-        read_frame(connection)
-        return peer_id, read_frame(connection)
-
-
-def _ask(greeter: Greeter, address: str, request: bytes, charters: Sequence[Charter] = ()) -> Answer | None:
+def _ask(
+    greeter: Greeter,
+    address: str,
+    request: bytes,
+    charters: Sequence[Charter] = (),
+    network: Network = NETWORK,
+    reached: Callable[[str], None] = lambda address: None,
+) -> Answer | None:
     """Return None for any failure. `check_reachable` explains those to the user."""
     try:
-        peer_id, data = _exchange(greeter, address, request)
+        peer_id, data = network.exchange(greeter, address, request)
+        reached(address)
         if not (request and data.startswith(REFUSED)):
             line, _, signed = data.partition(b"\n")
             notice = Notice.parse(signed, greeter.identity.ca_path.read_bytes(), charters)

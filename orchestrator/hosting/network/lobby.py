@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import threading
-import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Self
 
+from actors.keeping.courier import MAIL, PostOffice, read_call
 from actors.messaging.receiver import Receiver
-from actors.participant.storage.state_dir import CORRECTION, CORRECTIONS
+from actors.participant.storage.state_dir import CORRECTION, CORRECTIONS, HEARD, mail_folder, removed_machines
 from actors.transport.connections.profile import PROFILES
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.tcp import TcpTransport
@@ -21,6 +22,7 @@ from checkpoint.compat.moved import deprecated
 from checkpoint.format.names import PARTICIPANT_NAME
 from checkpoint.sealing.charter import Charter
 from checkpoint.sealing.keys import PublicKey
+from orchestrator.hosting.folder.clock import CLOCK, Clock
 from orchestrator.hosting.folder.host_record import Training
 from orchestrator.hosting.formats.notice import Application, Correction, Notice, store_notice
 from orchestrator.hosting.life import events as life
@@ -101,9 +103,17 @@ class LobbyPort:
         host: to bind.
         signed: the notice with which it answers at first.
         charters: those that the host knows.
+        clock: says when a guest has last called.
     """
 
-    def __init__(self, training: Training, host: str, signed: bytes, charters: Sequence[Charter] = ()) -> None:
+    def __init__(
+        self, training: Training, host: str, signed: bytes, charters: Sequence[Charter] = (), clock: Clock = CLOCK
+    ) -> None:
+        self._clock = clock
+        self._entry = 0
+        """That which has the founded notice, if the log has it."""
+        self._wishes: dict[str, tuple[str, ...]] = {}
+        """The checkpoints that each guest needs. Guests reach each other only through this machine's disk."""
         self._charters = charters
         self._training = training
         self._host = host
@@ -140,7 +150,7 @@ class LobbyPort:
         transport = self._transport = TcpTransport(
             self._identity, training.run_id, MessageRegistry(), receiver, PROFILES["wan"], gossip=receiver.gossip
         )
-        transport.gossip.notice = self._answer
+        transport.gossip.notice = self.answer
         await transport.listen(self._host, training.port)
         for relay in training.relays:
             transport.listen_at_relay(relay)
@@ -153,20 +163,35 @@ class LobbyPort:
             task.cancel()
         await asyncio.gather(*left, return_exceptions=True)
 
-    def _answer(self, peer_id: str, request: bytes) -> bytes:
+    def answer(self, peer_id: str, request: bytes) -> bytes:
+        """Return what an authenticated member gets for a request."""
+        if request.startswith(MAIL):
+            return self._mail(peer_id, request)
         with self._lock:
             if request.startswith(CORRECTION):
                 if (event := read_correction(request, self._identity.ca_path.read_bytes(), self._charters)) is not None:
                     self._news[peer_id] = event
-            elif request and (why := self._lobby.report(time.monotonic(), peer_id, request)):
+            elif request and (why := self._lobby.report(self._clock.monotonic(), peer_id, request)):
                 return REFUSED + why.encode()
-            elif request and self._is_founded:
+            elif request and self._is_founded and not self._entry:
                 self._news[peer_id] = life.Told(peer_id)
             return b"\n" + self._signed
 
-    def publish(self, signed: bytes, *, is_founded: bool) -> None:
-        """Answer with this notice from now on."""
+    def _mail(self, peer_id: str, request: bytes) -> bytes:
+        folder = self._training.folder
+        with contextlib.suppress(ValueError), self._lock:
+            call = read_call(request)
+            if call.is_whole and (peer_id in self._wishes or len(self._wishes) < MAX_WAITING):
+                self._wishes[peer_id] = call.wishes[:1]
+            if 0 < self._entry <= call.entry:
+                self._news[peer_id] = life.Told(peer_id)
+        passed_on = [one for wishes in list(self._wishes.values()) for one in wishes]
+        return PostOffice(mail_folder(folder), removed_machines(folder)).answer(peer_id, request, passed_on)
+
+    def publish(self, signed: bytes, *, is_founded: bool, entry: int = 0) -> None:
+        """Answer with this notice from now on. Founders have been told once their logs have come to its `entry`."""
         with self._lock:
+            self._entry = entry
             self._signed = signed
             self._is_founded = is_founded
 
@@ -176,7 +201,7 @@ class LobbyPort:
             events = list(self._news.values())
             self._news.clear()
             self._lobby.revoked = revoked
-            present = self._lobby.present(time.monotonic())
+            present = self._lobby.present(self._clock.monotonic())
         if present != self._present:
             self._present = present
             events.append(life.Arrivals(present))
@@ -205,6 +230,14 @@ def left_corrections(folder: Path, authority: bytes, charters: Sequence[Charter]
         events.append(read_correction(path.read_bytes(), authority, charters, path.name))
         path.unlink()
     return list(filter(None, events))
+
+
+def heard_members(folder: Path) -> list[life.Heard]:
+    """Take the marks of those who have called the host's participant. Raises OSError."""
+    paths = list((folder / HEARD).glob("[0-9a-f]*"))
+    for path in paths:
+        path.unlink()
+    return [life.Heard(frozenset(path.name for path in paths))] if paths else []
 
 
 async def gather(

@@ -6,12 +6,14 @@ from functools import partial
 
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey
+from checkpoint.sealing.requests import KeyAnswer
 from checkpoint.storage.store import Store
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.formats.charters import trustee_name
 from orchestrator.hosting.people.governance import Governance, Question
 from orchestrator.trustee.command import open_requests
 from orchestrator.trustee.consent import ExportRequest
+from orchestrator.trustee.service import answers_of
 
 
 def open_questions(club: ClubFolder) -> list[Question]:
@@ -24,7 +26,7 @@ def open_questions(club: ClubFolder) -> list[Question]:
         return questions
     key = rules.own_key.key
     for one in open_requests(Store.open(club.url), key.public, lambda line: None):
-        if one.recipient == key.public:
+        if one.recipient == key.public or any(answers_of(one.store, one.request, key.public)):
             continue
         is_known = str(one.recipient) in {*rules.charter.trustees, rules.charter.owner}
         name = trustee_name(rules.charters, str(one.recipient))
@@ -35,10 +37,15 @@ def open_questions(club: ClubFolder) -> list[Question]:
             f"{who} asks for the whole model, as of {what}. She could then pass it on to anybody.",
             f"Ask {name}, by phone, whether the code of her request is {one.request.code}.",
         )
-        questions.append(Question(one.request.code, lines, partial(_approve, one, key)))
+        questions.append(Question(one.request.code, lines, partial(_approve, one, key), partial(_refuse, one, key)))
     return questions
 
 
 def _approve(request: ExportRequest, key: PrivateKey) -> None:
     approval = request.approval(key).to_bytes()
     mailbox.post(request.store, mailbox.answers_folder(request.request.code), [("", approval)])
+
+
+def _refuse(request: ExportRequest, key: PrivateKey) -> None:
+    refusal = KeyAnswer.refusing(request.request, key, "its person has refused").to_bytes()
+    mailbox.post(request.store, mailbox.answers_folder(request.request.code), [("", refusal)])

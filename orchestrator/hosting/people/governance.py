@@ -1,46 +1,41 @@
-"""What a member can propose to her club, and what waits for her consent as one of its trustees."""
+"""What a member can ask of her club, and what waits for her consent as one of its trustees."""
 
 from __future__ import annotations
 
 import contextlib
+import select
+import sys
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields
 from functools import cached_property, partial
 
 from rich.console import Console
 
-from actors.participant.stored_proofs import StoredProof, view_prefix
-from actors.steps.consensus.holdings import group_of
 from actors.transport.security.credentials import RunCrypto
-from actors.transport.security.identity import Identity
-from checkpoint.admissions import Admissions, Approval, spans_of, stored_applicants
-from checkpoint.config import CheckpointConfig
-from checkpoint.format.holdings import Holdings
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import (
-    Admission,
-    Charter,
-    Seat,
-    followed,
-    machine_code,
-    post_charters,
-    post_consent,
-    stored_charters,
-)
-from checkpoint.sealing.keys import PublicKey
-from checkpoint.storage.holding_marks import from_marks, stored_marks
+from checkpoint.admissions import spans_of, stored_applicants
+from checkpoint.sealing.charter import Admission, Charter, Seat, machine_code
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import checked_person, person_group
 from orchestrator.hosting.folder.start import printable
 from orchestrator.hosting.folder.stored_state import is_unconfirmed, mark_confirmed
-from orchestrator.hosting.formats.charters import change_lines, founding_lines, trustee_name, with_charter
+from orchestrator.hosting.formats.charters import change_lines, founding_lines, trustee_name
+from orchestrator.hosting.log import changes as log
+from orchestrator.hosting.log.changes import Intention, Word
+from orchestrator.hosting.log.club_log import ClubLog
+from orchestrator.hosting.log.first_entry import changes_between, waiting_requests
+from orchestrator.hosting.log.ordering import unheard_voters, vote_without_unheard
+from orchestrator.hosting.log.rules import NotReadyError, RuleError, changed, layers_of
+from orchestrator.hosting.log.state import ClubState
 from orchestrator.output.standard_streams import can_ask
+from orchestrator.telemetry.incidents.incident import names
 from orchestrator.trustee.key_folder import KeyFolder, local_keys
 from orchestrator.trustee.members import FURTHER_MACHINE, member_key
-from orchestrator.trustee.stored_runs import StoredRuns
-from sharding.plan.layer_shares import LayerShares
+
+PROMPT = "Is the code the same, and do you agree (y/N)? "
+RESTORED = "restored"
+"""The code of the question that a restored trustee may be asked. It concerns nobody else."""
 
 
 @dataclass(frozen=True)
@@ -53,85 +48,134 @@ class Question:
     """The last one tells her to do so."""
     agree: Callable[[], None]
     """Gives her consent. It raises ValueError and OSError."""
+    refuse: Callable[[], None] | None = None
+    """Refuses it in the same way. None for what she can only leave unanswered."""
 
 
 def ask(question: Question, console: Console, *, is_confirmed: bool = False) -> bool:
     """Show a question, and give the consent if the person confirms. Return whether she has. Raises ValueError."""
+    if not show(question, console, is_confirmed=is_confirmed):
+        return False
+    with contextlib.suppress(EOFError):
+        return _answered(question, console, "yes" if is_confirmed else console.input(PROMPT))
+    return False
+
+
+def show(question: Question, console: Console, *, is_confirmed: bool = False) -> bool:
+    """Print a question, and return whether it can be answered in this terminal."""
     for line in question.lines[:-1] if is_confirmed else question.lines:
         console.print(printable(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
     if not is_confirmed and not can_ask(console):
         text = f"Nothing is approved yet. To agree, run `tessera trustee approve --request {question.code}`."
         console.print(text, markup=False, highlight=False, soft_wrap=True)
         return False
-    with contextlib.suppress(EOFError):
-        answer = "yes" if is_confirmed else console.input("Is the code the same, and do you agree (y/N)? ")
-        if answer.strip().lower() in ("y", "yes"):
-            question.agree()
-            console.print("Approved.", highlight=False)
-            return True
-    return False
+    return True
+
+
+def take_answer(question: Question, console: Console, seconds: float) -> bool:
+    """Wait a moment for the answer to `PROMPT`, and return whether one was typed. Her page may answer meanwhile."""
+    if not select.select([sys.stdin], [], [], seconds)[0]:
+        return False
+    _answered(question, console, sys.stdin.readline())
+    return True
+
+
+def _answered(question: Question, console: Console, answer: str) -> bool:
+    if answer.strip().lower() not in ("y", "yes"):
+        return False
+    question.agree()
+    console.print("Approved.", highlight=False)
+    return True
+
+
+@dataclass(frozen=True)
+class Proposal(Charter):
+    """A request, as the charter that it would give if it were the next entry."""
+
+    intention: Intention | None = None
+
+    @property
+    def code(self) -> str:
+        """That of the request."""
+        return self.intention.code if self.intention else super().code
+
+
+def request_lines(state: ClubState, intention: Intention) -> list[str]:
+    """Return what an intention would change, for people. Raises RuleError, NotReadyError."""
+    after = changed(state, intention)
+    lines = list(change_lines(state.charters, after.charter))
+    forgotten = (one.number for one in intention.changes if isinstance(one, log.Forget))
+    return [*lines, *(f"The weights of version {number} are deleted for good." for number in forgotten)]
 
 
 class Governance:
-    """A club's rules as one member's machine knows them now. All methods raise ValueError and OSError."""
+    """A club's rules as one member's machine knows them now. All methods raise ValueError and OSError.
 
-    def __init__(self, club: ClubFolder) -> None:
+    Args:
+        club: of the member.
+        club_log: as the caller has read it, if it has.
+    """
+
+    def __init__(self, club: ClubFolder, club_log: ClubLog | None = None) -> None:
         self._club = club
         self._name = club.folder.name
         self._run_id = club.notice.run_id
         self._store = Store.open(club.url)
-        if not club.notice.charters:
-            raise ConfigError(f"{self._run_id} has no trustees yet: its host still gathers its founders.")
-        self._stored = stored_charters(self._store, self._run_id)
-        self.charters = followed(club.notice.charters, self._stored)
+        self.log = club_log or ClubLog(club.folder, club.state())
+        self._state = self.log.state
+        self.charters = self._state.charters
         self.charter = self.charters[-1]
-
-    @cached_property
-    def _admissions(self) -> Admissions:
-        admissions = Admissions(with_charter(CheckpointConfig(), self.charters))
-        admissions.read(self._store)
-        return admissions
 
     @cached_property
     def own_key(self) -> KeyFolder | None:
         """This person's key, if she is a trustee."""
-        return next((one for one in local_keys() if one.key.public in self.charter.trustee_keys), None)
-
-    @cached_property
-    def _model(self) -> LayerShares:
-        runs = StoredRuns(self._store).named(self._run_id)
-        own = [one for one in runs if str(one.owner) in {charter.owner for charter in self.charters}]
-        if not own:
-            raise ConfigError(f"This machine has no records of {self._run_id} yet. It gets them while it takes part.")
-        return max(own, key=lambda one: one.checkpoint.first_timeline).model
+        return next((one for one in local_keys(self._club.folder) if one.key.public in self.charter.trustee_keys), None)
 
     # What waits for consent
 
     def questions(self) -> list[Question]:
         """Return all that this person can agree to now."""
         if is_unconfirmed(self._club.folder, self._club.notice):
-            agree = partial(mark_confirmed, self._club.folder, self.charter)
-            return [Question(self.charter.code, tuple(founding_lines(self.charter)), agree)]
-        return [*self._newcomers(), *self._proposals()] if self.own_key is not None else []
+            first = self.charters[0]
+            return [
+                Question(first.code, tuple(founding_lines(first)), partial(mark_confirmed, self._club.folder, first))
+            ]
+        return [*self._newcomers(), *self._requests(), *self._after_restore()]
+
+    def _is_asked(self, intention: Intention) -> bool:
+        """Whether this person's word counts, is still needed, and has not been given."""
+        request = self.log.request(intention)
+        keys = [str(one.public) for one in self.log.own_keys(intention)]
+        is_silent = any(not request.has_word(key, Word.AGREES, Word.REFUSES) for key in keys)
+        return is_silent and self.log.missing(intention) > 0
+
+    def _question(self, code: str, lines: tuple[str, ...], intention: Intention) -> Question:
+        def agree() -> None:
+            with contextlib.suppress(NotReadyError):  # a machine that is admitted in advance has yet to call
+                changed(self._state, intention)
+            self.log.answer(intention, Word.AGREES)
+
+        return Question(code, lines, agree, partial(self.log.answer, intention, Word.REFUSES))
 
     def _newcomers(self) -> Iterator[Question]:
-        assert self.own_key is not None
-        own = str(self.own_key.key.public)
-        if self.charter.admission != "trustees" or own == self.charter.owner:  # her ticket is her consent
+        if self.charter.admission != "trustees" or self.own_key is None:
             return
-        crypto = RunCrypto(Identity.load_or_create(self._club.folder / self._name), self._run_id)
-        removed = {one.key for charter in self.charters for one in charter.seats if self.charter.seat(one.key) is None}
-        newest = {(one.key, one.credential): one for one in stored_applicants(self._store, self._run_id)}
-        for applicant in newest.values():
+        crypto = RunCrypto(self.log.identity, self._run_id)
+        for applicant in {
+            (one.key, one.credential): one for one in stored_applicants(self._store, self._run_id)
+        }.values():
             with contextlib.suppress(ValueError):  # any member may have put it there
                 credential = bytes.fromhex(applicant.credential)
-                code = machine_code(applicant.key)
-                layers = self._stage_layers(applicant.stage)
-                signed = (one.layers for one in self._admissions.approvals if (one.code, one.trustee) == (code, own))
-                is_settled = self._admissions.admits(applicant.key, layers) or any(layers <= one for one in signed)
-                if crypto.certified(applicant.key, credential) and not is_settled and applicant.key not in removed:
-                    name = crypto.certified_name(credential) or ""
-                    yield self._admission(name, crypto.group(credential) or applicant.key, code, applicant.stage)
+                name = crypto.certified_name(credential) or ""
+                seat = self.charter.seat(applicant.key)
+                is_seated = seat is not None and self._stage_layers(applicant.stage) <= seat.layers
+                if is_seated or self.charter.has_removed(applicant.key, name):
+                    continue
+                person = crypto.group(credential) or applicant.key
+                intention = self._admission(name, person, machine_code(applicant.key), applicant.stage)
+                is_new = self._state.outcome(intention.digest) is None
+                if is_new and self._is_asked(intention) and crypto.certified(applicant.key, credential):
+                    yield self._about_admission(intention, applicant.stage)
 
     def in_advance(self, name: str, code: str, stage: int) -> Question:
         """Return the question about a machine whose request has not come here."""
@@ -142,143 +186,123 @@ class Governance:
             )
         if [len(one) for one in code.split("-")] != [4] * 4:
             raise ConfigError("--request needs the code of the newcomer's machine, which `tessera join` shows her.")
-        return self._admission(name, person_group(FURTHER_MACHINE.sub("", name)), code, stage)
+        intention = self._admission(name, person_group(FURTHER_MACHINE.sub("", name)), code, stage)
+        return self._about_admission(intention, stage)
 
     def _stage_layers(self, stage: int) -> frozenset[int]:
-        if not 0 <= stage < len(self._model.stages):
-            raise ConfigError(
-                f"--stage has to be from 0 to {len(self._model.stages) - 1}. `tessera status` shows them."
-            )
-        return self._model.layers([stage])
+        model = self._state.model.layer_shares
+        if not model.stages:
+            raise ConfigError(f"This machine has no records of {self._run_id} yet. It gets them while it takes part.")
+        if not 0 <= stage < len(model.stages):
+            raise ConfigError(f"--stage has to be from 0 to {len(model.stages) - 1}. `tessera status` shows them.")
+        return model.layers([stage])
 
-    def _admission(self, name: str, person: str, code: str, stage: int) -> Question:
-        model = self._model
-        layers = self._stage_layers(stage)
-        approval = Approval(self.charters[0].digest, code, name, person, spans_of(layers))
-        seated = (one.layers for one in self.charter.seats if one.person == person or machine_code(one.key) == code)
-        approved = (one.layers for one in self._admissions.approvals if person == one.person or code == one.code)
-        total = layers.union(*seated, *approved)
+    def _admission(self, name: str, person: str, code: str, stage: int) -> Intention:
+        return Intention((log.Admit(code, name, person, spans_of(self._stage_layers(stage))),))
 
-        def agree() -> None:
-            assert self.own_key is not None
-            if not model.allows(total):
-                raise ConfigError(f"With stage {stage}, {name} would have had {model.share(total):.0%} of the model.")
-            approval.post(self._store, self._run_id, self.own_key.key)
-
+    def _about_admission(self, intention: Intention, stage: int) -> Question:
+        (admit,) = intention.changes
+        assert isinstance(admit, log.Admit)
+        model = self._state.model.layer_shares
+        layers = model.layers([stage])
+        total = layers | layers_of(self.charter, admit.person, admit.machine)
         before = f" With her other layers, that is {model.share(total):.0%}." if total != layers else ""
         lines = (
-            f"{name} asks for stage {stage}, which is {model.share(layers):.0%} of the model.{before}",
-            f"Ask {name}, by phone, whether her machine shows the code {code}.",
+            f"{admit.name} asks for stage {stage}, which is {model.share(layers):.0%} of the model.{before}",
+            f"Ask {admit.name}, by phone, whether her machine shows the code {admit.machine}.",
         )
-        return Question(code, lines, agree)
+        return self._question(admit.machine, lines, intention)
 
-    def _proposals(self) -> Iterator[Question]:
-        assert self.own_key is not None
-        seats = self.seats()
-        for proposal in self._stored:
-            if not proposal.amends(self.charter) or self.own_key.key.public in proposal.signers:
-                continue
+    def _requests(self) -> Iterator[Question]:
+        earlier = list(waiting_requests(self._store, self._state))
+        own = {one.key.public for one in local_keys(self._club.folder)} if earlier else set()
+        codes = {one.intention: one.intention.code for one in self.log.waiting()}
+        codes |= {one.intention: one.code for one in earlier}
+        for intention, code in codes.items():
+            is_for_people = intention.after is None and not isinstance(intention.changes[0], log.Admit)
+            has_signed = any(one.intention == intention and one.signers & own for one in earlier)
+            if is_for_people and not has_signed and self._is_asked(intention):
+                with contextlib.suppress(RuleError, NotReadyError):  # another entry has overtaken it
+                    if lines := request_lines(self._state, intention):
+                        asks = f"Ask who has proposed it whether its code is {code}."
+                        yield self._question(code, (f"It is proposed: {lines[0]}", *lines[1:], asks), intention)
+
+    def _after_restore(self) -> Iterator[Question]:
+        if not self.log.ready():  # until something waits for her vote, the others have time to come
+            return
+        for key, unheard in unheard_voters(self._club.folder, self._state, self.log.messages):
+            who = names([trustee_name(self.charters, one) for one in unheard])
             lines = (
-                *change_lines(self.charters, proposal),
-                f"Ask who has proposed it whether its code is {proposal.code}.",
+                f"Your key was restored or moved, and has no vote in the club until it has heard from {who}.",
+                f"Agree only if the machine of {who} is lost for good: it may know of a decision that yours has lost.",
+                "Your key then votes again without that.",
             )
-            yield Question(proposal.code, lines, partial(self._consent, proposal, seats))
+            yield Question(RESTORED, lines, partial(vote_without_unheard, key, self._state, self.log.messages))
 
-    def _consent(self, proposal: Charter, seats: tuple[Seat, ...]) -> None:
-        assert self.own_key is not None
-        known = {one.key: one.layers for one in seats}
-        if stranger := next((one for one in proposal.seats if not one.layers <= known.get(one.key, frozenset())), None):
-            raise ConfigError(
-                f"The proposal gives {stranger.name} layers that this machine knows no admission for. If it has just "
-                "come back, try again when it has caught up."
-            )
-        post_consent(self._store, proposal, self.own_key.key)
-
-    # Proposals
+    # Requests
 
     def seats(self) -> tuple[Seat, ...]:
-        """Return the machines that the club has admitted so far, with the layers that they have held or may hold."""
-        charter = self.charter
-        removed = {one.key for earlier in self.charters for one in earlier.seats} - {one.key for one in charter.seats}
-        held = Holdings(from_marks(stored_marks(self._store)))
-        seats = {one.key: one for one in charter.seats}
-        for key, (name, person) in self._machines().items():
-            layers = self._admissions.layers(key) if charter.admission == "trustees" else held.of(key)
-            layers |= seats[key].layers if key in seats else frozenset()
-            if layers and key not in removed:
-                seats[key] = replace(seats.get(key) or Seat(name, person, key, ()), spans=spans_of(layers))
-        return tuple(sorted(seats.values()))
+        """Return the machines that the club has admitted, with the layers that they may hold."""
+        return self.charter.seats
 
     def stages_without_seat(self, charter: Charter) -> list[int]:
         """Return the stages that no machine of a charter may hold."""
-        stages = enumerate(self._model.stages)
+        stages = enumerate(self._state.model.layer_shares.stages)
         return [number for number, one in stages if not any(seat.layers.issuperset(one) for seat in charter.seats)]
 
-    def _machines(self) -> dict[str, tuple[str, str]]:
-        """Return the name and the person of each machine that has voted in one of the club's runs."""
-        runs = StoredRuns(self._store).named(self._run_id)
-        found: dict[str, tuple[str, str]] = {}
-        for data in mailbox.contents(self._store, mailbox.run_folder(self._run_id), view_prefix(0)[:5]):
-            with contextlib.suppress(ValueError):  # any member may have put it there
-                proven = StoredProof.parse(data).proven
-                members = [one for one in proven.decision.members if one.peer_id not in found]
-                if members and any(run.proves(proven) for run in runs):
-                    found |= {one.peer_id: (one.name, group_of(proven.decision, one.peer_id)) for one in members}
-        return found
-
-    def _amended(self, **changes: object) -> Charter:
-        charter = self.charter
-        next_one = replace(
-            charter, number=charter.number + 1, previous=charter.digest, seats=self.seats(), signatures=()
-        )
-        return replace(next_one, **changes)  # type: ignore[arg-type]
+    def _proposal(self, change: log.Change) -> Proposal:
+        intention = Intention((change,), self.log.identity.peer_id)
+        try:
+            after = changed(self._state, intention).charter
+        except RuleError as error:
+            raise ConfigError(str(error)) from None
+        return Proposal(**{one.name: getattr(after, one.name) for one in fields(Charter)}, intention=intention)
 
     def with_own_trustee(self) -> Charter:
         """Return the proposal that makes this machine's person a trustee."""
         if self.own_key is not None:
             raise ConfigError(f"{self._name} is a trustee of {self._run_id} already.")
-        person = FURTHER_MACHINE.sub("", self._name)
-        # One person with two keys could open the model with fewer others, so a new key replaces her lost one.
-        others = [one for one in self.charter.trustees if trustee_name(self.charters, one).lower() != person.lower()]
-        trustees = (*others, str(KeyFolder.load_or_create(person).key.public))
-        return self._amended(trustees=trustees, threshold=len(trustees) // 2 + 1)
+        key = KeyFolder.load_or_create(FURTHER_MACHINE.sub("", self._name))
+        return self._proposal(log.AddTrustee(str(key.key.public)))
 
     def without(self, name: str) -> Charter:
         """Return the proposal that removes a person, as a trustee and with all her machines."""
         name = checked_person(name)
-        trustees = tuple(
-            one for one in self.charter.trustees if trustee_name(self.charters, one).lower() != name.lower()
-        )
-        seats = tuple(one for one in self.seats() if one.person != person_group(name) and one.name != name)
-        if name.lower() == self.charter.host.lower():
-            raise ConfigError(f"{name} is the host. Her successor first runs `tessera host --take-over`.")
-        if (trustees, seats) == (self.charter.trustees, self.seats()):
-            raise ConfigError(f"{self._run_id} has no trustee and no member called {name}.")
-        if len(trustees) < 2:
-            raise ConfigError("A club needs two trustees. Another member first runs `tessera trustee join`.")
-        return self._amended(trustees=trustees, threshold=len(trustees) // 2 + 1, seats=seats)
+        return self._proposal(log.Remove(name, person_group(name)))
 
     def with_rule(self, admission: Admission) -> Charter:
         """Return the proposal that changes who admits newcomers."""
-        if admission == self.charter.admission:
-            raise ConfigError(f"{self._run_id} has this rule already.")
-        return self._amended(admission=admission)
+        return self._proposal(log.SetAdmission(admission))
 
     def with_own_host(self, authority: bytes, contacts: tuple[str, ...]) -> Charter:
         """Return the proposal that makes this machine the host."""
         own = self.own_key or member_key(self._name)
-        proposal = self._amended(
-            host=self._name, owner=str(own.key.public), authority=authority.decode(), contacts=contacts
-        )
-        if all(one.name != self._name for one in proposal.seats):
-            raise ConfigError(f"{self._name} has had no stage of {self._run_id} yet, so she cannot be its host.")
-        return proposal
+        return self._proposal(log.SetHost(self._name, str(own.key.public), authority.decode(), contacts))
+
+    def without_version(self, number: int) -> Charter:
+        """Return the proposal to forget a version."""
+        return self._proposal(log.Forget(number))
+
+    def intention_of(self, proposal: Charter) -> Intention:
+        """Return what a proposal asks for."""
+        if isinstance(proposal, Proposal) and proposal.intention is not None:
+            return proposal.intention
+        if not (changes := changes_between(self.charters, proposal)):
+            raise ConfigError("This proposal changes nothing that a member can ask for.")
+        return Intention(changes, self.log.identity.peer_id)
 
     def propose(self, proposal: Charter) -> int:
         """Put a proposal where the trustees see it, with this person's consent. Return how many more are needed."""
-        post_charters(self._store, [*self.charters, proposal])
-        if self.own_key is not None:
-            post_consent(self._store, proposal, self.own_key.key)
-        stored = next(one for one in stored_charters(self._store, self._run_id) if one.digest == proposal.digest)
-        signed: set[PublicKey] = stored.signers & self.charter.trustee_keys
-        return 0 if stored.follows(self.charter) else self.charter.threshold - len(signed)
+        intention = self.intention_of(proposal)
+        if self.log.request(intention).has_word(intention.asker, Word.WITHDRAWS):
+            raise ConfigError("You have just withdrawn this request. Ask again once enough trustees have been on.")
+        self.log.ask(intention)
+        return self.log.missing(intention)
+
+    def own_requests(self) -> list[Intention]:
+        """Return what this machine has asked for, and can still withdraw."""
+        return [one.intention for one in self.log.waiting() if one.intention.asker == self.log.identity.peer_id]
+
+    def withdraw(self, intention: Intention) -> None:
+        """Take back one of `own_requests`. If the trustees have just agreed, the log decides which came first."""
+        self.log.say(intention, Word.WITHDRAWS)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 
@@ -14,6 +15,7 @@ from checkpoint.sealing.charter import Charter
 from checkpoint.sealing.resealing import has_trustees_of
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError
+from orchestrator.hosting.folder.clock import CLOCK, Clock
 from orchestrator.hosting.folder.club_folder import ClubFolder, club_named
 from orchestrator.hosting.folder.start import end_command
 from orchestrator.hosting.formats.versions import pinned_checkpoints
@@ -24,7 +26,9 @@ from orchestrator.trustee.members import FURTHER_MACHINE
 LOOK_S = 1.0
 
 
-def leave_for_good(run_id: str, say: Callable[[str], None], sleep: Callable[[float], None] = time.sleep) -> None:
+def leave_for_good(
+    run_id: str, say: Callable[[str], None], sleep: Callable[[float], None] = time.sleep, clock: Clock = CLOCK
+) -> None:
     """Wait without a limit until the club needs this machine no more, and end its command. Raises ValueError, OSError.
 
     It can be interrupted, and repeated.
@@ -34,8 +38,9 @@ def leave_for_good(run_id: str, say: Callable[[str], None], sleep: Callable[[flo
         raise ConfigError("Start your `tessera join` in another terminal first: it hands everything over.")
     store = Store.open(str(club.url))
     said = ""
+    since = club.state().entry
     try:
-        while reason := what_is_left(club_named(run_id)):
+        while reason := what_is_left(club_named(club.name), since):
             if reason != said:
                 say(said := reason)
             sleep(LOOK_S)
@@ -43,14 +48,14 @@ def leave_for_good(run_id: str, say: Callable[[str], None], sleep: Callable[[flo
         if club.notice.settings.get("checkpoint.keepers"):
             store.delete([LEAVING, HANDED_OVER])
         raise
-    end_command(club.folder)
+    end_command(club.folder, clock)
     say(f"{club.notice.run_id} needs this machine no more. Your credit stays. You can delete {club.folder}.")
 
 
-def what_is_left(club: ClubFolder) -> str:
+def what_is_left(club: ClubFolder, since: float = math.inf) -> str:
     """Take the next step of a departure, and return what it waits for; an empty text once it is complete.
 
-    Raises ValueError, OSError.
+    Raises ValueError, OSError, and ConfigError if her request has ended after the entry `since` without success.
     """
     rules = Governance(club)
     store = Store.open(club.url)
@@ -70,6 +75,8 @@ def what_is_left(club: ClubFolder) -> str:
         if is_listed and not store.exists(HANDED_OVER):
             return "The others fetch the checkpoints that this machine keeps. Enough of them have to be on."
     if is_listed:
+        if (settled := rules.log.state.outcome(rules.intention_of(proposal).digest)) and settled.entry > since:
+            raise ConfigError(f"The club does not go on without {name}. {settled.problem}")
         missing = rules.propose(proposal)
         approve = f"{missing} more of the trustees have to run `tessera trustee approve`. Its code is {proposal.code}."
         return f"The club is asked to go on without {name}. {approve if missing else ''}".strip()

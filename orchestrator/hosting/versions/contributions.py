@@ -1,42 +1,38 @@
 """The files that members offer for the club's next versions, and what has become of each.
 
-    trust/runs/<club>/contribution-<name>    a member offers a file, or withdraws it
-    trust/runs/<club>/verdict-<name>         the host accepts or declines it
-
-These reach every member. The file itself is a `Bundle`, which only the host fetches.
+Offers and verdicts are entries of the log. The file itself is a `Bundle`. The host fetches it to decide on it, and once
+it is accepted every member keeps it, so that a successor has it, too.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
+import math
 import re
 import shutil
-from collections.abc import Iterator
-from dataclasses import asdict, dataclass, replace
+from collections import Counter
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 
-from pydantic import TypeAdapter
-
 from actors.transport.security.credentials import RunCrypto
-from actors.transport.security.identity import Identity, Owner, authority_id, is_signed
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import followed, short_code, stored_charters
 from checkpoint.storage.bundles import Bundle
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError
 from orchestrator.data.corpus.pairs import PAIR_FIELD
 from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.trustee.members import FURTHER_MACHINE
+from orchestrator.hosting.log.changes import ClubFile, Intention, JudgeFile, OfferFile
+from orchestrator.hosting.log.club_log import ClubLog
+from orchestrator.hosting.log.first_entry import OFFER as OFFER
+from orchestrator.hosting.log.first_entry import VERDICT as VERDICT
+from orchestrator.hosting.log.first_entry import person_named
+from orchestrator.hosting.log.rules import MAX_FILE_BYTES, missing_approvals, with_file_change
 
-OFFER = "contribution-"
-VERDICT = "verdict-"
 FOLDER = "contributed.files"
-"""In the host's folder. It has a folder for each file that has arrived."""
+"""In a member's folder. It has a folder for each file that she has opened."""
 
 # The largest file, and the files of one person that the host fetches before she has decided on any.
-MAX_BYTES = 256_000_000
+MAX_BYTES = MAX_FILE_BYTES
 MAX_WAITING = 8
 
 
@@ -47,35 +43,6 @@ class State(StrEnum):
     ACCEPTED = "accepted"
     DECLINED = "declined"
     WITHDRAWN = "withdrawn"
-
-
-@dataclass(frozen=True)
-class _Offer:
-    club: str
-    file: str
-    field: str
-    bundle: Bundle
-    serial: int
-    """Of a person's statements about one file, the highest counts."""
-    is_withdrawn: bool
-    key: str
-    credential: str
-
-
-@dataclass(frozen=True)
-class _Verdict:
-    club: str
-    code: str
-    serial: int
-    is_accepted: bool
-
-
-_OFFER = TypeAdapter(tuple[_Offer, str])
-_VERDICT = TypeAdapter(tuple[_Verdict, str])
-
-
-def _text(statement: _Offer | _Verdict) -> bytes:
-    return b"tessera/contribution/1\n" + json.dumps(asdict(statement), sort_keys=True).encode()
 
 
 @dataclass(frozen=True)
@@ -94,6 +61,8 @@ class Contribution:
     is_own: bool
     """Whether this machine's person has offered it."""
     serial: int = 0
+    versions: tuple[int, ...] = ()
+    """The numbers of those that have learned it."""
 
     @property
     def has_pairs(self) -> bool:
@@ -104,7 +73,7 @@ class Contribution:
 class Contributions:
     """Those of a club, as one member's machine knows them. All methods raise ValueError and OSError."""
 
-    def __init__(self, club: ClubFolder) -> None:
+    def __init__(self, club: ClubFolder, log: ClubLog | None = None) -> None:
         self._club = club
         self._run_id = club.notice.run_id
         if not (club.notice.charters and club.notice.settings.get("checkpoint.keepers")):
@@ -112,31 +81,42 @@ class Contributions:
                 f"{self._run_id} takes files once it has begun, and only if its checkpoints are on the members' disks."
             )
         self._store = Store.open(club.url)
-        self._identity = Identity.load_or_create(club.folder / club.folder.name)
-        self._crypto = RunCrypto(self._identity, self._run_id)
-        self.charter = followed(club.notice.charters, stored_charters(self._store, self._run_id))[-1]
+        self._log = log or ClubLog(club.folder, club.state())
+        crypto = RunCrypto(self._log.identity, self._run_id)
+        self._person = person_named(crypto, crypto.credential)
+        self.charter = self._log.state.charter
 
     @property
     def is_host(self) -> bool:
         """Whether this machine decides on them."""
         return self.charter.host == self._club.folder.name
 
+    def _files(self) -> tuple[ClubFile, ...]:
+        """Return those of the log, with the offers and verdicts that only wait to be ordered."""
+        state = self._log.state
+        files = state.files
+        signed = (one for one in self._log.requests() if not missing_approvals(state, one.intention, one.signatures))
+        changes = [change for one in signed for change in one.intention.changes]
+        offers = sorted((one for one in changes if isinstance(one, OfferFile)), key=lambda one: one.file.serial)
+        verdicts = sorted((one for one in changes if isinstance(one, JudgeFile)), key=lambda one: one.serial)
+        ordered: list[OfferFile | JudgeFile] = [*offers, *verdicts]
+        for change in ordered:
+            with contextlib.suppress(ValueError):  # the log will refuse it, too
+                files = with_file_change(files, change)
+        return files
+
     def all(self) -> list[Contribution]:
         """Return each file that has ever been offered."""
-        verdicts = {one.code: one.is_accepted for one in sorted(self._verdicts(), key=lambda one: one.serial)}
-        # The verdicts of a former host count only as far as a version has learned their files.
-        versions = self._club.notice.versions
-        verdicts = {source.code: True for one in versions[-1:] for source in one.sources if source.code} | verdicts
-        own = self._person(self._crypto.credential)
-        found = {}
-        for offer in sorted(self._offers(), key=lambda one: (one.serial, one.is_withdrawn)):
-            person = self._person(bytes.fromhex(offer.credential))
-            code = short_code(f"{person}\n{offer.bundle.digest}".encode(), 2)
-            state = {None: State.WAITING, True: State.ACCEPTED, False: State.DECLINED}[verdicts.get(code)]
-            state = State.WITHDRAWN if offer.is_withdrawn else state
-            is_own = person == own
-            found[code] = Contribution(code, person, offer.file, offer.field, offer.bundle, state, is_own, offer.serial)
-        return sorted(found.values(), key=lambda one: (one.person, one.file, one.code))
+        found = []
+        for one in self._files():
+            state = {None: State.WAITING, True: State.ACCEPTED, False: State.DECLINED}[one.is_accepted]
+            state = State.WITHDRAWN if one.is_withdrawn else state
+            versions = tuple(number for span in one.versions for number in range(*span))
+            is_own = one.person == self._person
+            found.append(
+                Contribution(one.code, one.person, one.name, one.field, one.bundle, state, is_own, one.serial, versions)
+            )
+        return found
 
     def named(self, name: str) -> Contribution:
         """Return the one with a code, or with a file's name."""
@@ -147,41 +127,12 @@ class Contributions:
             raise ConfigError(f"{many} called {name}. `tessera contribute` lists them with their codes.")
         return found[0]
 
-    def _person(self, credential: bytes) -> str:
-        name = self._crypto.certified_name(credential) or ""
-        return FURTHER_MACHINE.sub("", name) if self._crypto.group(credential) else name
-
-    def _statements(self, prefix: str) -> Iterator[bytes]:
-        for data in mailbox.contents(self._store, mailbox.run_folder(self._run_id), prefix):
-            with contextlib.suppress(ValueError):  # any member may have put it there
-                yield mailbox.binary(mailbox.open_document("contribution", data), "statement")
-
-    def _offers(self) -> Iterator[_Offer]:
-        for data in self._statements(OFFER):
-            with contextlib.suppress(ValueError):
-                offer, signature = _OFFER.validate_json(data)
-                is_member = self._crypto.certified(offer.key, bytes.fromhex(offer.credential))
-                is_sound = offer.club == self._run_id and offer.bundle.size <= MAX_BYTES
-                if is_member and is_sound and is_signed(offer.key, _text(offer), bytes.fromhex(signature)):
-                    yield offer
-
-    def _verdicts(self) -> Iterator[_Verdict]:
-        host = authority_id(self.charter.authority.encode())
-        for data in self._statements(VERDICT):
-            with contextlib.suppress(ValueError):
-                verdict, signature = _VERDICT.validate_json(data)
-                if verdict.club == self._run_id and is_signed(host, _text(verdict), bytes.fromhex(signature)):
-                    yield verdict
-
-    def _post(self, prefix: str, statement: bytes) -> None:
-        data = mailbox.document("contribution", {"statement": statement.hex()})
-        mailbox.post(self._store, mailbox.run_folder(self._run_id), [(prefix, data)])
-
     def _state(self, one: Contribution, *, is_withdrawn: bool) -> None:
-        credential = self._crypto.credential.hex()
-        key = self._identity.peer_id
-        offer = _Offer(self._run_id, one.file, one.field, one.bundle, one.serial + 1, is_withdrawn, key, credential)
-        self._post(OFFER, _OFFER.dump_json((offer, self._identity.sign(_text(offer)).hex())))
+        change = OfferFile(ClubFile(self._person, one.file, one.field, one.bundle, one.serial + 1, is_withdrawn))
+        with_file_change(self._files(), change)
+        self._log.ask(Intention((change,)))
+        if self._log.missing(Intention((change,))):
+            raise ConfigError(f"The offer counts once {self._run_id} has admitted this machine to a stage.")
 
     def offer(self, path: Path, field: str) -> Contribution:
         """Offer a file that has been checked. Offering the same one again changes nothing."""
@@ -204,10 +155,8 @@ class Contributions:
         """Sign the host's verdict."""
         if not self.is_host:
             raise ConfigError(f"Only the host, {self.charter.host}, accepts or declines a file.")
-        serial = 1 + max((other.serial for other in self._verdicts() if other.code == one.code), default=0)
-        verdict = _Verdict(self._run_id, one.code, serial, is_accepted)
-        signature = Owner.load_or_create(self._club.folder / "owner").sign(_text(verdict))
-        self._post(VERDICT, _VERDICT.dump_json((verdict, signature.hex())))
+        serial = 1 + max((other.verdicts for other in self._files() if other.code == one.code), default=0)
+        self._log.ask(Intention((JudgeFile(one.code, one.field, is_accepted, serial),)))
 
     def arrived(self, one: Contribution) -> float:
         """Return the share of a file that is on this machine."""
@@ -227,16 +176,23 @@ class Contributions:
             named.hardlink_to(data)
         return named if named.exists() and named.samefile(data) else data
 
-    def kept(self) -> list[Bundle]:
-        """Return the files that this machine keeps or fetches, and delete what it has unpacked of the others."""
+    def kept(self, room: float = math.inf) -> list[Bundle]:
+        """Return the files that this machine keeps or fetches, and delete what it has unpacked of the others.
+
+        A guest keeps the accepted files of others up to `room` bytes.
+        """
         kept: list[Contribution] = []
+        waiting: Counter[str] = Counter()
         for one in self.all():
-            waiting = sum(other.person == one.person and other.state is State.WAITING for other in kept)
-            is_wanted = one.state is State.ACCEPTED or (one.state is State.WAITING and waiting < MAX_WAITING)
-            if (one.is_own and one.state is not State.WITHDRAWN) or (self.is_host and is_wanted):
+            waiting[one.person] += one.state is State.WAITING
+            is_judged = self.is_host and one.state is State.WAITING and waiting[one.person] <= MAX_WAITING
+            is_learned = one.state is State.ACCEPTED and (self.is_host or one.bundle.size <= room)
+            if (one.is_own and one.state is not State.WITHDRAWN) or is_judged or is_learned:
                 kept.append(one)
+                room -= one.bundle.size
+        digests = {one.bundle.digest for one in kept}
         for folder in (self._club.folder / FOLDER).glob("[0-9a-f]*"):
-            if all(one.bundle.digest != folder.stem for one in kept):
+            if folder.stem not in digests:
                 shutil.rmtree(folder, ignore_errors=True)
         return [one.bundle for one in kept]
 
@@ -247,3 +203,13 @@ def accepted_files(club: ClubFolder | None) -> list[tuple[Contribution, Path | N
         return []
     known = Contributions(club)
     return [(one, known.path(one)) for one in known.all() if one.state is State.ACCEPTED]
+
+
+def accepted_codes(club: ClubFolder | None) -> list[str]:
+    """Return the codes of those `accepted_files` that are here, without opening them. Raises ValueError, OSError."""
+    if club is None or not (club.notice.charters and club.notice.settings.get("checkpoint.keepers")):
+        return []
+    known = Contributions(club)
+    opened = {path.name for path in (club.folder / FOLDER).glob("[0-9a-f]*")}
+    accepted = (one for one in known.all() if one.state is State.ACCEPTED)
+    return [one.code for one in accepted if one.bundle.digest in opened or known.arrived(one) == 1]

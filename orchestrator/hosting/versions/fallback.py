@@ -2,8 +2,8 @@
 
 Only the host can found a run. So with each training she signs, in advance, the settings that will serve its model, and
 each list of its other founders that covers all stages. The members take the list of those who have written the last
-checkpoint, or that of all guests if the host has not signed it. Each of them works that out by herself, and all get the
-same notice.
+checkpoint, or that of all guests if the host has not signed it. Each trustee's program works that out and signs it,
+and the log decides between that and a run of the host.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from actors.membership.view import Member
 from actors.transport.security.identity import Owner
 from checkpoint.catalog import catalog
 from checkpoint.format.names import ascii_name
+from checkpoint.sealing.charter import Charter
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.hosting.folder.stored_state import StoredState
@@ -74,8 +75,11 @@ def list_name(members: Sequence[Member]) -> str:
     return " ".join(one.name for one in members)
 
 
-def ending_of(notice: Notice, runs: StoredRuns) -> Ending | None:
-    """Return how the training of a notice has ended; None unless the members can serve it now. Raises StoreError."""
+def ending_of(notice: Notice, runs: StoredRuns, charter: Charter | None = None) -> Ending | None:
+    """Return how the training of a notice has ended; None unless the members can serve it now. Raises StoreError.
+
+    Those whom the newest `charter` has removed are left out.
+    """
     training = notice.in_training
     if notice.fallback is None or training is None:
         return None
@@ -85,7 +89,7 @@ def ending_of(notice: Notice, runs: StoredRuns) -> Ending | None:
     if not version.is_usable or last is None:
         return None
     writers = {part.writer for stage in last.stages for part in stage.parts}
-    guests = notice.founders[1:]
+    guests = [one for one in notice.founders[1:] if not (charter and charter.has_removed(one.peer_id, one.name))]
     lists = (list_name([one for one in guests if ascii_name(one.name) in writers]), list_name(guests))
     chosen = next((one for one in lists if one in notice.fallback.foundings), None)
     if chosen is None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from actors.interface.serving_setup import with_codec
@@ -22,10 +22,14 @@ from orchestrator.hosting.folder.host_record import Training
 from orchestrator.hosting.folder.settings import as_noticed
 from orchestrator.hosting.formats.charters import with_charter
 from orchestrator.hosting.formats.notice import Fallback, Notice, run_hash, with_first_version
-from orchestrator.hosting.formats.versions import Phase, version_of
+from orchestrator.hosting.formats.versions import Phase, VersionState, version_of
 from orchestrator.hosting.life.events import Present
 from orchestrator.hosting.life.goals import Goal
+from orchestrator.hosting.log import changes as log
+from orchestrator.hosting.log.changes import Intention
+from orchestrator.hosting.log.state import ClubState
 from orchestrator.hosting.versions.fallback import serving_after, signed_lists
+from orchestrator.hosting.versions.room import lack_of_room
 from orchestrator.planning.fitting import choice_sentence
 from orchestrator.planning.offers import Shortfall, chosen_cut
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
@@ -59,6 +63,8 @@ class Gathering:
     """The keys of the settings that the user has set. The planner may choose others."""
     goal: Goal | None = None
     """Has the versions. Without one, the notices are those of a first training, or of serving its model."""
+    recipe: Mapping[str, Any] = field(default_factory=dict)
+    """See `Notice.recipe`."""
 
     def draft(self) -> Notice:
         """Return the notice for those who wait."""
@@ -126,15 +132,19 @@ class Gathering:
         charters = self.goal.charters if self.goal else ()
         if charters:
             config = replace(config, checkpoint=with_charter(config.checkpoint, charters))
-            removed = {one.key for charter in charters for one in charter.seats if not charters[-1].seat(one.key)}
-            present = {peer: one for peer, one in present.items() if peer not in removed}
+            present = {peer: one for peer, one in present.items() if not charters[-1].has_removed(peer, one.offer.name)}
         stages = earlier_stages(model, config.layout.stages, Holdings(held_before(config)), present)
         if empty := [str(one) for one in range(config.layout.stages) if one not in stages.values()]:
-            absent = sorted(set(self.training.invited()) - {one.offer.name for one in present.values()})
+            invited = {
+                name for name in self.training.invited() if not any(x.has_removed("", name) for x in charters[-1:])
+            }
+            absent = sorted(invited - {one.offer.name for one in present.values()})
             what = "The next version" if config.site.trains else "The model is trained. Serving it"
             who = f" Still to come: {names(absent)}." if absent else ""
             sentence = f"{what} needs a machine for stage {names(empty)}.{who}"
             return Shortfall(model.share(model.layers(stages.values())), sentence)
+        if config.site.trains and (lack := lack_of_room(config, {one: present[one] for one in stages})):
+            return lack
         trustees = {present[peer].trustee for peer in stages} & set(config.checkpoint.trustees)
         if config.serve.only and len(trustees) >= config.checkpoint.trustees_needed:
             # They can open the checkpoint again each morning, so nothing unsealed has to stay on a disk.
@@ -185,10 +195,15 @@ class Gathering:
             relays=self.training.relays,
             chat_tokens=self.config.serve.chat_tokens,
             relay_pass=str(RelayPass.of(self.training.identity())),
+            recipe=dict(self.recipe),
         )
         if self.goal is None:
             return with_first_version(notice)
         goal = self.goal
+        if goal.charters:
+            notice = replace(
+                notice, version=2, club=goal.charters[0].digest, charter=goal.charters[-1].digest, entry=goal.entry
+            )
         return replace(
             notice, versions=goal.versions, answering=goal.answering, report=goal.report, charters=goal.charters
         )
@@ -239,6 +254,17 @@ def founded(
         return notice
     version = replace(version, run=run_hash(notice), first_timeline=notice.first_timeline, last_commit=last_commit)
     return replace(notice, versions=(*notice.versions[:-1], version))
+
+
+def next_run(state: ClubState, notice: Notice, signed: bytes, attempt: int = 0) -> Intention:
+    """Return the host's intention to end what has ended since a state, and to begin the run of a notice."""
+    known = set(state.versions)
+    closed = (one.without_contributions for one in notice.versions if one.state is not VersionState.TRAINING)
+    ends = [log.EndRun(one) for one in closed if one not in known]
+    training = notice.in_training
+    learns = tuple((one.code, one.tokens) for one in training.sources if one.code) if training else ()
+    begin = log.BeginRun(signed.decode(), learns, attempt)
+    return Intention((*ends, log.AnswerWith(notice.answering), begin), after=state.entry)
 
 
 def later_serving_config(config: RunConfig, notice: Notice, goal: Goal) -> RunConfig:

@@ -29,13 +29,14 @@ function action(label, work, className) {
 }
 
 function questions({questions, is_at_machine}) {
-  return questions?.map(({code, lines}) => make(
+  return questions?.map(({code, lines, can_refuse}) => make(
     'div', 'item',
     ...lines.map(line => make('p', '', line)),
     make('p', 'code', code),
     is_at_machine
       ? action('The code is the same: approve', () => call('/api/approve', {body: {code}}), 'main')
       : make('p', 'hint', 'Approve it at your own machine.'),
+    ...(is_at_machine && can_refuse ? [action('Refuse', () => call('/api/refuse', {body: {code}}))] : []),
   ));
 }
 

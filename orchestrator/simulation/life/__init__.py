@@ -3,7 +3,8 @@
 program.py         runs a blocking command in virtual time
 machine.py         a person's machine, with its state folder and its backups
 machine_world.py   how the machines reach each other, and their participants
-seams.py           what the commands get in place of clocks, sockets, signals and Ray
+system.py          the clock, network and threads that the commands are handed
+seams.py           what the libraries below them get in place of calendars and random keys
 driver.py          starts a command's participant, and reports how its run has ended
 world.py           what people type at the machines
 story.py           what a seed draws

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from actors.interface.spec import ParticipantSpec
 from actors.interface.status import RunPhase
 from actors.limits.allowance import LEAVE
 from checkpoint.format.names import CheckpointId
 from orchestrator.config.run_config import RunConfig
+from orchestrator.hosting.life.events import RunEnded
 from orchestrator.run.checkpoints.old_snapshots import delete_snapshots
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_claim import claimed_store
-from orchestrator.run.driver import EXIT_CODES
-from orchestrator.run.interrupts import INTERRUPTED
 from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.invitations import invited_specs, read_founding, read_invitation
 from orchestrator.run.participants.site_shares import held_before
@@ -35,38 +34,23 @@ ENDS = {
 }
 
 
-@dataclass
-class Watcher:
-    """What a command learns of its run, as from `tessera.runs.Watcher`."""
+class SimulatedRun:
+    """One run on the machine of the program that makes it. It implements `Run`."""
 
-    steps: int = 0
-    damaged: str = ""
-    failure: str = ""
-    telemetry: None = None
-    """A run has no report here."""
-    is_stopped: bool = False
-
-    @property
-    def trains(self) -> bool:
-        """Whether a step was committed."""
-        return self.steps > 0
+    def __init__(self, world: MachineWorld) -> None:
+        self._world = world
+        self._program = Program.current()
+        self._machine = world.current
+        self.steps = 0
+        self._is_stopped = False
+        self._end = RunEnded("")
 
     def stop(self) -> None:
         """Let this machine's participant go away."""
-        self.is_stopped = True
+        self._is_stopped = True
 
-
-class SimulatedDriver:
-    """Drives one run on the machine of the program that makes it."""
-
-    def __init__(self, world: MachineWorld, watcher: Watcher) -> None:
-        self._world = world
-        self._watcher = watcher
-        self._program = Program.current()
-        self._machine = world.current
-
-    def run(self, config: RunConfig) -> int:
-        """Return the exit code when the run has ended here. Raises ValueError, OSError."""
+    def until_ended(self, config: RunConfig) -> RunEnded:
+        """Return how the run has ended here. Raises ValueError, OSError."""
         config = resolve_checkpoint(resolve_config(config))
         site = config.site
         key = owner_key(config.checkpoint) if site.manages else member_key(site.names[0])
@@ -79,7 +63,7 @@ class SimulatedDriver:
         if outcome == "finished":
             delete_snapshots([home.spec])
         self._say(f"its run has {outcome}")
-        return EXIT_CODES[outcome]
+        return replace(self._end, outcome=outcome, failure="" if self.steps else self._end.failure)
 
     def _say(self, text: str) -> None:
         self._world.tell(self._machine, text)
@@ -100,15 +84,14 @@ class SimulatedDriver:
             except KeyboardInterrupt:
                 is_interrupted = True
             self._work_in_background()
-            is_asked = is_interrupted or self._watcher.is_stopped or (home.folder.parent / LEAVE).exists()
+            is_asked = is_interrupted or self._is_stopped or (home.folder.parent / LEAVE).exists()
             if is_asked and leaves_until is None and home.runtime is not None:
                 leaves_until = self._world.now + LEAVE_S
                 home.inside(home.runtime.leave, "its command was ended")
             if leaves_until is not None and self._world.now > leaves_until:
                 outcome = "stopped"
                 break
-        if is_interrupted:
-            INTERRUPTED.set()
+        self._end = replace(self._end, is_interrupted=is_interrupted)
         return outcome
 
     def _work_in_background(self) -> None:
@@ -122,11 +105,11 @@ class SimulatedDriver:
         runtime = home.runtime
         if runtime is None:
             return "stopped" if home.gone else ""
-        self._watcher.steps = len(runtime.log.records)
+        self.steps = len(runtime.log.records)
         if runtime.log.damaged_checkpoint is not None:
-            self._watcher.damaged = CheckpointId(*runtime.log.damaged_checkpoint).folder
+            self._end = replace(self._end, damaged=CheckpointId(*runtime.log.damaged_checkpoint).folder)
         outcome = ENDS.get(runtime.phase(), "")
         if outcome == "failed":
             self._machine.refusal = runtime.failure
-            self._watcher.failure = runtime.failure
+            self._end = replace(self._end, failure=runtime.failure)
         return outcome

@@ -14,6 +14,8 @@ from checkpoint.storage.store import Store
 from orchestrator.hosting.backup import write_backup
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.formats.notice import Notice
+from orchestrator.hosting.log.head import stored_head
+from orchestrator.hosting.log.state import ClubState
 from orchestrator.hosting.network.lobby import LobbyPort
 from orchestrator.simulation.life.program import Program
 from orchestrator.simulation.runtime.home import Home
@@ -36,13 +38,17 @@ class Machine:
     lobby: LobbyPort | None = None
     peer: str = ""
     """The id of its key, once it has one."""
+    has_open_port: bool = True
+    """Whether other commands can call it. Participants always reach each other."""
+    clock_off_s: float = 0.0
+    """How far its clocks are ahead of the world's."""
     off_until: float = 0.0
     sleeps_until: float = 0.0
     backups: list[Path] = field(default_factory=list)
     """The oldest first. They are not on its disk."""
     refusal: str = ""
     """The sentence with which one of its commands has failed last."""
-    _notice: tuple[bytes, Notice] | None = None
+    _notice: tuple[bytes, Notice | None] | None = None
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
@@ -71,15 +77,22 @@ class Machine:
 
     @property
     def notice(self) -> Notice | None:
-        """The stored one."""
+        """That of the run that the club is in, as far as this machine knows."""
+        if (head := stored_head(self.folder)) is not None:
+            return head.state.notice
         if not (self.folder / NOTICE).exists():
             return None
         signed = (self.folder / NOTICE).read_bytes()
         if self._notice is None or self._notice[0] != signed:
-            with self.in_use():
-                (club,) = ClubFolder.all(CLUB)
-            self._notice = signed, club.notice
+            club = ClubFolder.at(self.folder)
+            self._notice = signed, club.notice if club else None
         return self._notice[1]
+
+    @property
+    def state(self) -> ClubState | None:
+        """The newest one of the log that it has."""
+        head = stored_head(self.folder)
+        return head.state if head else None
 
     def back_up(self) -> None:
         """Do what `tessera backup` does."""

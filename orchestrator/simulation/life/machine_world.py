@@ -14,6 +14,7 @@ from actors.run_events.checks import WorkDisputed
 from actors.run_events.leadership import DecisionRefused
 from actors.steps.consensus.timeline import timeline_of
 from actors.steps.core import effects
+from actors.transport.gossip.gossip_connection import MAX_FRAME
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
 from checkpoint.format.names import CheckpointId
@@ -80,11 +81,20 @@ class MachineWorld(RuntimeWorld):
         other = next((one for one in self.machines.values() if peer and one.peer == peer), None)
         if other is None or self.now < other.sleeps_until or self.network.blocked(asker, peer):
             raise TimeoutError(address)
-        if other.lobby is not None:
-            return peer, other.lobby._answer(asker, request)
-        if other.runtime is None:
+        if not other.has_open_port:
+            raise TimeoutError(address)
+        if other.lobby is None and other.runtime is None:
             raise ConnectionRefusedError(address)
-        return peer, notice_answer(other.folder, other.runtime.protocol, asker, request)
+        with other.in_use():
+            protocol = other.runtime.protocol if other.runtime else None
+            answer = (
+                other.lobby.answer(asker, request)
+                if other.lobby
+                else notice_answer(other.folder, protocol, asker, request)
+            )
+        if max(len(request), len(answer)) > MAX_FRAME:
+            raise ConnectionResetError(f"a frame of {max(len(request), len(answer)):,} bytes is too large")
+        return peer, answer
 
     def launch(self, machine: Machine, spec: ParticipantSpec, contacts: tuple[str, ...]) -> Home:
         """Start a machine's participant."""

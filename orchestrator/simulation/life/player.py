@@ -15,7 +15,7 @@ from checkpoint.format.errors import CheckpointError
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import missing_bytes
 from checkpoint.load import load_keys, load_manifest
-from checkpoint.sealing.charter import Charter, followed, machine_code, stored_charters
+from checkpoint.sealing.charter import Charter, machine_code
 from checkpoint.sealing.resealing import has_trustees_of
 from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.hosting.folder.host_record import FILE
@@ -23,6 +23,7 @@ from orchestrator.hosting.folder.stored_state import is_unconfirmed
 from orchestrator.hosting.folder.version_results import checkpoint_of
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import Phase, Version
+from orchestrator.hosting.log.club_log import ClubLog
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.people.leaving import leave_for_good
 from orchestrator.simulation.life.machine import CLUB, Machine
@@ -203,7 +204,7 @@ class Player:
         leaving = self._first_guest
         others = [one for one in self._machines if one is not leaving]
         before = self._charter(leaving)
-        leaves = partial(leave_for_good, CLUB, partial(self.world.tell, leaving), sleep)
+        leaves = partial(leave_for_good, CLUB, partial(self.world.tell, leaving), sleep, self.world.system.clock)
 
         def is_removed() -> bool:
             self.world.type_beside(leaving, leaves)
@@ -219,7 +220,6 @@ class Player:
 
     def _succeed(self) -> None:
         former = self.host
-        before = self._charter(former)
         self.world.switch_off(former, math.inf)
         successor = self.host = self._machines[-1]
         successor.backups.clear()  # they lack the key of her authority
@@ -228,7 +228,7 @@ class Player:
             if (successor.folder / FILE).exists():
                 return True
             self.world.type_beside(successor, self._hosts(take_over=True))
-            self._approve_amendments(before)
+            self._approve_amendments()
             return False
 
         self._await(has_taken_over, f"{successor.name} is the host")
@@ -263,16 +263,21 @@ class Player:
         for machine in self._machines:
             self.world.approve(machine, code)
 
-    def _approve_amendments(self, charter: Charter) -> None:
+    def _approve_amendments(self, charter: Charter | None = None) -> None:
+        """Let everybody agree to all that members have asked for."""
         for machine in self._machines:
-            for proposal in stored_charters(machine.store, CLUB):
-                if proposal.amends(charter) and not proposal.follows(charter):
-                    self.world.approve(machine, proposal.code)
+            if machine.state is not None and self.world.is_on(machine):
+                for request in ClubLog(machine.folder, machine.state).waiting():
+                    if request.intention.asker:
+                        self.world.approve(machine, request.intention.code)
 
     def _is_agreed(self, before: Charter, machines: list[Machine]) -> bool:
-        """Let the trustees agree to a change, and return whether these machines know that they have."""
-        self._approve_amendments(before)
-        return all(self._charter(one).number > before.number for one in machines)
+        """Let the trustees agree to a change of themselves, and return whether these machines know that they have."""
+        self._approve_amendments()
+        return all(
+            one.state and one.state.charter.number > before.number and one.state.charter.trustees != before.trustees
+            for one in machines
+        )
 
     def _attend(self) -> None:
         """Confirm the founders, and let a restored host go on with what she has wanted."""
@@ -369,7 +374,9 @@ class Player:
         if notice is None or (notice.phase, notice.answering) != (Phase.SERVING, self.answering):
             return False
         self._note_versions(notice)
-        runtimes = [one.runtime for one in self._machines if one.notice == notice and one.runtime is not None]
+        runtimes = [
+            one.runtime for one in self._machines if one.notice and one.notice.run == notice.run and one.runtime
+        ]
         if len(runtimes) < len(self._machines) or self._wish is not None:
             return False
         if any(one.spec.checkpoint.first_timeline != notice.first_timeline for one in runtimes):
@@ -412,9 +419,7 @@ class Player:
 
     def _charter(self, machine: Machine) -> Charter:
         """Return the newest one that a machine knows. An early backup knows none, which counts as the first."""
-        notice = machine.notice
-        known = notice.charters if notice is not None and notice.charters else self._founding
-        return followed(known, stored_charters(machine.store, CLUB))[-1]
+        return machine.state.charter if machine.state is not None else self._founding[0]
 
     def _is_resealed(self) -> bool:
         charter = max(map(self._charter, self._machines), key=lambda one: one.number)

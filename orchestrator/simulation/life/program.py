@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Protocol
 
 from orchestrator.simulation.kernel import Kernel
@@ -37,6 +37,8 @@ class Program(threading.Thread):
         super().__init__(name=machine.name, daemon=True)
         self._machine = machine
         self.has_ended = False
+        self.is_restarted = False
+        """Whether the command has started itself again."""
         self.error: BaseException | None = None
         """What the command has raised, unless it was killed or interrupted."""
         self.background: list[Callable[[], object]] = []
@@ -109,3 +111,14 @@ class Program(threading.Thread):
 def sleep(seconds: float) -> None:
     """Stand in for `time.sleep` in a program."""
     Program.current().sleep(seconds)
+
+
+@contextmanager
+def in_background(work: Callable[[], object]) -> Iterator[None]:
+    """Stand in for a thread of the calling program. Its run does the work every second while the block lasts."""
+    background = Program.current().background
+    background.append(work)
+    try:
+        yield
+    finally:
+        background.remove(work)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import io
-import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, redirect_stderr, redirect_stdout
 from functools import partial
@@ -18,13 +17,12 @@ from orchestrator.cli.joining.ticket import print_ticket
 from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.installation.run_configs import RUN_CONFIGS
-from orchestrator.joining.background import STARTED_AGAIN
-from orchestrator.run.interrupts import INTERRUPTED
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.simulation.life.machine import CLUB, Machine
 from orchestrator.simulation.life.machine_world import MachineWorld
 from orchestrator.simulation.life.program import Program
-from orchestrator.simulation.life.seams import StartsAgain, simulated_commands
+from orchestrator.simulation.life.seams import simulated_commands
+from orchestrator.simulation.life.system import SimulatedSystem, StartsAgain
 from orchestrator.simulation.months.disks import failing_disks
 from orchestrator.simulation.months.world import Convicted
 from orchestrator.simulation.trace import Trace
@@ -49,10 +47,11 @@ class _Terminal(io.StringIO):
 
 
 class LifeWorld(MachineWorld):
-    """It begins without machines. Only one may be open at a time, since it replaces parts of the commands."""
+    """It begins without machines. Only one may be open at a time, since it replaces the calendar."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
+        self.system = SimulatedSystem(self)
         self._replaced = ExitStack()
         self._replaced.enter_context(simulated_commands(self))
         self._replaced.enter_context(failing_disks(self.full_disks, set()))
@@ -83,18 +82,19 @@ class LifeWorld(MachineWorld):
             service=False,
             **options,
         )
-        return partial(host_command, given, "", self._console(machine))
+        return partial(host_command, given, "", self.console(machine), self.system)
 
     def joins(self, machine: Machine, host: Machine, settings: Sequence[str] = ()) -> Callable[[], int]:
         """Let the host print a ticket, and return `tessera join` with it."""
         with host.in_use(), redirect_stdout(io.StringIO()) as line, redirect_stderr(io.StringIO()):
-            print_ticket(CLUB, "", "", TICKET_DAYS, person=machine.name)
+            print_ticket(CLUB, "", "", TICKET_DAYS, person=machine.name, now=self.wall)
         own = [*settings, f"telemetry.output={machine.disk}/outputs"]
         return lambda: join_hosted(
-            Ticket.decode(line.getvalue(), is_renewed), own, How.HERE, "", self._console(machine)
+            Ticket.decode(line.getvalue(), is_renewed), own, How.HERE, "", self.console(machine), system=self.system
         )
 
-    def _console(self, machine: Machine) -> Console:
+    def console(self, machine: Machine) -> Console:
+        """Return a terminal whose lines go into the trace."""
         return Console(file=_Terminal(partial(self.tell, machine)), width=1000)
 
     def type(self, machine: Machine, command: Callable[[], object]) -> None:
@@ -110,17 +110,13 @@ class LifeWorld(MachineWorld):
 
     @staticmethod
     def _execute(command: Callable[[], object]) -> None:
-        """A command reads `STARTED_AGAIN` before its first wait, so the next program may change it."""
-        os.environ.pop(STARTED_AGAIN, None)
         while True:
             try:
                 command()
                 return
             except StartsAgain:
                 Program.current().sleep(1.0)
-                os.environ[STARTED_AGAIN] = "1"
-            finally:
-                INTERRUPTED.clear()
+                Program.current().is_restarted = True
 
     def approve(self, machine: Machine, code: str) -> bool:
         """Do what `tessera trustee approve --request CODE` does, and return whether anything has that code."""

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import io
+import itertools
 import json
+import os
 import shutil
 import socket
 import threading
@@ -16,23 +18,20 @@ from rich.console import Console
 
 from actors.keeping.listing import Kind, place_of
 from actors.participant.storage.state_dir import KEPT
+from checkpoint.sealing.mailbox import is_past, reached_entry
 from checkpoint.storage.bundles import WISH
-from checkpoint.storage.store import Store
-from orchestrator.cli.joining import hosted_join
 from orchestrator.cli.joining.join import is_renewed, prepare
 from orchestrator.cli.main import main
 from orchestrator.config.loading import given_keys, load
 from orchestrator.hosting import host
 from orchestrator.hosting.duties import Duties
-from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.folder.clock import Clock
+from orchestrator.hosting.guest import GuestCommand
 from orchestrator.hosting.network.lobby import LobbyPort
+from orchestrator.hosting.system import System
 from orchestrator.joining.background import Waiting
 from orchestrator.planning.offers import Offer
 from orchestrator.run.participants.tickets import Ticket
-from orchestrator.trustee.key_folder import local_keys
-from orchestrator.trustee.rules import Policy
-from orchestrator.trustee.service import Trustee
-from orchestrator.trustee.stored_runs import StoredRuns
 from tessera.own_parts import prepared
 from tests.ports import free_ports
 from tests.releases.clubs import PEOPLE, site_folder, state_home
@@ -45,6 +44,21 @@ def write_chats(path, numbers, answer="spoon"):
         file.writelines(json.dumps(row) + "\n" for row in rows)
 
 
+class UnmeasuredSystem(System):
+    def offer(self, config, name):
+        return Offer(name, name, "cpu", 8 << 30, 1e11, 20.0)
+
+    def uplink_mbps(self, greeter, address):
+        return 0.0
+
+
+class HurriedClock(Clock):
+    """Each look comes a second after the one before."""
+
+    def __init__(self):
+        self.monotonic = itertools.count().__next__
+
+
 class Homes:
     """`at` chooses whose machine this process is."""
 
@@ -53,9 +67,7 @@ class Homes:
         self.port = free_ports(1)[0]
         self.output = io.StringIO()
         self._monkeypatch = monkeypatch
-        for module in (host, hosted_join):
-            monkeypatch.setattr(module, "own_offer", lambda config, name: Offer(name, name, "cpu", 8 << 30, 1e11, 20.0))
-        monkeypatch.setattr(hosted_join, "measure_speed", lambda *given: None)
+        self.system = UnmeasuredSystem()
         self.at("Olga")
 
     def at(self, name):
@@ -76,9 +88,8 @@ class Homes:
         config = prepared(host.loaded_for_host(lambda defaults: load("club.yaml", settings, defaults=defaults)))
         asked = host.HostOptions("Olga", port=self.port, address="127.0.0.1", **options)
         training = host.training_of(config, asked)
-        return host.HostCommand(
-            config, training, asked, self.console, lambda text: None, given_keys("club.yaml", settings)
-        )
+        given = given_keys("club.yaml", settings)
+        return host.HostCommand(config, training, asked, self.console, lambda text: None, given, system=self.system)
 
     def start_host(self, *settings, **options):
         """Return the config with which the host starts, without any guest."""
@@ -91,7 +102,7 @@ class Homes:
         ticket = Ticket.decode((self.folders[name] / "ticket.txt").read_text(), is_renewed)
         settings = [f'mesh.contacts=["127.0.0.1:{self.port}"]', f"model.pretrained={self.folders[name]}/model"]
         waiting = Waiting(prepare(ticket), lambda text: None, self.console, lambda seconds: _pause())
-        return hosted_join.HostedJoin(ticket, settings, "", waiting, self.console)
+        return GuestCommand(ticket, settings, waiting, self.console, self.system)
 
     def gather(self, *settings, guests=("Ada", "Bo"), **options):
         """Let the host and these guests meet in the real lobby. Return her config, and their notices."""
@@ -129,38 +140,35 @@ def _pause():
 def copy_kept_files(homes, names=PEOPLE):
     """Do what the members' participants would: each gets the small files of the others, and the bundles she wants."""
     stores = [site_folder(homes.folders[name]) / KEPT for name in names]
+    files = {
+        one: {f"{top}/{name}"[len(str(one)) + 1 :] for top, _, found in os.walk(one) for name in found}
+        for one in stores
+    }
     for source, target in permutations(stores, 2):
-        for file in source.rglob("*"):
-            path = str(file.relative_to(source))
-            place = place_of(path) if file.is_file() else None
-            if place is None or place.kind in (Kind.DATA, Kind.WISH) or (target / path).exists():
+        for path in files[source] - files[target]:
+            place = place_of(path)
+            if place is None or place.kind in (Kind.DATA, Kind.WISH) or is_past(path, reached_entry(files[target])):
                 continue
             if place.kind is not Kind.TEXT or (target / f"{WISH}{place.part}").exists():
                 (target / path).parent.mkdir(parents=True, exist_ok=True)
-                shutil.copyfile(file, target / path)
+                shutil.copyfile(source / path, target / path)
 
 
 class Machines:
-    """The duties and the trustees of the members whose commands are running."""
+    """The duties of the members whose commands are running, without participants."""
 
     def __init__(self, homes, names=PEOPLE):
         self._homes = homes
         self.said = {name: [] for name in names}
-        self._work = {}
-        for name in names:
-            homes.at(name)
-            club = ClubFolder.find("club")
-            policy = Policy(frozenset(), allows_changes=True)
-            keys = local_keys()
-            trustees = [Trustee(key, StoredRuns(Store.open(club.url)), policy, lambda line: None) for key in keys]
-            self._work[name] = Duties(club, self.said[name].append), trustees
+        self._duties = {
+            name: Duties(site_folder(homes.folders[name]), self.said[name].append, clock=HurriedClock())
+            for name in names
+        }
 
     def settle(self, rounds=8):
         for _ in range(rounds):
-            copy_kept_files(self._homes, list(self._work))
-            for name, (duties, trustees) in self._work.items():
+            for name, duties in self._duties.items():
+                copy_kept_files(self._homes, list(self._duties))
                 self._homes.at(name)
                 duties.look()
-                for one in trustees:
-                    one.answer_all()
-        copy_kept_files(self._homes, list(self._work))
+        copy_kept_files(self._homes, list(self._duties))

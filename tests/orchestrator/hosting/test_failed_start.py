@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from actors.participant.storage.state_dir import CORRECTIONS
-from orchestrator.cli.joining import hosted_join
+from orchestrator.hosting import guest
 from orchestrator.hosting.folder.host_record import Training
 from orchestrator.hosting.life import events as life
 from orchestrator.hosting.network.lobby import MAX_FAILURE, left_corrections
@@ -14,11 +14,11 @@ def test_the_host_reads_a_short_and_printable_reason(under_way, monkeypatch):
     folder = training.folder
     authority = training.owner().ca_pem
 
-    def deliver(greeter, address, correction):
+    def deliver(greeter, address, correction, network):
         (folder / CORRECTIONS).mkdir(exist_ok=True)
         (folder / CORRECTIONS / greeter.identity.peer_id).write_bytes(correction.to_bytes())
 
-    monkeypatch.setattr(hosted_join, "correct", deliver)
+    monkeypatch.setattr(guest, "correct", deliver)
     under_way.guest("Ada")._execute(life.Correct("host", False, "No\x1b room." + 1000 * "!"))
     (shown,) = left_corrections(folder, authority)
     assert shown.failure.startswith("No room.") and len(shown.failure) <= MAX_FAILURE

@@ -5,29 +5,31 @@ from __future__ import annotations
 import re
 import shutil
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
 from actors.keeping.listing import HANDED_OVER, LEAVING
-from actors.participant.storage.state_dir import NOTICE
+from checkpoint.admissions import Applicant
 from checkpoint.load import load_first_keys, load_keys, load_manifest
 from checkpoint.sealing import resealing
-from checkpoint.sealing.charter import post_charters, post_consent
+from checkpoint.sealing.charter import followed, machine_code, post_consent, stored_charters
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import load
-from orchestrator.config.run_config import ConfigError
+from orchestrator.hosting import succession as take_over
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import Training
 from orchestrator.hosting.folder.settings import DEFAULTS
 from orchestrator.hosting.folder.version_results import checkpoint_of
 from orchestrator.hosting.formats.notice import Ending, Fallback, Notice
-from orchestrator.hosting.people import take_over
+from orchestrator.hosting.log.changes import Admit, Intention, Word
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.people.leaving import is_sealed_for, what_is_left
+from orchestrator.trustee.dealer import Dealer
 from orchestrator.trustee.key_folder import local_keys
 from tests.orchestrator.hosting.homes import Machines, copy_kept_files
-from tests.releases.clubs import state_home
+from tests.releases.clubs import PEOPLE, state_home
 
 pytestmark = pytest.mark.connected
 
@@ -44,7 +46,13 @@ def approve(homes, capsys, name, printed):
     code = re.findall(r"code (?:is )?(\S+?)\.?\s", printed)[-1]
     assert code in homes.run(capsys, "trustee", "approve", code=1)
     homes.run(capsys, "trustee", "approve", "--request", code)
-    copy_kept_files(homes)
+    order(homes)
+
+
+def order(homes, names=PEOPLE):
+    """Let the trustees' programs meet. Nobody deals keys yet."""
+    with patch.object(Dealer, "work"):
+        Machines(homes, names).settle(4)
 
 
 def opened_by(homes, *names):
@@ -83,23 +91,22 @@ def test_the_host_alone_changes_no_rule_also_with_keys_that_she_has_made_up(fini
     olga = rules(finished, "Olga")
     false = PrivateKey("Eve")
     changes = {
-        "trustees": (olga.charter.owner, str(false.public)),
+        "trustees": (*olga.charter.trustees, str(false.public)),
         "seats": tuple(replace(one, spans=((0, 99),)) for one in olga.charter.seats),
         "admission": "host",
     }
-    proposal = replace(olga.charter, number=2, previous=olga.charter.digest, signatures=(), **{change: changes[change]})
+    after = {"number": olga.charter.number + 1, "previous": olga.charter.digest, "signatures": (), "entry": 0}
+    proposal = replace(olga.charter, **after, **{change: changes[change]})
     for key in (olga.own_key.key, false):
         post_consent(Store.open(ClubFolder.find("club").url), proposal, key)
-    notice = replace(ClubFolder.find("club").notice, charters=(*olga.charters, proposal))
-    owner = Training.find("club").owner()
     copy_kept_files(finished)
 
     assert rules(finished, "Bo").charter == olga.charter
-    with pytest.raises(ValueError, match="not one that the trustees have signed"):
-        Notice.parse(notice.signed(owner), owner.ca_pem, olga.charters)
-    if change == "seats":
-        with pytest.raises(ConfigError, match="knows no admission"):
-            rules(finished, "Bo").questions()[0].agree()
+    assert followed(olga.charters, stored_charters(Store.open(ClubFolder.find("club").url), "club")) == olga.charters
+    if change != "seats":  # nobody can even ask for those
+        assert rules(finished, "Olga").propose(proposal) == 1
+    order(finished)
+    assert rules(finished, "Bo").charter == olga.charter
 
 
 def test_a_lost_key_is_replaced_once_every_stage_has_been_opened_through_the_new_one(finished, capsys):
@@ -146,11 +153,9 @@ def test_a_change_does_not_count_if_a_dealer_has_split_wrong_keys(finished, caps
 @pytest.mark.parametrize("consents", ["Bo", "Olga"])
 def test_a_successor_invites_and_the_former_host_decides_nothing(finished, capsys, monkeypatch, consents):
     said = []
-    running = iter([object(), None])
-    monkeypatch.setattr(take_over, "running_join", lambda folder: next(running))
 
     def wait(seconds):
-        approve(finished, capsys, consents, said[-1])
+        approve(finished, capsys, consents, next(one for one in said if "code" in one))
         finished.at("Ada")
 
     config = load("club.yaml", [], defaults=DEFAULTS)
@@ -163,7 +168,7 @@ def test_a_successor_invites_and_the_former_host_decides_nothing(finished, capsy
     assert "does not host club any more" in finished.run(capsys, "ticket", "--name", "Eve", code=2)
     former = Training.find("club").owner()
     charters = rules(finished, "Bo").charters
-    notice = replace(ClubFolder.find("club").notice, number=9, charters=charters)
+    notice = replace(ClubFolder.find("club").notice, number=9, version=2, charter=charters[-1].digest)
     with pytest.raises(ValueError, match="has not signed it"):
         Notice.parse(notice.signed(former), former.ca_pem, charters)
 
@@ -171,7 +176,7 @@ def test_a_successor_invites_and_the_former_host_decides_nothing(finished, capsy
 def test_nobody_makes_herself_the_host(finished):
     ada = rules(finished, "Ada")
     assert ada.propose(ada.with_own_host(b"a certificate", ("127.0.0.1:1",))) == 1
-    copy_kept_files(finished)
+    order(finished)
     assert rules(finished, "Bo").charter.host == "Olga"
 
 
@@ -181,13 +186,12 @@ def test_a_member_leaves_only_once_others_have_her_stage_her_copies_and_new_shar
     store = Store.open(club.url)
     assert "Nobody else has stage" in what_is_left(club) and not store.exists(LEAVING)
 
-    bo = rules(finished, "Bo")
-    seats = {one.name: one for one in bo.seats()}
-    seats["Ada"] = replace(seats["Ada"], spans=(*seats["Ada"].spans, *seats["Bo"].spans))  # in place of a newcomer
-    charter = replace(bo.charter, number=1, previous=bo.charter.digest, seats=tuple(seats.values()))
-    post_charters(store, [bo.charter])
-    for name in ("Olga", "Ada"):
-        post_consent(store, charter, rules(finished, name).own_key.key)
+    order(finished)
+    olga = rules(finished, "Olga")
+    spans = next(one.spans for one in olga.seats() if one.name == "Bo")
+    Applicant("Cy", "ab" * 32, "", 0, spans).post(store, "club")
+    olga.log.answer(Intention((Admit(machine_code("ab" * 32), "Cy", "site-cy", spans),)), Word.AGREES)
+    order(finished)
     finished.at("Bo")
     assert "The others fetch" in what_is_left(club) and store.exists(LEAVING)
 
@@ -210,7 +214,7 @@ def test_the_host_and_the_last_two_trustees_cannot_be_removed(finished, capsys):
 def test_the_members_derive_the_same_notice_to_serve_without_the_host_and_nothing_else(finished):
     _, (training, _) = finished.gather("train.steps=8", continues=True)
     authority = Training.find("club").owner().ca_pem
-    signed = (ClubFolder.find("club").folder / NOTICE).read_bytes()
+    signed = ClubFolder.find("club").state().run.encode()
     assert training.fallback is None  # only Olga has her stage
     ending = Ending(f"t{training.first_timeline:04}-c0000000048", "ab", training.first_timeline + 1, "Ada Bo")
     with pytest.raises(ValueError, match="allowed no serving"):

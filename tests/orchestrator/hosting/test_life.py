@@ -8,7 +8,7 @@ import pytest
 
 from actors.membership.view import Member
 from checkpoint.format.names import CheckpointId
-from checkpoint.sealing.charter import Charter
+from checkpoint.sealing.charter import Charter, Seat
 from orchestrator.hosting.folder.stored_state import StoredState
 from orchestrator.hosting.formats.notice import Fallback, Notice
 from orchestrator.hosting.formats.versions import Phase, Version, VersionState
@@ -282,12 +282,20 @@ def test_a_host_who_lacks_a_manifest_trains_on_as_soon_as_she_has_it():
 
 
 @pytest.mark.parametrize(
-    ("stored", "authority", "stops"), [(TRAINS_1, "hers", False), (TRAINS_1, "new", True), (SERVES_1, "hers", True)]
+    ("stored", "change", "stops"),
+    [
+        (TRAINS_1, {"admission": "trustees"}, False),
+        (TRAINS_1, {"authority": "new"}, True),
+        (SERVES_1, {"trustees": ("new",)}, False),
+        (SERVES_1, {"admission": "trustees"}, True),
+        (SERVES_1, {"removed": (Seat("Ada", "", "a", ()),)}, False),
+        (SERVES_1, {"removed": (Seat("Ada", "", "a", ()), Seat("Bo", "", "b", ()))}, True),
+    ],
 )
-def test_a_new_charter_waits_for_the_end_of_a_training_unless_it_names_another_host(stored, authority, stops):
+def test_a_new_charter_ends_a_run_only_if_that_cannot_follow_it(stored, change, stops):
     first = Charter("club", (), 1, "", "Olga", "hers")
-    standing = begun(replace(stored, charters=(first,)))
-    amended = replace(standing, amended=(first, replace(first, authority=authority, number=1)))
+    standing = begun(replace(stored, charters=(first,)), members={"a": "Ada", "b": "Bo"})
+    amended = replace(standing, amended=(first, replace(first, **change, number=1)))
     assert running_host(standing).handle(0, life.Inspected(amended)) == [life.StopRun()] * stops
 
 

@@ -1,0 +1,19 @@
+"""The one log in which a club's rules are agreed: trustees, host, seats, removals, runs, versions and files.
+
+People and programs sign *intentions*, which name no position in the log. The trustees' programs order them by Paxos,
+one ballot for each entry. A pure function folds each entry into the club's state, and checks every share. Members keep
+only the newest state, with the votes that prove it, so nothing grows with the number of entries.
+
+    changes.py      what an intention can change
+    state.py        the club after some entry
+    rules.py        whose signatures a change needs, and the fold
+    messages.py     signed statements, promises and votes, as files
+    ballots.py      a trustee's part in Paxos: `handle(now, event) -> effects`
+    voter_file.py   what she must remember, and how a restored copy is noticed
+    head.py         the newest state on a member's disk, and how she checks a later one
+    first_entry.py  reads a club that has no log yet: a new one, or one of an earlier release
+    club_log.py     one member's view: the state, the open requests, and signing
+    ordering.py     what her command does for the log while it runs
+
+Steps, periodic checkpoints and key shares stay outside, and going on with a run needs no entry.
+"""

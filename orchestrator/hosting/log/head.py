@@ -1,0 +1,187 @@
+"""The newest state of a club that a member knows, with the votes that prove it.
+
+    club.json              in her folder, with all charters. She trusts it
+    log/e<entry>-head      in the store, for those who are behind. They check its votes and its charters
+
+So a member who was away for years needs one state and the charters, and none of the entries in between.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from pathlib import Path
+from typing import Literal
+
+from pydantic import TypeAdapter
+
+from actors.participant.storage.state_dir import REMOVED, removed_machines
+from checkpoint.kept import WISHES
+from checkpoint.sealing import mailbox
+from checkpoint.sealing.charter import Charter, begins_with, charter_file, logged_charters, valid_signers, vote_text
+from checkpoint.storage.atomic_file import atomic_write
+from checkpoint.storage.store import Store
+from orchestrator.hosting.formats.notice import Notice, stored_notice
+from orchestrator.hosting.log.messages import Ballot, Vote, ballot_name
+from orchestrator.hosting.log.state import ClubState
+
+FILE = "club.json"
+_HEAD_PATH = re.compile(rf"{mailbox.LOG}/e(\d{{10}})-head")
+
+
+@dataclass(frozen=True)
+class _Stored:
+    state: str
+    """Its `ClubState.text`, whose hash the votes name."""
+    charter: str
+    ballot: Ballot
+    signatures: tuple[tuple[str, str], ...]
+    charters: tuple[Charter, ...] = ()
+    version: Literal[1] = 1
+
+
+_STORED = TypeAdapter(_Stored)
+
+
+@dataclass(frozen=True)
+class Head:
+    """A state that a quorum has voted for."""
+
+    state: ClubState
+    ballot: Ballot
+    signatures: tuple[tuple[str, str], ...]
+    """Pairs of a voter and her signature."""
+
+    @staticmethod
+    def decided(state: ClubState, votes: Sequence[Vote]) -> Head:
+        """Return the head for what `ballots.decision` has returned. The votes also sign a charter that it has made."""
+        signatures = tuple(sorted((one.voter, one.signature) for one in votes))
+        if state.charter.entry == state.entry:
+            charter = replace(state.charter, ballot=votes[0].name, signatures=signatures)
+            state = replace(state, charters=(*state.charters[:-1], charter))
+        return Head(state, votes[0].ballot, signatures)
+
+    @property
+    def is_proven(self) -> bool:
+        """Whether a quorum of those who have voted on its entry have signed it, given its charters."""
+        state = self.state
+        voters, quorum = state.voters(next(one for one in reversed(state.charters) if one.entry < state.entry))
+        name = ballot_name(state.club, state.entry, self.ballot, state.digest)
+        return len(valid_signers(self.signatures, vote_text(name, state.charter.digest)) & set(voters)) >= quorum
+
+    def _bytes(self, charters: tuple[Charter, ...] = ()) -> bytes:
+        state = self.state
+        return _STORED.dump_json(
+            _Stored(state.text.decode(), state.charter.digest, self.ballot, self.signatures, charters)
+        )
+
+    def save(self, folder: Path) -> None:
+        """Make it the member's own. Raises OSError."""
+        with atomic_write(folder / FILE) as file:
+            file.write(self._bytes(self.state.charters))
+
+    def publish(self, folder: Path, store: Store, paths: Sequence[str]) -> None:
+        """Give it to the member's participant and to the others, and delete the mail that it ends. Raises OSError.
+
+        Args:
+            folder: of the member.
+            store: her mail.
+            paths: the files that the log has there.
+        """
+        state = self.state
+        removed = sorted({word for one in state.charter.removed for word in (one.name, one.key) if word})
+        if removed != removed_machines(folder):
+            with atomic_write(folder / REMOVED) as file:
+                file.write("\n".join(removed).encode())
+        stored = logged_charters(store)
+        for charter in state.charters:
+            if not any(one.digest == charter.digest and one.signers >= charter.signers for one in stored):
+                store.put(*charter_file(charter))
+        path = f"{mailbox.LOG}/{mailbox.until(state.entry)}head"
+        if path not in paths or _checked(mailbox.read(store, path), state.charters, state) is None:
+            store.put(path, self._bytes())
+        store.create(reached := f"{mailbox.REACHED}{state.entry}", b"1")
+        store.delete(one for one in store.files(WISHES) if one.startswith(mailbox.REACHED) and one != reached)
+        store.delete(one for one in paths if mailbox.is_past(one, state.entry))
+
+
+@lru_cache(maxsize=16)
+def _own(data: bytes) -> Head | None:
+    with contextlib.suppress(ValueError, StopIteration):
+        stored = _STORED.validate_json(data)
+        head = Head(ClubState.parse(stored.state, stored.charters), stored.ballot, stored.signatures)
+        return head if head.is_proven else None
+    return None
+
+
+def stored_head(folder: Path) -> Head | None:
+    """Return a member's own; None if her club has no log yet. A damaged one is fetched again. Raises OSError."""
+    with contextlib.suppress(FileNotFoundError):
+        return _own((folder / FILE).read_bytes())
+    return None
+
+
+def current_notice(folder: Path, authority: bytes) -> Notice | None:
+    """Return the notice of the run that the club is in, as far as a member knows. Raises ConfigError, OSError."""
+    if (head := stored_head(folder)) is not None:
+        return head.state.notice
+    notice = stored_notice(folder, authority)
+    return notice if notice is None or notice.version == 1 else None
+
+
+def later_head(store: Store, paths: Sequence[str], known: ClubState | None, authorities: Sequence[str]) -> Head | None:
+    """Return the newest proven head in a member's mail, if it is later than hers. Raises StoreError.
+
+    Args:
+        store: her mail.
+        paths: the files that the log has there.
+        known: her own state. With None, she takes any club whose present run one of the `authorities` has signed.
+        authorities: the certificates that she trusts, in PEM.
+    """
+    found = (match for match in map(_HEAD_PATH.fullmatch, paths) if match)
+    later = sorted((one[0] for one in found if int(one[1]) > (known.entry if known else 0)), reverse=True)
+    charters = [*(known.charters if known else ()), *logged_charters(store)] if later else []
+    for path in later:
+        head = _checked(mailbox.read(store, path), charters, known)
+        if head is not None and known is not None and head.state.entry > known.entry:
+            return head
+        if head is not None and known is None and _is_signed_by(head.state, authorities):
+            return head
+    return None
+
+
+def _checked(data: bytes, charters: Sequence[Charter], known: ClubState | None) -> Head | None:
+    """Return the head in a file if these charters lead to it from a known state, and its votes are valid."""
+    with contextlib.suppress(ValueError, KeyError, StopIteration):  # any member may have put it there
+        stored = _STORED.validate_json(data)
+        by_digest = {one.digest: one for one in reversed(charters)}
+        chain = [by_digest[stored.charter]]
+        while chain[0].number:
+            chain.insert(0, by_digest[chain[0].previous])
+        state = ClubState.parse(stored.state, tuple(chain))
+        # Before its first entry, a member may have followed a rival charter of version 0.6.0.
+        settled = () if known is None else known.charters if known.entry else known.charters[:1]
+        if not begins_with(chain, settled) or (
+            known is not None and state.is_ordered_by_host > known.is_ordered_by_host
+        ):
+            return None
+        for before, after in zip(chain[max(0, len(settled) - 1) :], chain[max(1, len(settled)) :], strict=False):
+            needs_quorum = bool(after.entry) and not state.is_ordered_by_host
+            if not after.follows(before) or (needs_quorum and not after.has_quorum_of(before)):
+                return None
+        head = Head(state, stored.ballot, stored.signatures)
+        return head if head.is_proven else None
+    return None
+
+
+def _is_signed_by(state: ClubState, authorities: Sequence[str]) -> bool:
+    """Whether a trusted host has named this club. Anybody could make up charters with her certificate."""
+    for authority in authorities:
+        with contextlib.suppress(ValueError):
+            notice = Notice.parse(state.run.encode(), authority.encode())
+            if state.club == (notice.club or notice.charters[0].digest):
+                return True
+    return False

@@ -1,0 +1,121 @@
+"""A club after some entry of its log."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Annotated
+
+from blake3 import blake3
+from pydantic import Field, TypeAdapter
+
+from checkpoint.sealing.charter import Charter
+from checkpoint.sealing.keys import PublicKey
+from orchestrator.hosting.formats.notice import Notice
+from orchestrator.hosting.formats.versions import Source, Version
+from orchestrator.hosting.log.changes import ClubFile, Model
+
+
+@dataclass(frozen=True)
+class Settled:
+    """What has become of an intention. The state keeps it for as long as a signature of it could count."""
+
+    intention: str
+    """Its hash."""
+    entry: int
+    problem: str = ""
+    """Why it has changed nothing, as a sentence; empty if it was carried out."""
+
+
+@dataclass(frozen=True)
+class ClubState:
+    """All that the members have agreed on. Equal entries give equal bytes at every member."""
+
+    entry: int
+    """The number of entries so far. With 0, it is what one member makes of her own files; see `first_entry.py`."""
+    run: str
+    """The notice of the present run, as its host has signed it."""
+    versions: tuple[Version, ...]
+    """All that the club has begun, the oldest first. The members' files are not among their sources."""
+    answering: int
+    model: Model
+    files: tuple[ClubFile, ...] = ()
+    settled: tuple[Settled, ...] = ()
+    is_ordered_by_host: bool = False
+    """Whether the trustees are people outside the club, who run no program of it. The host's program then orders."""
+    charters: Annotated[tuple[Charter, ...], Field(exclude=True)] = ()
+    """From the first one. They are stored apart, since their signatures differ between members."""
+
+    @property
+    def club(self) -> str:
+        """Tells this club from all others, whatever its name."""
+        return self.charters[0].digest
+
+    @property
+    def charter(self) -> Charter:
+        """The present one."""
+        return self.charters[-1]
+
+    @cached_property
+    def text(self) -> bytes:
+        """It without its charters."""
+        return _STATE.dump_json(self)
+
+    @cached_property
+    def digest(self) -> str:
+        """Stands for it in votes, beside the hash of its charter."""
+        return blake3(self.text).hexdigest(16)
+
+    @staticmethod
+    def parse(text: bytes | str, charters: tuple[Charter, ...]) -> ClubState:
+        """Read what `text` has given. Raises ValueError."""
+        return replace(_STATE.validate_json(text), charters=charters)
+
+    def voters(self, charter: Charter | None = None) -> tuple[list[PublicKey], int]:
+        """Return whose programs order the next entry, the host first, and how many of them are a quorum."""
+        charter = charter or self.charter
+        host = PublicKey.parse(charter.owner)
+        if self.is_ordered_by_host:
+            return [host], 1
+        return sorted(map(PublicKey.parse, charter.trustees), key=lambda one: one != host), charter.quorum
+
+    @cached_property
+    def notice(self) -> Notice:
+        """That of the present run, with all versions and the charters up to its start. Raises ValueError.
+
+        Only the newest version and the one that answers have all their sources: see `with_sources`.
+        """
+        notice = signed_notice(self.run, self.charters)
+        last = next((at for at, one in enumerate(self.charters) if one.digest == notice.charter), None)
+        charters = notice.charters if last is None else self.charters[: last + 1]
+        shown = (self.answering, self.versions[-1].number)
+        versions = tuple(self.with_sources(one) if one.number in shown else one for one in self.versions)
+        return replace(notice, versions=versions, answering=self.answering, charters=charters)
+
+    def with_sources(self, version: Version) -> Version:
+        """Return a version with the members' files that it has learned."""
+        own = (one for one in self.files if any(first <= version.number < stop for first, stop in one.versions))
+        learned = (Source(one.person, one.name, one.tokens, one.code) for one in own)
+        return replace(version, sources=(*version.without_contributions.sources, *learned))
+
+    def outcome(self, intention: str) -> Settled | None:
+        """Return what has last become of the intention with this hash, if that was recently."""
+        return self._outcomes.get(intention)
+
+    @cached_property
+    def _outcomes(self) -> dict[str, Settled]:
+        return {one.intention: one for one in self.settled}
+
+
+_STATE = TypeAdapter(ClubState)
+
+
+def signed_notice(text: str, charters: tuple[Charter, ...]) -> Notice:
+    """Read a notice that one of a club's hosts has signed. Raises ValueError."""
+    *later, first = dict.fromkeys(one.authority for one in reversed(charters))
+    for authority in later:
+        try:
+            return Notice.parse(text.encode(), authority.encode())
+        except ValueError:  # an earlier host has signed it
+            continue
+    return Notice.parse(text.encode(), first.encode())

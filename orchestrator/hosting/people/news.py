@@ -1,0 +1,74 @@
+"""Tells a member, once each, what her club has agreed on and what waits for her."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.formats.charters import change_lines
+from orchestrator.hosting.formats.versions import VersionState
+from orchestrator.hosting.log.changes import Intention, Word
+from orchestrator.hosting.log.club_log import ClubLog
+from orchestrator.hosting.log.state import ClubState
+from orchestrator.hosting.people.governance import Governance
+from orchestrator.hosting.versions.contributions import Contributions, State
+from orchestrator.trustee.key_folder import local_keys
+
+
+class News:
+    """Remembers what one command has said.
+
+    Args:
+        say: tells her.
+    """
+
+    def __init__(self, say: Callable[[str], None]) -> None:
+        self._say = say
+        self._state: ClubState | None = None
+        self._asked: set[str] = set()
+        self._own: list[Intention] = []
+        """The open requests that she has made or agreed to."""
+        self._files: dict[str, State] | None = None
+
+    def tell(self, club: ClubFolder, club_log: ClubLog) -> None:
+        """Say what is new since the last call. Raises ValueError, OSError."""
+        self._tell_entries(club_log.state)
+        self._tell_outcomes(club, club_log)
+        for question in Governance(club, club_log).questions():
+            if (asked := question.code + question.lines[0]) not in self._asked:
+                self._asked.add(asked)
+                self._say(f"{question.lines[0]} `tessera trustee approve` shows it, and asks for your consent.")
+        if club.notice.settings.get("checkpoint.keepers"):
+            self._tell_files(Contributions(club, club_log))
+
+    def _tell_entries(self, state: ClubState) -> None:
+        before = self._state or state
+        self._state = state
+        for number in range(len(before.charters), len(state.charters)):
+            if state.charters[number].entry != 1:  # that one only takes over what they have had
+                lines = change_lines(state.charters[:number], state.charters[number])
+                self._say(f"The trustees have agreed. {' '.join(lines)}")
+        for earlier, version in zip(before.versions, state.versions, strict=False):
+            if version.state is VersionState.FORGOTTEN and earlier.state is not version.state:
+                self._say(f"The trustees have agreed. The club forgets version {version.number}.")
+
+    def _tell_outcomes(self, club: ClubFolder, club_log: ClubLog) -> None:
+        signers = [club_log.identity.peer_id, *(str(one.key.public) for one in local_keys(club.folder))]
+        requests = (one for one in club_log.requests() if one.intention.after is None)
+        own = [one.intention for one in requests if any(one.has_word(x, Word.ASKS, Word.AGREES) for x in signers)]
+        for intention in (one for one in self._own if one not in own):
+            settled = club_log.state.outcome(intention.digest)
+            problem = "It has waited too long. Ask again." if settled is None else settled.problem
+            if problem:
+                self._say(f"Request {intention.code} has changed nothing. {problem}")
+        self._own = own
+
+    def _tell_files(self, known: Contributions) -> None:
+        files = known.all()
+        for one in files:
+            is_news = self._files is None or self._files.get(one.code) is not one.state
+            if is_news and known.is_host and one.state is State.WAITING:
+                self._say(f"{one.person} offers {one.file}. `tessera contribute` shows it.")
+            elif is_news and self._files is not None and one.is_own and one.state in (State.ACCEPTED, State.DECLINED):
+                self._say(f"{known.charter.host} has {one.state} {one.file}.")
+        self._files = {one.code: one.state for one in files}

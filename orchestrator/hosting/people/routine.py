@@ -1,0 +1,77 @@
+"""What a member's program signs by itself, because it only repeats what people have decided or what has happened."""
+
+from __future__ import annotations
+
+import contextlib
+
+from checkpoint.admissions import spans_of
+from checkpoint.format.holdings import Holdings
+from checkpoint.sealing.charter import machine_code
+from checkpoint.storage.holding_marks import from_marks, stored_marks
+from checkpoint.storage.store import Store
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.folder.host_record import REVOKED
+from orchestrator.hosting.log import changes as log
+from orchestrator.hosting.log.changes import Intention, Word
+from orchestrator.hosting.log.club_log import ClubLog
+from orchestrator.hosting.log.first_entry import EarlierClub, voted_machines, waiting_requests
+from orchestrator.hosting.log.rules import NotReadyError, RuleError, changed
+from orchestrator.hosting.versions.fallback import ending_of
+from orchestrator.trustee.stored_runs import StoredRuns
+
+
+def sign_routine(club: ClubFolder, club_log: ClubLog, store: Store, earlier: EarlierClub | None) -> None:
+    """Sign all that is due. Calling it again signs nothing twice. Raises ValueError, OSError.
+
+    Args:
+        club: of the member.
+        club_log: as she knows it.
+        store: of the club.
+        earlier: her files, while the log has no entry.
+    """
+    state = club_log.state
+    if not state.entry:
+        if earlier is not None and (first := earlier.first_entry()) is not None:
+            club_log.answer(first, Word.AGREES)
+        return
+    for request in waiting_requests(store, state):
+        if any(key.public in request.signers for key in club_log.own_keys(request.intention)):
+            club_log.answer(request.intention, Word.AGREES)
+    if any(isinstance(one.intention.changes[0], log.ServeWithoutHost) for one in club_log.waiting()):
+        ask_to_serve(club, club_log)
+    if state.charter.host == club.folder.name:
+        _enter_revocations(club, club_log)
+        if state.charter.admission == "host":
+            _enter_holders(club_log, store)
+
+
+def ask_to_serve(club: ClubFolder, club_log: ClubLog) -> None:
+    """Sign that the training has ended as this member's store says, and is to be served. Raises ValueError, OSError."""
+    state = club_log.state
+    if state.entry and (ending := ending_of(state.notice, StoredRuns(Store.open(club.url)), state.charter)):
+        club_log.answer(Intention((log.ServeWithoutHost(ending),), after=state.entry), Word.AGREES)
+
+
+def _enter_revocations(club: ClubFolder, club_log: ClubLog) -> None:
+    """`tessera revoke` works without a running club. Once the log has the name, it outlasts the host."""
+    for name in sorted(path.name for path in (club.folder / REVOKED).glob("*")):
+        if not club_log.state.charter.has_removed("", name):
+            _agree_if_allowed(club_log, log.Revoke(name))
+
+
+def _enter_holders(club_log: ClubLog, store: Store) -> None:
+    """Where the host alone admits, the run gives out the stages. Their holders need seats, to deal keys again."""
+    charter = club_log.state.charter
+    held = Holdings(from_marks(stored_marks(store)))
+    keys = {one.key for one in held.entries if not charter.has_removed(one.key)}
+    unseated = {key for key in keys if (seat := charter.seat(key)) is None or not held.of(key) <= seat.layers}
+    for key, (name, person) in voted_machines(store, charter.training).items() if unseated else ():
+        if key in unseated:
+            _agree_if_allowed(club_log, log.Admit(machine_code(key), name, person, spans_of(held.of(key))), key)
+
+
+def _agree_if_allowed(club_log: ClubLog, change: log.Change, machine: str = "") -> None:
+    intention = Intention((change,))
+    with contextlib.suppress(RuleError, NotReadyError):
+        changed(club_log.state, intention, machine)
+        club_log.answer(intention, Word.AGREES)

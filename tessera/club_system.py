@@ -1,0 +1,115 @@
+"""The real machine under a club's runner: signals, the member's page, Ray, and the start of the next process."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from rich.console import Console
+
+from orchestrator.config.run_config import RunConfig
+from orchestrator.hosting.life.events import RunEnded
+from orchestrator.hosting.system import CommandSystem, Run
+from orchestrator.joining.background import comes_back, start_again
+from orchestrator.member_page.page import MemberPage
+from orchestrator.member_page.server import RunNow
+from orchestrator.output.standard_streams import finish_output
+from orchestrator.run.driver import EXIT_CODES
+from orchestrator.run.interrupts import INTERRUPTED, end_with_terminal, sigterm_raises
+from orchestrator.run.local.sleep import WorkClock
+from tessera import runs
+from tessera.consent import check_consent
+from tessera.errors import StartAgainError
+
+
+@dataclass(frozen=True)
+class _Run:
+    kind: str
+    command_line: str
+    console: Console
+    watcher: runs.Watcher
+
+    @property
+    def steps(self) -> int:
+        return self.watcher.steps
+
+    def stop(self) -> None:
+        self.watcher.stop()
+
+    def until_ended(self, config: RunConfig) -> RunEnded:
+        watcher = self.watcher
+        code = runs.run(self.kind, config, self.command_line, self.console, watcher)
+        failure = "" if watcher.trains else watcher.failure
+        return RunEnded(runs.OUTCOMES[code], INTERRUPTED.is_set(), watcher.damaged, failure)
+
+
+class ThisMachine(CommandSystem):
+    """That of `tessera host` and `tessera join`.
+
+    Args:
+        command_line: for the report.
+    """
+
+    def __init__(self, command_line: str) -> None:
+        self._command_line = command_line
+        self._page: MemberPage | None = None
+        self._work = WorkClock()
+
+    @contextlib.contextmanager
+    def command(self, folder: Path, config: RunConfig, console: Console) -> Iterator[None]:
+        """Catch signals and serve the member's page while the block lasts."""
+        with self._signals(), MemberPage(folder, config, console, announces=not self.is_restarted) as self._page:
+            yield
+
+    def _signals(self) -> contextlib.AbstractContextManager[object]:
+        end_with_terminal()
+        return sigterm_raises()
+
+    def _watcher(self, config: RunConfig, console: Console) -> runs.Watcher:
+        return runs.command_watcher(config, console)
+
+    def run(self, kind: str, config: RunConfig, console: Console) -> Run:
+        """Return a run under Ray, which the page shows from now on."""
+        watcher = self._watcher(config, console)
+        self._work = WorkClock()
+        if self._page is not None:
+            self._page.run_now = lambda: RunNow.of(watcher.telemetry)
+        return _Run(kind, self._command_line, console, watcher)
+
+    def ended(self, folder: Path, end: RunEnded, console: Console, *, restarts: bool) -> int:
+        """Return the exit code, or replace this process."""
+        if restarts or comes_back(folder, end.outcome, self._work.awake_s, has_slept=self._work.has_slept):
+            finish_output(console)
+            start_again()
+        return EXIT_CODES[end.outcome]
+
+    def check_block(self, config: RunConfig, folder: Path, allowed: str, console: Console) -> None:
+        """Ask the person once whether the run may use its own block."""
+        check_consent(config.model, folder, allowed, console)
+
+
+class CalledMachine(ThisMachine):
+    """That of `tessera.host`, whose caller gets the signals and starts the next process.
+
+    Args:
+        command_line: for the report.
+        watcher: passes the run's news to the caller.
+    """
+
+    def __init__(self, command_line: str, watcher: runs.Watcher) -> None:
+        super().__init__(command_line)
+        self._callers_watcher = watcher
+
+    def _signals(self) -> contextlib.AbstractContextManager[object]:
+        return contextlib.nullcontext()
+
+    def _watcher(self, config: RunConfig, console: Console) -> runs.Watcher:
+        return self._callers_watcher
+
+    def ended(self, folder: Path, end: RunEnded, console: Console, *, restarts: bool) -> int:
+        """Return the exit code. The call returns with the end of a training, and else raises StartAgainError."""
+        if end.outcome != "finished" and (restarts or comes_back(folder, end.outcome, 0.0)):
+            raise StartAgainError
+        return EXIT_CODES[end.outcome]
