@@ -1,6 +1,7 @@
 """Runs fresh seeds of the joint world with all features and faults, and counts the worlds that go wrong.
 
 Two seeds of three are one training with many features. The third is a club's life, from its lobby to later versions.
+In every second life, people are careless.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from functools import partial
 from rich.console import Console
 
 from orchestrator.simulation.life.audit import play
+from orchestrator.simulation.life.careless import CarelessPlayer, careless_life
 from orchestrator.simulation.life.player import Player
+from orchestrator.simulation.life.rule_watch import RuleViolation
 from orchestrator.simulation.life.story import OCCURRENCES, life_of
 from orchestrator.simulation.life.world import LifeWorld
 from orchestrator.simulation.months.audit import audit
@@ -30,8 +33,9 @@ FAILURES: dict[type[Exception], str] = {
     ModelLost: "lost_models",
     Stalled: "stalled_worlds",
     Convicted: "honest_convictions",
+    RuleViolation: "rule_violations",
 }
-KINDS = ("both", "training", "life")
+KINDS = ("both", "training", "life", "careless")
 LIVES = "lives"
 
 
@@ -69,7 +73,8 @@ def outcome(seed: int, kind: str = KINDS[0]) -> Counter[str]:
     """Return what has occurred in the world of a seed, its kind of failure, and its processor time."""
     began = time.process_time()
     is_life = kind == "life" or (kind == "both" and seed % 3 == 2)
-    counts = _life(seed) if is_life else _training(seed)
+    is_careless = kind == "careless" or (kind == "both" and seed % 6 == 5)
+    counts = _life(seed, is_careless=is_careless) if is_life or is_careless else _training(seed)
     return counts + Counter(milliseconds=round(1000 * (time.process_time() - began)))
 
 
@@ -79,9 +84,9 @@ def _training(seed: int) -> Counter[str]:
     return counts + Counter(_key(pair) for pair in PAIRS if set(pair) <= world.met)
 
 
-def _life(seed: int) -> Counter[str]:
+def _life(seed: int, *, is_careless: bool) -> Counter[str]:
     with LifeWorld(seed) as world:
-        player = Player(world, life_of(seed))
+        player = CarelessPlayer(world, careless_life(seed)) if is_careless else Player(world, life_of(seed))
         counts = _failures(seed, partial(play, player))
     return counts + Counter([LIVES, *map(_in_life, player.met)])
 

@@ -15,7 +15,7 @@ import base64
 import contextlib
 import json
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from functools import cached_property, lru_cache
 from itertools import pairwise
 from typing import Literal
@@ -89,13 +89,13 @@ class Charter:
     """The hash of the charter before it."""
     contacts: tuple[str, ...] = ()
     """The addresses of a new host."""
-    signatures: tuple[tuple[str, str], ...] = ()
+    signatures: tuple[tuple[str, str], ...] = field(default=(), compare=False)
     """Each is a public key and its signature, in hex: of `vote_text`, or without an `entry` of `text`."""
     removed: tuple[Seat, ...] = ()
     """The machines that stay out for good. One that never had a seat has only a name."""
     entry: int = 0
     """The entry of the log that has made it; 0 for the first charter and for those of version 0.6.0."""
-    ballot: str = ""
+    ballot: str = field(default="", compare=False)
     """Names the ballot whose votes are its signatures. Like these, it may differ between members."""
 
     @cached_property

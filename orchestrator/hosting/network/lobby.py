@@ -112,6 +112,8 @@ class LobbyPort:
         self._clock = clock
         self._entry = 0
         """That which has the founded notice, if the log has it."""
+        self._entries: dict[str, int] = {}
+        """How far the log of each guest has come."""
         self._wishes: dict[str, tuple[str, ...]] = {}
         """The checkpoints that each guest needs. Guests reach each other only through this machine's disk."""
         self._charters = charters
@@ -181,10 +183,9 @@ class LobbyPort:
         folder = self._training.folder
         with contextlib.suppress(ValueError), self._lock:
             call = read_call(request)
-            if call.is_whole and (peer_id in self._wishes or len(self._wishes) < MAX_WAITING):
-                self._wishes[peer_id] = call.wishes[:1]
-            if 0 < self._entry <= call.entry:
-                self._news[peer_id] = life.Told(peer_id)
+            if peer_id in self._entries or len(self._entries) < MAX_WAITING:
+                self._entries[peer_id] = call.entry
+                self._wishes[peer_id] = call.wishes[:1] if call.is_whole else self._wishes.get(peer_id, ())
         passed_on = [one for wishes in list(self._wishes.values()) for one in wishes]
         return PostOffice(mail_folder(folder), removed_machines(folder)).answer(peer_id, request, passed_on)
 
@@ -199,6 +200,7 @@ class LobbyPort:
         """Return what has happened since the last call. The names that are `revoked` are refused from now on."""
         with self._lock:
             events = list(self._news.values())
+            events += [life.Told(peer) for peer, entry in self._entries.items() if 0 < self._entry <= entry]
             self._news.clear()
             self._lobby.revoked = revoked
             present = self._lobby.present(self._clock.monotonic())

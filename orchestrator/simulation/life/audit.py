@@ -28,7 +28,6 @@ from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
 from orchestrator.simulation.trace import Trace, Violation
 from orchestrator.trustee.key_folder import local_keys
 from orchestrator.trustee.stored_runs import StoredRuns
-from sharding.plan.layer_shares import LayerShares
 
 
 def play(player: Player) -> None:
@@ -45,11 +44,7 @@ def audit(player: Player) -> None:
     """Check a life that has been played to its end. Raises Violation."""
     world = player.world
     check_versions(player)
-    spec = _first_spec(world)
-    model = LayerShares.of(spec.model, spec.layout)
-    for name, layers in world.held.items():
-        if not model.allows(frozenset(layers)):
-            raise world.violation(f"{name} has held {model.share(layers):.0%} of the model")
+    world.rules.check()
     paid = credit(player.host, player.finished[max(player.finished)])
     if paid != (worked := _worked(player)):
         raise world.violation(f"the members are paid for {dict(paid)} tokens, but have computed {dict(worked)}")
@@ -59,11 +54,11 @@ def check_versions(player: Player) -> None:
     """Raise ModelLost unless the members can open each version that they have served, with the weights of its day."""
     world = player.world
     keys = []
-    for machine in world.machines.values():
+    for machine in player.members:
         with machine.in_use():
             keys += [one.key for one in local_keys()]
-    notices = [one.notice for one in world.machines.values() if one.notice is not None]
-    for version in player.finished.values():
+    notices = [one.notice for one in player.members if one.notice is not None]
+    for version in player.kept_versions:
         named = (version_of(one.versions, version.number) for one in notices)
         problem = "no member's notice names its checkpoint"
         if any(one is not None and one.manifest == version.manifest for one in named):
@@ -80,7 +75,7 @@ def _first_spec(world: LifeWorld) -> ParticipantSpec:
 def _why_closed(world: LifeWorld, version: Version, stage: int, keys: list[PrivateKey]) -> str:
     """Return why no member's folder gives a stage of a version, or an empty text."""
     problems = []
-    for machine in world.machines.values():
+    for machine in (one for one in world.machines.values() if one.name not in world.rules.removed):
         try:
             digest = _opened(world, machine, version, stage, keys)
         except ValueError as error:

@@ -21,6 +21,7 @@ from checkpoint.format.names import CheckpointId
 from orchestrator.doctor.greeting import Greeter
 from orchestrator.simulation.life.machine import Machine
 from orchestrator.simulation.life.program import Program
+from orchestrator.simulation.months.disks import caller
 from orchestrator.simulation.runtime.home import EPOCH, Home, SimulatedFaults, start
 from orchestrator.simulation.runtime.invariants import RunInvariants
 from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
@@ -46,6 +47,10 @@ class MachineWorld(RuntimeWorld):
         """The hash of the parameters that the members have held, by commit and stage."""
         self.held: dict[str, set[int]] = {}
         """The layers of which each machine has held trained weights, by its name."""
+        self.keys: dict[str, set[int]] = {}
+        """The same for the layers whose keys it has put together."""
+        self.held_in: dict[str, int] = {}
+        """The first timeline of the newest run in which each machine has held trained weights."""
         self.full_disks: set[str] = set()
         self.rested_s = 0.0
         """How much longer the calendar has run than the world, whose machines were all off."""
@@ -56,8 +61,9 @@ class MachineWorld(RuntimeWorld):
         return self.machines[Program.current().name]
 
     def wall(self) -> float:
-        """Return the Unix time."""
-        return EPOCH + self.rested_s + self.now
+        """Return the Unix time, as the clock of the calling machine shows it."""
+        machine = self.machines.get(caller())
+        return EPOCH + self.rested_s + self.now + (machine.clock_off_s if machine else 0.0)
 
     def tell(self, machine: Machine, text: str) -> None:
         """Add a line to the trace."""
@@ -99,7 +105,9 @@ class MachineWorld(RuntimeWorld):
     def launch(self, machine: Machine, spec: ParticipantSpec, contacts: tuple[str, ...]) -> Home:
         """Start a machine's participant."""
         identity = Identity.load_or_create(machine.folder / machine.name)
-        home = machine.home = Home(identity.peer_id, spec, identity.folder, clock_off_s=self.rested_s)
+        home = machine.home = Home(
+            identity.peer_id, spec, identity.folder, clock_off_s=self.rested_s + machine.clock_off_s
+        )
         self.homes[home.peer] = home
         if spec.config_hash not in self.runs:
             self.runs[spec.config_hash] = spec, RunInvariants(spec, self.reference, self.problems.append, lambda: 0.0)
@@ -141,6 +149,7 @@ class MachineWorld(RuntimeWorld):
         is_first = rules.resumed is not None and engine.commit == rules.resumed.commit
         id = rules.resumed if rules.resumed and is_first else CheckpointId(timeline, engine.commit)
         self.held.setdefault(home.name, set()).update(engine.stage.layers)
+        self.held_in[home.name] = max(self.held_in.get(home.name, 0), rules.first_timeline)
         digest = engine.parameter_hash()
         if self.weights.setdefault((id, engine.stage.index), digest) != digest:
             self.problems.append(f"{home.name} holds other weights of {id.folder} than others have held")

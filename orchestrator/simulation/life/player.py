@@ -22,7 +22,7 @@ from orchestrator.hosting.folder.host_record import FILE
 from orchestrator.hosting.folder.stored_state import is_unconfirmed
 from orchestrator.hosting.folder.version_results import checkpoint_of
 from orchestrator.hosting.formats.notice import Notice
-from orchestrator.hosting.formats.versions import Phase, Version
+from orchestrator.hosting.formats.versions import Phase, Version, VersionState
 from orchestrator.hosting.log.club_log import ClubLog
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.people.leaving import leave_for_good
@@ -34,7 +34,7 @@ from orchestrator.simulation.life.world import LifeWorld
 from orchestrator.simulation.months.world import ModelLost, Stalled
 from orchestrator.simulation.trace import Trace
 
-NAMES = ("Olga", "Ada", "Bo", "Cy", "Di", "Ed", "Flo", "Gus")
+NAMES = ("Olga", "Ada", "Bo", "Cy", "Di", "Ed", "Flo", "Gus", "Hal")
 TRAINED_STEPS = 6
 """Of each version. It has a checkpoint after every second one."""
 TINY = (
@@ -117,7 +117,7 @@ class Player:
         self.until(lambda: self.world.now >= self._quiet_at and self._serves(), f"version {self.answering} answers")
         self.until(self._is_kept, "every version has two copies")
         self.met.add(chapter.plan)
-        for machine in self._machines:
+        for machine in self.members:
             machine.back_up()
 
     # Chapters
@@ -134,7 +134,7 @@ class Player:
         for _ in range(1, self.life.founders):
             self.invite()
         self.host.back_up()  # this early copy knows no founders
-        self._await(lambda: all(one.notice and one.notice.founders for one in self._machines), "the club is founded")
+        self._await(lambda: all(one.notice and one.notice.founders for one in self.members), "the club is founded")
 
     def _train_on(self) -> None:
         number = max(self.finished) + 1
@@ -146,7 +146,7 @@ class Player:
         if (fault := self._chapter.fault) is not None and fault.mishap in IN_TRAINING:
             self._strike_keepers(fault, number)
         elif number == 1 and self.world.now >= self._quiet_at:
-            for machine in self._machines:
+            for machine in self.members:
                 machine.back_up()
         self._await(lambda: self._checkpoints(number) >= 3, f"version {number} has its last checkpoint")
         self.answering = number
@@ -166,7 +166,7 @@ class Player:
 
     def rest(self, seconds: float) -> None:
         """Switch all machines off, and on again in any order after so long."""
-        for machine in self._machines:
+        for machine in self.members:
             self.world.switch_off(machine, 1.0 + 20.0 * self.world.kernel.rng.random())
         self.world.rested_s += seconds
         self._answered.clear()
@@ -191,18 +191,18 @@ class Player:
         return machine
 
     def _add_trustee(self) -> None:
-        newcomer = self._machines[-1]
+        newcomer = self.members[-1]
         with newcomer.in_use():
             rules = Governance(club_named(CLUB))
             rules.propose(rules.with_own_trustee())
         newcomer.backups.clear()  # they may lack her key
         newcomer.back_up()
-        self._await(partial(self._is_agreed, rules.charter, self._machines), f"{newcomer.name} is a trustee")
+        self._await(partial(self._is_agreed, rules.charter, self.members), f"{newcomer.name} is a trustee")
         self._await(self._is_resealed, "the new trustees can open every version")
 
     def _depart(self) -> None:
         leaving = self._first_guest
-        others = [one for one in self._machines if one is not leaving]
+        others = [one for one in self.members if one is not leaving]
         before = self._charter(leaving)
         leaves = partial(leave_for_good, CLUB, partial(self.world.tell, leaving), sleep, self.world.system.clock)
 
@@ -221,7 +221,7 @@ class Player:
     def _succeed(self) -> None:
         former = self.host
         self.world.switch_off(former, math.inf)
-        successor = self.host = self._machines[-1]
+        successor = self.host = self.members[-1]
         successor.backups.clear()  # they lack the key of her authority
 
         def has_taken_over() -> bool:
@@ -239,12 +239,20 @@ class Player:
     # What people do
 
     @property
-    def _machines(self) -> list[Machine]:
-        return list(self.world.machines.values())
+    def members(self) -> list[Machine]:
+        """The machines that the club has not removed."""
+        return [one for one in self.world.machines.values() if one.name not in self.world.rules.removed]
+
+    @property
+    def kept_versions(self) -> list[Version]:
+        """Those of `finished` that the club has not forgotten."""
+        notices = filter(None, (one.notice for one in self.members))
+        forgotten = {one.number for notice in notices for one in notice.versions if one.state is VersionState.FORGOTTEN}
+        return [one for one in self.finished.values() if one.number not in forgotten]
 
     @property
     def _first_guest(self) -> Machine:
-        return next(one for one in self._machines if one is not self.host)
+        return next(one for one in self.members if one is not self.host)
 
     def _hosts(self, version: int = 0, **options: object) -> Callable[[], int]:
         """Return the host's command. Each version has its own rate, and so is another training."""
@@ -260,12 +268,12 @@ class Player:
             machine.command = self._hosts()
 
     def _approve(self, code: str) -> None:
-        for machine in self._machines:
+        for machine in self.members:
             self.world.approve(machine, code)
 
     def _approve_amendments(self, charter: Charter | None = None) -> None:
         """Let everybody agree to all that members have asked for."""
-        for machine in self._machines:
+        for machine in self.members:
             if machine.state is not None and self.world.is_on(machine):
                 for request in ClubLog(machine.folder, machine.state).waiting():
                     if request.intention.asker:
@@ -281,10 +289,10 @@ class Player:
 
     def _attend(self) -> None:
         """Confirm the founders, and let a restored host go on with what she has wanted."""
-        for machine in self._machines:
+        for machine in self.members:
             if (notice := machine.notice) is not None and is_unconfirmed(machine.folder, notice):
                 self.world.approve(machine, notice.charters[0].code)
-        newest = max((one.notice.number for one in self._machines if one.notice), default=0)
+        newest = max((one.notice.number for one in self.members if one.notice), default=0)
         own = self.host.notice
         if self._wish is not None and self.host.runtime is not None and own is not None and own.number >= newest:
             self.host.command = self._wish
@@ -318,7 +326,7 @@ class Player:
         """Back up when the first checkpoint is kept, and strike when the second one is."""
         first = self._saved(number)[0]
         self.until(lambda: self._has_copies(first) or self._checkpoints(number) == 3, "the first checkpoint is kept")
-        for machine in self._machines:
+        for machine in self.members:
             machine.back_up()
 
         def is_due() -> bool:
@@ -340,16 +348,21 @@ class Player:
             world.check()
             self._attend()
             if world.now > max(began, self._quiet_at) + STALL_S:
-                refusals = "".join(f" {one.name}: {one.refusal}" for one in self._machines if one.refusal)
+                refusals = "".join(f" {one.name}: {one.refusal}" for one in self.members if one.refusal)
                 text = f"in the {self._chapter.plan}, it is not true after {STALL_S:.0f} s that {what}.{refusals}"
                 raise Stalled(world.seed, text, world.trace or Trace())
+
+    def wait(self, seconds: float) -> None:
+        """Let some time pass."""
+        end = self.world.now + seconds
+        self.until(lambda: self.world.now >= end, "time passes", 1.0)
 
     # What people see
 
     def _saved(self, number: int) -> list[CheckpointId]:
         """Return the checkpoints of a version's training of which any member has the manifest, the oldest first."""
         found = set()
-        for machine in self._machines:
+        for machine in self.members:
             notice = machine.notice
             versions = notice.versions if notice is not None and notice.founders else ()
             for version in (one for one in versions if one.number == number):
@@ -359,7 +372,7 @@ class Player:
 
     def _names_one_after(self, id: CheckpointId) -> bool:
         """Whether a decision names a later checkpoint, so that the run would return to it."""
-        protocols = (one.runtime.protocol for one in self._machines if one.runtime is not None)
+        protocols = (one.runtime.protocol for one in self.members if one.runtime is not None)
         named = (manifest for one in protocols if one is not None for manifest in one.context.decision.manifests)
         return any(CheckpointId(timeline, commit) > id for timeline, commit, _ in named)
 
@@ -374,15 +387,13 @@ class Player:
         if notice is None or (notice.phase, notice.answering) != (Phase.SERVING, self.answering):
             return False
         self._note_versions(notice)
-        runtimes = [
-            one.runtime for one in self._machines if one.notice and one.notice.run == notice.run and one.runtime
-        ]
-        if len(runtimes) < len(self._machines) or self._wish is not None:
+        runtimes = [one.runtime for one in self.members if one.notice and one.notice.run == notice.run and one.runtime]
+        if len(runtimes) < len(self.members) or self._wish is not None:
             return False
         if any(one.spec.checkpoint.first_timeline != notice.first_timeline for one in runtimes):
             return False
         if notice.number not in self._answered:
-            self._ask(self.world.kernel.rng.choice(self._machines), notice.number)
+            self._ask(self.world.kernel.rng.choice(self.members), notice.number)
         return notice.number in self._answered
 
     def _note_versions(self, notice: Notice) -> None:
@@ -401,12 +412,12 @@ class Player:
         gateway.home.inside(gateway.runtime.serving.ask, lambda key: Requested(key, REQUEST), receive)
 
     def _is_kept(self) -> bool:
-        return all(self._has_copies(checkpoint_of(one)) for one in self.finished.values())
+        return all(self._has_copies(checkpoint_of(one)) for one in self.kept_versions)
 
     def _has_copies(self, id: CheckpointId) -> bool:
         """Whether two machines have each stage of a checkpoint, so that the next lost disk loses nothing."""
         copies = [0] * self.life.stages
-        for machine in self._machines:
+        for machine in self.members:
             if machine.folder.exists() and machine.store.exists(id.manifest):
                 missing = missing_bytes(machine.store, load_manifest(machine.store, id))
                 for stage in range(self.life.stages):
@@ -414,7 +425,7 @@ class Player:
         return min(copies) >= 2
 
     def _has_applied(self, newcomer: Machine) -> bool:
-        friends = (one for one in self._machines if one not in (newcomer, self.host))
+        friends = (one for one in self.members if one not in (newcomer, self.host))
         return any(one.key == newcomer.peer for friend in friends for one in stored_applicants(friend.store, CLUB))
 
     def _charter(self, machine: Machine) -> Charter:
@@ -422,9 +433,9 @@ class Player:
         return machine.state.charter if machine.state is not None else self._founding[0]
 
     def _is_resealed(self) -> bool:
-        charter = max(map(self._charter, self._machines), key=lambda one: one.number)
+        charter = max(map(self._charter, self.members), key=lambda one: one.number)
         try:
-            manifests = [load_manifest(self.host.store, checkpoint_of(one)) for one in self.finished.values()]
+            manifests = [load_manifest(self.host.store, checkpoint_of(one)) for one in self.kept_versions]
             return all(has_trustees_of(load_keys(self.host.store, one).terms, charter) for one in manifests)
         except CheckpointError:  # a restored host has yet to fetch it
             return False

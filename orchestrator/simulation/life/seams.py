@@ -20,10 +20,12 @@ from nacl.exceptions import BadSignatureError
 from nacl.signing import VerifyKey
 
 from checkpoint.sealing.keys import PublicKey
+from checkpoint.sealing.shares import KeySet
 from checkpoint.storage.store import FileInfo, Store
 from orchestrator.simulation.life.machine import STATE
 from orchestrator.simulation.life.machine_world import MachineWorld
 from orchestrator.simulation.life.program import in_background, sleep
+from orchestrator.simulation.months.disks import caller
 from orchestrator.simulation.months.sealing import repeatable_sealing
 from orchestrator.trustee.service import Trustee
 
@@ -81,6 +83,18 @@ def _keys(seed: int) -> Replacements:
     }
 
 
+def _counted_keys(world: MachineWorld) -> Replacements:
+    combine = KeySet.combine
+
+    def counted(sealed: KeySet, shares: Any) -> tuple[bytes, ...]:
+        keys = combine(sealed, shares)
+        if (name := caller()) in world.machines:
+            world.keys.setdefault(name, set()).update(one.sealed.layer for one in sealed.keys)
+        return keys
+
+    return {"checkpoint.sealing.shares.KeySet.combine": counted}
+
+
 def _read(store: Store, full: str, start: int, stop: int) -> bytes:
     with open(full, "rb", buffering=0) as file:
         return os.pread(file.fileno(), max(0, stop - start), start)
@@ -112,7 +126,7 @@ def simulated_commands(world: MachineWorld) -> Iterator[None]:
     with ExitStack() as stack:
         stack.enter_context(patch.dict(os.environ, folders))
         stack.enter_context(repeatable_sealing(world.seed))
-        replaced = _clocks(world) | _keys(world.seed) | LOCAL_FILES
+        replaced = _clocks(world) | _keys(world.seed) | _counted_keys(world) | LOCAL_FILES
         for name, value in replaced.items():
             stack.enter_context(patch(name, value))
         yield

@@ -21,6 +21,7 @@ from orchestrator.run.participants.tickets import Ticket
 from orchestrator.simulation.life.machine import CLUB, Machine
 from orchestrator.simulation.life.machine_world import MachineWorld
 from orchestrator.simulation.life.program import Program
+from orchestrator.simulation.life.rule_watch import RuleWatch
 from orchestrator.simulation.life.seams import simulated_commands
 from orchestrator.simulation.life.system import SimulatedSystem, StartsAgain
 from orchestrator.simulation.months.disks import failing_disks
@@ -51,6 +52,7 @@ class LifeWorld(MachineWorld):
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
+        self.rules = RuleWatch(self)
         self.system = SimulatedSystem(self)
         self._replaced = ExitStack()
         self._replaced.enter_context(simulated_commands(self))
@@ -159,6 +161,7 @@ class LifeWorld(MachineWorld):
             decision = home.participant.context.decision if home is not None and home.participant else None
             if decision is not None and (decision.convicted or decision.liars_removed):
                 raise Convicted(self.seed, "an honest member was removed for good", self.trace or Trace())
+        self.rules.check()
         if self.problems:
             raise self.violation(self.problems[0])
 

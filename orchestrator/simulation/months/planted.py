@@ -2,16 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from unittest.mock import patch
 
+from checkpoint.sealing.charter import Charter, Seat
+from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.life.events import Answer
 from orchestrator.hosting.life.guest_life import GuestLife
+from orchestrator.hosting.log.ballots import Effect, Look, Voter, VoterRecord
+from orchestrator.hosting.log.messages import Ballot
 
 
 def _follows_the_host_anywhere(guest: GuestLife, answer: Answer) -> bool:
     return answer.notice != guest._standing.notice and answer.address in answer.notice.contacts
+
+
+def _votes_for_whatever_is_ready(voter: Voter, now: float, look: Look) -> list[Effect]:
+    """Sign each proposal that has its approvals, as people once signed charters: without ballots."""
+    entries = [*filter(None, [look.wanted]), *(one.entry for one in look.votes)]
+    records = (VoterRecord(look.state.entry + 1, Ballot(0), Ballot(0), one) for one in entries)
+    votes = [vote for record in records for vote in voter._messages(replace(look, votes=()), record)]
+    return [one for one in votes if one not in look.votes]
+
+
+def _only_loses_the_seat(charter: Charter, gone: Sequence[Seat]) -> Charter:
+    return replace(charter, seats=tuple(one for one in charter.seats if one not in gone))
+
+
+def _signed_by_the_present_host(text: str, charters: Sequence[Charter]) -> Notice:
+    return Notice.parse(text.encode(), charters[-1].authority.encode())
 
 
 FAULTS: dict[str, tuple[str, Callable[..., object]]] = {
@@ -39,6 +60,12 @@ FAULTS: dict[str, tuple[str, Callable[..., object]]] = {
     ),
     # A checkpoint of which nobody has a good copy is never given up for an older one.
     "last-copy": ("actors.participant.keeping_driver.KeepingDriver.is_given_up", lambda *given: False),
+    # Trustees sign rival changes, so members disagree on which one counts.
+    "rival-changes": ("orchestrator.hosting.log.ballots.Voter.handle", _votes_for_whatever_is_ready),
+    # Nothing records a removal, so the machine is a founder of the next run.
+    "forgotten-removal": ("orchestrator.hosting.log.rules._without", _only_loses_the_seat),
+    # A successor cannot go on from the last run that the former host has signed.
+    "former-host": ("orchestrator.hosting.log.rules.signed_notice", _signed_by_the_present_host),
 }
 """For each fault's name, the function that is replaced and its replacement."""
 

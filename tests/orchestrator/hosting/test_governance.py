@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from actors.keeping.listing import HANDED_OVER, LEAVING
+from actors.transport.security.identity import Identity
 from checkpoint.admissions import Applicant
 from checkpoint.load import load_first_keys, load_keys, load_manifest
 from checkpoint.sealing import resealing
@@ -20,7 +21,7 @@ from orchestrator.config.loading import load
 from orchestrator.hosting import succession as take_over
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import Training
-from orchestrator.hosting.folder.settings import DEFAULTS
+from orchestrator.hosting.folder.settings import DEFAULTS, kept_url
 from orchestrator.hosting.folder.version_results import checkpoint_of
 from orchestrator.hosting.formats.notice import Ending, Fallback, Notice
 from orchestrator.hosting.log.changes import Admit, Intention, Word
@@ -189,8 +190,11 @@ def test_a_member_leaves_only_once_others_have_her_stage_her_copies_and_new_shar
     order(finished)
     olga = rules(finished, "Olga")
     spans = next(one.spans for one in olga.seats() if one.name == "Bo")
-    Applicant("Cy", "ab" * 32, "", 0, spans).post(store, "club")
-    olga.log.answer(Intention((Admit(machine_code("ab" * 32), "Cy", "site-cy", spans),)), Word.AGREES)
+    cy = finished.guest("Cy").waiting.folder
+    key = Identity.load_or_create(cy / "Cy").peer_id
+    kept_url(cy)
+    Applicant("Cy", key, "", 0, spans).post(store, "club")
+    olga.log.answer(Intention((Admit(machine_code(key), "Cy", "site-cy", spans),)), Word.AGREES)
     order(finished)
     finished.at("Bo")
     assert "The others fetch" in what_is_left(club) and store.exists(LEAVING)
@@ -199,7 +203,7 @@ def test_a_member_leaves_only_once_others_have_her_stage_her_copies_and_new_shar
     approve(finished, capsys, "Ada", what_is_left(club) + "\n")
     finished.at("Bo")
     assert "new shares" in what_is_left(club)
-    Machines(finished).settle()
+    Machines(finished, [*PEOPLE, "Cy"]).settle()
     finished.at("Bo")
     assert what_is_left(club) == "" and len(rules(finished, "Ada").charter.trustees) == 2
 
@@ -224,7 +228,8 @@ def test_the_members_derive_the_same_notice_to_serve_without_the_host_and_nothin
     signed = replace(training, fallback=fallback).signed(Training.find("club").owner())
     served = Notice.parse(ending.added_to(signed), authority)
     assert (served.answering, served.settings["checkpoint.resume_commit"]) == (2, 48) and served.serves
-    assert served.continues(training, has_decided=True) and {one.name for one in served.founders} == {"Ada", "Bo"}
+    assert served.versions[-1].is_same_training(training.versions[-1])
+    assert {one.name for one in served.founders} == {"Ada", "Bo"}
     held_back = Notice.parse(replace(ending, is_worse=True).added_to(signed), authority)
     assert (held_back.answering, held_back.settings["checkpoint.resume_commit"]) == (1, 40)
     for wrong in ({"founders": "Ada"}, {"checkpoint": "t0000-c0000000040"}, {"first_timeline": 9999}):

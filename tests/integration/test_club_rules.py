@@ -1,0 +1,335 @@
+"""A club's rules hold in the orders that real people produce. Its own commands run in virtual time."""
+
+from __future__ import annotations
+
+import argparse
+import math
+import shutil
+from contextlib import contextmanager
+from functools import partial
+
+import pytest
+
+from checkpoint.format.seal import key_name
+from checkpoint.load import load_keys, load_manifest
+from checkpoint.sealing.charter import Charter, machine_code
+from orchestrator.cli.club_rules import club_rules_command
+from orchestrator.cli.joining.owner import revoke
+from orchestrator.config.run_config import ConfigError
+from orchestrator.hosting.folder.club_folder import club_named
+from orchestrator.hosting.folder.version_results import checkpoint_of
+from orchestrator.hosting.people.governance import RESTORED, Governance
+from orchestrator.hosting.people.leaving import leave_for_good
+from orchestrator.simulation.life.audit import check_versions, play
+from orchestrator.simulation.life.careless import CarelessPlayer, careless_life
+from orchestrator.simulation.life.mishaps import data_of
+from orchestrator.simulation.life.player import Player
+from orchestrator.simulation.life.program import sleep
+from orchestrator.simulation.life.story import Chapter, Life, Plan
+from orchestrator.simulation.life.world import LifeWorld
+from orchestrator.simulation.months.disks import caller
+
+pytestmark = pytest.mark.slow
+
+
+@contextmanager
+def club(*plans, seed=0, **shape):
+    """Yield the player of a club that serves version 1, after these further chapters."""
+    with LifeWorld(seed) as world:
+        player = Player(world, Life(seed, tuple(map(Chapter, (Plan.FOUND, *plans))), **shape))
+        player.play()
+        yield player
+
+
+def off(player, *machines):
+    for machine in machines:
+        player.world.switch_off(machine, math.inf)
+
+
+def on(player, *machines):
+    for machine in machines:
+        machine.off_until = player.world.now
+
+
+def rules(machine, do=lambda rules: rules):
+    with machine.in_use():
+        return do(Governance(club_named("club")))
+
+
+def propose(machine, make):
+    proposal = rules(machine, make)
+    rules(machine, lambda one: one.propose(proposal))
+    return proposal.code
+
+
+def sees(machine, code):
+    return any(one.code == code for one in rules(machine, Governance.questions))
+
+
+def approve(player, code, *machines):
+    player.until(lambda: all(sees(one, code) for one in machines), f"they hear of request {code}")
+    assert all(player.world.approve(one, code) for one in machines)
+
+
+def typed(player, machine, action, **options):
+    with machine.in_use():
+        club_rules_command(argparse.Namespace(action=action, club="", **options), player.world.console(machine))
+
+
+def opened_by(machine, number=1):
+    manifest = load_manifest(machine.store, checkpoint_of(machine.notice.versions[number - 1]))
+    terms = load_keys(machine.store, manifest).terms
+    return terms.threshold, {key_name(one) for one in terms.trustees}
+
+
+def has_said(player, machine, words):
+    return any(name == machine.name and words in str(text) for _, name, text in player.world.trace._lines)
+
+
+def admit(player, stage):
+    machine = player.invite(f"mesh.stage={stage}")
+    player.until(lambda: player._approve(machine_code(machine.peer)) or machine.name in player.world.held, "admitted")
+    return machine
+
+
+def train(player, number, *machines):
+    player.world.type(player.host, player._hosts(version=number, continues=True))
+    player.until(lambda: all(one.notice.answering == number for one in machines), f"version {number} answers")
+
+
+def test_a_late_approval_displaces_nothing_and_no_change_of_trustees_interrupts_the_chat():
+    with club(Plan.ADMIT, Plan.ADMIT) as player:
+        olga, ada, bo, cy, di = player.world.machines.values()
+        serving = olga.runtime
+        late, early = (propose(one, Governance.with_own_trustee) for one in (cy, di))
+        for code in (late, early):
+            approve(player, code, ada)
+        player.until(lambda: sees(bo, late), "Bo hears of it")
+        off(player, bo)
+        rules(bo, lambda one: next(question for question in one.questions() if question.code == late).agree())
+        approve(player, early, olga)
+        player.until(lambda: "Di" in opened_by(olga)[1], "Di opens it")
+        approve(player, propose(ada, lambda one: one.without("Ada")), olga, di)
+        player.until(lambda: "Ada" not in opened_by(olga)[1], "Ada's key counts no more")
+        off(player, ada)
+        shutil.rmtree(player.world.machines.pop("Ada").disk)
+        assert olga.runtime is serving
+
+        on(player, bo)
+        player.until(lambda: bo.state == olga.state and opened_by(bo) == opened_by(olga), "Bo has caught up")
+        player.wait(20)
+        assert opened_by(olga) == (2, {"owner", "Bo", "Di"})  # Ada's approval of Cy has gone with her key
+        shutil.rmtree(bo.disk / "tessera" / "trustees")
+        check_versions(player)
+
+
+def test_two_approvals_for_different_stages_give_a_newcomer_one_stage_and_its_keys():
+    with club() as player:
+        olga, ada, bo = player.world.machines.values()
+        cy = player.invite("mesh.stage=0")
+        off(player, ada)
+        player.until(lambda: cy.peer and sees(bo, machine_code(cy.peer)), "Bo hears of Cy")
+        rules(ada, lambda one: one.in_advance("Cy", machine_code(cy.peer), 1).agree())
+        approve(player, machine_code(cy.peer), bo)
+        player.until(lambda: "Cy" in player.world.held, "Cy has her stage")
+        on(player, ada)
+        player.until(lambda: has_said(player, ada, "Cy would have had 100% of the model"), "Ada is told")
+
+        approve(player, propose(cy, Governance.with_own_trustee), ada, bo)
+        player.until(lambda: "Cy" in opened_by(olga)[1], "Cy is a trustee")
+        assert player.world.keys["Cy"] == {0, 1}  # of four, with the embedding and the head
+
+
+def test_a_removed_newcomer_is_put_out_of_the_run_also_if_her_program_ignores_that(monkeypatch):
+    has_removed = Charter.has_removed
+    monkeypatch.setattr(Charter, "has_removed", lambda *given: caller() != "Cy" and has_removed(*given))
+    with club(Plan.ADMIT) as player:
+        olga, ada, bo, cy = player.world.machines.values()
+        off(player, olga)
+        approve(player, propose(ada, lambda one: one.without("Cy")), bo)
+        player.until(lambda: "Cy" in player.world.rules.removed, "Cy is removed")
+        on(player, olga)
+
+        def is_out():
+            decisions = [
+                one.runtime and one.runtime.protocol and one.runtime.protocol.context.decision
+                for one in (olga, ada, bo)
+            ]
+            return all(one and one.view.member(cy.peer) is None for one in decisions)
+
+        player.until(is_out, "the run goes on without Cy")
+        train(player, 2, ada)
+        assert player.world.held_in["Cy"] < ada.notice.versions[1].first_timeline
+
+
+def test_a_newcomer_leaves_with_one_request_and_a_request_can_be_refused_or_withdrawn():
+    with club(Plan.ADMIT) as player:
+        world = player.world
+        olga, ada, bo, cy = world.machines.values()
+        code = propose(cy, Governance.with_own_trustee)
+        player.until(lambda: sees(olga, code) and sees(bo, code), "they hear of it")
+        for one in (olga, bo):
+            typed(player, one, "refuse", code=code)
+        player.until(lambda: has_said(player, cy, "The trustees have refused it") and not sees(ada, code), "it ends")
+
+        code = propose(ada, lambda one: one.with_rule("host"))
+        player.until(lambda: sees(bo, code), "Bo hears of it")
+        (late,) = rules(bo, Governance.questions)
+        typed(player, ada, "withdraw", code="")
+        player.until(lambda: not sees(bo, code) and not rules(bo).log.requests(), "it is withdrawn")
+        late.agree()
+
+        before = ada.state.charter
+        world.type_beside(cy, partial(leave_for_good, "club", partial(world.tell, cy), sleep, world.system.clock))
+        player.until(lambda: player._approve_amendments() or has_said(player, cy, "needs this machine no more"), "left")
+        after = ada.state.charter
+        assert (after.number, after.admission, after.seat(cy.peer)) == (before.number + 1, "trustees", None)
+
+
+def test_a_host_who_was_off_trains_on_without_the_member_whom_the_trustees_have_removed():
+    with club(founders=5) as player:
+        olga, ada, bo, cy, di = player.world.machines.values()
+        off(player, olga)
+        approve(player, propose(ada, lambda one: one.without("Di")), bo, cy)
+        player.until(lambda: "Di" in player.world.rules.removed, "Di is removed")
+        olga.command = player._hosts(version=2, continues=True)
+        on(player, olga)
+        player.until(lambda: ada.notice.answering == 2, "version 2 answers")
+        seal = load_manifest(ada.store, checkpoint_of(ada.notice.versions[1])).seal
+        assert {key_name(one) for one in seal.trustees} == {"owner", "Ada", "Bo", "Cy"} and di.runtime is None
+
+
+def test_a_revocation_outlasts_the_host():
+    with club(Plan.ADMIT) as player:
+        olga, ada, bo, cy = player.world.machines.values()
+        off(player, cy, olga)
+        with olga.in_use():
+            revoke("club", ["Cy"], "", "", player.world.console(olga))
+        on(player, olga)
+        player.until(lambda: "Cy" in player.world.rules.removed, "the log has it")
+        player.play_chapter(Chapter(Plan.SUCCEED))
+        on(player, cy)
+        train(player, 2, ada, cy)
+        assert (ada.notice.host, cy.runtime) == ("Bo", None) and has_said(player, cy, "the club has removed it")
+
+
+def test_a_succession_and_a_version_of_the_former_host_get_one_order():
+    with club() as player:
+        olga, ada, bo = player.world.machines.values()
+        cy = admit(player, olga.runtime.spec.stage.index)
+        off(player, olga)
+        olga.command = player._hosts(version=2, continues=True)
+        player.host = cy
+        player.world.type_beside(cy, player._hosts(take_over=True))
+        player.until(lambda: all(rules(one, Governance.questions) for one in (ada, bo)), "they hear of it")
+        code = rules(ada, Governance.questions)[0].code
+        approve(player, code, ada)
+        player.wait(10)
+        off(player, ada)
+        approve(player, code, bo)
+        player.wait(20)
+        off(player, bo, cy)
+        on(player, olga, ada)
+        player.until(lambda: ada.notice.answering == 2, "Olga and Ada have trained version 2")
+
+        cy.command = player._hosts(take_over=True)
+        on(player, bo, cy)
+        player.answering = 2
+        player.until(lambda: cy.notice.host == "Cy" and player._serves(), "all four serve version 2 under Cy")
+
+
+def test_a_club_without_room_goes_on_answering_and_trains_once_it_has_forgotten_a_version(monkeypatch):
+    quota = "limits.disk_gb=0.0005"
+    joins = LifeWorld.joins
+    monkeypatch.setattr(LifeWorld, "joins", lambda world, *given: joins(world, *given[:2], [quota]))
+    with club(settings=(quota,)) as player:
+        olga, ada, bo = player.world.machines.values()
+        for number in range(2, 9):
+            player.world.type(olga, player._hosts(version=number, continues=True))
+            player.until(lambda n=number: ada.notice.answering == n or has_said(player, olga, "is not trained"), "ends")
+            if ada.notice.answering < number:
+                break
+        assert 2 < number < 8
+        player.answering = number - 1
+        player.until(player._serves, "the last version answers")
+
+        with pytest.raises(ConfigError, match="answers"):
+            typed(player, ada, "forget", number=number - 1)
+        for old in range(1, number - 1):
+            approve(player, propose(ada, lambda one, old=old: one.without_version(old)), bo)
+        first = olga.notice.versions[0].checkpoint
+        player.until(lambda: not any(data_of(one, first) for one in (olga, ada, bo)), "version 1 is deleted")
+        player.until(
+            lambda: player._answered.clear() or (olga.runtime and not olga.state.notice.settings.get("serve.versions")),
+            "serves",
+        )
+        train(player, number, olga, ada, bo)
+
+
+def test_requests_travel_while_the_host_gathers_and_a_newcomer_deals_the_keys_of_a_removed_member():
+    with club(stages=3) as player:
+        olga, ada, bo = player.world.machines.values()
+        stage = bo.runtime.spec.stage.index
+        off(player, bo)
+        ada.has_open_port = False
+        approve(player, propose(ada, lambda one: one.without("Bo")), olga)
+        player.until(lambda: "Bo" in player.world.rules.removed, "Bo is removed")
+        player.world.type(olga, player._hosts(version=2, continues=True))
+        player.until(lambda: olga.lobby and not ada.runtime, "the host waits for the stage")
+        code = propose(ada, lambda one: one.with_rule("host"))
+        player.until(lambda: sees(olga, code), "Ada's next request reaches Olga")
+
+        admit(player, stage)
+        player.until(lambda: opened_by(olga) == (2, {"owner", "Ada"}), "Bo's key counts no more")
+
+
+def test_a_host_who_is_a_guest_in_another_club_of_the_same_name_hosts_her_own(tmp_path):
+    with club(seed=1) as friends:
+        off(friends, *friends.world.machines.values())
+        shutil.copytree(friends.world.machines["Bo"].disk, tmp_path / "Bo", copy_function=shutil.copy)
+    with club() as player:
+        olga, _, _ = player.world.machines.values()
+        off(player, olga)
+        for part in ("joined/club/Bo", "trustees/Bo"):
+            shutil.copytree(tmp_path / "Bo/tessera" / part, olga.disk / "tessera" / part, copy_function=shutil.copy)
+        on(player, olga)
+        train(player, 2, olga)
+        with olga.in_use():
+            with pytest.raises(ConfigError, match="club/Bo or club/Olga"):
+                club_named("club")
+            assert [len(club_named(f"club/{name}").notice.versions) for name in ("Bo", "Olga")] == [1, 2]
+
+
+def test_a_run_whose_founder_has_gone_just_after_applying_begins_without_her():
+    with club(founders=4) as player:
+        world = player.world
+        olga, *guests = world.machines.values()
+        gone = next(one for one in guests if one.runtime.spec.stage.index == olga.runtime.spec.stage.index)
+        world.type(olga, player._hosts(version=2, continues=True))
+        player.until(lambda: olga.notice.in_training, "the log has the run", 0.1)
+        off(player, gone)
+        assert gone.name in {one.name for one in olga.notice.founders}
+        player.until(lambda: olga.notice.answering == 2, "version 2 answers")
+        assert [one.number for one in olga.notice.versions] == [1, 2]
+
+
+def test_a_restored_trustee_votes_once_she_has_heard_from_all_or_has_given_one_up():
+    with club() as player:
+        olga, ada, bo = player.world.machines.values()
+        off(player, bo)
+        player.mishaps.restore(ada, ada.backups[-1], 2)
+        player.until(lambda: ada.runtime, "Ada is back")
+        entry = olga.state.entry
+        approve(player, propose(olga, lambda one: one.with_rule("host")), ada)
+        player.wait(30)
+        assert olga.state.entry == entry
+        approve(player, RESTORED, ada)
+        player.until(lambda: olga.state.charter.admission == "host", "the two agree")
+
+
+@pytest.mark.parametrize("seed", [1])
+def test_a_careless_life_holds(seed):
+    with LifeWorld(seed) as world:
+        player = CarelessPlayer(world, careless_life(seed))
+        play(player)
+        assert len(player.met) > 8
