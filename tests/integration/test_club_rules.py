@@ -201,7 +201,7 @@ def test_a_host_who_was_off_trains_on_without_the_member_whom_the_trustees_have_
 
 def test_a_revocation_outlasts_the_host():
     with club(Plan.ADMIT) as player:
-        olga, ada, bo, cy = player.world.machines.values()
+        olga, ada, _, cy = player.world.machines.values()
         off(player, cy, olga)
         with olga.in_use():
             revoke("club", ["Cy"], "", "", player.world.console(olga))
