@@ -24,6 +24,7 @@ scripts/bench tickets [--json PATH] [section.key=value ...]
 scripts/bench club [--only versions feedback] [--output FOLDER] [--json PATH]
 scripts/bench members [--output FOLDER] [--json PATH]
 scripts/bench months [--seeds N] [--first K] [--jobs J] [--plant FAULT] [--json PATH]
+scripts/bench years [--members N] [--versions N N] [--json PATH]
 scripts/bench soak [--steps N] [--output FOLDER] [--json PATH]
 scripts/bench local [--only FIGURE ...] [--json PATH]
 scripts/bench gpu [--preset PRESET ...] [--device cpu|pretended] [--json PATH]
@@ -41,7 +42,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import checkpoint, club, corpus, elastic, members, months, tickets
+from benchmarks import checkpoint, club, corpus, elastic, members, months, tickets, years
 from benchmarks.averaging import command as averaging
 from benchmarks.cheating import command as cheating
 from benchmarks.codecs import command as codecs
@@ -91,6 +92,7 @@ BENCHMARKS = {
     "club": club,
     "members": members,
     "months": months,
+    "years": years,
     "soak": soak,
 }
 """Modules with the functions `options` and `run`."""

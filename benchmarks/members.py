@@ -12,9 +12,10 @@ import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from benchmarks.testbed.netlab.club import Club, Friend, club, from_guide, say
+from benchmarks.testbed.netlab.club import GUIDE, Club, Friend, club, from_guide, say
 from benchmarks.testbed.netlab.lab import unavailable
-from benchmarks.testbed.netlab.nat import PORT_RESTRICTED, SYMMETRIC
+from benchmarks.testbed.netlab.nat import PORT_RESTRICTED, SYMMETRIC, forward_port
+from checkpoint.storage.bundles import TEXTS
 
 HOMES = {"Olga": PORT_RESTRICTED, "Ada": PORT_RESTRICTED, "Bo": PORT_RESTRICTED, "Cy": SYMMETRIC, "Di": PORT_RESTRICTED}
 """Each person, and her router. The first four are the founders."""
@@ -34,6 +35,9 @@ SMALL = (
 STEPS = 96
 SECOND_STEPS = 48
 HOST_STEPS = 16
+AGREED = "The trustees have agreed."
+PORT = 7470
+MEMBERS_GUIDE = GUIDE.with_name("members.md")
 CONFIG = "my-runs/new_model_club.yaml"
 
 
@@ -74,9 +78,7 @@ def _with_newcomer(friends: Club, second_steps: int) -> dict[str, float]:
     before = friends.export(di, further=[bo])
     say("Di contributes a file, and the next version learns it")
     file = _recipes(di.folder / "recipes.txt")
-    code = re.findall(r"Its code is (\S+)\.", di.run("contribute", str(file)))[0]
-    friends.wait(lambda: "Di offers" in ada.said() and "Only" not in ada.run("contribute"), "the file at the host")
-    ada.run("contribute", "--accept", code)
+    _contribute(friends, di, file)
     friends.train_on("--continue", f"train.steps={second_steps}")
     friends.await_trained(2)
     say("the new trustees export it")
@@ -118,6 +120,50 @@ def without_host(
     return {"steps_without_host": len(alone), "serves_without_host": float(len(texts) == 1 and all(texts))}
 
 
+def with_new_port(friends: Club, settings: Sequence[str], steps: int) -> dict[str, float]:
+    """Four friends have one open port, the host's. It goes for good, and Ada takes over with a port of her own."""
+    olga, ada, bo, cy = friends.friends
+    say("four friends train a new model, and the host accepts a file of Bo's")
+    _library_text(olga.folder / "text.txt", 0, 100_000)
+    friends.begin("--expect", "4", "data.source=text.txt", *settings, f"train.steps={steps}", config=CONFIG)
+    for one in (ada, bo, cy):
+        friends.invite(one)
+    friends.await_version(1)
+    _contribute(friends, bo, _recipes(bo.folder / "recipes.txt"))
+    friends.wait(lambda: bo.has_said("Olga has accepted recipes.txt"), "the verdict")
+    friends.wait(lambda: any(ada.site_folder.glob(f"*/{TEXTS}/*/*")), "the file at Ada")
+    say("the host's machine is gone, and Ada forwards a port")
+    olga.cut_power()
+    shutil.rmtree(olga.folder / ".local")
+    forward_port(ada.site, PORT)
+    _library_text(ada.folder / "own.txt", 400_000, 420_000)
+    for one in (bo, cy):
+        one.shut_down()
+        one.command = [*one.command, "--address", f"{ada.site.address}:{PORT}"]
+        one.switch_on()
+    friends.host = ada
+    ada.command = [ada.site.address if "example" in one else one for one in from_guide("host", MEMBERS_GUIDE)]
+    _await_next_run(friends, friends.train_on)
+    say("Ada trains the next version")
+    ada.command.remove("--take-over")
+    friends.train_on("--continue", "data.source=own.txt")
+    friends.await_trained(2)
+    last = json.loads(cy.run("versions", "--json"))[-1]
+    return {
+        "trains_at_new_port": float(last["answers"] and last["number"] == 2 and last["steps"] == steps),
+        "inherited_files": sum(one["name"] == "recipes.txt" for one in last["sources"]),
+    }
+
+
+def _contribute(friends: Club, owner: Friend, file: Path) -> None:
+    """Let a member offer a file, and the host accept it."""
+    host = friends.host
+    code = re.findall(r"Its code is (\S+)\.", owner.run("contribute", str(file)))[0]
+    offers = f"{owner.name} offers"
+    friends.wait(lambda: host.has_said(offers) and "Only" not in host.run("contribute"), "the file at the host")
+    host.run("contribute", "--accept", code)
+
+
 def _reboot(friends: Club, guests: Sequence[Friend]) -> None:
     say("the power fails everywhere")
     assert friends.relay is not None
@@ -142,11 +188,13 @@ def take_over(friends: Club, successor: Friend, settings: Sequence[str]) -> None
 
 
 def _amend(friends: Club, proposer: Friend, command: str) -> None:
-    _await_next_run(friends, lambda: proposer.run(*command.split()))
+    agreed = {one: one.said().count(AGREED) for one in friends.friends if one.process}
+    proposer.run(*command.split())
+    friends.wait(lambda: all(one.said().count(AGREED) > count for one, count in agreed.items()), "the agreement")
 
 
 def _await_next_run(friends: Club, cause: Callable[[], object]) -> None:
-    """A new charter makes the host begin another run that serves the model."""
+    """A new host begins another run that serves the model."""
     present = [one for one in friends.friends if one.process]
     starts = [one.said().count("This machine serves") for one in present]
     cause()

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from actors.participant.storage.state_dir import kept_stores
+from actors.participant.storage.state_dir import kept_stores, state_folder
 from checkpoint.catalog import catalog, checkpoint_ids
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.seal import MAX_TRUSTEES, key_name
@@ -18,7 +18,16 @@ from checkpoint.sealing.resealing import charters_after
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import config_hash
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.trustee.key_folder import KEY_FILE, OWNER, KeyFolder, folder_of, local_keys, played_key, played_keys
+from orchestrator.trustee.key_folder import (
+    KEY_FILE,
+    OWNER,
+    KeyFolder,
+    TrusteeError,
+    folder_of,
+    local_keys,
+    played_key,
+    played_keys,
+)
 from orchestrator.trustee.rules import Policy
 from orchestrator.trustee.service import Trustee, answering
 from orchestrator.trustee.stored_runs import StoredRuns
@@ -114,5 +123,35 @@ def member_trustee(config: RunConfig, key: KeyFolder, say: Callable[[str], None]
     folders = {one.key.public: one for one in (*local_keys(), key)}  # a restored key may have any name
     # Her own key answers also if it is no trustee's: it may become one, or still hold shares of older checkpoints.
     named = [one for one in folders.values() if url and (one is key or str(one.key.public) in settings.trustees)]
-    with answering([Trustee(one, StoredRuns(Store.open(url)), policy, log.info, ask_person=say) for one in named]):
+
+    def trustee(one: KeyFolder) -> Trustee:
+        return Trustee(one, StoredRuns(Store.open(url)), policy, log.info, ask_person=say)
+
+    with answering([KeysAtWork(named, trustee)] if named else []):
         yield
+
+
+class KeysAtWork:
+    """Answers for some keys of this machine, and for those that are made or restored later.
+
+    A change of trustees ends no run, so a key that replaces a lost one has to answer within it.
+    """
+
+    def __init__(self, keys: Sequence[KeyFolder], trustee: Callable[[KeyFolder], Trustee]) -> None:
+        self._trustee = trustee
+        self._trustees = {one.path: trustee(one) for one in keys}
+        self.store = self._trustees[keys[0].path].store
+        self._folder = state_folder() / "trustees"
+        self._files = self._key_files()
+
+    def _key_files(self) -> set[tuple[Path, int]]:
+        return {(path.parent, path.stat().st_ctime_ns) for path in self._folder.glob(f"*/{KEY_FILE}")}
+
+    def answer_all(self) -> bool:
+        """See `Trustee.answer_all`."""
+        with contextlib.suppress(TrusteeError, OSError):  # a key is being written, or deleted
+            for path, changed in self._key_files() - self._files:
+                self._files.add((path, changed))
+                self._trustees[path] = self._trustee(KeyFolder.load(str(path)))
+        answered = [one.answer_all() for one in self._trustees.values()]
+        return all(answered)

@@ -6,6 +6,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from typing import Protocol
 
 from actors.interface.seal_terms import share_limit
 from actors.participant.stored_proofs import unpacked
@@ -40,6 +41,15 @@ REMOTE_POLL_S = 5.0
 
 class TooEarlyError(Exception):
     """A request cannot be answered until a further file has come to the store."""
+
+
+class Answerer(Protocol):
+    """A `Trustee`, or several."""
+
+    store: Store
+
+    def answer_all(self) -> bool:
+        """Answer the new requests; return False if the store fails."""
 
 
 class Trustee:
@@ -298,7 +308,7 @@ def answers_of(store: Store, request: KeyRequest, trustee: PublicKey) -> Iterato
 
 
 @contextlib.contextmanager
-def answering(trustees: Sequence[Trustee]) -> Iterator[None]:
+def answering(trustees: Sequence[Answerer]) -> Iterator[None]:
     """Let these trustees answer in the background until the block ends."""
     ended = threading.Event()
     thread = threading.Thread(target=answer_until, args=(ended, trustees), name="trustees", daemon=True)
@@ -310,7 +320,7 @@ def answering(trustees: Sequence[Trustee]) -> Iterator[None]:
         thread.join(REMOTE_POLL_S)  # not forever: the store may not answer
 
 
-def answer_until(ended: threading.Event, trustees: Sequence[Trustee]) -> None:
+def answer_until(ended: threading.Event, trustees: Sequence[Answerer]) -> None:
     """Let these trustees answer requests as they come."""
     pause_s = LOCAL_POLL_S if all(one.store.is_local for one in trustees) else REMOTE_POLL_S
     while not ended.is_set():

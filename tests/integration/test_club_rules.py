@@ -10,6 +10,7 @@ from functools import partial
 
 import pytest
 
+from benchmarks import years
 from checkpoint.format.seal import key_name
 from checkpoint.load import load_keys, load_manifest
 from checkpoint.sealing.charter import Charter, machine_code
@@ -20,10 +21,11 @@ from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.hosting.folder.version_results import checkpoint_of
 from orchestrator.hosting.people.governance import RESTORED, Governance
 from orchestrator.hosting.people.leaving import leave_for_good
+from orchestrator.hosting.versions.contributions import Contributions
 from orchestrator.simulation.life.audit import check_versions, play
 from orchestrator.simulation.life.careless import CarelessPlayer, careless_life
 from orchestrator.simulation.life.mishaps import data_of
-from orchestrator.simulation.life.player import Player
+from orchestrator.simulation.life.player import TINY, Player
 from orchestrator.simulation.life.program import sleep
 from orchestrator.simulation.life.story import Chapter, Life, Plan
 from orchestrator.simulation.life.world import LifeWorld
@@ -333,3 +335,62 @@ def test_a_careless_life_holds(seed):
         player = CarelessPlayer(world, careless_life(seed))
         play(player)
         assert len(player.met) > 8
+
+
+def test_a_successor_without_a_config_trains_on_the_accepted_files_and_a_refused_command_ends_nothing(tmp_path):
+    with club(founders=4) as player:
+        world = player.world
+        olga, ada, bo, _ = world.machines.values()
+        (tmp_path / "garden.txt").write_text("".join(f"The garden has {n} rakes.\n\n" for n in range(60)))
+        with bo.in_use():
+            file = Contributions(club_named("club")).offer(tmp_path / "garden.txt", "text")
+        player.until(lambda: file.bundle.arrived(olga.store) == 1, "the host has the file")
+
+        serving = olga.runtime
+        world.type_beside(olga, world.hosts(olga, [*TINY, "data.source=missing.txt"], continues=True))
+        player.until(lambda: olga.refusal, "her command is refused")
+        assert olga.runtime is serving
+        with olga.in_use():
+            Contributions(club_named("club")).decide(file, is_accepted=True)
+        player.until(lambda: file.bundle.arrived(ada.store) == 1, "Ada has it, too")
+        off(player, olga)
+
+        def without_config(**options):
+            command = world.hosts(ada, [], **options)
+            command.args[0].config = None
+            return command
+
+        world.type_beside(ada, without_config(take_over=True))
+        player.until(lambda: player._approve_amendments() or bo.notice.host == "Ada", "Ada hosts")
+        world.type(ada, without_config(continues=True))
+        player.until(lambda: bo.notice.answering == 2, "version 2 answers")
+        first, second = bo.notice.versions
+        assert [one.name for one in second.sources] == ["garden.txt"] and second.steps == first.steps
+
+
+def test_the_mail_of_a_start_goes_with_its_run():
+    with club() as player:
+        counts = []
+        for _ in range(3):
+            player.play_chapter(Chapter(Plan.REST, days=1))
+            player.wait(20)
+            counts.append(
+                sum(len(player.host.store.files(one)) for one in player.host.store.folders() if "trust" in one)
+            )
+        assert counts[2] <= counts[0]
+
+
+def test_weekly_versions_add_only_their_own_lines_to_the_state():
+    figures = years.figures(members=3, early=2, late=4)
+    assert figures["entries"] > 3 * 8 and figures["start_bytes_ratio"] <= 1.5
+
+
+def test_a_lost_key_is_replaced_within_the_run():
+    with club() as player:
+        olga, ada, bo = player.world.machines.values()
+        serving = bo.runtime
+        shutil.rmtree(bo.disk / "tessera" / "trustees")
+        approve(player, propose(bo, Governance.with_own_trustee), olga, ada)
+        player.until(lambda: len(olga.state.charters) > len(olga.notice.charters), "the log has the new key")
+        player.until(player._is_resealed, "the new key opens version 1")
+        assert bo.runtime is serving

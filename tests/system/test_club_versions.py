@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from operator import sub
 
 import pytest
 from playwright.sync_api import expect
@@ -20,7 +21,7 @@ from sharding.optimizers.builder import build_whole_optimizer
 from tests.browser import NARROW, ask, browser_at, needs_chromium, screenshot
 from tests.orchestrator.hosting.homes import write_chats
 from tests.ports import free_ports
-from tests.releases.clubs import PEOPLE, TWO_VERSIONS, command_of, site_folder, unpack_club
+from tests.releases.clubs import PEOPLE, TWO_VERSIONS, command_of, site_folder, state_home, unpack_club
 from tests.releases.conftest import FOLDER
 
 pytestmark = pytest.mark.system
@@ -77,6 +78,19 @@ def use_the_page(club, first):
         expect(tab.locator("#credit")).to_contain_text("of the club's work")
         tab.set_viewport_size(NARROW)
         screenshot(tab, "club-narrow")
+
+
+def replace_lost_key(club, friend, versions):
+    """Wait until all versions open with a new key of hers. Nobody's run ends for that."""
+
+    def counts(text):
+        return [one.said().count(text) for one in club.friends]
+
+    starts, dealt = counts("This machine serves"), counts("The new trustees can open")
+    shutil.rmtree(state_home(friend.folder) / "tessera" / "trustees")
+    friend.run("trustee", "join")
+    club.wait(lambda: min(map(sub, counts("The new trustees can open"), dealt)) >= versions, "the new shares")
+    assert counts("This machine serves") == starts
 
 
 def reference_losses(home, scratch, steps):
@@ -159,21 +173,24 @@ def test_a_finished_club_trains_on_with_a_restored_machine_and_goes_back(tmp_pat
             dict.fromkeys(PEOPLE, 40 * 512),
         )
         assert json.loads(bo.run("verify", "club", "--version", "2", "--json"))["steps"] == 4
-        assert "Steps: 44," in (club.export(ada, arguments=["--version", "2"]) / "README.md").read_text()
+        replace_lost_key(club, bo, versions=2)
+        assert "Steps: 44," in (club.export(bo, arguments=["--version", "2"]) / "README.md").read_text()
 
 
-def test_a_club_with_two_versions_and_a_replaced_key_trains_a_third_and_answers_with_all(tmp_path):
+def test_a_club_with_versions_comes_back_changes_a_trustee_and_trains_on(tmp_path):
     homes, port = unpack_club(TWO_VERSIONS, tmp_path), free_ports(1)[0]
     with loopback_club({name: homes[name] for name in PEOPLE}) as club:
-        club.consents = False
-        olga, ada, _ = club.friends
+        _, ada, bo = club.friends
         for one in club.friends:
             one.command = command_of(one.folder, port)
-        olga.command += ["--continue", *MORE, "train.steps=2"]
-        for one in club.friends:
             one.switch_on()
+        club.await_version(2)
+        club.wait(lambda: bo.has_said("The trustees have agreed"), "the request that the release has left open")
+        replace_lost_key(club, ada, versions=2)
+        club.train_on("--continue", *MORE, "train.steps=4")
         club.await_trained(3)
-        assert answer(ada)[1] == 22
         for model, expected in json.loads((FOLDER / "e267680" / "answers.json").read_text()).items():
             assert answer(ada, model)[0] == pytest.approx(expected, abs=1e-5)
-        assert "garden.jsonl" in json.dumps(json.loads(ada.run("versions", "--json"))[2])
+        third = json.loads(bo.run("versions", "--json"))[2]
+        assert "garden.jsonl" in {one["name"] for one in third["sources"]}
+        assert "Steps: 24," in (club.export(ada) / "README.md").read_text()

@@ -51,3 +51,9 @@ def test_members_behind_routers_train_and_serve_without_the_host_and_name_a_succ
         statement = json.loads(bo.run("shares", "club", "--json"))
     assert {one["name"] for one in statement["contributors"]} == {"Olga", "Ada", "Bo", "Cy"}
     assert "Bo/phone" in {one["key"] for one in statement["api_keys"]}
+
+
+def test_a_successor_with_a_new_port_takes_over_and_trains_on_what_the_former_host_has_accepted(tmp_path):
+    with club(tmp_path, ["Olga", "Ada", "Bo", "Cy"], members.UP_MBPS, symmetric="Cy") as friends:
+        settings = [*members.SMALL, "averaging.interval=2", "checkpoint.interval=4"]
+        assert members.with_new_port(friends, settings, steps=4) == {"trains_at_new_port": 1, "inherited_files": 1}

@@ -20,7 +20,7 @@ from typing import Any
 
 from benchmarks.testbed.netlab.lab import ROOT, inside, lab
 from benchmarks.testbed.netlab.machine import kill_all
-from benchmarks.testbed.netlab.nat import DOUBLE, PORT_RESTRICTED
+from benchmarks.testbed.netlab.nat import DOUBLE, PORT_RESTRICTED, SYMMETRIC
 from benchmarks.testbed.netlab.router import SiteConfig
 
 GUIDE = ROOT / "docs" / "howto" / "club.md"
@@ -30,9 +30,9 @@ QUESTION = re.compile("To agree, run|shows it, and asks for your consent")
 NOT_INHERITED = ("RAY_", "XDG_", "HF_", "TESSERA_")
 
 
-def from_guide(beginning: str) -> list[str]:
+def from_guide(beginning: str, guide: Path = GUIDE) -> list[str]:
     """Return the arguments of the guide's first command that begins with these words."""
-    line = next(one for one in GUIDE.read_text().splitlines() if one.startswith(f"tessera {beginning}"))
+    line = next(one for one in guide.read_text().splitlines() if one.startswith(f"tessera {beginning}"))
     return shlex.split(line, comments=True)[1:]
 
 
@@ -286,17 +286,25 @@ class Club:
 
 @contextlib.contextmanager
 def club(
-    folder: Path, names: Sequence[str], up_mbps: float, *, relayed: bool = False, routers: Sequence[str] = ()
+    folder: Path,
+    names: Sequence[str],
+    up_mbps: float,
+    *,
+    relayed: bool = False,
+    routers: Sequence[str] = (),
+    symmetric: str = "",
 ) -> Iterator[Club]:
     """Yield friends whose machines are still off. All but the host are behind routers.
 
     relayed: only a further machine has an open port. The host and the first guest are then behind two routers each.
     routers: the same, but with this kind of router in each home.
+    symmetric: the name of a guest who has such a router.
     """
     sites = [
         SiteConfig(name, f"tsc{os.getpid()}-{n}", f"198.51.100.{n + 1}", up_mbps, 100, 8, nat=PORT_RESTRICTED * bool(n))
         for n, name in enumerate(names)
     ]
+    sites = [replace(site, nat=SYMMETRIC) if site.name == symmetric else site for site in sites]
     if kinds := routers or [DOUBLE] * 2 * relayed:
         sites[: len(kinds)] = [replace(site, nat=kind) for site, kind in zip(sites, kinds, strict=False)]
         sites.append(SiteConfig("relay", f"tsc{os.getpid()}-x", "198.51.100.200", 100, 100, 2))

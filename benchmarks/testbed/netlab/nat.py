@@ -66,6 +66,14 @@ def change_address(site: SiteConfig, address: str) -> float:
     return began
 
 
+def forward_port(site: SiteConfig, port: int) -> None:
+    """Forward a TCP port in a home's one router, as its person would in its settings."""
+    iptables = ("ip", "netns", "exec", site.edge, "iptables")
+    match = ("-i", "wan", "-p", "tcp", "--dport", str(port))
+    _run(*iptables, "-t", "nat", "-A", "PREROUTING", *match, "-j", "DNAT", "--to-destination", HOME)
+    _run(*iptables, "-I", "FORWARD", *match, "-j", "ACCEPT")
+
+
 def change_lan_address(site: SiteConfig) -> None:
     """Give a home's machine another address behind its router, as a laptop gets in another Wi-Fi."""
     _run("ip", "-n", site.namespace, "-4", "addr", "flush", "dev", "eth0")

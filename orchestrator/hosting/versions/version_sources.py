@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from orchestrator.config.run_config import RunConfig
+from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import DataConfig, MixedSource
 from orchestrator.data.digest import digest
 from orchestrator.data.samples.source import OpenTokens
@@ -22,20 +22,21 @@ NOT_HERE = "it has not arrived here yet"
 
 
 def with_contributions(
-    config: RunConfig, host: str, accepted: Accepted, say: Callable[[str], None]
+    config: RunConfig, host: str, accepted: Accepted, say: Callable[[str], None], *, has_own: bool = True
 ) -> tuple[RunConfig, tuple[Source, ...]]:
     """Return the config that mixes the accepted files into the host's data, and whose data it has. Raises DataError.
 
     Each file weighs as much as it has tokens, as if it were appended. One that cannot be used is named, and left out.
+    Without `has_own`, the config's source is only the default, and the files are learned alone.
     """
     data = config.data
     if config.train.has_pairs:
         return _with_pairs(config, host, [one for one in accepted if one[0].has_pairs], say)
-    own = OpenTokens(replace(data, validation=""), config.train).corpora(lambda: None)
+    own = OpenTokens(replace(data, validation=""), config.train).corpora(lambda: None) if has_own else ()
     tokens = sum(one.record.tokens for one in own)
     weights = sum(weight for _, weight in data.sources())
-    mix = [MixedSource(one.source, tokens * weight / weights, one.field) for one, weight in data.sources()]
-    sources = [Source(host, data_name(data), tokens)]
+    mix = [MixedSource(one.source, tokens * weight / weights, one.field) for one, weight in data.sources() if has_own]
+    sources = [Source(host, data_name(data), tokens)] if has_own else []
     known = {one.record.fingerprint for one in own}
     for one, path in accepted:
         try:
@@ -53,7 +54,9 @@ def with_contributions(
         known.add(corpus.record.fingerprint)
         mix.append(MixedSource(str(path), corpus.record.tokens, one.field))
         sources.append(Source(one.person, one.file, corpus.record.tokens, one.code))
-    if len(sources) > 1:
+    if not sources:
+        raise ConfigError("The next version has nothing to learn: name your data with data.source, or accept a file.")
+    if any(one.code for one in sources):
         config = replace(config, data=replace(data, source=DataConfig.source, mix=mix))
     return config, tuple(sources)
 

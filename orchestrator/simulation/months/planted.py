@@ -11,8 +11,14 @@ from checkpoint.sealing.charter import Charter, Seat
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.life.events import Answer
 from orchestrator.hosting.life.guest_life import GuestLife
+from orchestrator.hosting.log import rules
 from orchestrator.hosting.log.ballots import Effect, Look, Voter, VoterRecord
 from orchestrator.hosting.log.messages import Ballot
+from orchestrator.hosting.log.state import signed_notice
+
+
+def _name(function: Callable[..., object]) -> str:
+    return f"{function.__module__}.{function.__qualname__}"
 
 
 def _follows_the_host_anywhere(guest: GuestLife, answer: Answer) -> bool:
@@ -52,7 +58,7 @@ FAULTS: dict[str, tuple[str, Callable[..., object]]] = {
         lambda self: len(self._context.plan.losses) + 2,
     ),
     # A host whose backup is from before the founding begins another training, and her guests follow it.
-    "early-copy": ("orchestrator.hosting.life.guest_life.GuestLife._may_follow", _follows_the_host_anywhere),
+    "early-copy": (_name(GuestLife._may_follow), _follows_the_host_anywhere),
     # A manifest alone lets keepers delete the checkpoints before it, also if its data are lost.
     "restored-copies": (
         "actors.participant.storage.kept_folder.KeptFolder.replaced",
@@ -61,11 +67,11 @@ FAULTS: dict[str, tuple[str, Callable[..., object]]] = {
     # A checkpoint of which nobody has a good copy is never given up for an older one.
     "last-copy": ("actors.participant.keeping_driver.KeepingDriver.is_given_up", lambda *given: False),
     # Trustees sign rival changes, so members disagree on which one counts.
-    "rival-changes": ("orchestrator.hosting.log.ballots.Voter.handle", _votes_for_whatever_is_ready),
+    "rival-changes": (_name(Voter.handle), _votes_for_whatever_is_ready),
     # Nothing records a removal, so the machine is a founder of the next run.
-    "forgotten-removal": ("orchestrator.hosting.log.rules._without", _only_loses_the_seat),
+    "forgotten-removal": (_name(rules._without), _only_loses_the_seat),
     # A successor cannot go on from the last run that the former host has signed.
-    "former-host": ("orchestrator.hosting.log.rules.signed_notice", _signed_by_the_present_host),
+    "former-host": (f"{rules.__name__}.{signed_notice.__name__}", _signed_by_the_present_host),
 }
 """For each fault's name, the function that is replaced and its replacement."""
 

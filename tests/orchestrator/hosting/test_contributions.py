@@ -120,3 +120,21 @@ def test_members_keep_no_tokens_if_the_config_forbids_it(finished):
     _, (notice, _) = finished.gather("data.share_mb=0", "train.steps=8", continues=True)
     Machines(finished).settle(2)
     assert notice.versions[-1].tokens is None and not list(site_folder(finished.folders["Ada"]).glob(f"*/{TEXTS}"))
+
+
+@pytest.mark.parametrize("name", ["one.jsonl", "one.txt"])
+def test_the_smallest_file_is_learned_and_costs_the_club_nothing(finished, capsys, name):
+    path = finished.at("Ada") / name
+    write_chats(path, [7], "rake") if name.endswith("jsonl") else path.write_text("A rake.")
+    code = re.findall(r"Its code is (\S+)\.", finished.run(capsys, "contribute", name))[0]
+    machines = Machines(finished)
+    machines.settle(2)
+    finished.at("Olga")
+    finished.run(capsys, "contribute", "--accept", code)
+    machines.settle(2)
+
+    config, (notice, _) = finished.gather("train.steps=8", continues=True)
+    assert [one.name for one in notice.versions[-1].sources][1:] == [name]
+    tokens = OpenTokens(config.data, config.train)()
+    samples = (tokens.train_sample(number) for number in range(400))
+    assert any("rake" in tokens.tokenizer.decode([max(one, ~one) for one in sample]) for sample in samples)

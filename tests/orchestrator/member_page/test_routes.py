@@ -36,6 +36,7 @@ CHANGES = [
     ("/api/contribute", {}),
     ("/api/files", {"code": "a", "action": "accept"}),
     ("/api/approve", {"code": "a"}),
+    ("/api/refuse", {"code": "a"}),
     ("/v1/chat/completions", {"messages": TURNS}),
 ]
 
@@ -182,4 +183,14 @@ def test_a_request_is_approved_by_its_code_and_a_withdrawn_one_is_gone(page, cap
     copy_kept_files(homes)
     homes.at("Ada")
     assert [page.call("/api/approve", {"code": one})[0] for one in (export["code"], code)] == [400, 200]
+    assert page.call("/api/club")[1]["questions"] == []
+
+
+def test_a_request_is_refused_on_the_page(page, capsys):
+    page.homes.at("Olga")
+    code = page.homes.run(capsys, "trustee", "rule", "trustees").partition("Its code is ")[2].partition(".")[0]
+    copy_kept_files(page.homes)
+    page.homes.at("Ada")
+    assert [one["can_refuse"] for one in page.call("/api/club")[1]["questions"]] == [True]
+    assert [page.call("/api/refuse", {"code": code})[0] for _ in range(2)] == [200, 400]
     assert page.call("/api/club")[1]["questions"] == []

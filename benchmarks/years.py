@@ -1,0 +1,246 @@
+"""scripts/bench years: what a club's daily start costs after five years of weekly versions.
+
+The founding, version 1 and the measured starts are the real commands in virtual time. The weeks in between are made
+up: nobody trains, and each version names the checkpoint of the first. Their files, verdicts and runs are ordered by the
+real log, and carried by the real couriers in frames of the real limit.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import math
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import lru_cache
+from typing import Any
+
+from rich.console import Console
+from rich.progress import track
+
+from actors.keeping.courier import PostOffice
+from actors.participant.storage.state_dir import mail_folder
+from actors.transport.gossip.gossip_connection import MAX_FRAME
+from actors.transport.security.identity import Identity
+from orchestrator.doctor.greeting import Greeter
+from orchestrator.hosting.folder.club_folder import club_named
+from orchestrator.hosting.folder.host_record import Training
+from orchestrator.hosting.formats.notice import Notice
+from orchestrator.hosting.formats.versions import Phase, Source, Version, VersionState
+from orchestrator.hosting.log.changes import Word
+from orchestrator.hosting.log.club_log import ClubLog
+from orchestrator.hosting.log.ordering import Ordering
+from orchestrator.hosting.log.state import ClubState
+from orchestrator.hosting.network.asking import Network, Result
+from orchestrator.hosting.network.mail import Courier
+from orchestrator.hosting.versions.contributions import Contributions, State
+from orchestrator.hosting.versions.starts import next_run
+from orchestrator.simulation.life.machine import CLUB, Machine
+from orchestrator.simulation.life.player import DAY_S, Player
+from orchestrator.simulation.life.story import Chapter, Life, Plan
+from orchestrator.simulation.life.world import LifeWorld
+
+FILES = 3
+"""New ones of each version."""
+START_S = 45.0
+"""Virtual time from the first machine's power to the end of a measured start. The last one is on after 21 s."""
+MAX_ROUNDS = 200
+"""Of the mail, for the entries of one step of a week."""
+
+
+def options(command: argparse.ArgumentParser) -> None:
+    """Add the options of `bench years`."""
+    command.add_argument("--members", type=int, default=8, metavar="N", help="all of them are trustees")
+    command.add_argument(
+        "--versions", type=int, nargs=2, default=(10, 260), metavar="N", help="at which a start is measured"
+    )
+
+
+def run(given: argparse.Namespace) -> dict[str, float]:
+    """Return the figures."""
+    return figures(given.members, *given.versions)
+
+
+def figures(members: int, early: int, late: int) -> dict[str, float]:
+    """Return what a start costs at two versions, the later one's multiple of it, and what has grown."""
+    found: dict[str, float] = {}
+    with CountingWorld(0) as world:
+        club = AgingClub(world, Life(0, (Chapter(Plan.FOUND),), founders=members))
+        club.play()
+        for name, last in (("early", early), ("late", late)):
+            club.age_until(last)
+            found[f"start_bytes_{name}"], found[f"start_seconds_{name}"] = club.start_cost()
+            found[f"state_bytes_{name}"] = len(club.state.text)
+        for cost in ("bytes", "seconds"):
+            found[f"start_{cost}_ratio"] = found[f"start_{cost}_late"] / found[f"start_{cost}_early"]
+        return found | {
+            "start_cost_ratio": max(found["start_bytes_ratio"], found["start_seconds_ratio"]),
+            "entries": club.state.entry,
+            "largest_frame_bytes": max(world.largest_frame, club.post.largest_frame),
+        }
+
+
+class CountingWorld(LifeWorld):
+    """Counts the bytes of all calls and of all messages between participants."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self.sent = 0
+        self.largest_frame = 0
+        arrival = self.network.ordered_arrival
+
+        def counted(now: float, sender: str, receiver: str, nbytes: int, **options: Any) -> float | None:
+            self.sent += nbytes
+            return arrival(now, sender, receiver, nbytes, **options)
+
+        self.network.ordered_arrival = counted  # type: ignore[assignment, method-assign]
+
+    def exchange(self, greeter: Greeter, address: str, request: bytes) -> tuple[str, bytes]:
+        """See `MachineWorld.exchange`."""
+        peer, answer = super().exchange(greeter, address, request)
+        self.sent += len(request) + len(answer)
+        self.largest_frame = max(self.largest_frame, len(request), len(answer))
+        return peer, answer
+
+
+class HostsPost(Network):
+    """All calls go to the one open port, the host's."""
+
+    def __init__(self, host: Machine) -> None:
+        self._host = host
+        self.largest_frame = 0
+
+    def exchange(self, greeter: Greeter, address: str, request: bytes) -> tuple[str, bytes]:
+        """Answer as her lobby would."""
+        answer = PostOffice(mail_folder(self._host.folder)).answer(greeter.identity.peer_id, request)
+        self.largest_frame = max(self.largest_frame, len(request), len(answer))
+        if self.largest_frame > MAX_FRAME:
+            raise RuntimeError(f"A frame has {self.largest_frame:,} bytes.")
+        return self._host.peer, answer
+
+    def at_each(self, addresses: Sequence[str], call: Callable[[str], Result]) -> Iterator[Result]:
+        """Make the calls one after the other."""
+        return map(call, addresses)
+
+
+class AgingClub(Player):
+    """A club whose later weeks are made up. The arguments are those of `Player`."""
+
+    def __init__(self, world: CountingWorld, life: Life) -> None:
+        super().__init__(world, life)
+        self._counts = world
+        self.post = HostsPost(self.host)
+        self._now = 0.0
+        self._programs: list[tuple[Machine, Ordering, Courier]] = []
+
+    @property
+    def state(self) -> ClubState:
+        """The host's."""
+        assert self.host.state is not None
+        return self.host.state
+
+    def age_until(self, last: int) -> None:
+        """Make up the weeks up to a version. Then the real commands come back, fetch its files and serve."""
+        for one in self.members:
+            self.world.switch_off(one, math.inf)
+        self._programs = [self._program(one) for one in self.members]
+        weeks = range(self.state.versions[-1].number + 1, last + 1)
+        for number in track(weeks, "Weeks", console=Console(stderr=True), transient=True):
+            self._week(number)
+        self.host.command = self._hosts(serves=1)  # a made-up run cannot be joined, so she begins a real one
+        for one in self.members:
+            one.off_until = self.world.now + (0.0 if one is self.host else 5.0)
+        self.until(lambda: all(map(self._has_files, self.members)), "all have every file", 5.0)
+        self.until(self._serves, "version 1 answers")
+        self.host.command = self._hosts()
+
+    def start_cost(self) -> tuple[float, float]:
+        """Let a night pass, and return the bytes and the processor time of the next morning's start at all members."""
+        self.rest(DAY_S)
+        # A new process has nothing in its caches.
+        for cache in [one for one in gc.get_objects() if type(one) is type(lru_cache(len))]:
+            if str(cache.__module__).startswith(("orchestrator.hosting", "checkpoint", "actors")):
+                cache.cache_clear()
+        world = self._counts
+        sent = world.sent
+        seconds = 0.0
+        end = world.now + START_S
+        while world.now < end:
+            began = time.process_time()
+            world.kernel.run(world.now + 1.0)
+            seconds += time.process_time() - began
+            world.check()
+        cost = world.sent - sent, seconds
+        if not all(one.runtime and one.runtime.serving for one in self.members):
+            raise RuntimeError(f"Not all members have started after {START_S:.0f} s.")
+        self.until(self._serves, "version 1 answers")
+        return cost
+
+    def _program(self, machine: Machine) -> tuple[Machine, Ordering, Courier]:
+        greeter = Greeter(Identity.load_or_create(machine.folder / machine.name), CLUB, machine.name)
+        return machine, Ordering(machine.folder, lambda: self._now), Courier(machine.folder, greeter, self.post)
+
+    def _has_files(self, machine: Machine) -> bool:
+        store = machine.store
+        return all(one.bundle.arrived(store) == 1 for one in self.state.files)
+
+    def _week(self, number: int) -> None:
+        guests = [one for one in self.members if one is not self.host]
+        path = self.world.folder / "notes.txt"
+        for file in range(FILES):
+            path.write_text(f"In week {number}, the garden has {file} rakes.\n")
+            with guests[(FILES * number + file) % len(guests)].in_use():
+                Contributions(club_named(CLUB)).offer(path, "text")
+        self._order(FILES)
+        with self.host.in_use():
+            known = Contributions(club_named(CLUB))
+            for one in (one for one in known.all() if one.state is State.WAITING):
+                known.decide(one, is_accepted=True)
+        self._order(FILES)
+        state = self.state
+        learned = (Source(one.person, one.name, 12, one.code) for one in state.files)
+        first = state.versions[0]
+        sources = (*first.sources, *learned)
+        version = replace(first, number=number, parent=state.answering, run=f"{number:016x}", sources=sources)
+        self._begin(replace(version, state=VersionState.TRAINING, checkpoint="", manifest=""), Phase.TRAINING)
+        self._begin(version, Phase.SERVING)
+
+    def _begin(self, version: Version, phase: Phase) -> None:
+        state = self.state
+        before = state.notice
+        notice: Notice = replace(
+            before,
+            version=2,
+            number=before.number + 1,
+            phase=phase,
+            settings=before.settings | {"checkpoint.first_timeline": before.first_timeline + 1},
+            versions=(*state.versions[: version.number - 1], version),
+            answering=version.number if phase is Phase.SERVING else state.answering,
+            club=state.club,
+            charter=state.charter.digest,
+            entry=state.entry,
+        )
+        with self.host.in_use():
+            training = Training.find(CLUB)
+            assert training is not None
+            intention = next_run(state, notice, notice.signed(training.owner()))
+            ClubLog(self.host.folder, state).answer(intention, Word.AGREES)
+        self._order(1)
+
+    def _order(self, entries: int) -> None:
+        """Let the members look at their mail in turn, until all have so many further entries."""
+        last = self.state.entry + entries
+        for _ in range(MAX_ROUNDS):
+            self._now += 1.0
+            reached = []
+            for machine, ordering, courier in self._programs:
+                addresses = [] if machine is self.host else [self.host.name]
+                with machine.in_use():
+                    courier.round(addresses)
+                    state = ordering.look(lambda: None, list)
+                    courier.round(addresses)
+                reached.append(state.entry if state else 0)
+            if min(reached) >= last:
+                return
+        raise RuntimeError(f"The log does not come to entry {last}.")
