@@ -51,7 +51,7 @@ def test_a_club_comes_back_from_old_backups_and_damage(fault):
 
 
 @pytest.mark.parametrize(
-    ("fault", "finding"), [("early-copy", ModelLost), ("restored-copies", Stalled), ("last-copy", Stalled)]
+    ("fault", "finding"), [("early-copy", Stalled), ("restored-copies", Stalled), ("last-copy", Stalled)]
 )
 def test_the_world_finds_a_former_fault_of_coming_back(fault, finding):
     with planted(fault), pytest.raises(finding), played(FORMER_FAULTS[fault]):

@@ -8,21 +8,23 @@ from dataclasses import replace
 from unittest.mock import patch
 
 from checkpoint.sealing.charter import Charter, Seat
+from checkpoint.storage.store import Store
 from orchestrator.hosting.formats.notice import Notice
-from orchestrator.hosting.life.events import Answer
-from orchestrator.hosting.life.guest_life import GuestLife
-from orchestrator.hosting.log import rules
+from orchestrator.hosting.log import ordering, rules
 from orchestrator.hosting.log.ballots import Effect, Look, Voter, VoterRecord
+from orchestrator.hosting.log.head import Head, later_head
 from orchestrator.hosting.log.messages import Ballot
-from orchestrator.hosting.log.state import signed_notice
+from orchestrator.hosting.log.state import ClubState, signed_notice
 
 
 def _name(function: Callable[..., object]) -> str:
     return f"{function.__module__}.{function.__qualname__}"
 
 
-def _follows_the_host_anywhere(guest: GuestLife, answer: Answer) -> bool:
-    return answer.notice != guest._standing.notice and answer.address in answer.notice.contacts
+def _only_after_an_own_state(
+    store: Store, paths: Sequence[str], known: ClubState | None, authorities: Sequence[str]
+) -> Head | None:
+    return None if known is None else later_head(store, paths, known, authorities)
 
 
 def _votes_for_whatever_is_ready(voter: Voter, now: float, look: Look) -> list[Effect]:
@@ -57,8 +59,8 @@ FAULTS: dict[str, tuple[str, Callable[..., object]]] = {
         "actors.steps.checks.records.Records._most_inner_steps",
         lambda self: len(self._context.plan.losses) + 2,
     ),
-    # A host whose backup is from before the founding begins another training, and her guests follow it.
-    "early-copy": (_name(GuestLife._may_follow), _follows_the_host_anywhere),
+    # A host whose backup is from before the founding gathers people for another training, and never catches up.
+    "early-copy": (f"{ordering.__name__}.{later_head.__name__}", _only_after_an_own_state),
     # A manifest alone lets keepers delete the checkpoints before it, also if its data are lost.
     "restored-copies": (
         "actors.participant.storage.kept_folder.KeptFolder.replaced",

@@ -19,6 +19,7 @@ from orchestrator.config.loading import config_hash
 from orchestrator.hosting import backup
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import Training
+from orchestrator.hosting.log.voter_file import FILE as VOTES
 from orchestrator.member_page.conversations import Conversation, Conversations
 from orchestrator.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.trustee.members import kept_here
@@ -30,6 +31,8 @@ pytestmark = pytest.mark.connected
 
 def contents():
     files = (one for one in state_folder().rglob("*") if one.is_file() and not one.name.endswith("lock"))
+    # An empty file of votes is the mark that a restore leaves beside a key.
+    files = (one for one in files if one.name != VOTES or one.stat().st_size)
     return {one.relative_to(state_folder()): one.read_bytes() for one in files}
 
 

@@ -126,7 +126,7 @@ def test_another_device_needs_a_key_whatever_it_claims_and_never_counts_as_the_m
 def test_a_key_chats_but_does_not_consent_and_has_its_own_conversations(page):
     phone = {"Authorization": f"Bearer {page.keys.create('phone')}", "Host": "192.168.1.2:7471"}
     conversation = {"exchanges": [{"question": "<b>Hi</b>", "answers": [{"text": "*Hi*"}]}]}
-    assert [page.call(path, body, **phone)[0] for path, body in CHANGES] == [200, 200, 403, 403, 403, 200]
+    assert [page.call(path, body, **phone)[0] for path, body in CHANGES] == [200, 200, 403, 403, 403, 403, 200]
     assert page.stages.asked[-1].account == "phone"
     page.call("/api/conversations/a1", conversation, "PUT", **phone)
     assert page.call("/api/conversations", **phone)[1] == [["a1", "<b>Hi</b>"]]
