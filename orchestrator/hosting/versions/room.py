@@ -9,6 +9,7 @@ from actors.participant.storage.state_dir import KEPT
 from actors.serving.config import PublishedCheckpoint, ServeConfig
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.load import load_manifest
+from checkpoint.storage.bundles import TEXTS
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import RunConfig
 from orchestrator.hosting.formats.notice import Notice
@@ -35,7 +36,10 @@ def room_for_training(folder: Path, notice: Notice | None, quota_gb: float) -> i
         length for path, length in sizes.items() if path.endswith(DATA) and path.partition("/")[0] not in pinned
     )
     free = store.free_bytes() or 0
-    return max(0, passing + min(free, (int(quota_gb * 1e9) or (free + used) // 2) - used))
+    small = sum(length for path, length in sizes.items() if not path.endswith(DATA) and not path.startswith(TEXTS))
+    # Every member gets the records, indexes and mail of a version. They peak at about twice what stays.
+    records = 2 * small // max(1, len(notice.versions))
+    return max(0, passing - records + min(free, (int(quota_gb * 1e9) or (free + used) // 2) - used))
 
 
 def lack_of_room(config: RunConfig, present: Present) -> NoRoom | None:
