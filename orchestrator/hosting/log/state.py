@@ -69,7 +69,10 @@ class ClubState:
     @staticmethod
     def parse(text: bytes | str, charters: tuple[Charter, ...]) -> ClubState:
         """Read what `text` has given. Raises ValueError."""
-        return replace(_STATE.validate_json(text), charters=charters)
+        state = replace(_STATE.validate_json(text), charters=charters)
+        # The votes name these very bytes, also once a later release has added a field.
+        vars(state)["text"] = text.encode() if isinstance(text, str) else text
+        return state
 
     def voters(self, charter: Charter | None = None) -> tuple[list[PublicKey], int]:
         """Return whose programs order the next entry, the host first, and how many of them are a quorum."""

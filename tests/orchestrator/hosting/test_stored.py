@@ -1,4 +1,8 @@
-"""What a host stores opens again. `format_1/` is from a run of `scripts/bench club`, with another home folder."""
+"""What a host stores opens again. `format_1/` is from a run of `scripts/bench club`, with another home folder.
+
+`log_1/` has a guest's files of the log, after the club of release 4eb6c0e has changed its rule, accepted a file and
+begun version 2. She has then asked to remove Bo.
+"""
 
 from __future__ import annotations
 
@@ -7,10 +11,16 @@ from pathlib import Path
 
 import pytest
 
+from checkpoint.sealing import mailbox
+from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.host_record import Training, checked_person
 from orchestrator.hosting.folder.settings import check_unchanged
 from orchestrator.hosting.formats.notice import store_notice, stored_notice
+from orchestrator.hosting.log.club_log import open_requests
+from orchestrator.hosting.log.head import later_head, stored_head
+from orchestrator.hosting.log.messages import Inbox
+from orchestrator.hosting.log.voter_file import VoterFile
 
 STORED = Path(__file__).parent / "format_1"
 AUTHORITY = (STORED / "authority.crt").read_bytes()
@@ -52,3 +62,16 @@ def test_the_names_of_tickets_outlive_the_process_and_are_not_used_again(trainin
 def test_a_name_that_cannot_name_a_folder_is_refused(name):
     with pytest.raises(ConfigError, match="--name"):
         checked_person(name)
+
+
+def test_the_first_format_of_the_log_opens_with_its_votes_and_its_open_request(tmp_path):
+    shutil.copytree(STORED.with_name("log_1"), tmp_path, dirs_exist_ok=True)
+    state = stored_head(tmp_path).state
+    assert (state.entry, state.charter.admission, state.notice.version) == (5, "trustees", 2)
+    assert [one.name for one in state.notice.in_training.sources][1:] == ["garden.jsonl"]
+    store = Store.open(str(tmp_path))
+    paths = mailbox.listed(store, mailbox.LOG)
+    assert later_head(store, paths, None, [state.charter.authority]).state == state
+    (request,) = open_requests(state, Inbox().messages(store, paths))
+    assert request.intention.changes[0].name == "Bo"
+    assert VoterFile(tmp_path).read(state.club).number == 6
