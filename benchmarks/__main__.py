@@ -8,11 +8,13 @@ scripts/bench checkpoint [--json PATH]
 scripts/bench cheating [--only cost|cheats|honest|local] [--repeats N] [--share SHARE] [--json PATH]
 scripts/bench data [--mbytes N] [--only SHAPE ...] [--tokenizer NAME] [--json PATH]
 scripts/bench plan [--json PATH] [--only TEXT] [--no-runs]
+scripts/bench open [--only predicted|messages|virtual] [--json PATH]
 scripts/bench wan [--virtual] [--only FIGURE ...] [--set section.key=value ...] [--json PATH]
 scripts/bench hostile [--only flood|dials|memory|proofs|mutations] [--json PATH]
 scripts/bench homes [--run | --large] [--mbytes N] [--json PATH] [--repeats N]
 scripts/bench codecs [--short | --search] [--codec NAME] [--json PATH]
 scripts/bench averaging [--only scratch|finetuning|loopback] [--set averaging.key=value ...] [--json PATH]
+scripts/bench averaging --replicas [--candidate NAME] [--set section.key=value ...] [--json PATH]
 scripts/bench quality [--full] [--only TRAINING ...] [--minutes N] [--folder FOLDER] [--json PATH]
 scripts/bench drift [--codec NAME] [--json PATH]
 scripts/bench finetune [--only FIGURE ...] [--repeats N] [--json PATH]
@@ -54,6 +56,7 @@ from benchmarks.homes import links as homes
 from benchmarks.hostile import measure as hostile
 from benchmarks.large import command as large
 from benchmarks.membership import processes
+from benchmarks.open import command as open_run
 from benchmarks.pipeline import command as pipeline
 from benchmarks.plan import command as plan
 from benchmarks.preference import command as preference
@@ -74,6 +77,7 @@ BENCHMARKS = {
     "cheating": cheating,
     "data": corpus,
     "plan": plan,
+    "open": open_run,
     "wan": wan,
     "codecs": codecs,
     "averaging": averaging,

@@ -1,4 +1,7 @@
-"""scripts/bench averaging [--only scratch|finetuning|loopback ...] [--folder FOLDER] [--set averaging.key=value ...]"""
+"""scripts/bench averaging [--only scratch|finetuning|loopback ...] [--folder FOLDER] [--set averaging.key=value ...]
+
+scripts/bench averaging --replicas [--candidate NAME] [--set section.key=value ...]
+"""
 
 from __future__ import annotations
 
@@ -26,10 +29,22 @@ def options(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--set", nargs="+", default=[], metavar="averaging.key=value", help="other settings than the home config's"
     )
+    command.add_argument("--replicas", action="store_true", help="instead, measure the loss with 4, 16 and 32 replicas")
+    command.add_argument(
+        "--candidate",
+        choices=("none", "keep-size", "whiten", "share-moments"),
+        default="none",
+        help="with --replicas: try another end of a round",
+    )
 
 
 def run(given: argparse.Namespace) -> dict[str, float]:
     """Return the figures."""
+    if getattr(given, "replicas", False):
+        from benchmarks.averaging.many_replicas import Study
+        from benchmarks.averaging.stacked import Candidate
+
+        return Study(given.set, Candidate(given.candidate)).figures()
     from benchmarks.averaging import loopback, picture, study, trainings  # they import torch
 
     home = load(str(HOME_CONFIG), given.set)

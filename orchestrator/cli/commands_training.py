@@ -95,6 +95,7 @@ def _add_plan(commands: Subcommands) -> None:
         help="YAML file with the participants' speeds and connections (default: those that the config emulates)",
     )
     plan.add_argument("--tokens", type=float, default=0.0, metavar="N", help="tokens to train (default: as configured)")
+    plan.add_argument("--fastest", action="store_true", help="rank by tokens/s, and not by the time to a loss")
     plan.add_argument("--json", action="store_true", help="print JSON")
 
 

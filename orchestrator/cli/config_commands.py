@@ -49,6 +49,7 @@ def run_config_command(options: argparse.Namespace, command_line: str, console: 
             console=console,
             arguments=options.set,
             given=given_keys(options.config, options.set),
+            fastest=getattr(options, "fastest", False),
         )
     config = prepared(config)
     if options.command == "data":

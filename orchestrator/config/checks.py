@@ -190,11 +190,19 @@ def _check_message_size(config: RunConfig) -> None:
         )
 
 
+def run_shape(config: RunConfig) -> RunShape:
+    """Return the settings on which the size of a run's messages depends."""
+    train = config.train
+    validations = config.codec_steps.most_validations(train.validation_microbatches if train.validate_every else 0)
+    interval = config.averaging.interval
+    return RunShape(config.layout.stages, train.num_microbatches, validations, config.consensus.liars, interval)
+
+
 def _check_run_size(config: RunConfig) -> None:
     """The plan of a step, and its decision, have to fit into a message."""
     layout = config.layout
     train = config.train
-    validations = config.codec_steps.most_validations(train.validation_microbatches if train.validate_every else 0)
+    validations = run_shape(config).validation_microbatches
     members = layout.stages * (layout.replicas + layout.spares)
 
     def fits(microbatches: int, validations: int = validations, interval: int = 1) -> bool:
@@ -209,7 +217,7 @@ def _check_run_size(config: RunConfig) -> None:
         )
         raise ConfigError(
             f"averaging.interval={interval} with train.num_microbatches={train.num_microbatches} is more microbatches "
-            f"than the messages of a round can name. Use an interval of at most {most}, or a larger "
+            f"than a round can have. Use an interval of at most {most}, or a larger "
             "train.microbatch_size and fewer microbatches."
         )
     if not fits(1, 0):

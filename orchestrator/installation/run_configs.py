@@ -13,6 +13,8 @@ RUN_CONFIGS = ROOT / "cluster_configs" / "runs"
 """An installation has them in the same place, next to the packages."""
 FACTS = RUN_CONFIGS / "facts.jsonl"
 """The conversations of finetune.yaml."""
+OPEN_PARTICIPANTS = RUN_CONFIGS / "open_8b.participants.yml"
+"""The machines of open_8b.yaml."""
 USES = {
     "quickstart.yaml": ("A first try, in about two minutes", "simulate --config {}"),
     "club.yaml": ("Fine-tune a model with friends, none of whom holds it", "host --config {} --expect 3"),
@@ -24,14 +26,18 @@ USES = {
     "node.yaml": ("Eight GPUs of 80 GB", "simulate --config {} data.source=my-texts/ data.tokenizer=tokenizer.json"),
     "cluster.yaml": ("A Ray cluster that you have started", "train --config {}"),
     "mixed_homes.yaml": ("Eight homes and a billion parameters: plan, then `tessera invite`", "plan --config {}"),
+    "open_8b.yaml": ("Hundreds of homes and 8 billion parameters", "plan --config {} --participants {participants}"),
+    "open_small.yaml": ("The same shape on one machine", "simulate --config {}"),
 }
 """Run config -> what it is for, and the next command."""
 
 
 def next_commands(folder: Path) -> list[tuple[str, str]]:
     """Return for each run config in a folder what it is for, and the command line with which to go on."""
+    participants = shlex.quote(str(folder / OPEN_PARTICIPANTS.name))
     return [
-        (use, f"tessera {command.format(shlex.quote(str(folder / name)))}") for name, (use, command) in USES.items()
+        (use, "tessera " + command.format(shlex.quote(str(folder / name)), participants=participants))
+        for name, (use, command) in USES.items()
     ]
 
 
@@ -40,7 +46,7 @@ def write_run_configs(folder: Path) -> list[Path]:
 
     Raises ValueError, and writes nothing, if the folder has another file of such a name, or cannot be written.
     """
-    sources = [*sorted(RUN_CONFIGS.glob("*.yaml")), FACTS]
+    sources = [*sorted(RUN_CONFIGS.glob("*.yaml")), FACTS, OPEN_PARTICIPANTS]
     copies = [folder / source.name for source in sources]
     pairs = list(zip(sources, copies, strict=True))
     try:

@@ -35,9 +35,10 @@ def show_plan(
     console: Console,
     arguments: Sequence[str] = (),
     given: Collection[str] | None = None,
+    fastest: bool = False,
 ) -> int:
     """Print the result of `make_plan`, as text or as JSON, and return the exit code. Raises ConfigError."""
-    plan = make_plan(config, participants, tokens, arguments, given)
+    plan = make_plan(config, participants, tokens, arguments, given, fastest=fastest)
     if as_json:
         sys.stdout.write(dump(plain(plan_json(plan))))
     else:
@@ -51,13 +52,15 @@ def make_plan(
     tokens: float,
     arguments: Sequence[str] = (),
     given: Collection[str] | None = None,
+    *,
+    fastest: bool = False,
 ) -> RunPlan:
     """Return the plan of a run. Raises ConfigError.
 
     participants: path of a participants file; empty for the participants that the config starts.
     tokens: that the run should train; 0 for those of the config.
     arguments: `key=value` of the command line. The plan keeps the averaging and the codec's ratio that they give.
-    given: see `plan_run`.
+    given, fastest: see `plan_run`.
     """
     if not 0 <= tokens < math.inf:
         raise ConfigError(f"--tokens {tokens:g} must be a number above 0, such as 1e9.")
@@ -70,7 +73,7 @@ def make_plan(
     kept = {key for argument in arguments for key in from_argument(argument)}
     in_bf16 = read_participants(participants, speed) if participants and not bf16 else None
     measured = partial(measured_flops, costs.model, config.train.seq_len)
-    return plan_run(config, listed, tokens, measured, kept, given, in_bf16)
+    return plan_run(config, listed, tokens, measured, kept, given, in_bf16, fastest=fastest)
 
 
 def plan_json(plan: RunPlan) -> dict[str, Any]:
@@ -80,6 +83,7 @@ def plan_json(plan: RunPlan) -> dict[str, Any]:
         "reason": reason(plan),
         "settings": settings(plan.best, plan.traffic_settings),
         "notes": notes(plan),
+        "gain_of_doubling": plan.gain_of_doubling(),
         "chat_tokens_per_s": plan.chat_tokens_per_s,
         "configured": _layout(plan.configured, plan) if plan.configured is not None else None,
         "single_machine": plan.single and dataclasses.asdict(plan.single),
@@ -110,5 +114,7 @@ def _layout(planned: PlannedLayout, plan: RunPlan) -> dict[str, Any]:
         "agreement_s": forecast.agreement_s,
         "tokens_per_s": planned.tokens_per_s,
         "days": plan.seconds(planned) / 86_400,
+        "token_factor": planned.token_factor,
+        "days_to_loss": plan.seconds_to_loss(planned) / 86_400,
         "limit": dataclasses.asdict(speed_limit(planned)),
     }

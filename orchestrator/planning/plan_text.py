@@ -20,7 +20,7 @@ from orchestrator.planning.layouts.stage_costs import extra_rounds
 from orchestrator.planning.limits import LimitKind, speed_limit
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.steps.pipeline_simulation import PipelineTimes
-from orchestrator.planning.traffic_settings import loss_costs
+from orchestrator.planning.traffic_settings import MANY_MACHINES, loss_costs
 from orchestrator.planning.two_stages import CUSTODY
 from orchestrator.telemetry.format.architecture import architecture_lines
 from orchestrator.telemetry.format.text import count, duration, share, shorten, size
@@ -35,6 +35,8 @@ WIDTH = 68
 MAX_ROWS = 16
 SHORT_ROUNDS_SHARE = 0.15
 """From this share of a run's time on, the plan names its short first rounds."""
+WORTH_DOUBLING = 1.2
+"""If twice the machines gain less than this, the plan says that more stop helping."""
 FORWARD, BACKWARD, LINKS, WAITING, AVERAGING, AGREEING = "░█~·=-"
 
 
@@ -74,7 +76,9 @@ def _table(*columns: str, gap: int = 2) -> Table:
 
 
 def _layouts(plan: RunPlan) -> Table:
-    table = _table("", "stages", "replicas", "microbatches", "step", "tokens/s", "in all")
+    differs = len({one.token_factor for one in (plan.configured, *plan.layouts) if one is not None}) > 1
+    names = ("", "stages", "replicas", "microbatches", "step", "tokens/s", "in all")
+    table = _table(*names, "tokens", gap=1) if differs else _table(*names)
     rows = [("the config", plan.configured, "")] if plan.configured is not None else []
     rows += [("best" if one is plan.best else "", one, "bold" if one is plan.best else "") for one in plan.layouts]
     for label, planned, style in rows:
@@ -87,6 +91,7 @@ def _layouts(plan: RunPlan) -> Table:
             duration(planned.forecast.seconds),
             count(planned.tokens_per_s),
             duration(plan.seconds(planned)),
+            *[f"× {planned.token_factor:.1f}"] * differs,
             style=style,
         )
     return table
@@ -139,11 +144,17 @@ def reason(plan: RunPlan) -> str:
     for other in (fewer, more):
         if other is not None:
             longer = other.forecast.seconds / best.forecast.seconds - 1
-            text += f" With {other.layout.stages}, a step takes {share(abs(longer))} "
+            what = "a step"
+            if other.token_factor != best.token_factor and not plan.fastest:
+                longer = other.cost_s() / best.cost_s() - 1
+                what = "reaching a loss"
+            text += f" With {other.layout.stages}, {what} takes {share(abs(longer))} "
             text += "longer." if longer >= 0 else "less time: too little for more stages."
     if spare := len(plan.participants) - len(best.members):
         verb = "is" if spare == 1 else "are"
-        text += f" {_number(spare, 'participant')} {verb} spare: with more in the stages, a step takes longer."
+        costs_loss = plan.chosen.averaging.has_local_steps and best.token_factor > 1 and not plan.fastest
+        what = "reaching a loss" if costs_loss else "a step"
+        text += f" {_number(spare, 'participant')} {verb} spare: with more in the stages, {what} takes longer."
     return text
 
 
@@ -176,6 +187,20 @@ def _short_rounds_note(plan: RunPlan) -> Iterator[str]:
             f"and the run takes {duration(doubling.seconds(plan.best))} instead of {duration(whole_s)}. That cost "
             "a small fine-tuning nothing."
         )
+
+
+def _more_machines_note(plan: RunPlan) -> Iterator[str]:
+    if len(plan.participants) < MANY_MACHINES:
+        return
+    if plan.best.token_factor > 1:
+        hint = "" if plan.fastest else " --fastest ranks by tokens/s instead."
+        yield f"Reaching the loss of exact averages takes {duration(plan.seconds_to_loss(plan.best))}.{hint}"
+    gain = plan.gain_of_doubling()
+    if gain < WORTH_DOUBLING:
+        change = f"only {gain:.2f} times as soon" if gain > 1 else "no sooner"
+        yield f"Further machines stop helping here: with twice as many in these stages, a loss is reached {change}."
+    else:
+        yield f"Further machines help: with twice as many in these stages, a loss is reached {gain:.2f} times as soon."
 
 
 def chat_speed(plan: RunPlan) -> Iterator[str]:
@@ -218,6 +243,7 @@ def notes(plan: RunPlan) -> list[str]:
         )
     found += [CUSTODY] if plan.chosen.codec.even_bits else plan.advice
     found += _short_rounds_note(plan)
+    found += _more_machines_note(plan)
     found += _stand_in_notes(plan)
     if layout.stages > 1:
         found.append(f"As few as {layout.stages} people, one of each stage, together hold every layer.")

@@ -11,10 +11,11 @@ from itertools import combinations
 from actors.interface.overrides import settings_of
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.chat_speed import chat_tokens_per_s
-from orchestrator.planning.fitting import chosen_settings, fitted, is_tight, with_type
+from orchestrator.planning.fitting import chosen_settings, fitted, is_tight, variants, with_type
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout, RunLayout
-from orchestrator.planning.layouts.placement import PlacementSearch
-from orchestrator.planning.layouts.search import find_layouts
+from orchestrator.planning.layouts.loss_table import MANY_REPLICAS_SETTINGS, token_factor
+from orchestrator.planning.layouts.placement import Groups, PlacementSearch
+from orchestrator.planning.layouts.search import find_layouts, has_layout
 from orchestrator.planning.layouts.stage_costs import StageCosts, extra_rounds
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
@@ -146,7 +147,7 @@ class RunPlan:
     configured: PlannedLayout | None
     """The layout of the config; None if it does not fit the participants."""
     layouts: Sequence[PlannedLayout]
-    """The best layout for each of some numbers of stages: the best of all, then the others by their speed."""
+    """The best layout for each of some numbers of stages: the best of all, then the others by their `cost_s`."""
     changes: Sequence[SettingChange]
     """What other settings would do to the speed of the best layout."""
     tokens: float
@@ -161,6 +162,8 @@ class RunPlan:
     """All machines as whole replicas of a public model, if the share limit forbids that and it is much faster."""
     advice: Sequence[str] = ()
     """Sentences on settings with which two stages would fit, if that is much faster."""
+    fastest: bool = False
+    """Whether layouts are ranked by tokens a second, and not by the time to a loss."""
 
     @property
     def chat_tokens_per_s(self) -> float:
@@ -183,6 +186,21 @@ class RunPlan:
         averaging_s = planned.forecast.averaging_s * planned.step.round_steps
         return steps * planned.forecast.seconds + extra_rounds(config, steps) * averaging_s
 
+    def seconds_to_loss(self, planned: PlannedLayout) -> float:
+        """Return how long a layout takes to the loss that the run's tokens give with exact averages and no codec."""
+        return self.seconds(planned) * planned.token_factor
+
+    def gain_of_doubling(self) -> float:
+        """Return how many times as soon the best layout would reach a loss with two of each of its machines."""
+        layout = self.best.layout
+        forecasts = LayoutForecasts(self.chosen, self.participants)
+
+        def learning_s(groups: Groups) -> float:
+            step_s = float(forecasts.estimate(layout.layers, groups, [layout.num_microbatches])[0])
+            return step_s * token_factor(self.chosen, layout.stages, max(map(len, groups)))
+
+        return learning_s(layout.groups) / learning_s(tuple(2 * group for group in layout.groups))
+
     @property
     def best(self) -> PlannedLayout:
         """The layout with the fewest stages of those that are about the fastest, with the timeline of its step."""
@@ -197,6 +215,8 @@ def plan_run(
     kept: Collection[str] = (),
     given: Collection[str] | None = None,
     in_bf16: Sequence[PlannedParticipant] | None = None,
+    *,
+    fastest: bool = False,
 ) -> RunPlan:
     """Return the plan of a run. Raises ConfigError if no layout fits the participants.
 
@@ -208,6 +228,7 @@ def plan_run(
         kept: keys of settings that the plan does not choose.
         given: keys of all that the user has set. The plan chooses the others that make the model fit; with None, none.
         in_bf16: the participants with the speeds that they have if the plan chooses that type.
+        fastest: rank by tokens a second, and not by the time to a loss.
     """
     layout: RunLayout | None
     if participants is None:
@@ -221,16 +242,17 @@ def plan_run(
     participants = machines = in_bf16 if in_bf16 and typed is not config else participants
     if given is not None:
         fitting = _fitted(typed, machines, given, total / step_tokens(config), kept)
-    traffic = with_traffic_settings(fitting, participants, total / step_tokens(config), kept)
+    own = MANY_REPLICAS_SETTINGS.keys() if given is None else MANY_REPLICAS_SETTINGS.keys() & set(given)
+    traffic = with_traffic_settings(fitting, participants, total / step_tokens(config), {*kept, *own}, fastest=fastest)
     forecasts = LayoutForecasts(traffic, participants)
-    layouts = find_layouts(traffic, participants)
+    layouts = find_layouts(traffic, participants, fastest=fastest)
     if not layouts:
         raise ConfigError("\n".join([_why_nothing_fits(config, len(participants)), *architecture_lines(config.model)]))
     configured = as_given.forecast(layout) if layout is not None and as_given.fits_memory(layout) else None
-    if configured is not None and traffic == config and configured.forecast.seconds <= layouts[0].forecast.seconds:
+    if configured is not None and traffic == config and configured.cost_s(fastest) <= layouts[0].cost_s(fastest):
         layouts = [configured, *(one for one in layouts if one.layout.stages != configured.layout.stages)]
-    longest = (1 + TOLERANCE) * layouts[0].forecast.seconds
-    chosen = min((one for one in layouts if one.forecast.seconds <= longest), key=lambda one: one.layout.stages)
+    longest = (1 + TOLERANCE) * layouts[0].cost_s(fastest)
+    chosen = min((one for one in layouts if one.cost_s(fastest) <= longest), key=lambda one: one.layout.stages)
     best = forecasts.forecast(chosen.layout, record=True)
     others = [one for one in layouts if one is not chosen]
     changes = setting_changes(traffic, participants, best.layout)
@@ -245,10 +267,12 @@ def plan_run(
         advice = two_stage_advice(typed, participants, given, best.forecast.seconds, total / step_tokens(config), kept)
     # A config that has local steps already has the rate that its author wants with them.
     if config.model.is_pretrained and traffic.averaging.has_local_steps and not config.averaging.has_local_steps:
-        own = {"averaging.growth"}.intersection(given or ())
-        traffic = with_tuning_settings(traffic, best.layout.replicas, {*kept, *own})
+        growth = {"averaging.growth"}.intersection(given or ())
+        traffic = with_tuning_settings(traffic, best.layout.replicas, {*kept, *growth})
     costs = forecasts.costs
-    return RunPlan(costs, participants, configured, layouts, changes, total, config, traffic, single, whole, advice)
+    return RunPlan(
+        costs, participants, configured, layouts, changes, total, config, traffic, single, whole, advice, fastest
+    )
 
 
 def _fitted(
@@ -263,6 +287,8 @@ def _fitted(
     def chosen(some: Sequence[PlannedParticipant], longest: float = math.inf) -> RunConfig:
         return fitted(config, some, given, lambda one: best_seconds(one, some, steps, kept), longest)
 
+    if len(list(variants(config, machines, given))) == 1 and has_layout(config, machines):
+        return config  # there is nothing to compare
     if len(machines) != 3 or not is_tight(config, machines):
         return chosen(machines)
     pairs = set(combinations([dataclasses.replace(one, name="") for one in machines], 2))

@@ -5,20 +5,30 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
+from typing import Any
 
 from orchestrator.config.run_config import RunConfig
+from orchestrator.planning.layouts.loss_table import (
+    MANY_REPLICAS_SETTINGS,
+    extrapolated,
+    local_steps_excess,
+    token_factor,
+)
+from orchestrator.planning.layouts.loss_table import RATIO_EXCESS as RATIO_EXCESS
 from orchestrator.planning.layouts.search import best_estimates
 from orchestrator.planning.machines.participant import PlannedParticipant
 
 TOLERANCE = 0.1
-"""Settings that cost less loss are chosen even if a step takes this much longer."""
+"""For a pretrained model, settings that cost less loss are chosen even if a step takes this much longer."""
 INTERVALS = (16, 32, 64, 128)
 MIN_ROUNDS = 20
 """Of a run, for an interval above the first: no training with fewer was measured."""
 RATIOS = (16.0, 64.0)
 """Of `transform` for a new model; those that `scripts/bench codecs` measures."""
 LOCAL_STEPS_EXCESS = {(2, 32): 0.007, (4, 32): 0.024}
-"""(replicas, interval) -> loss above that with exact averaging, with 4 bits (`scripts/bench averaging`)."""
+"""(replicas, interval) -> loss above that with exact averaging, with 4 bits.
+
+Only programs of earlier releases read this. Plans use `loss_table.py`."""
 
 # The values of `optimizer.beta2` and `averaging.outer_lr` in the shipped configs for homes.
 HOME_BETA2 = 0.99
@@ -28,8 +38,10 @@ HOME_OUTER_LR = 0.8
 FULL_ROUNDS_EXCESS = 0.03
 HOME_EXCESS = 0.002
 
-RATIO_EXCESS = {16.0: 0.033, 64.0: 0.036}
-"""Loss above that without compression (`scripts/bench codecs`)."""
+MANY_MACHINES = 24
+"""From so many on, a new model's local steps get `MANY_REPLICAS_SETTINGS`."""
+ROUNDING_WORTH = 1.1
+"""Rounded gradients, and local steps, cost a new model no measured loss but its exactness: they must gain this much."""
 TUNED_REPLICAS = 8
 HIGHEST_TUNING_LR = 2.8e-3
 """No fine-tuning with local steps was measured with more replicas, or at a higher rate."""
@@ -38,23 +50,49 @@ SAME_RATE_GAIN_KEPT = 0.75
 
 
 def with_traffic_settings(
-    config: RunConfig, participants: Sequence[PlannedParticipant], steps: float, kept: Collection[str] = ()
+    config: RunConfig,
+    participants: Sequence[PlannedParticipant],
+    steps: float,
+    kept: Collection[str] = (),
+    *,
+    fastest: bool = False,
 ) -> RunConfig:
-    """Return the config with the settings that cost the least loss of those that are about the fastest.
+    """Return the config with which a new model reaches a loss soonest.
+
+    For a pretrained model, it has the settings that cost the least loss of those that are about the fastest.
 
     Args:
         config: of the run.
         participants: all that may take part.
         steps: of the run.
         kept: keys of the settings that must stay as they are.
+        fastest: treat a new model as a pretrained one, whatever that costs in loss.
     """
     seconds: list[tuple[RunConfig, float]] = []
     for coded in _codecs(config, kept):
-        variants = list(_averagings(coded, steps, kept))
-        seconds += zip(variants, best_estimates(variants, participants), strict=True)
+        variants = [_for_many(one, len(participants), kept) for one in _averagings(coded, steps, kept)]
+        seconds += zip(variants, best_estimates(variants, participants, fastest=fastest), strict=True)
+    if not (config.model.is_pretrained or fastest):
+        return min(seconds, key=lambda pair: pair[1] * ROUNDING_WORTH ** _is_inexact(pair[0]))[0]
     longest = (1 + TOLERANCE) * min(estimate for _, estimate in seconds)
     fast = (one for one, estimate in seconds if estimate <= longest)
     return min(fast, key=lambda one: (one.averaging.interval, -one.averaging.bits, one.codec.ratio))
+
+
+def _is_inexact(config: RunConfig) -> bool:
+    return config.averaging.has_local_steps or config.averaging.bits < 32
+
+
+def _for_many(config: RunConfig, machines: int, kept: Collection[str]) -> RunConfig:
+    """Return the config with the settings that cost many replicas the least loss. They only go together with Muon."""
+    has_other = "optimizer.name" in kept and config.optimizer.name != MANY_REPLICAS_SETTINGS["optimizer.name"]
+    if machines < MANY_MACHINES or config.model.is_pretrained or not config.averaging.has_local_steps or has_other:
+        return config
+    for key in sorted(MANY_REPLICAS_SETTINGS.keys() - kept):
+        section, name = key.split(".")
+        changed: dict[str, Any] = {section: replace(getattr(config, section), **{name: MANY_REPLICAS_SETTINGS[key]})}
+        config = replace(config, **changed)
+    return config
 
 
 def with_tuning_settings(config: RunConfig, replicas: int, kept: Collection[str] = ()) -> RunConfig:
@@ -76,7 +114,7 @@ def with_tuning_settings(config: RunConfig, replicas: int, kept: Collection[str]
 def best_seconds(
     config: RunConfig, participants: Sequence[PlannedParticipant], steps: float, kept: Collection[str] = ()
 ) -> float:
-    """Return about how long a step takes with the best way to average; infinity if no layout fits."""
+    """Return about the `cost_s` of a step with the best way to average; infinity if no layout fits."""
     return min(best_estimates(list(_averagings(config, steps, kept)), participants))
 
 
@@ -115,9 +153,10 @@ def changed_traffic_settings(config: RunConfig, chosen: RunConfig) -> dict[str, 
         ("optimizer", "lr"),
         ("codec", "ratio"),
         ("checkpoint", "interval"),
+        *(key.split(".") for key in MANY_REPLICAS_SETTINGS),
     )
     return {
-        f"{section}.{name}": f"{value:.12g}"
+        f"{section}.{name}": value if isinstance(value, str) else f"{value:.12g}"
         for section, name in keys
         if (value := getattr(getattr(chosen, section), name)) != getattr(getattr(config, section), name)
     }
@@ -135,11 +174,12 @@ def loss_costs(config: RunConfig, stages: int, replicas: int) -> list[str]:
             "measured with a large model, so watch the first losses."
         )
     elif averaging.has_local_steps and replicas > 1:
-        near = min(LOCAL_STEPS_EXCESS, key=lambda one: (abs(one[0] - replicas - 0.5), abs(one[1] - averaging.interval)))
-        more = "; expect more here" if replicas > near[0] or averaging.interval > near[1] else ""
+        excess = local_steps_excess(config.optimizer.name, replicas, averaging.interval)
+        beyond = " and ".join(extrapolated(config, replicas))
         found.append(
-            f"Local steps cost loss: {100 * LOCAL_STEPS_EXCESS[near]:.1f} % for a small model with {near[0]} replicas "
-            f"and interval {near[1]}{more}."
+            f"Local steps cost loss: {100 * excess:.1f} % with {replicas} replicas and interval {averaging.interval}, "
+            f"by the measurements on a small model{f', extrapolated to {beyond}' if beyond else ''}. Making up for it "
+            f"takes {token_factor(config, 1, replicas):.2f} times the tokens."
         )
         if config.optimizer.name == "adamw" and config.optimizer.beta2 < HOME_BETA2:
             found[-1] += (

@@ -12,8 +12,10 @@ import numpy as np
 
 from actors.steps.pipeline.schedules import schedule_of
 from actors.transport.wire.frame import MAX_PAYLOAD
-from orchestrator.config.run_config import RunConfig
+from orchestrator.config.checks import check, run_shape
+from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.layouts.host_time import AVERAGING_S, host_s
+from orchestrator.planning.layouts.loss_table import token_factor
 from orchestrator.planning.layouts.placement import Floats, Groups, StageCost, stages_of
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import PlannedParticipant
@@ -83,6 +85,8 @@ def estimate_seconds(
     size = tokens / count
     compute_s = size * of_stages(lambda cost: cost.flops) / speeds + of_stages(lambda cost: cost.microbatch_s)
     link_s = size * np.maximum(sent / up, received / down)
+    with np.errstate(divide="ignore"):  # routes follow what devices and links allow
+        speeds = np.minimum(speeds, of_stages(lambda cost: cost.flops) / np.maximum(sent / up, received / down))
     served = np.ceil(count * speeds / np.repeat(np.add.reduceat(speeds, firsts), sizes) - 1e-6)
     busiest = (served * np.maximum(compute_s, link_s)).max(1)
     way = ((compute_s + link_s + 2 * delays) / np.repeat(sizes, sizes)).sum(1)
@@ -139,6 +143,12 @@ class PlannedLayout:
     forecast: StepForecast
     tokens: int
     """Of one step."""
+    token_factor: float = 1.0
+    """How many times as many tokens it needs for a loss as exact averaging without a codec; see `loss_table.py`."""
+
+    def cost_s(self, fastest: bool = False) -> float:
+        """Return by what layouts are ranked: the time to learn as much as in one exact step, or else that of a step."""
+        return self.forecast.seconds * (1.0 if fastest else self.token_factor)
 
     @property
     def tokens_per_s(self) -> float:
@@ -160,6 +170,7 @@ class LayoutForecasts:
         self._config = config
         self._sections = Sections(**Sections.taken_from(config))
         self._trained = cache(partial(trained_parameters, self.costs.model))
+        self._rounding_s = cache(self.costs.rounding_s)
 
     def step(self, layout: RunLayout) -> PlannedStep:
         """Return the step of a layout."""
@@ -206,7 +217,7 @@ class LayoutForecasts:
 
     def _least_averaging_s(self, stage: StageSpec) -> float:
         """Return how long a replica's processor works on an average."""
-        return self.costs.rounding_s(stage) or AVERAGING_S * self._trained(stage)
+        return self._rounding_s(stage) or AVERAGING_S * self._trained(stage)
 
     def fits_message(self, microbatch_size: int) -> bool:
         """Whether the activation of a microbatch is small enough for a message."""
@@ -223,6 +234,19 @@ class LayoutForecasts:
                 if least < self.costs.memory(stage, train, layout.replicas, on_gpu=on_gpu, has_bf16=has_bf16):
                     return False
         return True
+
+    def starts(self, layout: RunLayout) -> bool:
+        """Whether `train` accepts the config with this layout, and has room for those who join it."""
+        config = self._config
+        places = dataclasses.replace(
+            config.layout, stages=layout.stages, replicas=layout.replicas, layers_per_stage=list(layout.layers)
+        )
+        run = dataclasses.replace(config, layout=places, train=layout.applied_to(config.train))
+        try:
+            check(run)
+        except ConfigError:
+            return False
+        return run_shape(run).can_begin(sum(map(len, layout.groups)) + layout.stages * places.spares)
 
     def estimate(self, layers: Sequence[int], groups: Groups, numbers: Sequence[int]) -> Floats:
         """Return about how long a step takes with each of these numbers of microbatches."""
@@ -245,4 +269,5 @@ class LayoutForecasts:
         step = self.step(layout)
         members = tuple(number for group in layout.groups for number in group)
         tokens = layout.num_microbatches * layout.microbatch_size * self._config.train.seq_len
-        return PlannedLayout(layout, members, step, step.forecast(record=record), tokens)
+        factor = token_factor(self._config, layout.stages, max(map(len, layout.groups)))
+        return PlannedLayout(layout, members, step, step.forecast(record=record), tokens, factor)

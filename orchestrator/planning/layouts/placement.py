@@ -6,9 +6,10 @@ allows. The speed of a stage is the sum over its participants, and the slowest s
 
 from __future__ import annotations
 
+import copy
 import heapq
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, combinations, pairwise
 
@@ -103,6 +104,13 @@ class PlacementSearch:
         self._kinds = [kinds.setdefault(replace(one, name=""), len(kinds)) for one in participants]
         self._cuts: dict[Groups, Sequence[int]] = {}
         """The best layers by the kinds of machines in each stage. Most trials only exchange equal ones."""
+
+    def among(self, numbers: Collection[int]) -> PlacementSearch:
+        """Return a search that places only these participants."""
+        search = copy.copy(self)
+        search._memory = np.where(np.isin(np.arange(len(self._memory)), list(numbers)), self._memory, -1.0)
+        search._known = {}
+        return search
 
     def search(self, stages: int, replicas: int, *, trials: int = 0) -> Placement:
         """Return a good placement.

@@ -1,7 +1,8 @@
-"""Finds the layout with which a step of a run takes the least time for given participants.
+"""Finds the layout with which a run reaches a loss soonest, for given participants.
 
 Candidates differ in the number of stages, the replicas of each stage and the size of microbatches. A formula ranks
-them, and the best ones are simulated. The tokens of a step stay the same, as they matter to the training.
+them, and the best ones are simulated. The tokens of a step stay the same, as they matter to the training. More
+replicas shorten a step, but with local steps they need more of them (`loss_table.py`).
 """
 
 from __future__ import annotations
@@ -9,11 +10,12 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 
-from actors.steps.consensus.room import RunShape
 from actors.steps.pipeline.schedules import schedule_of
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout, RunLayout
+from orchestrator.planning.layouts.loss_table import token_factor
 from orchestrator.planning.layouts.placement import Placement, PlacementSearch
 from orchestrator.planning.layouts.room import Room
 from orchestrator.planning.machines.participant import PlannedParticipant
@@ -23,7 +25,7 @@ MAX_MICROBATCHES = 4096
 """Of one step. With more, participants would mostly handle messages."""
 MAX_SIMULATED = 8
 """Layouts that are simulated."""
-MAX_SIMULATED_PASSES = 50_000
+MAX_SIMULATED_PASSES = 30_000
 """Passes of microbatches through stages, in all simulations together: some seconds."""
 WORTH_MEMORY = 0.05
 """More microbatches in flight must make a step this much faster."""
@@ -34,29 +36,31 @@ REFINEMENTS = 2000
 @dataclass(frozen=True)
 class _Candidate:
     estimate: float
-    """Seconds of a step."""
+    """Seconds of a step, times the `token_factor` of its layout."""
     layout: RunLayout
 
 
-def find_layouts(config: RunConfig, participants: Sequence[PlannedParticipant]) -> list[PlannedLayout]:
-    """Return simulated layouts, the fastest first, and at most one for each number of stages.
+def find_layouts(
+    config: RunConfig, participants: Sequence[PlannedParticipant], *, fastest: bool = False
+) -> list[PlannedLayout]:
+    """Return simulated layouts, first the one that reaches a loss soonest, and at most one for each number of stages.
 
-    Empty if the participants do not have the memory for any.
+    Empty if the participants do not have the memory for any, or `train` would accept none. With `fastest`, only the
+    time of a step counts.
     """
     forecasts = LayoutForecasts(config, participants)
-    best: dict[int, _Candidate] = {}
-    for candidate in _candidates(config, forecasts, _placements(config, forecasts)):
-        known = best.get(candidate.layout.stages)
-        if known is None or candidate.estimate < known.estimate:
-            best[candidate.layout.stages] = candidate
+    by_stages: dict[int, list[Placement]] = {}
+    for placement in _placements(config, forecasts):
+        by_stages.setdefault(len(placement.layers), []).append(placement)
+    best = filter(None, (_best(config, forecasts, placements, fastest) for placements in by_stages.values()))
     found = list[PlannedLayout]()
     passes = 0
-    for candidate in sorted(best.values(), key=lambda one: one.estimate)[:MAX_SIMULATED]:
+    for candidate in sorted(best, key=lambda one: one.estimate)[:MAX_SIMULATED]:
         passes += 2 * min(MAX_VISITS, candidate.layout.stages * candidate.layout.num_microbatches)
         if found and passes > MAX_SIMULATED_PASSES:
             break
         found.append(_simulated(config, forecasts, candidate.layout))
-    return sorted(found, key=lambda one: one.forecast.seconds)
+    return sorted(found, key=lambda one: one.cost_s(fastest))
 
 
 def _simulated(config: RunConfig, forecasts: LayoutForecasts, layout: RunLayout) -> PlannedLayout:
@@ -71,21 +75,33 @@ def _simulated(config: RunConfig, forecasts: LayoutForecasts, layout: RunLayout)
     return other if (1 + WORTH_MEMORY) * other.forecast.seconds < planned.forecast.seconds else planned
 
 
-def best_estimates(configs: Sequence[RunConfig], participants: Sequence[PlannedParticipant]) -> list[float]:
-    """Return about how long a step takes at best with each of some configs that differ only in how they average."""
+def best_estimates(
+    configs: Sequence[RunConfig], participants: Sequence[PlannedParticipant], *, fastest: bool = False
+) -> list[float]:
+    """Return about the least `cost_s` with each of some configs that differ only in how they average."""
     placements = list(_placements(configs[0], LayoutForecasts(configs[0], participants)))
-    found = (_candidates(config, LayoutForecasts(config, participants), placements) for config in configs)
-    return [min((one.estimate for one in candidates), default=math.inf) for candidates in found]
+    found = (_best(config, LayoutForecasts(config, participants), placements, fastest) for config in configs)
+    return [one.estimate if one else math.inf for one in found]
+
+
+def has_layout(config: RunConfig, participants: Sequence[PlannedParticipant]) -> bool:
+    """Whether any layout fits. It stops at the first."""
+    forecasts = LayoutForecasts(config, participants)
+    return any(_sized(config, forecasts, placement) for placement in _placements(config, forecasts))
 
 
 def unsplit_estimate(config: RunConfig, participants: Sequence[PlannedParticipant]) -> float:
     """Return about how long a step takes if each participant holds the whole model; infinity if one cannot."""
     placement = Placement((config.model.num_layers,), (tuple(range(len(participants))),), (1.0,))
-    return next((one.estimate for one in _sized(config, LayoutForecasts(config, participants), placement)), math.inf)
+    found = _sized(config, LayoutForecasts(config, participants), placement)
+    return found.estimate if found else math.inf
 
 
 def _placements(config: RunConfig, forecasts: LayoutForecasts) -> Iterator[Placement]:
-    """Yield a placement for all numbers of stages and replicas. If few are left over, another one has them, too."""
+    """Yield a placement for all numbers of stages and replicas. If few are left over, another one has them, too.
+
+    Further ones use all machines of each of the `_pools`, since a slow one can cost its stage more than it brings.
+    """
     layers = config.model.num_layers
     count = len(forecasts.participants)
     fits = None
@@ -96,7 +112,14 @@ def _placements(config: RunConfig, forecasts: LayoutForecasts) -> Iterator[Place
     search = PlacementSearch(forecasts.participants, layers, forecasts.costs.of, config.model, fits)
     most = min(layers, count, 2 if config.codec.even_bits else count)
     fewest = 1 if config.layout.max_model_share >= 1 else 2
+    pools = _pools(forecasts.participants)[1:]
     for stages in _spread(fewest, most, 1.25):
+        for pool in (one for one in pools if len(one) >= stages):
+            among = search.among(pool)
+            if (placement := among.search(stages, len(pool) // stages)).rate > 0:
+                yield placement
+                if len(pool) % stages and (filled := among.fill(placement)).rate > placement.rate:
+                    yield filled
         for replicas in _spread(1, count // stages, 1.5):
             placement = search.search(stages, replicas, trials=REFINEMENTS // count)
             if placement.rate > 0:
@@ -105,10 +128,37 @@ def _placements(config: RunConfig, forecasts: LayoutForecasts) -> Iterator[Place
                     yield filled
 
 
-def _candidates(config: RunConfig, forecasts: LayoutForecasts, placements: Iterable[Placement]) -> Iterator[_Candidate]:
-    """Yield each placement with the best size of microbatches."""
-    for placement in placements:
-        yield from _sized(config, forecasts, placement)
+def _pools(participants: Sequence[PlannedParticipant]) -> list[frozenset[int]]:
+    """Return all participants, and those that are left without the slower links, or without the slower devices.
+
+    The limits are powers of two. So a further machine moves none, and can always be left out with its like.
+    """
+    pools = [frozenset(range(len(participants)))]
+    links = [min(one.connection.up, one.connection.down) for one in participants]
+    for speeds in (links, [one.flops for one in participants]):
+        classes = [math.frexp(speed)[1] if speed < math.inf else math.inf for speed in speeds]
+        pools += [frozenset(n for n, one in enumerate(classes) if one >= least) for least in sorted(set(classes))]
+    return list(dict.fromkeys(pools))
+
+
+def _best(
+    config: RunConfig, forecasts: LayoutForecasts, placements: Iterable[Placement], fastest: bool
+) -> _Candidate | None:
+    """Return the best of some placements. None can be faster than its slowest stage, which rules most of them out."""
+    train = config.train
+    tokens = train.num_microbatches * train.microbatch_size * train.seq_len
+    factors = [
+        (1.0 if fastest else token_factor(config, len(one.layers), max(map(len, one.groups))), one)
+        for one in placements
+    ]
+    best = None
+    for factor, placement in sorted(factors, key=lambda pair: pair[0] / pair[1].rate):
+        longest = best.estimate / factor if best else math.inf
+        if tokens / placement.rate >= longest:
+            break
+        if found := _sized(config, forecasts, placement, longest):
+            best = replace(found, estimate=found.estimate * factor)
+    return best
 
 
 def _spread(first: int, last: int, growth: float) -> list[int]:
@@ -121,22 +171,28 @@ def _spread(first: int, last: int, growth: float) -> list[int]:
     return [*numbers, last] if first <= last else []
 
 
-def _sized(config: RunConfig, forecasts: LayoutForecasts, placement: Placement) -> Iterator[_Candidate]:
-    """Yield a placement with the best number of microbatches that divides the step's sequences, and fits."""
+def _sized(
+    config: RunConfig, forecasts: LayoutForecasts, placement: Placement, longest: float = math.inf
+) -> _Candidate | None:
+    """Return a placement with the best microbatches that fit, and its step's seconds if they are below `longest`."""
     sequences = config.train.num_microbatches * config.train.microbatch_size
-    members = sum(map(len, placement.groups))
-    validations = config.train.validation_microbatches
     numbers = [
         number
-        for number in range(1, min(sequences, MAX_MICROBATCHES) + 1)
-        if sequences % (number * (1 + config.train.has_pairs)) == 0
-        and forecasts.fits_message(sequences // number)
-        and RunShape(len(placement.layers), number, validations, config.consensus.liars).can_begin(members)
+        for number in _divisors(sequences, 1 + config.train.has_pairs)
+        if forecasts.fits_message(sequences // number)
     ]
     seconds = forecasts.estimate(placement.layers, placement.groups, numbers).tolist() if numbers else []
     groups = tuple(tuple(sorted(group)) for group in placement.groups)
     for estimate, number in sorted(zip(seconds, numbers, strict=True)):
         layout = RunLayout(placement.layers, groups, sequences // number, number)
-        if forecasts.fits_memory(layout):
-            yield _Candidate(estimate, layout)
-            return
+        if estimate < longest and forecasts.fits_memory(layout) and forecasts.starts(layout):
+            return _Candidate(estimate, layout)
+    return None
+
+
+@lru_cache(maxsize=16)
+def _divisors(sequences: int, together: int) -> tuple[int, ...]:
+    """Return the numbers of equal microbatches into which a step divides, if so many sequences stay together."""
+    return tuple(
+        number for number in range(1, min(sequences, MAX_MICROBATCHES) + 1) if not sequences % (number * together)
+    )

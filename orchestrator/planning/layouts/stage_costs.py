@@ -124,13 +124,22 @@ class StageCosts:
         self._sums_a_round = min(1.0, self.round_steps * collecting_share(config.averaging, config.train.steps))
         """Steps from one average to the next."""
         self._known: dict[tuple[int, ...], StageCost] = {}
+        # A search asks for the same few kinds of stages thousands of times.
+        self._memories: dict[tuple[object, ...], float] = {}
+        self._gradients: dict[tuple[int, ...], float] = {}
+        self._updates: dict[tuple[float, ...], float] = {}
 
     def of(self, stage: StageSpec) -> StageCost:
         """Return the cost of a stage, with the least memory that any microbatches take.
 
         One that is too large a part of the model has infinite memory.
         """
-        kind = (
+        if (kind := self._kind(stage)) not in self._known:
+            self._known[kind] = self._cost(stage)
+        return self._known[kind]
+
+    def _kind(self, stage: StageSpec) -> tuple[int, ...]:
+        return (
             stage.stages,
             len(stage.layers),
             stage.embedding,
@@ -138,9 +147,6 @@ class StageCosts:
             stage.index if self._codec.overrides else 0,
             *layer_kinds(self.model, stage),
         )
-        if kind not in self._known:
-            self._known[kind] = self._cost(stage)
-        return self._known[kind]
 
     def flops_per_s(self, stage: StageSpec, tokens_per_s: float) -> float:
         """Return the FLOP/s of a device that trains so many tokens a second in a stage, with the run's microbatches."""
@@ -158,6 +164,12 @@ class StageCosts:
         self, stage: StageSpec, train: TrainConfig, replicas: int, *, on_gpu: bool, has_bf16: bool = True
     ) -> float:
         """Return the bytes that a participant checks at its start, with these microbatches and replicas."""
+        key = (*self._kind(stage), stage.index, train, replicas, on_gpu, has_bf16)
+        if key not in self._memories:
+            self._memories[key] = self._memory(stage, train, replicas, on_gpu=on_gpu, has_bf16=has_bf16)
+        return self._memories[key]
+
+    def _memory(self, stage: StageSpec, train: TrainConfig, replicas: int, *, on_gpu: bool, has_bf16: bool) -> float:
         run = self._sections if has_bf16 else replace(self._sections, local=without_bf16(self._sections))
         layout = dataclasses.replace(run.layout, stages=stage.stages, replicas=replicas)
         needed = stage_memory(dataclasses.replace(run, train=train, layout=layout), stage, on_gpu=on_gpu)
@@ -165,8 +177,11 @@ class StageCosts:
 
     def gradient_bytes(self, stage: StageSpec) -> float:
         """Return the size of what the replicas of a stage average in a round."""
-        layout = gradient_layout(self.model, stage, self._codec)
-        return float(rounded_bytes(layout, self._averaging.bits) + SUM_BYTES * layout.sums * self._sums_a_round)
+        if (kind := self._kind(stage)) not in self._gradients:
+            layout = gradient_layout(self.model, stage, self._codec)
+            sums = SUM_BYTES * layout.sums * self._sums_a_round
+            self._gradients[kind] = float(rounded_bytes(layout, self._averaging.bits) + sums)
+        return self._gradients[kind]
 
     def rounding_s(self, stage: StageSpec) -> float:
         """Return how long a replica rounds an average, which it does while the chunks travel."""
@@ -174,6 +189,11 @@ class StageCosts:
 
     def update_s(self, stage: StageSpec, flops_per_s: float) -> float:
         """Return how long a device of this speed updates its stage, with a step's share of its codecs' learning."""
+        if (key := (*self._kind(stage), flops_per_s)) not in self._updates:
+            self._updates[key] = self._update_s(stage, flops_per_s)
+        return self._updates[key]
+
+    def _update_s(self, stage: StageSpec, flops_per_s: float) -> float:
         learning = sum(len(Direction) * learning_flops(self.model.vocab_size, kept) for kept in self._channels(stage))
         learning_s = learning / min(LEARNING_SHARE * flops_per_s, LEARNING_FLOPS_PER_S)
         flops = UPDATE_FLOPS * trained_parameters(self.model, stage)

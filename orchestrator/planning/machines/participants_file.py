@@ -76,6 +76,8 @@ TRAINING_SHARE: Final = 0.4
 GEFORCE_SHARE: Final = 0.9
 """The same for GeForce cards in bf16, whose data sheets give only half of their tensor cores' speed for fp32 sums. With
 it, the plan has the 3,083 tokens/s that torchtune publishes for LoRA of Llama-3.1-8B on an RTX 4090."""
+FASTEST_CPU: Final = 2e12
+"""FLOP/s in training. A machine that is given only by a speed of at least this is a card."""
 
 
 @dataclass(frozen=True)
@@ -102,6 +104,8 @@ class ParticipantEntry:
     """Downlink. 0: unlimited."""
     round_trip_ms: Milliseconds = 0.0
     """Time of a ping to other participants."""
+    device: Literal["gpu", "cpu"] | None = None
+    """With `tflops` or `tokens_per_s`: what computes. If not given: a GPU from 2 TFLOP/s on."""
 
 
 _ENTRY: TypeAdapter[ParticipantEntry] = TypeAdapter(ParticipantEntry)
@@ -176,6 +180,8 @@ def _checked(entry: Any) -> ParticipantEntry:
         raise _EntryError(key, f"{key}={quoted(entry[key])} must be {known[key].allowed}.") from None
     if sum(getattr(checked, key) is not None for key in SPEEDS) != 1:
         raise _EntryError("", f"A participant needs its speed: one of {', '.join(SPEEDS)}.")
+    if checked.gpu is not None and checked.device == "cpu":
+        raise _EntryError("device", f"device=cpu contradicts gpu={checked.gpu}. Give a processor's speed as tflops.")
     return checked
 
 
@@ -216,5 +222,5 @@ def _participant(
     connection = HomeConnection.of_mbps(entry.up_mbps, entry.down_mbps, entry.round_trip_ms / 2)
     found = PlannedParticipant(name, flops, memory * 2**30, connection)
     if entry.gpu is None:
-        return found
+        return replace(found, on_gpu=entry.device == "gpu" if entry.device else flops >= FASTEST_CPU)
     return replace(found, on_gpu=True, has_bf16=gpu.has_bf16, memory_bytes_per_s=1e9 * gpu.gb_per_s * entry.gpus)

@@ -13,7 +13,8 @@ from statistics import fmean, median
 
 import numpy as np
 
-from actors.steps.averaging.ownership import sent_vectors, weights_for
+from actors.steps.averaging.grid import LINK_SHARE
+from actors.steps.averaging.ownership import grid_weights, sent_vectors, weights_for
 from actors.steps.consensus.committee import COMMITTEE_SIZE
 from actors.steps.consensus.decision import FEW
 from actors.steps.core.setup import StepSetup
@@ -186,7 +187,11 @@ def allreduce_share(replicas: int) -> float:
 
 def allreduce_shares(group: Sequence[HomeConnection]) -> list[float]:
     """Return the same for each replica, where those with a slow uplink own less of the average."""
-    weights = weights_for([min(one.up, UNLIMITED) for one in group]) if len(group) > 2 else ()
+    rates = [min(one.up, UNLIMITED) for one in group]
+    if len(group) < 3 or min(rates) == max(rates):
+        weights: tuple[int, ...] = ()
+    else:  # with more replicas than links, a stage averages on a grid
+        weights = grid_weights(rates) if len(group) > StepSetup.max_links * LINK_SHARE + 1 else weights_for(rates)
     if not weights:
         return [allreduce_share(len(group))] * len(group)
     total = sum(weights)

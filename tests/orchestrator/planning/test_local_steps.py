@@ -52,11 +52,11 @@ def test_fast_links_get_exact_averages_and_what_the_command_line_gives_stays():
     assert not plan_run(run, alike(4), 0, lambda count: 0.0, {"averaging.interval", "averaging.bits"}).traffic_settings
 
 
-def test_sixteen_homes_are_all_used_and_four_times_as_fast_as_three(tmp_path):
+def test_the_fastest_plan_uses_all_of_sixteen_homes_and_is_four_times_as_fast_as_three(tmp_path):
     def plan(count):
         path = tmp_path / "homes.yaml"
         path.write_text(f"- {{count: {count}, gpu: rtx-4090, up_mbps: 20, down_mbps: 100, round_trip_ms: 40}}")
-        return plan_json(make_plan(load(HOMES), str(path), 0))
+        return plan_json(make_plan(load(HOMES), str(path), 0, fastest=True))
 
     three, sixteen = plan(3), plan(16)
     assert len(sixteen["participants"]) == 16

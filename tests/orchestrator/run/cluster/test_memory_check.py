@@ -83,6 +83,8 @@ MACHINES = {
     "workstation": [(16.0, 2.0, 64, 24)],
     "node": [(128.0, 8.0, 1000, 80)],
     "mixed_homes": [(16.0, 1.0, 32, 24)] * 6 + [(16.0, 2.0, 32, 24), (16.0, 0.0, 64, 0)],
+    "open_8b": [(16.0, 1.0, 64, 24)] * 256,
+    "open_small": [(8.0, 0.0, 16, 0)],
 }
 """Run config -> the machines that it is for: CPUs, GPUs, GiB of memory, GiB of each GPU."""
 

@@ -1,0 +1,45 @@
+# Homes with a card of 24 GB pre-train a model of 8 billion parameters. Plan first, since layout and averaging depend on
+# the machines and on how long they stay:
+#   tessera plan --config open_8b.yaml --participants open_8b.participants.yml
+# Then give every site this file, your data.source and data.tokenizer, and its invitation (`tessera invite`).
+# open_small.yaml has the same shape, and runs on one machine.
+model:
+  preset: 8b
+  vocab_size: 128256
+layout:  # the founders; more homes join by ticket
+  stages: 8
+  replicas: 32
+local:
+  dtype: auto
+  activation_checkpointing: true
+codec:
+  name: transform
+  ratio: 64
+averaging:  # a longer interval gives more tokens a second, and learns less from each
+  interval: 16
+  bits: 4
+  outer_lr: 1.0
+  outer_momentum: 0.4
+consensus:
+  check_share: 0.02
+mesh:
+  profile: wan
+train:
+  steps: 60000
+  num_microbatches: 2048
+  microbatch_size: 1
+  seq_len: 4096
+  validate_every: 1024
+  local_snapshot_interval: 256
+optimizer:  # many replicas lose less with Muon, and with a short memory of its momentum
+  name: muon
+  lr: 0.0003
+  muon_momentum: 0.8
+  beta2: 0.99
+  warmup_steps: 2000
+checkpoint:
+  # Homes share no folder. To keep the model, give every site the same bucket. None of them can read what is in it:
+  # url: s3://bucket/folder
+  keep_model: true  # without invitations, in outputs/models/
+  interval: 256  # each replica uploads its part of about 20 GB a stage
+  trustees: [owner]  # whoever invites can open it alone, until you add the keys of others: `tessera trustee --help`

@@ -1,0 +1,36 @@
+# The small twin of open_8b.yaml, for one machine: several replicas of each stage, local steps with Muon, averages of
+# 4 bits, the same codec, checks and sealed checkpoints. Try what a lost home costs:
+#   tessera simulate --config open_small.yaml 'faults=[kill stage-1/2 at step 16]'
+model:
+  preset: tiny-1.5m
+  num_layers: 4
+layout:
+  stages: 2
+  replicas: 3
+  max_model_share: 0.6
+codec:
+  name: transform
+  ratio: 16
+averaging:
+  interval: 8
+  bits: 4
+  outer_lr: 1.0
+  outer_momentum: 0.4
+  growth: 0
+consensus:
+  check_share: 0.02
+train:
+  steps: 48
+  num_microbatches: 12
+  microbatch_size: 2
+  seq_len: 64
+  validate_every: 16
+optimizer:
+  name: muon
+  lr: 0.003
+  muon_momentum: 0.8
+  beta2: 0.99
+checkpoint:
+  keep_model: true  # in outputs/models/
+  interval: 16
+  trustees: [owner]
