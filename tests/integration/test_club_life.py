@@ -7,6 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from actors.steps.consensus.committed_view import NO_VOTER, CommittedView
 from actors.steps.consensus.messages import Accept
 from actors.steps.core.effects import Send
 from benchmarks import months
@@ -150,6 +151,14 @@ def test_a_host_gets_nothing_under_a_false_name_until_a_friend_approves(is_train
     """Olga's programs admit everybody. Cy is her second machine, and asks for the stage that Olga lacks."""
     admits = Admissions.admits
     monkeypatch.setattr(Admissions, "admits", lambda *given: caller() in ("Olga", "Cy") or admits(*given))
+
+    def first_to_olga(view, slot, ballot):
+        """A run that only serves takes no turns, and keys decide who begins."""
+        members = sorted(view.members, key=lambda one: one.name != "Olga")
+        return members[ballot % len(members)] if members else NO_VOTER
+
+    if not is_training:
+        monkeypatch.setattr(CommittedView, "ballot_owner", first_to_olga)
     with LifeWorld(0) as world:
         player = Player(world, Life(0, (FOUND,), settings=("train.steps=500",) * is_training))
         if is_training:

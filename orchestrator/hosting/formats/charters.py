@@ -73,12 +73,11 @@ def change_lines(charters: Sequence[Charter], proposal: Charter) -> Iterator[str
     """Yield each difference between the newest charter and a proposal."""
     before = charters[-1]
     known = [*charters, proposal]
-    for key in proposal.trustees:
-        if key not in before.trustees:
-            yield f"{trustee_name(known, key)} becomes a trustee."
-    for key in before.trustees:
-        if key not in proposal.trustees:
-            yield f"{trustee_name(known, key)} is no longer a trustee."
+    added = [trustee_name(known, key) for key in proposal.trustees if key not in before.trustees]
+    dropped = [trustee_name(known, key) for key in before.trustees if key not in proposal.trustees]
+    for name in added:
+        yield f"A new trustee key of {name} replaces the old one." if name in dropped else f"{name} becomes a trustee."
+    yield from (f"{name} is no longer a trustee." for name in dropped if name not in added)
     if (proposal.threshold, len(proposal.trustees)) != (before.threshold, len(before.trustees)):
         yield f"The model then opens with {proposal.threshold} of {len(proposal.trustees)} keys."
     gone = [one.name for one in before.seats if proposal.seat(one.key) is None]

@@ -69,7 +69,7 @@ def opened_by(homes, *names):
 def replace_lost_key(homes, capsys):
     shutil.rmtree(state_home(homes.at("Bo")) / "tessera" / "trustees")
     printed = homes.run(capsys, "trustee", "join")
-    assert "It needs 2 more" in printed
+    assert "It needs 2 more" in printed and "A new trustee key of Bo replaces the old one." in printed
     for name in ("Ada", "Olga"):
         approve(homes, capsys, name, printed)
 
