@@ -2,7 +2,8 @@
 
 The founding, version 1 and the measured starts are the real commands in virtual time. The weeks in between are made
 up: nobody trains, and each version names the checkpoint of the first. Their files, verdicts and runs are ordered by the
-real log, and carried by the real couriers in frames of the real limit.
+real log, and carried by the real couriers in frames of the real limit. Just over half of the members are on in those
+weeks, and the others catch up before a start is measured.
 """
 
 from __future__ import annotations
@@ -23,18 +24,17 @@ from actors.keeping.courier import PostOffice
 from actors.participant.storage.state_dir import mail_folder
 from actors.transport.gossip.gossip_connection import MAX_FRAME
 from actors.transport.security.identity import Identity
+from checkpoint.storage.bundles import Bundle
 from orchestrator.doctor.greeting import Greeter
-from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.hosting.folder.host_record import Training
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import Phase, Source, Version, VersionState
-from orchestrator.hosting.log.changes import Word
+from orchestrator.hosting.log.changes import ClubFile, Intention, JudgeFile, OfferFile
 from orchestrator.hosting.log.club_log import ClubLog
 from orchestrator.hosting.log.ordering import Ordering
 from orchestrator.hosting.log.state import ClubState
 from orchestrator.hosting.network.asking import Network, Result
 from orchestrator.hosting.network.mail import Courier
-from orchestrator.hosting.versions.contributions import Contributions, State
 from orchestrator.hosting.versions.starts import next_run
 from orchestrator.simulation.life.machine import CLUB, Machine
 from orchestrator.simulation.life.player import DAY_S, Player
@@ -46,7 +46,7 @@ FILES = 3
 START_S = 45.0
 """Virtual time from the first machine's power to the end of a measured start. The last one is on after 21 s."""
 MAX_ROUNDS = 200
-"""Of the mail, for the entries of one step of a week."""
+"""Of the mail, for one entry."""
 
 
 def options(command: argparse.ArgumentParser) -> None:
@@ -144,7 +144,7 @@ class AgingClub(Player):
         """Make up the weeks up to a version. Then the real commands come back, fetch its files and serve."""
         for one in self.members:
             self.world.switch_off(one, math.inf)
-        self._programs = [self._program(one) for one in self.members]
+        self._programs = [self._program(one) for one in self.members[: self.state.charter.quorum]]
         weeks = range(self.state.versions[-1].number + 1, last + 1)
         for number in track(weeks, "Weeks", console=Console(stderr=True), transient=True):
             self._week(number)
@@ -186,18 +186,15 @@ class AgingClub(Player):
         return all(one.bundle.arrived(store) == 1 for one in self.state.files)
 
     def _week(self, number: int) -> None:
-        guests = [one for one in self.members if one is not self.host]
+        guest = self._programs[1 + number % (len(self._programs) - 1)][0]
         path = self.world.folder / "notes.txt"
+        files = []
         for file in range(FILES):
             path.write_text(f"In week {number}, the garden has {file} rakes.\n")
-            with guests[(FILES * number + file) % len(guests)].in_use():
-                Contributions(club_named(CLUB)).offer(path, "text")
-        self._order(FILES)
-        with self.host.in_use():
-            known = Contributions(club_named(CLUB))
-            for one in (one for one in known.all() if one.state is State.WAITING):
-                known.decide(one, is_accepted=True)
-        self._order(FILES)
+            bundle = Bundle.offer(guest.store, {"data.txt": path})
+            files.append(ClubFile(guest.name, f"notes-{number}-{file}.txt", "text", bundle))
+        self._enter(guest, Intention(tuple(map(OfferFile, files))))
+        self._enter(self.host, Intention(tuple(JudgeFile(one.code, one.field, True, 1) for one in files)))
         state = self.state
         learned = (Source(one.person, one.name, 12, one.code) for one in state.files)
         first = state.versions[0]
@@ -224,13 +221,15 @@ class AgingClub(Player):
         with self.host.in_use():
             training = Training.find(CLUB)
             assert training is not None
-            intention = next_run(state, notice, notice.signed(training.owner()))
-            ClubLog(self.host.folder, state).answer(intention, Word.AGREES)
-        self._order(1)
+            signed = notice.signed(training.owner())
+        self._enter(self.host, next_run(state, notice, signed))
 
-    def _order(self, entries: int) -> None:
-        """Let the members look at their mail in turn, until all have so many further entries."""
-        last = self.state.entry + entries
+    def _enter(self, asker: Machine, intention: Intention) -> None:
+        """Let the members look at their mail in turn, until all have the entry of an intention."""
+        state = self.state
+        last = state.entry + 1
+        with asker.in_use():
+            ClubLog(asker.folder, state).ask(intention)
         for _ in range(MAX_ROUNDS):
             self._now += 1.0
             reached = []
@@ -238,9 +237,9 @@ class AgingClub(Player):
                 addresses = [] if machine is self.host else [self.host.name]
                 with machine.in_use():
                     courier.round(addresses)
-                    state = ordering.look(lambda: None, list)
+                    known = ordering.look(lambda: None, list)
                     courier.round(addresses)
-                reached.append(state.entry if state else 0)
+                reached.append(known.entry if known else 0)
             if min(reached) >= last:
                 return
         raise RuntimeError(f"The log does not come to entry {last}.")

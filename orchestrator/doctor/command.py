@@ -63,6 +63,14 @@ def examine(config: RunConfig, addresses: Sequence[str], greeter: Greeter | None
             yield finding
 
 
+def check_before_hosting(config: RunConfig, console: Console) -> None:
+    """Print what Windows has to allow for her ports. Raises ConfigError for a wrong GPU."""
+    for one in check_wsl(lan=config.serve.lan):
+        if one.level is not Level.GOOD:
+            _say(one, console)
+    check_own_devices(config, console)
+
+
 def check_before_joining(config: RunConfig, console: Console) -> None:
     """Do the quick checks, and print what is wrong. Raises ConfigError for an unusable folder or a wrong GPU."""
     windows = check_wsl(lan=config.serve.lan)

@@ -18,8 +18,7 @@ from rich.console import Console
 from actors.interface.config import MeshConfig
 from checkpoint.sealing.charter import Charter
 from orchestrator.config.run_config import RunConfig
-from orchestrator.doctor.command import check_before_joining
-from orchestrator.doctor.device_proof import check_own_devices
+from orchestrator.doctor.command import check_before_hosting, check_before_joining
 from orchestrator.doctor.greeting import Greeter, greet_all
 from orchestrator.doctor.path import measure_speed
 from orchestrator.hosting.folder.clock import CLOCK, Clock
@@ -85,7 +84,7 @@ class System:
 
     def check_machine(self, config: RunConfig, console: Console, *, is_guest: bool) -> None:
         """Raise ConfigError if it could not take part."""
-        (check_before_joining if is_guest else check_own_devices)(config, console)
+        (check_before_joining if is_guest else check_before_hosting)(config, console)
 
     def offer(self, config: RunConfig, name: str) -> Offer:
         """Measure what it can hold and compute."""

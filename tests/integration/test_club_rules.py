@@ -382,7 +382,7 @@ def test_the_mail_of_a_start_goes_with_its_run():
 
 def test_weekly_versions_add_only_their_own_lines_to_the_state():
     figures = years.figures(members=3, early=2, late=4)
-    assert figures["entries"] > 3 * 8 and figures["start_bytes_ratio"] <= 1.5
+    assert figures["entries"] > 3 * 4 and figures["start_bytes_ratio"] <= 1.5
 
 
 def test_a_lost_key_is_replaced_within_the_run():

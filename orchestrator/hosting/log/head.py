@@ -101,8 +101,10 @@ class Head:
             if not any(one.digest == charter.digest and one.signers >= charter.signers for one in stored):
                 store.put(*charter_file(charter))
         path = f"{mailbox.LOG}/{mailbox.until(state.entry)}head"
-        if path not in paths or _checked(mailbox.read(store, path), state.charters, state) is None:
-            store.put(path, self._bytes())
+        own = self._bytes()
+        found = mailbox.read(store, path) if path in paths else b""
+        if found != own and _checked(found, state.charters, state) is None:
+            store.put(path, own)
         store.create(reached := f"{mailbox.REACHED}{state.entry}", b"1")
         store.delete(one for one in store.files(WISHES) if one.startswith(mailbox.REACHED) and one != reached)
         store.delete(one for one in paths if mailbox.is_past(one, state.entry))

@@ -125,7 +125,7 @@ def test_members_keep_no_tokens_if_the_config_forbids_it(finished):
 @pytest.mark.parametrize("name", ["one.jsonl", "one.txt"])
 def test_the_smallest_file_is_learned_and_costs_the_club_nothing(finished, capsys, name):
     path = finished.at("Ada") / name
-    write_chats(path, [7], "rake") if name.endswith("jsonl") else path.write_text("A rake. " * 9)  # one window
+    write_chats(path, [7], "rake") if name.endswith("jsonl") else path.write_text("A rake. " * 10)  # one window
     code = re.findall(r"Its code is (\S+)\.", finished.run(capsys, "contribute", name))[0]
     machines = Machines(finished)
     machines.settle(2)
