@@ -136,5 +136,5 @@ def test_the_smallest_file_is_learned_and_costs_the_club_nothing(finished, capsy
     config, (notice, _) = finished.gather("train.steps=8", continues=True)
     assert [one.name for one in notice.versions[-1].sources][1:] == [name]
     tokens = OpenTokens(config.data, config.train)()
-    samples = (tokens.train_sample(number) for number in range(400))
+    samples = (tokens.train_sample(number).tolist() for number in range(400))
     assert any("rake" in tokens.tokenizer.decode([max(one, ~one) for one in sample]) for sample in samples)
