@@ -1,9 +1,9 @@
 """scripts/bench years: what a club's daily start costs after five years of weekly versions.
 
 The founding, version 1 and the measured starts are the real commands in virtual time. The weeks in between are made
-up: nobody trains, and each version names the checkpoint of the first. Their files, verdicts and runs are ordered by the
-real log, and carried by the real couriers in frames of the real limit. Just over half of the members are on in those
-weeks, and the others catch up before a start is measured.
+up: nobody trains, each version names the checkpoint of the first, and each file is put on all disks. Their offers,
+verdicts and runs are ordered by the real log, and carried by the real couriers in frames of the real limit. Just over
+half of the members are on in those weeks, and the others catch up before a start is measured.
 """
 
 from __future__ import annotations
@@ -141,7 +141,7 @@ class AgingClub(Player):
         return self.host.state
 
     def age_until(self, last: int) -> None:
-        """Make up the weeks up to a version. Then the real commands come back, fetch its files and serve."""
+        """Make up the weeks up to a version. Then the real commands come back, and serve."""
         for one in self.members:
             self.world.switch_off(one, math.inf)
         self._programs = [self._program(one) for one in self.members[: self.state.charter.quorum]]
@@ -151,7 +151,6 @@ class AgingClub(Player):
         self.host.command = self._hosts(serves=1)  # a made-up run cannot be joined, so she begins a real one
         for one in self.members:
             one.off_until = self.world.now + (0.0 if one is self.host else 5.0)
-        self.until(lambda: all(map(self._has_files, self.members)), "all have every file", 5.0)
         self.until(self._serves, "version 1 answers")
         self.host.command = self._hosts()
 
@@ -181,17 +180,13 @@ class AgingClub(Player):
         greeter = Greeter(Identity.load_or_create(machine.folder / machine.name), CLUB, machine.name)
         return machine, Ordering(machine.folder, lambda: self._now), Courier(machine.folder, greeter, self.post)
 
-    def _has_files(self, machine: Machine) -> bool:
-        store = machine.store
-        return all(one.bundle.arrived(store) == 1 for one in self.state.files)
-
     def _week(self, number: int) -> None:
         guest = self._programs[1 + number % (len(self._programs) - 1)][0]
         path = self.world.folder / "notes.txt"
         files = []
         for file in range(FILES):
             path.write_text(f"In week {number}, the garden has {file} rakes.\n")
-            bundle = Bundle.offer(guest.store, {"data.txt": path})
+            (bundle,) = {Bundle.offer(one.store, {"data.txt": path}) for one in self.members}
             files.append(ClubFile(guest.name, f"notes-{number}-{file}.txt", "text", bundle))
         self._enter(guest, Intention(tuple(map(OfferFile, files))))
         self._enter(self.host, Intention(tuple(JudgeFile(one.code, one.field, True, 1) for one in files)))

@@ -197,6 +197,8 @@ class Keeper:
         repairs = self._repair_at == math.inf
         for path, place in wanted_files(self._me, self.disks, self._run, self._rules, repairs=repairs):
             is_data = place.kind in (Kind.DATA, Kind.TEXT)
+            if is_data and room[True] <= 0:  # a member who was away for long lacks thousands
+                continue
             offers = self._offers(path, place.kind)
             if not offers or (not is_data and place.kind > max(first, Kind.INDEX)):
                 continue

@@ -178,7 +178,8 @@ class GuestCommand:
             case life.ServeWithoutHost():
                 with contextlib.suppress(StoreError):  # this guest may have no key for the club's bucket
                     club = self._club()
-                    ask_to_serve(club, ClubLog(self._folder, club.state()))
+                    if (after := ask_to_serve(club, ClubLog(self._folder, club.state()))) is not None:
+                        return life.Derived(after.notice, after.run.encode())
             case life.Correct(address, has_decided, failure):
                 shown = Correction((self._folder / NOTICE).read_text(), has_decided, failure)
                 correct(self._greeter, address, shown, self._system.network)
@@ -270,6 +271,8 @@ class GuestCommand:
         timeline = newest_timeline(self._folder)
         if (stored := self._inspect().notice) is not None and stored.founders:  # its votes must not pass for new ones
             timeline = max(timeline, stored.first_timeline)
+        if stored is not None and stored.fallback is not None:  # nor those of the run that has served it meanwhile
+            timeline += 1
         room = room_for_training(self._folder, stored, self._own.limits.disk_gb)
         return Application(credential.hex(), str(member_key(name).key.public), offer, timeline, room)
 

@@ -334,7 +334,7 @@ def test_a_careless_life_holds(seed):
     with LifeWorld(seed) as world:
         player = CarelessPlayer(world, careless_life(seed))
         play(player)
-        assert len(player.met) > 8
+        assert player.met >= {"answers", "newcomer", "next version", "power cut", "export"}
 
 
 def test_a_successor_without_a_config_trains_on_the_accepted_files_and_a_refused_command_ends_nothing(tmp_path):
@@ -394,3 +394,21 @@ def test_a_lost_key_is_replaced_within_the_run():
         player.until(lambda: len(olga.state.charters) > len(olga.notice.charters), "the log has the new key")
         player.until(player._is_resealed, "the new key opens version 1")
         assert bo.runtime is serving
+
+
+def test_members_without_an_open_port_serve_a_training_that_has_ended_without_the_host():
+    with LifeWorld(0) as world:
+        player = Player(world, Life(0, (Chapter(Plan.FOUND),), founders=4))
+        player.gather()
+        olga, *guests = world.machines.values()
+        for one in guests:
+            one.has_open_port = False
+        player.until(lambda: player._checkpoints(1) >= 1, "the first checkpoint", 0.25)
+        off(player, olga)
+        player.until(lambda: all(one.runtime and one.runtime.spec.serve.only for one in guests), "they begin to serve")
+        begun = [one.runtime for one in guests]
+        player.until(lambda: all(one.notice.answering == 1 for one in guests), "the log has that run")
+        player.wait(15)
+        assert [one.runtime for one in guests] == begun
+        on(player, olga)
+        player.until(player._serves, "all four serve")

@@ -34,6 +34,14 @@ class Tick:
 
 
 @dataclass(frozen=True)
+class Derived:
+    """The run that serves a finished training, as the log will have it once it has ordered this member's request."""
+
+    notice: Notice
+    signed: bytes
+
+
+@dataclass(frozen=True)
 class RunEnded:
     """The run of `StartRun` has ended on this machine."""
 
@@ -120,7 +128,7 @@ class Heard:
     peer_ids: frozenset[str]
 
 
-Event = Heard | Inspected | Tick | RunEnded | Answered | Drafted | Arrivals | Planned | Told | Corrected
+Event = Derived | Heard | Inspected | Tick | RunEnded | Answered | Drafted | Arrivals | Planned | Told | Corrected
 
 # Effects
 
@@ -223,7 +231,7 @@ class Confirm:
 
 @dataclass(frozen=True)
 class ServeWithoutHost:
-    """Ask the club to serve a training which has ended; see `fallback.py`. The log then has the notice."""
+    """Ask the club to serve a training which has ended; see `fallback.py`. `Derived` answers, if that is possible."""
 
 
 @dataclass(frozen=True)

@@ -25,6 +25,9 @@ REPORT_S = 120.0
 APPLY_S = 5.0
 """For so long, what the host says is missing may not count this machine yet."""
 FOLLOWS = "The club goes on with its next run. This machine follows by itself."
+ORDER_S = 15.0
+"""If the log has not ordered the members' own serving run by then, they begin it all the same. Behind routers, they
+reach each other only within a run."""
 CUT_AGAIN = "The club cuts its stages again. Mend the cause and repeat this command to take part."
 REMOVED = "the club has removed it. `tessera leave` ends this command"
 OLD_FOLDER = "{host} offers a notice that lacks a training which this machine knows, probably from an old backup."
@@ -71,6 +74,10 @@ class GuestLife:
         self._report_until = math.inf
         self._run_notice: Notice | None = None
         """That of her run."""
+        self._derived: life.Derived | None = None
+        self._derived_from: Notice | None = None
+        """The log's notice of the training that it serves."""
+        self._unordered_at = math.inf
 
     def handle(self, now: float, event: life.Event) -> list[life.Effect]:
         """Return the effects of an event, which have to be carried out in their order."""
@@ -82,6 +89,10 @@ class GuestLife:
                 return self._ask()
             case State.ASKING, life.Inspected(standing):
                 self._standing = standing
+            case State.ASKING, life.Derived() as derived:
+                self._derived = derived
+                self._derived_from = self._standing.notice
+                self._unordered_at = now + ORDER_S
             case State.ASKING, life.Tick() if not self._is_asking:
                 return self._ask()
             case State.ASKING, life.Answered(answers, standing):
@@ -130,7 +141,13 @@ class GuestLife:
         """Whether the log has gone on to another run than hers, or without her."""
         notice = self._standing.notice
         is_other = notice is not None and self._run_notice is not None and notice.run != self._run_notice.run
-        return is_other or self._standing.is_removed
+        is_ahead = self._awaits_order() and self._derived is not None and self._run_notice is self._derived.notice
+        return (is_other and not is_ahead) or self._standing.is_removed
+
+    def _awaits_order(self) -> bool:
+        """Whether the log is still at the training whose serving run she has derived."""
+        notice = self._standing.notice
+        return notice is not None and self._derived_from is not None and notice.run == self._derived_from.run
 
     def _may_follow(self, answer: life.Answer) -> bool:
         """Whether the host gathers people for a later run, or, before the log has begun, has founded one.
@@ -203,6 +220,9 @@ class GuestLife:
         same = max((one for one in answers if one.notice.run == own.run), key=lambda one: one.rank, default=None)
         if self._standing.is_unconfirmed:
             return [life.Confirm()]
+        if self._derived is not None and self._awaits_order() and now >= self._unordered_at:
+            derived = self._derived
+            return [life.Keep(derived.notice, derived.signed), *self._run(now, derived.notice, None)]
         if self._standing.has_finished and own.fallback is not None and now >= self._fallback_at:
             self._fallback_at = now + HOST_S
             return [life.ServeWithoutHost()]

@@ -16,6 +16,7 @@ from orchestrator.hosting.log.changes import Intention, Word
 from orchestrator.hosting.log.club_log import ClubLog
 from orchestrator.hosting.log.first_entry import EarlierClub, voted_machines, waiting_requests
 from orchestrator.hosting.log.rules import NotReadyError, RuleError, changed
+from orchestrator.hosting.log.state import ClubState
 from orchestrator.hosting.versions.fallback import ending_of
 from orchestrator.trustee.stored_runs import StoredRuns
 
@@ -45,11 +46,18 @@ def sign_routine(club: ClubFolder, club_log: ClubLog, store: Store, earlier: Ear
             _enter_holders(club_log, store)
 
 
-def ask_to_serve(club: ClubFolder, club_log: ClubLog) -> None:
-    """Sign that the training has ended as this member's store says, and is to be served. Raises ValueError, OSError."""
+def ask_to_serve(club: ClubFolder, club_log: ClubLog) -> ClubState | None:
+    """Sign that the training has ended as this member's store says, and is to be served. Raises ValueError, OSError.
+
+    Returns the state that this entry would give, or None if the members cannot serve it.
+    """
     state = club_log.state
     if state.entry and (ending := ending_of(state.notice, StoredRuns(Store.open(club.url)), state.charter)):
-        club_log.answer(Intention((log.ServeWithoutHost(ending),), after=state.entry), Word.AGREES)
+        intention = Intention((log.ServeWithoutHost(ending),), after=state.entry)
+        club_log.answer(intention, Word.AGREES)
+        with contextlib.suppress(RuleError):
+            return changed(state, intention)
+    return None
 
 
 def _enter_revocations(club: ClubFolder, club_log: ClubLog) -> None:
