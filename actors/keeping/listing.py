@@ -115,10 +115,18 @@ def listings(files: Files) -> tuple[Blob, dict[Blob, bytes]]:
     """Return the root listing, and the content of all listings."""
     folders: dict[str, dict[str, Blob]] = {}
     for path in sorted(files):
-        folders.setdefault("/".join(path.split("/")[:-1][:2]), {})[path] = files[path]
+        folders.setdefault(_listing_of(path), {})[path] = files[path]
     packed = {folder: msgpack.packb(entries) for folder, entries in folders.items()}
     root = msgpack.packb({folder: Blob.of(data) for folder, data in packed.items()})
     return Blob.of(root), {Blob.of(data): data for data in (root, *packed.values())}
+
+
+def _listing_of(path: str) -> str:
+    """The root travels with every change. So the many bundles of a club share a few listings, which seldom change."""
+    for prefix in (f"{TEXTS}/", WISH):
+        if path.startswith(prefix):
+            return path[: len(prefix) + 1]
+    return "/".join(path.split("/")[:-1][:2])
 
 
 def read_listing(data: bytes) -> Files:
