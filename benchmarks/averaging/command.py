@@ -10,6 +10,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
+from benchmarks.result_cache import ResultCache
 from orchestrator.config.loading import load
 from orchestrator.installation.import_path import ROOT
 
@@ -24,7 +25,7 @@ def options(command: argparse.ArgumentParser) -> None:
         "--folder",
         type=Path,
         default=Path("outputs/bench-averaging"),
-        help="of the finished trainings and the plot; after an interruption, the same command continues",
+        help="where the trainings and the plot are kept; after an interruption, the same command continues",
     )
     command.add_argument(
         "--set", nargs="+", default=[], metavar="averaging.key=value", help="other settings than the home config's"
@@ -52,13 +53,14 @@ def run(given: argparse.Namespace) -> dict[str, float]:
         trainings.SCRATCH, settings=(*trainings.SCRATCH.settings, f"optimizer.beta2={home.optimizer.beta2}")
     )
     settings = [f"averaging.{name}={value}" for name, value in vars(home.averaging).items()]
+    cache = ResultCache(given.folder)
     figures: dict[str, float] = {}
     for part, task in (("scratch", scratch), ("finetuning", trainings.FINETUNING)):
         if part in given.only:
             given.folder.mkdir(parents=True, exist_ok=True)
-            results = study.run_task(task, settings, given.folder)
+            results = study.run_task(task, settings, cache)
             figures |= study.figures(task, results)
             figures[f"core_minutes_{part}"] = sum(t.seconds for one in results.values() for t in one.trainings) / 60
             (plot := given.folder / f"{task.name}.svg").write_text(picture.draw_study(results) + "\n")
             sys.stderr.write(f"Plot: {plot}\n")
-    return figures | (loopback.figures() if "loopback" in given.only else {})
+    return figures | cache.report() | (loopback.figures() if "loopback" in given.only else {})

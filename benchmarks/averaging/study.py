@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
-from pathlib import Path
 from statistics import fmean
 
 import torch
@@ -19,6 +18,7 @@ from rich.console import Console
 from rich.progress import Progress
 
 from benchmarks.averaging.trainings import SCRATCH, Task, Training, task_config, trained
+from benchmarks.result_cache import ResultCache
 from benchmarks.wan.wan_run import COMMON, SHAPED
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
@@ -77,18 +77,18 @@ Results = dict[str, Result]
 """By the name of the arm."""
 
 
-def run_task(task: Task, settings: Sequence[str], folder: Path) -> Results:
-    """Train what the folder lacks. `settings`: of the section `averaging`, for the arms with local steps."""
+def run_task(task: Task, settings: Sequence[str], cache: ResultCache) -> Results:
+    """Train what the cache lacks. `settings`: of the section `averaging`, for the arms with local steps."""
     torch.set_num_threads(1)
     found = {}
     with Progress(console=Console(stderr=True)) as progress:
         bars = {arm: progress.add_task(f"{task.name}, {arm.name}", start=False) for arm in ARMS}
         for arm, bar in bars.items():
             own = settings if arm.replicas > 1 else ()
-            configs = [task_config(task, folder, seed, arm.replicas, arm.share, own) for seed in task.seeds]
+            configs = [task_config(task, cache.folder, seed, arm.replicas, arm.share, own) for seed in task.seeds]
             progress.reset(bar, total=sum(config.train.steps for config in configs))
             advance = partial(progress.advance, bar)
-            found[arm.name] = Result(configs[0], [trained(task, one, folder, arm.name, advance) for one in configs])
+            found[arm.name] = Result(configs[0], [trained(task, one, cache, arm.name, advance) for one in configs])
     return found
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -11,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.finetune.text import MODEL, write_prose
+from benchmarks.result_cache import ResultCache
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import OpenTokens
@@ -80,16 +80,13 @@ def task_config(task: Task, folder: Path, seed: int, replicas: int, share: int, 
     return resolve_data(load(None, given + [f"data.source={write_prose(folder)}"] * task.on_prose))
 
 
-def trained(task: Task, config: RunConfig, folder: Path, label: str, advance: Callable[[int], None]) -> Training:
-    """Return the result of a training; from its file, if one has finished with the same settings and data."""
-    path = folder / f"{task.name}-{label.replace(' ', '-')}-{config.train.seed}-{config_hash(config)[:8]}.json"
-    if path.exists():
+def trained(task: Task, config: RunConfig, cache: ResultCache, label: str, advance: Callable[[int], None]) -> Training:
+    """Return the result of a training; from the cache, if one has finished with the same settings, data and code."""
+    name = f"{task.name}-{label.replace(' ', '-')}-{config.train.seed}"
+    settings = [config_hash(config), repr(task)]
+    if cache.find(name, settings):
         advance(config.train.steps)
-    else:
-        partial = path.with_suffix(".partial")
-        partial.write_text(json.dumps(dataclasses.asdict(_train(task, config, advance))) + "\n")
-        partial.replace(path)
-    plain = json.loads(path.read_text())
+    plain = cache.get(name, settings, lambda: dataclasses.asdict(_train(task, config, advance)))
     return Training(plain["loss"], [(step, loss) for step, loss in plain["curve"]], plain["seconds"])
 
 

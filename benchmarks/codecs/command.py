@@ -7,8 +7,11 @@ import math
 import os
 from pathlib import Path
 
+from benchmarks.result_cache import PUBLISHED, add_stored_option
 from checkpoint.compat.moved import warn
 from orchestrator.installation.import_path import ROOT
+
+OUTPUT = Path("outputs/bench-codecs")
 
 
 def options(parser: argparse.ArgumentParser) -> None:
@@ -17,10 +20,11 @@ def options(parser: argparse.ArgumentParser) -> None:
     size.add_argument("--short", action="store_true", help="a small model and few tokens, for about 15 minutes")
     size.add_argument("--search", action="store_true", help="a small model and one seed, to compare many codecs")
     parser.add_argument("--codec", action="append", metavar="NAME", help="compare only this one; may be repeated")
-    parser.add_argument("--folder", type=Path, default=Path("outputs/bench-codecs"), help="of the finished trainings")
+    parser.add_argument("--folder", type=Path, help=f"where the trainings are kept (default: {OUTPUT})")
     parser.add_argument("--docs", type=Path, metavar="FILE", help="update the results in this page")
     parser.add_argument("--minutes", type=float, default=math.inf, help="stop then; the same command continues")
     parser.add_argument("--threads", type=int, default=len(os.sched_getaffinity(0)), help="torch threads")
+    add_stored_option(parser)
 
 
 def run(given: argparse.Namespace) -> dict[str, float]:
@@ -28,8 +32,8 @@ def run(given: argparse.Namespace) -> dict[str, float]:
     from benchmarks.codecs.study import FULL, SEARCH, SHORT, compare
 
     size = SHORT if given.short else SEARCH if given.search else FULL
-    folder = given.folder
+    folder = given.folder or (PUBLISHED if given.stored else OUTPUT)
     if folder.resolve() == ROOT / "docs" / "data":
         warn("docs/data", "benchmarks/data", stacklevel=2)
-        folder = ROOT / "benchmarks" / "data"
-    return compare(size, given.codec or [], folder, given.threads, given.docs, given.minutes)
+        folder = PUBLISHED
+    return compare(size, given.codec or [], folder, given.threads, given.docs, 0 if given.stored else given.minutes)

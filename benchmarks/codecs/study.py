@@ -22,6 +22,7 @@ from benchmarks.codecs.training import (
     open_corpus,
     train_with,
 )
+from benchmarks.result_cache import ResultCache
 from checkpoint.storage.file_lock import FileLock
 from sharding.zero.heap import keep_heap
 
@@ -40,7 +41,7 @@ def compare(
     page: Path | None = None,
     minutes: float = math.inf,
 ) -> dict[str, float]:
-    """Do the trainings that the folder does not have yet, show a table, and return the figures.
+    """Do the trainings that the present code has not done yet, show a table, and return the figures.
 
     Several processes can share a folder. Each takes the trainings that no other one has begun.
 
@@ -50,30 +51,31 @@ def compare(
         folder: of the finished trainings, with a folder for each size.
         threads: torch threads.
         page: of the documentation, into which the table and a picture are written.
-        minutes: after which the study is interrupted; with 0 it shows what is finished.
+        minutes: after which the study is interrupted; with 0 it only shows the stored trainings, of any code.
     """
     if unknown := [name for name in codecs if name not in CODECS]:
         raise SystemExit(f"--codec {unknown[0]}: the study has no such codec. Use one of {', '.join(CODECS)}.")
     if page is not None:
         split_page(page, size.name)  # fails now, and not after hours
-    folder = folder / size.name
-    folder.mkdir(parents=True, exist_ok=True)
+    cache = ResultCache(folder / size.name, show_stored=minutes <= 0)
     console = Console()
     deadline = time.monotonic() + 60 * minutes
     names = dict.fromkeys([DENSE_NAME, *(codecs or SELECTED)])
+    settings = _settings(size)
     files = {
-        (name, seed): folder / f"{name}-{seed}.json"
+        (name, seed): cache.path(f"{name}-{seed}", settings)
         for seed in range(size.seeds)
         for name in names
         if seed == 0 or codecs or name not in FIRST_SEED_ONLY
     }
     missing = {key: path for key, path in files.items() if not path.exists()}
-    if missing and minutes > 0:
-        _require_same_data(size, folder, {seed for _, seed in missing})
+    if missing and not cache.show_stored:
+        cache.folder.mkdir(parents=True, exist_ok=True)
+        _require_same_data(size, cache, {seed for _, seed in missing})
         keep_heap()
-        _say_needs(console, size, len(missing), folder, threads)
-        _train(console, size, missing, threads, deadline)
-    finished = [Training.read(path) for path in files.values() if path.exists()]
+        _say_needs(console, size, len(missing), cache.folder, threads)
+        _train(console, size, cache, missing, threads, deadline)
+    finished = [Training.read(path) for name, seed in files if (path := cache.find(f"{name}-{seed}", settings))]
     results = codec_results(finished, size.model(1).hidden_size)
     coding = {name: measure_coding(CONFIGURED[name]) for name in names if name in CONFIGURED}
     title = f"{size.preset}, {size.tokens:,} tokens, {len(finished)} of {len(files)} trainings"
@@ -81,14 +83,19 @@ def compare(
     print_tables(console, title, cells)
     if page is not None:
         write_page(page, size.name, title, cells, results)
-    return figures(results)
+    return figures(results) | cache.report()
 
 
-def _require_same_data(size: StudySize, folder: Path, seeds: Iterable[int]) -> None:
+def _settings(size: StudySize) -> list[str]:
+    """Return what decides the result of a training, besides its codec, its seed and the code."""
+    return [f"{name}={value}" for name, value in vars(size).items() if name != "seeds"]
+
+
+def _require_same_data(size: StudySize, cache: ResultCache, seeds: Iterable[int]) -> None:
     """Refuse to add a training to those of its seed, if they have read other text."""
     for seed in seeds:
-        for path in folder.glob(f"*-{seed}.json"):
-            if Training.read(path).data != open_corpus(size, seed).fingerprint:
+        for path in (cache.path(f"{name}-{seed}", _settings(size)) for name in CODECS):
+            if path.exists() and Training.read(path).data != open_corpus(size, seed).fingerprint:
                 raise SystemExit(
                     f"{path} was trained on the standard library of another Python, so its loss cannot be compared. "
                     "Use that Python, or another --folder."
@@ -96,7 +103,12 @@ def _require_same_data(size: StudySize, folder: Path, seeds: Iterable[int]) -> N
 
 
 def _train(
-    console: Console, size: StudySize, files: Mapping[tuple[str, int], Path], threads: int, deadline: float
+    console: Console,
+    size: StudySize,
+    cache: ResultCache,
+    files: Mapping[tuple[str, int], Path],
+    threads: int,
+    deadline: float,
 ) -> None:
     """Do these trainings until the deadline, except those of other processes."""
     for number, ((name, seed), path) in enumerate(files.items(), 1):
@@ -105,7 +117,7 @@ def _train(
         try:
             if lock.acquire() and not path.exists():
                 training = train_with(name, CODECS[name], size, seed, threads, progress)
-                training.write(path)
+                cache.store(path, training.write)
                 loss = training.losses[-1][1]
                 minutes = training.seconds / 60
                 console.print(f"{number} of {len(files)}: {name}, seed {seed}: loss {loss:.4f} after {minutes:.1f} min")

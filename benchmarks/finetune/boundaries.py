@@ -1,7 +1,7 @@
 """What codecs cost a pretrained model in 4 stages: loss and gradients of its frozen weights, and a fine-tuning.
 
 One process passes the tensors through the product's codecs and calibration, as `tessera reference` does. Results are
-kept in a folder, so that an interrupted measurement continues.
+kept in the cache, so that an interrupted measurement continues.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from torch import Tensor
 
 from benchmarks.finetune.peer import their_model
 from benchmarks.finetune.text import CODE, MODEL, write_prose
+from benchmarks.result_cache import ResultCache
 from checkpoint.commit import commit, finalize_stage
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId, PartPlace
@@ -68,13 +69,13 @@ GRADIENTS = 2
 SEQUENCES = 4
 
 
-def frozen(folder: Path) -> dict[str, float]:
+def frozen(cache: ResultCache) -> dict[str, float]:
     """Return the excess of the held-out loss, and the cosine of the first stage's gradient, with standard errors."""
     figures: dict[str, float] = {}
     for text in ("prose", "code"):
-        exact_losses, exact_gradients = _frozen(folder, text, "dense")
+        exact_losses, exact_gradients = _frozen(cache, text, "dense")
         for codec in ("int8", "4x", "8x"):
-            losses, gradients = _frozen(folder, text, codec)
+            losses, gradients = _frozen(cache, text, codec)
             pairs = zip(gradients, exact_gradients, strict=True)
             cosines = [float(torch.cosine_similarity(one.double(), exact.double(), 0)) for one, exact in pairs]
             figures |= _excess(f"loss_excess_at_{codec}_{text}", losses, exact_losses)
@@ -87,22 +88,22 @@ def frozen(folder: Path) -> dict[str, float]:
     return worse | figures
 
 
-def finetuned(folder: Path) -> dict[str, float]:
+def finetuned(cache: ResultCache) -> dict[str, float]:
     """Return the excess of the exported model's held-out loss on prose, after a fine-tuning through each codec."""
-    before = _kept(folder / "before.pt", lambda: _their_losses(MODEL, _config(folder, "prose", "dense")))
-    exact = _finetuned(folder, "dense")
+    before = _kept(cache, "before", lambda: _their_losses(MODEL, _config(cache.folder, "prose", "dense")))
+    exact = _finetuned(cache, "dense")
     figures = {"loss_before_finetuning": fmean(before), "finetuned_loss": fmean(exact)}
     for codec in ("4x", "8x"):
-        figures |= _excess(f"finetuned_loss_excess_at_{codec}", _finetuned(folder, codec), exact)
+        figures |= _excess(f"finetuned_loss_excess_at_{codec}", _finetuned(cache, codec), exact)
     return figures
 
 
-def _frozen(folder: Path, text: str, codec: str) -> tuple[list[float], list[Tensor]]:
+def _frozen(cache: ResultCache, text: str, codec: str) -> tuple[list[float], list[Tensor]]:
     """Return the loss of each held-out sequence, and gradients of all weights of the first stage."""
 
     def measure() -> tuple[list[float], list[Tensor]]:
-        config = _config(folder, text, codec)
-        whole = _model(folder, text, config).requires_grad_(False)
+        config = _config(cache.folder, text, codec)
+        whole = _model(cache, text, config).requires_grad_(False)
         losses = []
         gradients = []
         first = [whole.get_parameter(name).requires_grad_() for name in _names(config, 0)]
@@ -114,16 +115,16 @@ def _frozen(folder: Path, text: str, codec: str) -> tuple[list[float], list[Tens
                 whole.zero_grad()
         return losses, gradients
 
-    return _kept(folder / f"{text}-{codec}.pt", measure)
+    return _kept(cache, f"{text}-{codec}", measure)
 
 
-def _finetuned(folder: Path, codec: str) -> list[float]:
+def _finetuned(cache: ResultCache, codec: str) -> list[float]:
     """Return the loss of each held-out sequence after fine-tuning, export and loading by transformers."""
 
     def measure() -> list[float]:
-        config = _config(folder, "prose", codec, *TUNING)
-        work = folder / f"run-{codec}"
-        whole = _model(folder, "prose", config)
+        config = _config(cache.folder, "prose", codec, *TUNING)
+        work = cache.folder / f"run-{codec}"
+        whole = _model(cache, "prose", config)
         steps = iter(track(range(config.train.steps + 1), f"tuning, {codec}"))
         tokens = OpenTokens(config.data, config.train)()
         train_whole_model(whole, config.optimizer, config.train, tokens, lambda _: None, lambda _: _advance(steps))
@@ -134,7 +135,7 @@ def _finetuned(folder: Path, codec: str) -> list[float]:
         shutil.rmtree(work)
         return losses
 
-    return _kept(folder / f"finetuned-{codec}.pt", measure)
+    return _kept(cache, f"finetuned-{codec}", measure)
 
 
 def _advance(steps: Iterator[int]) -> None:
@@ -146,7 +147,7 @@ def _config(folder: Path, text: str, codec: str, *more: str) -> RunConfig:
     return resolve_data(load(None, [*COMMON, f"data.source={source}", *CODECS[codec], *more]))
 
 
-def _model(folder: Path, text: str, config: RunConfig) -> StageModule:
+def _model(cache: ResultCache, text: str, config: RunConfig) -> StageModule:
     """Return the model with the codecs at its boundaries, calibrated with the first samples as in a run."""
     whole = whole_model(config.model, 0)
     train = config.train
@@ -169,7 +170,7 @@ def _model(folder: Path, text: str, config: RunConfig) -> StageModule:
         return [one.state for one in crossings.calibrations]
 
     if crossings.calibrations:
-        for one, state in zip(crossings.calibrations, _kept(folder / f"{text}-calibration.pt", calibrate), strict=True):
+        for one, state in zip(crossings.calibrations, _kept(cache, f"{text}-calibration", calibrate), strict=True):
             one.load(state)
     return whole
 
@@ -217,10 +218,12 @@ def _save(whole: StageModule, config: RunConfig, url: str) -> None:
     commit(store, Manifest(id, "bench", 0, tuple(receipts), as_yaml(config, for_sharing=True)))
 
 
-def _kept(path: Path, measure: Callable[[], T]) -> T:
-    if not path.exists():
-        torch.save(measure(), path.with_suffix(".unfinished"))
-        path.with_suffix(".unfinished").replace(path)
+def _kept(cache: ResultCache, name: str, measure: Callable[[], T]) -> T:
+    """Return a result with tensors. This file has all its settings, so the hash of the code covers them."""
+    path = cache.find(name, (), ".pt")
+    if path is None:
+        path = cache.path(name, (), ".pt")
+        cache.store(path, lambda file: torch.save(measure(), file))
     kept: T = torch.load(path)
     return kept
 

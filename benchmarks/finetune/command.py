@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from benchmarks.finetune import mesh_runs
+from benchmarks.result_cache import ResultCache
 from orchestrator.data.config import DataConfig
 from orchestrator.data.tokens.tokenised import cache_folder
 
@@ -29,25 +30,26 @@ ON_REQUEST = ("gain_kept",)
 
 
 def _gain_kept() -> dict[str, float]:
-    """Measure what two stages, local steps and nf4 cost a tuning. An interrupted measurement continues."""
+    """Measure what two stages, local steps and nf4 cost a tuning."""
     from benchmarks.finetune import gain_kept  # imports torch
 
-    folder = cache_folder(DataConfig()) / "bench-gain-kept"
-    folder.mkdir(parents=True, exist_ok=True)
-    figures = gain_kept.measure(folder)
-    shutil.rmtree(folder)
-    return figures
+    return _resumable("gain-kept", gain_kept.measure)
 
 
 def _boundaries(*, tuned: bool) -> dict[str, float]:
-    """Measure what codecs cost. The folder of the results outlives an interruption, but not the measurement."""
+    """Measure what codecs cost."""
     from benchmarks.finetune import boundaries  # imports torch
 
-    folder = cache_folder(DataConfig()) / ("bench-finetuned" if tuned else "bench-frozen")
-    folder.mkdir(parents=True, exist_ok=True)
-    figures = boundaries.finetuned(folder) if tuned else boundaries.frozen(folder)
-    shutil.rmtree(folder)
-    return figures
+    return _resumable("finetuned", boundaries.finetuned) if tuned else _resumable("frozen", boundaries.frozen)
+
+
+def _resumable(name: str, measure: Callable[[ResultCache], dict[str, float]]) -> dict[str, float]:
+    """Run a study. Its results outlive an interruption, but not its end, because the gradients among them are large."""
+    cache = ResultCache(cache_folder(DataConfig()) / f"bench-{name}")
+    cache.folder.mkdir(parents=True, exist_ok=True)
+    figures = measure(cache)
+    shutil.rmtree(cache.folder)
+    return figures | {f"{figure}_{name.replace('-', '_')}": count for figure, count in cache.report().items()}
 
 
 def options(command: argparse.ArgumentParser) -> None:

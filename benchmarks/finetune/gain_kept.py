@@ -7,7 +7,6 @@ product's boundaries and local steps, in one process as `tessera reference` does
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -19,6 +18,7 @@ from torch import Tensor
 
 from benchmarks.finetune.peer import their_model
 from benchmarks.finetune.text import write_prose
+from benchmarks.result_cache import ResultCache
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import OpenTokens
@@ -78,9 +78,12 @@ class Study:
     """The names and sources of the models whose loss in fewer bits is compared with that in bf16, untuned."""
 
 
-def measure(folder: Path, study: Study = Study()) -> dict[str, float]:
-    """Return the figures. Each loss is kept in the folder, so that an interrupted measurement continues."""
-    source = write_prose(folder)
+def measure(cache: ResultCache, study: Study = Study()) -> dict[str, float]:
+    """Return the figures. Each loss is kept in the cache, so that an interrupted measurement continues."""
+    source = write_prose(cache.folder)
+
+    def kept(name: str, loss: Callable[[], float]) -> float:
+        return float(cache.get(name, [repr(study)], loss))
 
     def config(model: str, *more: str) -> RunConfig:
         given = [f"model.pretrained={model}", f"data.source={source}", *COMMON, *study.settings, *more]
@@ -96,15 +99,18 @@ def measure(folder: Path, study: Study = Study()) -> dict[str, float]:
             adapter = {} if arm == "untuned" else _tuned_adapter(own, is_control=arm == CONTROL)
             return _held_out_loss(dense, study.held_out_rows, adapter)
 
-        return _kept(folder / f"{arm}-{seed}.json", loss)
+        return kept(f"{arm}-{seed}", loss)
 
     def untuned(name: str, model: str, frozen: str) -> float:
-        path = folder / f"{name}-{frozen}.json"
-        return _kept(path, lambda: _held_out_loss(config(model, f"model.frozen={frozen}"), study.held_out_rows, {}))
+        return kept(
+            f"{name}-{frozen}", lambda: _held_out_loss(config(model, f"model.frozen={frozen}"), study.held_out_rows, {})
+        )
 
     def by_transformers(name: str, model: str, frozen: str) -> float:
-        path = folder / f"{name}-{frozen}-transformers.json"
-        return _kept(path, lambda: _their_loss(config(model, f"model.frozen={frozen}"), study.held_out_rows))
+        return kept(
+            f"{name}-{frozen}-transformers",
+            lambda: _their_loss(config(model, f"model.frozen={frozen}"), study.held_out_rows),
+        )
 
     gains = {arm: [tuned("untuned", seed) - tuned(arm, seed) for seed in study.seeds] for arm in ("dense", *ARMS)}
     figures = {"dense_gain": fmean(gains["dense"])}
@@ -176,10 +182,3 @@ def _shares(name: str, gains: Sequence[float], dense: Sequence[float]) -> dict[s
     """Return the mean over the seeds, and the difference between the highest and the lowest."""
     shares = [one / whole if whole > 0 else math.nan for one, whole in zip(gains, dense, strict=True)]
     return {name: fmean(shares), f"{name}_range": max(shares) - min(shares)}
-
-
-def _kept(path: Path, loss: Callable[[], float]) -> float:
-    if not path.exists():
-        path.with_suffix(".unfinished").write_text(json.dumps(loss()))
-        path.with_suffix(".unfinished").replace(path)
-    return float(json.loads(path.read_text()))

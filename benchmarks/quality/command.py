@@ -12,9 +12,9 @@ from pathlib import Path
 from rich.console import Console
 
 from benchmarks.quality.arms import ARMS, EXACT, FULL, HOME, MAIN, SMALL
-from orchestrator.installation.import_path import ROOT
+from benchmarks.result_cache import PUBLISHED, ResultCache, add_stored_option
 
-STORED = ROOT / "benchmarks" / "data"
+OUTPUT = Path("outputs/bench-quality")
 
 
 def options(parser: argparse.ArgumentParser) -> None:
@@ -22,27 +22,31 @@ def options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--full", action="store_true", help="width 256 and more tokens, for some hours")
     parser.add_argument("--only", nargs="+", choices=ARMS, help="train only these, and the reference")
     parser.add_argument("--seed", type=int, choices=SMALL.seeds, help="train only with this seed")
-    parser.add_argument("--folder", type=Path, default=STORED, help="the trainings; give a new one to repeat them")
+    parser.add_argument("--folder", type=Path, help=f"where the trainings are kept (default: {OUTPUT})")
     parser.add_argument("--plot", type=Path, default=Path("outputs/bench-quality.svg"), help="write the plot here")
-    parser.add_argument("--minutes", type=float, default=math.inf, help="stop then; 0 only shows the stored trainings")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="stop then; 0 is the same as --stored")
+    add_stored_option(parser)
 
 
 def run(given: argparse.Namespace) -> dict[str, float]:
     """Train what is missing, show all finished trainings, and return the figures."""
     from benchmarks.quality.results import Results
-    from benchmarks.quality.study import stored, train_missing
+    from benchmarks.quality.study import finished, train_missing
     from sharding.zero.heap import keep_heap
 
     size = FULL if given.full else SMALL
-    if given.minutes > 0:
+    show_stored = given.stored or given.minutes <= 0
+    folder = given.folder or (PUBLISHED if show_stored else OUTPUT)
+    cache = ResultCache(folder / size.name, show_stored=show_stored)
+    if not show_stored:
         keep_heap()
         arms = [EXACT, *(ARMS[name] for name in given.only)] if given.only else MAIN
         chosen = replace(size, seeds=(given.seed,)) if given.seed else size
-        train_missing(given.folder, chosen, arms, time.monotonic() + 60 * given.minutes)
-    results = Results(size, stored(given.folder, size))
+        train_missing(cache, chosen, arms, time.monotonic() + 60 * given.minutes)
+    results = Results(size, finished(cache, size))
     Console().print(results.table())
     if HOME in results.arms:
         given.plot.parent.mkdir(parents=True, exist_ok=True)
         given.plot.write_text(results.plot() + "\n")
         sys.stderr.write(f"Plot: {given.plot}\n")
-    return results.figures()
+    return results.figures() | cache.report()

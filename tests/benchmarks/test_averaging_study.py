@@ -8,6 +8,7 @@ import pytest
 
 from benchmarks.averaging import study, trainings
 from benchmarks.averaging.picture import draw_study
+from benchmarks.result_cache import ResultCache
 
 MODEL = ("model.hidden_size=8", "model.num_layers=4", "model.num_heads=2", "model.intermediate_size=8")
 STEPS = ("train.steps=6", "train.seq_len=8", "train.validate_every=2", "optimizer.warmup_steps=0")
@@ -21,10 +22,10 @@ def test_times_are_compared_at_the_higher_final_loss():
 
 @pytest.mark.slow
 def test_a_study_gives_its_figures_and_trains_nothing_twice(tmp_path, monkeypatch):
-    results = study.run_task(TASK, LOCAL, tmp_path)
+    results = study.run_task(TASK, LOCAL, ResultCache(tmp_path))
     figures = study.figures(TASK, results)
     assert 0 < abs(figures["loss_excess_2_replicas"]) < 0.05
     assert figures["time_to_loss_vs_exact"] < 1
     assert "one of 2 alone" in draw_study(results)
     monkeypatch.delattr(trainings, "_train")
-    assert study.run_task(TASK, LOCAL, tmp_path) == results
+    assert study.run_task(TASK, LOCAL, ResultCache(tmp_path)) == results

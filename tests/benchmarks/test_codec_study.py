@@ -16,6 +16,7 @@ from benchmarks.codecs.page import END_MARK, split_page, start_mark, write_page
 from benchmarks.codecs.picture import BOTTOM, TOP, draw_results
 from benchmarks.codecs.results import NOT_REACHED, codec_results, figures, print_tables, rows
 from benchmarks.codecs.training import Progress, StudySize, Training, UnfinishedError, train_with
+from benchmarks.result_cache import ResultCache
 from checkpoint.storage.file_lock import FileLock
 from sharding.model.stage import whole_model
 from tests.effort import by_effort
@@ -155,13 +156,15 @@ def test_every_cell_can_be_read_in_a_terminal_of_80_columns() -> None:
     assert all(cell in printed.get() for row in cells for cell in row), printed.get()
 
 
-def test_the_documented_losses_are_those_of_the_kept_trainings() -> None:
+def test_the_page_shows_the_stored_trainings() -> None:
     trainings = map(Training.read, sorted((ROOT / "benchmarks" / "data" / study.FULL.name).glob("*.json")))
     _, documented, _ = split_page(ROOT / "benchmarks" / "STUDIES.md", study.FULL.name)
     results = codec_results(trainings, 256)
     assert len(results) > 1
     for row in rows(results, {}):
-        assert f"| {' | '.join(row[:8])} |" in documented, "run scripts/bench codecs --folder benchmarks/data --docs"
+        assert f"| {' | '.join(row[:8])} |" in documented, (
+            "run scripts/bench codecs --stored --docs benchmarks/STUDIES.md"
+        )
 
 
 @pytest.mark.slow
@@ -173,11 +176,13 @@ def test_a_study_leaves_a_training_to_the_process_that_has_begun_it_and_mixes_no
     monkeypatch.setattr(study, "measure_coding", lambda codec: None)
     folder = tmp_path / "tiny-1.5m-4-steps"
     folder.mkdir()
-    other_process = FileLock(folder / "int8-0.lock")
+    dense = ResultCache(folder).path("dense-0", study._settings(TINY))
+    lock = ResultCache(folder).path("int8-0", study._settings(TINY), ".lock")
+    other_process = FileLock(lock)
     assert other_process.acquire()
     study.compare(TINY, ["int8"], tmp_path, threads=1)
-    assert sorted(path.name for path in folder.iterdir()) == ["dense-0.json", "int8-0.lock"]
+    assert sorted(folder.iterdir()) == [dense, lock]
     other_process.release()
-    dataclasses.replace(Training.read(folder / "dense-0.json"), data="other").write(folder / "dense-0.json")
+    dataclasses.replace(Training.read(dense), data="other").write(dense)
     with pytest.raises(SystemExit, match="standard library of another Python"):
         study.compare(TINY, ["int8"], tmp_path, threads=1)
