@@ -83,7 +83,7 @@ class Charter:
     admission: Admission = "host"
     """Who decides that a machine gets trained weights."""
     seats: tuple[Seat, ...] = ()
-    """Empty in the first charter of a club that release 4eb6c0eb has founded."""
+    """Empty in the first charter of a club that release 0.5.0 has founded."""
     number: int = 0
     previous: str = ""
     """The hash of the charter before it."""

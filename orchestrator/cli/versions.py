@@ -44,7 +44,7 @@ def show_versions(run_id: str, *, as_json: bool, console: Console) -> int:
 
 
 def _with_named_set(versions: Sequence[Version]) -> list[Version]:
-    """Release 4eb6c0eb has not named its validation set. A version that begins with the same loss has the same one."""
+    """Release 0.5.0 has not named its validation set. A version that begins with the same loss has the same one."""
     found = []
     for one in versions:
         same = (other.validation for other in versions if other.parent == one.number and _begins_at(other, one.loss))

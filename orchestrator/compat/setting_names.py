@@ -1,4 +1,4 @@
-"""The settings of release 0275dc1 that have other names today."""
+"""The settings of the first release that have other names today."""
 
 from __future__ import annotations
 

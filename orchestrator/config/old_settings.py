@@ -1,4 +1,4 @@
-"""Reads the settings of release 0275dc1: their names, their values, and what its configs meant without saying it."""
+"""Reads the settings of the first release: their names, their values, and what its configs meant without saying it."""
 
 from __future__ import annotations
 

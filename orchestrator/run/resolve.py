@@ -142,7 +142,7 @@ def _without_corpus(config: RunConfig) -> RunData:
 
 
 def _is_old_fingerprint(config: RunConfig, expected: str) -> bool:
-    """Whether `data.fingerprint` is that of these data in a config that release 0275dc1 has stored."""
+    """Whether `data.fingerprint` is that of these data in a config that the first release has stored."""
     is_given = expected == config.data.fingerprint and not config.data.tokenizer_hash
     return is_given and has_fingerprint(config.data, config.train.seq_len, expected)
 

@@ -41,7 +41,7 @@ def resumes_format_1(config: RunConfig) -> bool:
 
 
 def has_fingerprint(data: DataConfig, seq_len: int, fingerprint: str) -> bool:
-    """Whether release 0275dc1 gave these data this fingerprint. A site without a corpus trusts the others."""
+    """Whether the first release gave these data this fingerprint. A site without a corpus trusts the others."""
     return data.source == NO_CORPUS or _of_samples(_of_corpus(data), seq_len, data.holdout) == fingerprint
 
 

@@ -1,8 +1,9 @@
-"""Every name of each release from 4e95974 on can still be imported, and takes the arguments that it took then."""
+"""Every name of each release from 0.1.0 (4e95974) on can still be imported, and takes the arguments that it took then."""
 
 from __future__ import annotations
 
 import inspect
+import lzma
 import subprocess
 import sys
 
@@ -17,8 +18,20 @@ CHECK = """
 import lzma, sys
 from tests.releases.names import why_broken
 lines = sorted({line.strip() for path in sys.argv[1:] for line in lzma.open(path, "rt")})
-sys.exit("".join(f"{line}: {why}\\n" for line in lines if (why := why_broken(line))) or not lines)
+print("".join(f"{line}: {why}\\n" for line in lines if (why := why_broken(line))), end="")
 """
+LOST = (
+    "orchestrator.hosting.duties:log:",
+    "orchestrator.simulation.life.driver:SimulatedDriver",
+    "orchestrator.simulation.life.driver:Watcher",
+    "orchestrator.simulation.life.machine:Machine(",
+    "orchestrator.simulation.life.seams:GUEST:",
+    "orchestrator.simulation.life.seams:HOST:",
+    "orchestrator.simulation.life.seams:HOSTING:",
+    "orchestrator.simulation.life.seams:MemoryLobby",
+    "orchestrator.simulation.life.seams:StartsAgain:",
+)
+"""The names of 0.6.0 that docs/api.md admits to be lost: a logger, and parts of the simulation of a club. Add none."""
 
 
 @pytest.mark.slow
@@ -28,6 +41,14 @@ def test_no_released_name_is_lost_or_takes_other_arguments() -> None:
     command = [sys.executable, "-W", "ignore", "-c", CHECK, *lists]
     done = subprocess.run(command, cwd=FOLDER.parents[1], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
+    assert [line for line in done.stdout.splitlines() if not line.startswith(LOST)] == []
+
+
+@pytest.mark.parametrize("name", [name for name in RELEASES if name != "0275dc1"])
+def test_the_list_of_a_release_also_has_its_undocumented_names(name: str) -> None:
+    lines = lzma.decompress((FOLDER / name / "names.txt.xz").read_bytes()).decode().splitlines()
+    assert {line.partition(".")[0] for line in lines} >= {"actors", "checkpoint", "orchestrator", "sharding"}
+    assert "actors.steps.durability.checkpoint_saver:CheckpointSaver(context)" in lines
 
 
 @pytest.mark.parametrize(

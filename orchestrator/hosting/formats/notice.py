@@ -293,7 +293,7 @@ def _check_charters(notice: Notice, authority: bytes) -> None:
 
 
 def _first_charter(notice: Notice, authority: bytes) -> Charter:
-    """Return the rules of a club that release 4eb6c0eb has founded. Each of its notices gives the same."""
+    """Return the rules of a club that release 0.5.0 has founded. Each of its notices gives the same."""
     settings = notice.settings
     trustees = tuple(settings["checkpoint.trustees"])
     threshold = settings.get("checkpoint.threshold") or len(trustees) // 2 + 1
@@ -329,7 +329,7 @@ def _served(notice: Notice, ending: Ending) -> Notice:
 
 
 def _with_phase(notice: Notice) -> Notice:
-    """Complete a notice of release 4eb6c0eb, which knows one version and says its phase only by its settings."""
+    """Complete a notice of release 0.5.0, which knows one version and says its phase only by its settings."""
     founded = Phase.SERVING if notice.serves else Phase.TRAINING
     phase = founded if notice.founders else Phase.GATHERING
     return with_first_version(replace(notice, phase=phase, level=LEVEL_OF_FIRST_NOTICES))

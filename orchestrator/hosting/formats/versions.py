@@ -54,7 +54,7 @@ class Source:
 
 @dataclass(frozen=True)
 class Version:
-    """One training of a club, and the model at its end. Release 4eb6c0eb has stored only some of these fields."""
+    """One training of a club, and the model at its end. Release 0.5.0 has stored only some of these fields."""
 
     number: int
     """From 1. The number of an abandoned version is not used again."""
