@@ -54,7 +54,6 @@ MERGED = {
     "actors.shards.profiler": "timeline_recorder",
     "actors.shards.ray_group": "shard_room",
     "actors.steps.dispatcher": "reorder_buffer",
-    "actors.steps.durability.checkpoint_saver": "checkpoint_progress",
     "actors.steps.leadership.leader_phase": "vote_phase",
     "actors.steps.leadership.led_slot": "leader_broadcast",
     "actors.steps.planning.signed_averages": "disputed_averages",
@@ -146,6 +145,8 @@ NAMES = {
     "orchestrator.cli.arguments.OWNER_HELP": "orchestrator.cli.declaring.OWNER_HELP",
     "orchestrator.cli.arguments.RUN_HELP": "orchestrator.cli.declaring.RUN_HELP",
     "orchestrator.cli.arguments.Subcommands": "orchestrator.cli.declaring.Subcommands",
+    "orchestrator.cli.config_commands.run_config_command": "orchestrator.cli.main.run_command",
+    "orchestrator.cli.joining.command.run_joining_command": "orchestrator.cli.main.run_command",
     "orchestrator.config.ConfigError": "orchestrator.config.run_config.ConfigError",
     "orchestrator.config.RunConfig": "orchestrator.config.run_config.RunConfig",
     "orchestrator.config.as_dict": "orchestrator.config.loading.as_dict",
@@ -161,6 +162,17 @@ NAMES = {
     "orchestrator.telemetry.report.report.validates_only": "orchestrator.telemetry.report.totals.validates_only",
 }
 """Old name -> new name, where `MODULES` does not say it."""
+SAVER_PARTS = {
+    "checkpoint_writers": "COLLECTORS MAX_NAMED",
+    "last_save": "LAST_SAVE_BYTES_PER_S LAST_SAVE_TIMEOUTS SLOWEST_WRITER UPLINK_FACTOR",
+    "part_writing": "REWRITE_S",
+}
+"""Module of `actors.steps.durability` -> its names that `checkpoint_saver` had."""
+NAMES |= {
+    f"actors.steps.durability.checkpoint_saver.{name}": f"actors.steps.durability.{new}.{name}"
+    for new, names in SAVER_PARTS.items()
+    for name in names.split()
+}
 RETIRED = {
     "actors.accounting.messages": "VocabularyPart",
     "actors.steps.consensus.transfer_messages": "RosterPage RosterRequest",

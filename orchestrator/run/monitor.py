@@ -15,7 +15,7 @@ from actors.interface.status import MeshStatus, PollAnswer
 from actors.run_events.driver import ParticipantAnswers, ParticipantLost
 from actors.run_events.run_end import RunStopping
 from actors.steps.consensus.commit_record import CommitRecord
-from actors.steps.durability.checkpoint_saver import LAST_SAVE_TIMEOUTS
+from actors.steps.durability.last_save import LAST_SAVE_TIMEOUTS
 from orchestrator.run.driver_faults import DriverFaults
 from orchestrator.run.errors import RunFailedError, StopRequestedError
 from orchestrator.run.participants.launcher import LaunchedParticipant

@@ -1,4 +1,4 @@
-"""Every name of each release from 0.1.0 (4e95974) on can still be imported, and takes the arguments that it took then."""
+"""Every name of each release from 0.1.0 on can still be imported, and takes the arguments that it took then."""
 
 from __future__ import annotations
 

@@ -9,22 +9,23 @@ holds the commit. A checkpoint that is incomplete when the next one is due is ab
 
 Only participants that can use the store get any of this work: see `store_access.py`. One whose store has failed keeps
 trying its part, but others do not wait for it.
+
+This file decides when a checkpoint begins and ends. `checkpoint_writers.py` says who can write it, `part_writing.py`
+asks the shards for parts, and `known_checkpoints.py` learns which checkpoints exist.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable
+from functools import partial
 
 from actors.run_events.checkpoints import (
     CheckpointAbandoned,
     CheckpointDelayed,
-    CheckpointElsewhere,
     CheckpointNotWritten,
     CheckpointSuperseded,
-    PartTakenOver,
     StageWithoutStore,
     StoreFailed,
 )
@@ -32,87 +33,24 @@ from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
 from actors.steps.core import effects, events
 from actors.steps.core.best_rules import may_become_best
 from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.named_manifests import HASH_BYTES, known_manifests, note_manifest
+from actors.steps.core.named_manifests import known_manifests
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.round_bounds import is_due
 from actors.steps.core.step_state import StepContext
-from actors.steps.core.store_access import has_store, without_store, writers
+from actors.steps.core.store_access import without_store, writers
+from actors.steps.durability.checkpoint_progress import CheckpointProgress
+from actors.steps.durability.checkpoint_writers import CheckpointWriters
+from actors.steps.durability.known_checkpoints import KnownCheckpoints
+from actors.steps.durability.last_save import last_save_s
 from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, SaveOrdered, StageComplete, Validated
-from checkpoint.compat.moved import deprecated
+from actors.steps.durability.part_writing import PartWriting
+from checkpoint.compat.moved import deprecated, moved_name
 
-LAST_SAVE_TIMEOUTS = 30.0
-"""The run waits for its last checkpoint for at least this many minimum timeouts."""
-LAST_SAVE_BYTES_PER_S = 1e6
-"""It waits longer for a large stage: a second for so many bytes of its memory, of which 60 % are saved. That
-suffices for one replica with an uplink of 5 Mbit/s."""
-
-# A writer with a limit gives about half of it to the store. One that reports fewer bytes/s gets no more time.
-UPLINK_FACTOR = 0.8
-SLOWEST_WRITER = 62_500
-
-REWRITE_S = 6 * 3600.0
-"""A checkpoint that is ordered again takes the parts of earlier attempts, since further copies would fill the disks.
-After this time they are written anew, in case one of them is damaged."""
 REPEAT_TIMEOUTS = 3.0
 """In a club, progress is reported again after this many minimum timeouts, in case a message was lost."""
 MAX_EARLY = 256
 MAX_REASON = 400
 """Characters of a reason that is sent to others."""
-COLLECTORS = 3
-"""In a large mesh, only the first writers of a stage hear of its parts, and complete it."""
-MAX_NAMED = 3
-"""Replicas that a warning names."""
-
-
-@dataclass
-class CheckpointProgress:
-    """One checkpoint, as far as is known here."""
-
-    place: tuple[int, int]
-    """Timeline and commit."""
-    holders: dict[str, int]
-    """Participants that held the commit and have a part to write, in order -> stage."""
-    stage: int
-    """This participant's stage."""
-    asked: set[int] = field(default_factory=set)
-    """Parts that this participant's shards write."""
-    mine: dict[int, bytes] = field(default_factory=dict)
-    """Parts that they have written -> receipt."""
-    parts: dict[int, bytes] = field(default_factory=dict)
-    """Written parts of this stage -> receipt, regardless of the writer."""
-    stages: dict[int, bytes] = field(default_factory=dict)
-    """Complete stages -> receipt."""
-    unable: set[str] = field(default_factory=set)
-    """Holders that have lost the commit."""
-    turn: int = 0
-    """How often a holder whose turn it was has not acted in time."""
-    sealing: bool = False
-    committing: bool = False
-    told: dict[int, set[str]] = field(default_factory=dict)
-    """In a large mesh: part -> those that have been told of it."""
-    for_stop: bool = False
-    """It is written because the run stops, not because its interval has passed."""
-    began: float = 0.0
-    is_interrupted: bool = False
-    """One of its holders was lost meanwhile, or this participant has not followed it from its beginning."""
-    failures: int = 0
-    """How many of the parts in `asked` the store has refused since they were last begun."""
-
-    @property
-    def writers(self) -> list[str]:
-        """The holders of this stage; the n-th of them writes part n."""
-        return [peer for peer, stage in self.holders.items() if stage == self.stage]
-
-    @property
-    def written(self) -> bool:
-        """Whether all parts of this stage are in the store."""
-        return len(self.parts) == len(self.writers)
-
-
-def last_save_s(min_timeout_s: float, stage_bytes: Iterable[int], uplinks: Iterable[float] = ()) -> float:
-    """Return how long a run waits for its last checkpoint. `uplinks` are the writers' bytes/s, if they are known."""
-    rate = min([LAST_SAVE_BYTES_PER_S, *(UPLINK_FACTOR * max(one, SLOWEST_WRITER) for one in uplinks)])
-    return max(LAST_SAVE_TIMEOUTS * min_timeout_s, max(stage_bytes, default=0) / rate)
 
 
 class CheckpointSaver(Part):
@@ -120,17 +58,14 @@ class CheckpointSaver(Part):
 
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)
+        self._writers = CheckpointWriters(context)
+        self._parts = PartWriting(context, self._writers)
+        self._known = KnownCheckpoints(context)
         self._due: CheckpointProgress | None = None
         """The checkpoint of the newest step, whenever this participant's part can only be written later."""
         self._now: CheckpointProgress | None = None
         self._reorder_buffer: deque[tuple[str, PartWritten | StageComplete]] = deque(maxlen=MAX_EARLY)
         """Messages about a checkpoint that has not begun here."""
-        self._announced: dict[str, tuple[int, int]] = {}
-        """Peer -> the newest checkpoint that was looked for in the store because of it."""
-        self._claimed: dict[str, tuple[int, int, bytes]] = {}
-        """Peer -> that checkpoint with the hash that it has named, if the run is sealed."""
-        self._failed_at: dict[str, int] = {}
-        """Peer -> the newest commit that its store has not taken."""
         self._assigned = NO_CHECKPOINT
         """The newest checkpoint whose writers are chosen."""
         self._watched: CheckpointProgress | None = None
@@ -139,10 +74,6 @@ class CheckpointSaver(Part):
         """When this member, as the leader, may order a checkpoint again."""
         self._warned: set[int] = set()
         """Stages of which the user knows that no replica has a store."""
-        self._written: dict[tuple[int, int], tuple[effects.SavePart, float, bytes]] = {}
-        """For each stage and part, the last one that was written here, with its time and its receipt."""
-        self._writing: dict[tuple[int, int, int], effects.SavePart] = {}
-        """What the shards of a hosted run are writing, by timeline, commit and part. A new order waits for that."""
         self._lists_again = False
         """Whether the store may have been listed before this process knew of the newest commit."""
 
@@ -155,9 +86,9 @@ class CheckpointSaver(Part):
         places = (saved.newest_checkpoint, NO_CHECKPOINT if doubts else change.decision.newest_checkpoint)
         saved.newest_checkpoint = max(filter(self._context.may_exist, places), default=NO_CHECKPOINT)
         if change.rolled_back:  # its commits come again, and members must agree on whose turn it is
-            self._failed_at.clear()
+            self._writers.failed_at.clear()
         if change.rolled_back or change.stage_changed:
-            self._writing.clear()
+            self._parts.abandon_all()
             self.forget()
         if self._due is not None and not self._context.may_exist(self._due.place):
             self._due = None
@@ -182,9 +113,8 @@ class CheckpointSaver(Part):
 
     def peer_forgotten(self, peer: str) -> None:
         """It writes no checkpoints any more."""
-        self._announced.pop(peer, None)
-        self._claimed.pop(peer, None)
-        self._failed_at.pop(peer, None)
+        self._known.forget_peer(peer)
+        self._writers.failed_at.pop(peer, None)
 
     def stores_changed(self) -> None:
         """Warn as soon as a stage has no replica with a store, and take over the parts of those without one."""
@@ -194,20 +124,8 @@ class CheckpointSaver(Part):
             warned = self._warned
             self._warned = set(without_store(context, stages))
             if self._warned - warned:
-                context.notify(StageWithoutStore(self._why_impossible(stages)))
+                context.notify(StageWithoutStore(self._writers.why_impossible(stages)))
         self.peers_changed()
-
-    def _why_impossible(self, holders: Mapping[str, int]) -> str:
-        """Return why these participants cannot write a checkpoint, and the remedy; empty if they can."""
-        unsaved = without_store(self._context, holders)
-        if not unsaved:
-            return ""
-        peers = [peer for replicas in unsaved.values() for peer in replicas]
-        names = self._context.names(peers[:MAX_NAMED]) + (" and others" if len(peers) > MAX_NAMED else "")
-        return (
-            f"stage {', '.join(map(str, unsaved))} is held only by participants without checkpoint.url ({names}). "
-            "Add a machine that reaches the store: `tessera join TICKET checkpoint.url=URL`"
-        )
 
     def _plan(self, decision: Decision) -> None:
         context = self._context
@@ -241,7 +159,7 @@ class CheckpointSaver(Part):
         context = self._context
         place = self._place(self._context.step)
         self._assigned = place
-        if why := self._why_impossible(holders):
+        if why := self._writers.why_impossible(holders):
             context.saved.failed_checkpoint = max(context.saved.failed_checkpoint, place)
             context.notify(CheckpointNotWritten(context.step, why))
         else:
@@ -294,7 +212,7 @@ class CheckpointSaver(Part):
         elif context.setup.checkpoint_interval:
             self.forget()
             context.out.append(effects.ListCheckpoints())  # it may be complete, and its announcement lost
-            self._failed_at.clear()
+            self._writers.failed_at.clear()
             context.saved.failed_checkpoint = NO_CHECKPOINT
             self._assign(writers(context, message.holders), for_stop=True)
             self._begin()
@@ -336,8 +254,8 @@ class CheckpointSaver(Part):
             due.began = context.now
             self._await("parts")
             self._repeat_later()
-        self._write(due, due.writers.index(context.me.peer_id))
-        self._take_over()
+        self._parts.write(due, due.writers.index(context.me.peer_id))
+        self._parts.take_over(self._now)
         early = self._reorder_buffer
         self._reorder_buffer = deque(maxlen=MAX_EARLY)
         for peer, message in early:
@@ -370,13 +288,13 @@ class CheckpointSaver(Part):
         if self._is_being_copied or (now.written and self._awaits_validation(now)):
             self._await("stages")
             return
-        if self._context.is_large and self._context.me.peer_id not in self._collectors(now.writers):
+        if self._context.is_large and self._context.me.peer_id not in self._writers.collectors(now, now.writers):
             self._await("parts")
             return
         self._context.notify(CheckpointDelayed(now.place[1], text))
         if not now.written:
-            self._write_again(now)
-            self._take_over(late=True)
+            self._parts.write_again(now)
+            self._parts.take_over(now, late=True)
             self._await("parts")
             return
         now.turn += 1
@@ -389,7 +307,7 @@ class CheckpointSaver(Part):
         context = self._context
         lost = self._due or self._now
         me = self._context.me.peer_id
-        self._writing.clear()
+        self._parts.abandon_all()
         if self._now is not None:
             self._now.asked = set(self._now.mine)
             self._now.failures = 0
@@ -398,13 +316,9 @@ class CheckpointSaver(Part):
             return
         self._due = lost
         word = PartWritten(*lost.place, lost.stage, lost.writers.index(me), b"")
-        for peer in self._first_of(lost) if context.is_large else lost.holders:
+        for peer in self._writers.first_of(lost) if context.is_large else lost.holders:
             if peer in context.peers.reachable and peer != me:
                 context.send(peer, word)
-
-    def _first_of(self, progress: CheckpointProgress) -> list[str]:
-        """Return the holders that may complete this stage, or the checkpoint, also after a few more have failed."""
-        return sorted({*progress.writers[: 2 * COLLECTORS], *list(progress.holders)[: 2 * COLLECTORS]})
 
     def _give_up(self, newer: CheckpointProgress) -> None:
         """Abandon an incomplete checkpoint."""
@@ -421,75 +335,7 @@ class CheckpointSaver(Part):
         self._context.timeouts.cancel(("save",))
         self._context.timeouts.cancel(("repeat",))
 
-    # Writing
-
-    def _write(self, now: CheckpointProgress, part: int) -> None:
-        now.asked.add(part)
-        context = self._context
-        effect = effects.SavePart(*now.place, part, len(now.writers))
-        earlier, written_at, receipt = self._written.get((now.stage, part), (None, 0.0, b""))
-        if earlier == effect and context.now < written_at + REWRITE_S:
-            now.mine[part] = receipt
-            self._report_part(now, part)
-        elif (*now.place, part) not in self._writing:
-            context.out.append(effect)
-            if context.setup.orders_checkpoints:
-                self._writing[*now.place, part] = effect
-
-    def _write_again(self, now: CheckpointProgress) -> None:
-        """Repeat the parts that were left to others after a failure, since their stores may have failed, too."""
-        context = self._context
-        unwritten = now.asked - now.mine.keys()
-        holds = context.held.commit == now.place[1] and context.held.applying is None
-        if holds and now.failures >= len(unwritten) and now.place > context.saved.failed_checkpoint:
-            for part in sorted(unwritten - now.parts.keys()):
-                now.failures -= 1
-                self._write(now, part)
-
-    def _take_over(self, *, late: bool = False) -> None:
-        """The first other holder writes the parts of holders that are gone or late."""
-        context = self._context
-        now = self._now
-        if now is None or context.held.commit != now.place[1] or context.held.applying is not None:
-            return
-        here = self._able(now.writers)
-        for part, peer in enumerate(now.writers):
-            missing = part not in now.parts and part not in now.asked
-            others = [one for one in here if one != peer]
-            if missing and (late or peer not in here) and others[:1] == [context.me.peer_id]:
-                if has_store(context, peer) and not self._is_failing(now, peer):
-                    context.notify(PartTakenOver(now.place[1], context.me.name, context.name(peer), peer in here))
-                self._write(now, part)
-
-    def _able(self, peers: Iterable[str]) -> list[str]:
-        """Return the holders that can be reached, serve the same stage, have a store, and have not lost the commit.
-
-        Those whose store has failed count only if there are no others.
-        """
-        context = self._context
-        now = self._now
-        if now is None:
-            return []
-        members = (context.view.member(peer) for peer in peers if peer in context.peers.reachable)
-        serving = {member.peer_id: member.stage for member in members if member is not None}
-        lost = {*context.peers.gone, *now.unable}
-        here = [peer for peer, stage in serving.items() if peer not in lost and stage == now.holders[peer]]
-        able = [peer for peer in here if has_store(context, peer)]
-        return [peer for peer in able if not self._is_failing(now, peer)] or able
-
-    def _is_failing(self, now: CheckpointProgress, peer: str) -> bool:
-        """Whether a peer's store has failed at this checkpoint, or at one of the two before: attempts take time."""
-        since = now.place[1] - 2 * self._context.setup.checkpoint_interval
-        return peer in self._failed_at and self._failed_at[peer] >= since
-
-    def _collectors(self, peers: Iterable[str]) -> list[str]:
-        return self._able(peers)[: COLLECTORS if self._context.is_large else None]
-
-    def _is_our_turn(self, peers: Iterable[str]) -> bool:
-        """Whether it is this participant's turn: it is the first able holder, or those before it did not act."""
-        able = self._collectors(peers)
-        now = self._now
-        return bool(able) and now is not None and able[now.turn % len(able)] == self._context.me.peer_id
+    # Completing
 
     def _advance(self) -> None:
         """Finalize the stage, or write the manifest, if it is this participant's turn."""
@@ -497,13 +343,14 @@ class CheckpointSaver(Part):
         now = self._now
         if now is None:
             return
+        is_complete = len(now.stages) == context.setup.stages
         if now.written and now.stage not in now.stages:
-            if not now.sealing and self._is_our_turn(now.writers):
+            if not now.sealing and self._writers.is_our_turn(now, now.writers):
                 now.sealing = True
                 context.out.append(effects.FinalizeStage(*now.place, _in_order(now.parts)))
         elif self._awaits_validation(now):
             return
-        elif len(now.stages) == context.setup.stages and not now.committing and self._is_our_turn(now.holders):
+        elif is_complete and not now.committing and self._writers.is_our_turn(now, now.holders):
             now.committing = True
             context.out.append(effects.CommitCheckpoint(*now.place, _in_order(now.stages)))
 
@@ -528,27 +375,7 @@ class CheckpointSaver(Part):
     @on_event(events.PartSaved)
     def part_saved(self, event: events.PartSaved) -> None:
         """The shards have written a part."""
-        context = self._context
-        now = self._now
-        if effect := self._writing.pop((event.timeline, event.commit, event.part), None):
-            self._written[context.me.stage, event.part] = effect, context.now, event.receipt
-        if now is None or (event.timeline, event.commit) != now.place:
-            return
-        if effect is None or effect.parts == len(now.writers):
-            now.mine[event.part] = event.receipt
-            self._report_part(now, event.part)
-        elif event.part in now.asked and context.held.commit == event.commit and context.held.applying is None:
-            self._write(now, event.part)  # a later order has divided the stage among other writers
-
-    def _report_part(self, now: CheckpointProgress, part: int) -> None:
-        receivers = now.writers
-        if self._context.is_large:  # envelopes are repeated until they arrive
-            collectors = {*self._collectors(now.writers), self._context.me.peer_id}
-            receivers = sorted(collectors - now.told.get(part, set()))
-            now.told[part] = collectors
-        for peer in receivers:
-            if peer in self._context.peers.reachable:
-                self._context.send(peer, PartWritten(*now.place, now.stage, part, now.mine[part]))
+        self._parts.saved(self._now, event)
 
     @on_event(events.StageFinalized)
     def stage_sealed(self, event: events.StageFinalized) -> None:
@@ -570,13 +397,13 @@ class CheckpointSaver(Part):
         place = (event.timeline, event.commit)
         me = context.me.peer_id
         alone = True
-        self._failed_at[me] = event.commit
-        self._writing = {key: one for key, one in self._writing.items() if key[:2] != place}
+        self._writers.failed_at[me] = event.commit
+        self._parts.abandon(place)
         if now is not None and place == now.place:
             now.sealing = now.committing = False
             now.failures += 1
-            others = self._able(now.holders if now.stage in now.stages else now.writers)
-            alone = any(not self._is_failing(now, peer) for peer in others)
+            others = self._writers.able(now, now.holders if now.stage in now.stages else now.writers)
+            alone = any(not self._writers.is_failing(now, peer) for peer in others)
         replaced = place <= context.saved.newest_checkpoint or (alone and now is not None and place == now.place)
         if replaced:
             context.notify(StoreFailed(context.me.name, event.reason))
@@ -608,13 +435,14 @@ class CheckpointSaver(Part):
         """A replica of this stage has written a part, or a holder has lost the commit."""
         if not message.receipt:
             now.unable.add(peer)
-            self._take_over()
+            self._parts.take_over(self._now)
         elif message.stage == now.stage and 0 <= message.part < len(now.writers) and message.part not in now.parts:
             now.parts[message.part] = message.receipt
             now.unable.discard(peer)
-            if self._failed_at.get(peer, math.inf) < message.commit:  # its store works again, so it can help others
-                del self._failed_at[peer]
-                self._take_over()
+            # Its store works again, so it can help others.
+            if self._writers.failed_at.get(peer, math.inf) < message.commit:
+                del self._writers.failed_at[peer]
+                self._parts.take_over(self._now)
             if now.written:
                 self._context.timeouts.done(self._context.now, ("save",))
                 self._await("stages")
@@ -624,65 +452,23 @@ class CheckpointSaver(Part):
         context = self._context
         place = (message.timeline, message.commit)
         if message.failure and context.may_exist(place):
-            self._failed_at[peer] = message.commit
-            if message.alone or self._doubts_failure(peer, message.commit):
-                self._take_over()
+            self._writers.failed_at[peer] = message.commit
+            if message.alone or self._writers.doubts_failure(peer, message.commit):
+                self._parts.take_over(self._now)
                 self._advance()
                 return
-        if not context.may_exist(place) or place <= context.saved.newest_checkpoint:
-            context.ignore("an impossible or known checkpoint")
+        if not self._known.is_news(message):
             return
-        if context.setup.checkpoint.is_sealed and not message.failure and len(message.manifest) != HASH_BYTES:
-            context.ignore("a sealed checkpoint without the hash of its manifest")
-            return
-        if not message.failure and not context.setup.checkpoint_interval:
-            context.notify(CheckpointElsewhere(message.commit))
-            if has_store(context, peer):
-                context.saved.announced = max(context.saved.announced, place)
-        if message.failure:
-            context.saved.failed_checkpoint = max(context.saved.failed_checkpoint, place)
-        elif context.view.tolerated and peer != context.me.peer_id:
-            if place > self._announced.get(peer, NO_CHECKPOINT):
-                self._announced[peer] = place
-                self._claimed[peer] = (*place, message.manifest)
-                if context.setup.checkpoint_interval:
-                    context.out.append(effects.ListCheckpoints())
-        else:
-            context.saved.newest_checkpoint = place
-            note_manifest(context, place, message.manifest)
-            if self._now is not None and place >= self._now.place:
-                self.forget()
+        exists = self._known.note(peer, message)
+        if exists and self._now is not None and place >= self._now.place:
+            self.forget()
         context.everyone.checkpoints_changed()
-
-    def _doubts_failure(self, peer: str, commit: int) -> bool:
-        """If voters may lie, a checkpoint has failed only when all writers of a stage say so."""
-        context = self._context
-        if not context.view.tolerated or peer == context.me.peer_id:
-            return False
-        here = writers(context, (one.peer_id for one in context.view.members if one.peer_id in context.peers.reachable))
-        stage = [one for one in here if here[one] == here.get(peer) and has_store(context, one)]
-        return peer not in stage or any(self._failed_at.get(one, -1) < commit for one in stage)
 
     @on_event(events.CheckpointsListed)
     def listed(self, event: events.CheckpointsListed) -> None:
-        """Take the checkpoints in the store, without those of abandoned timelines and earlier runs.
-
-        A sealed one counts only with the manifest that a decision or a member has named.
-        """
+        """Take note of the checkpoints in the store. The one under way may be among them."""
         context = self._context
-        found = event.found
-        if context.setup.checkpoint.is_sealed:
-            is_own = context.setup.checkpoint.keepers and not context.view.tolerated  # only members add to it
-            claimed = set(event.manifests if is_own else self._claimed.values())
-            for timeline, commit, manifest in sorted(set(event.manifests) & claimed):
-                note_manifest(context, (timeline, commit), manifest)
-            if is_own:  # decisions name only the last few, of which none may be whole
-                oldest = min(context.saved.manifests, default=NO_CHECKPOINT)
-                context.saved.older_manifests = {one[:2]: one[2] for one in event.manifests if one[:2] < oldest}
-            found = tuple(place for place, one in known_manifests(context).items() if (*place, one) in event.manifests)
-        context.saved.listed_at = context.now
-        context.saved.listed_checkpoints = tuple(place for place in found if context.may_exist(place))
-        context.saved.newest_checkpoint = max([context.saved.newest_checkpoint, *context.saved.listed_checkpoints])
+        self._known.take_listing(event)
         if self._now is not None and self._now.place <= context.saved.newest_checkpoint:
             self.forget()
         context.everyone.checkpoints_changed()
@@ -693,16 +479,8 @@ class CheckpointSaver(Part):
         return self.is_settled(self._context.step)
 
     def is_settled(self, commit: int) -> bool:
-        """Whether a commit's checkpoint exists, or has failed. Without a store, others' word is taken for it."""
-        context = self._context
-        place = self._place(commit)
-        if place <= max(context.saved.newest_checkpoint, context.saved.failed_checkpoint):
-            return True
-        if context.setup.checkpoint_interval:
-            return False
-        announced = any(place <= said for peer, said in self._announced.items() if has_store(context, peer))
-        holders = writers(context, context.decision.holders)
-        return announced or not holders or bool(without_store(context, holders))
+        """Whether a commit's checkpoint exists, or has failed."""
+        return self._known.is_settled(commit)
 
     def peer_up(self, peer: str) -> None:
         """It may have missed the newest checkpoint, and progress of the one under way."""
@@ -724,15 +502,18 @@ class CheckpointSaver(Part):
         if now is None:
             return
         self._report_progress(now)
-        self._take_over()
+        self._parts.take_over(self._now)
         self._advance()
 
     def _report_progress(self, now: CheckpointProgress) -> None:
         for part in sorted(now.mine):
-            self._report_part(now, part)
-        if (mine := now.stages.get(now.stage)) is not None and self._is_our_turn(now.writers):
+            self._parts.report(now, part)
+        if (mine := now.stages.get(now.stage)) is not None and self._writers.is_our_turn(now, now.writers):
             self._context.send_members(StageComplete(*now.place, now.stage, mine))
 
 
 def _in_order(receipts: dict[int, bytes]) -> tuple[bytes, ...]:
     return tuple(receipts[number] for number in sorted(receipts))
+
+
+__getattr__ = partial(moved_name, __name__)

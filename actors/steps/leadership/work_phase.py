@@ -6,8 +6,9 @@ from actors.run_events.planning import MembersReadmitted, NoMicrobatchDone
 from actors.steps.consensus.decision import Decision, MemberReport
 from actors.steps.consensus.messages import Promise
 from actors.steps.core.best_rules import beats_kept
-from actors.steps.durability.checkpoint_saver import LAST_SAVE_TIMEOUTS as LAST_SAVE_TIMEOUTS  # a release had it here
-from actors.steps.durability.checkpoint_saver import CheckpointSaver, last_save_s
+from actors.steps.durability.checkpoint_saver import CheckpointSaver
+from actors.steps.durability.last_save import LAST_SAVE_TIMEOUTS as LAST_SAVE_TIMEOUTS  # a release had it here
+from actors.steps.durability.last_save import last_save_s
 from actors.steps.durability.messages import Halted, Validated
 from actors.steps.leadership.leader_phase import LeaderPhase, Phase
 from actors.steps.leadership.led_slot import LedSlot, PauseReason

@@ -21,7 +21,8 @@ from actors.steps.core.events import SaveAndStop
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, is_guest, others_have_store
-from actors.steps.durability.checkpoint_saver import CheckpointSaver, last_save_s
+from actors.steps.durability.checkpoint_saver import CheckpointSaver
+from actors.steps.durability.last_save import last_save_s
 from actors.steps.durability.messages import Halted, Stopping
 from actors.steps.leadership.leader import Leader
 

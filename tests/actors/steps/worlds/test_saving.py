@@ -9,7 +9,8 @@ import pytest
 
 from actors.steps.core import effects
 from actors.steps.core.setup import LostStagePolicy
-from actors.steps.durability.checkpoint_saver import CheckpointProgress, CheckpointSaver
+from actors.steps.durability.checkpoint_progress import CheckpointProgress
+from actors.steps.durability.part_writing import PartWriting
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.steps.world import StepWorld
 from orchestrator.simulation.trace import Trace, Violation
@@ -170,14 +171,14 @@ def test_a_run_with_an_unusable_checkpoint_does_not_begin() -> None:
 
 def test_a_checkpoint_of_another_commit_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """A planted bug: a part is written when its commit is over."""
-    right = CheckpointSaver._write
+    right = PartWriting.write
 
-    def late(self: CheckpointSaver, now: CheckpointProgress, part: int) -> None:
+    def late(self: PartWriting, now: CheckpointProgress, part: int) -> None:
         right(self, now, part)
         effect = self._context.out.pop()
         assert isinstance(effect, effects.SavePart)
         self._context.out.append(effects.SavePart(effect.timeline, effect.commit - 1, part, effect.parts))
 
-    monkeypatch.setattr(CheckpointSaver, "_write", late)
+    monkeypatch.setattr(PartWriting, "write", late)
     with pytest.raises(Violation):
         world(1, [2, 2]).settle(1000)
