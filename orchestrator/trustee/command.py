@@ -13,7 +13,6 @@ from pathlib import Path
 
 from rich.console import Console
 
-from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
@@ -156,7 +155,7 @@ def _approve(folder: KeyFolder, source: str, options: argparse.Namespace, say: S
         for line in one.lines():
             say(line)
         try:
-            approval = one.approval(key, allows_unproven=options.allow_unproven).to_bytes()
+            approval = one.approval(key, allows_unproven=options.allow_unproven)
         except ValueError as error:
             if code or len(found) == 1:
                 raise
@@ -166,12 +165,12 @@ def _approve(folder: KeyFolder, source: str, options: argparse.Namespace, say: S
             continue
         approved += 1
         if file is None:
-            mailbox.post(one.store, mailbox.answers_folder(one.request.code), [("", approval)])
+            one.answer(approval)
             say("Approved.")
             continue
         out = Path(options.out or f"{one.request.code}.{key.name}.approval").expanduser()
         with atomic_write(out, 0o644) as written:
-            written.write(approval + b"\n")
+            written.write(approval.to_bytes() + b"\n")
         say(f"Approved. Send {out} to the recipient; it is useless to anybody else.")
     return 0 if approved else 1
 

@@ -241,6 +241,10 @@ class ExportRequest:
             raise DamagedError(self.manifest.id.manifest, f"{UNPROVEN}; --allow-unproven approves it nevertheless")
         return KeyAnswer.granting(self.request, trustee, load_keys(self.store, self.manifest).shares_of(trustee))
 
+    def answer(self, answer: KeyAnswer) -> None:
+        """Put a trustee's approval or refusal where the recipient looks for it. Raises StoreError."""
+        mailbox.post(self.store, mailbox.answers_folder(self.request.code), [("", answer.to_bytes())])
+
 
 def export_requests(store: Store) -> Iterator[ExportRequest | str]:
     """Yield the requests for exports in a store, and for each that is not valid a sentence. Raises StoreError."""
