@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import re
 from collections.abc import Sequence
 from functools import partial
 
@@ -18,6 +17,7 @@ from orchestrator.cli import (
     commands_training,
     commands_trustee,
 )
+from orchestrator.cli.declaring import FinishParsing, Handler, Subcommands
 from orchestrator.cli.overview import OverviewFormatter, grouped_help
 from orchestrator.installation.versions import version_line
 
@@ -48,11 +48,24 @@ def argument_parser() -> argparse.ArgumentParser:
         prog="tessera", description=DESCRIPTION, epilog=EPILOG, formatter_class=OverviewFormatter
     )
     parser.add_argument("--version", action="version", version=version_line(), help="print versions and exit")
+    _declare_commands(parser)
+    parser.description = grouped_help(parser)
+    return parser
+
+
+def _declare_commands(parser: argparse.ArgumentParser) -> Subcommands:
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     for module in MODULES:
         module.add_commands(commands)
-    parser.description = grouped_help(parser)
-    return parser
+    return commands
+
+
+def handler_of(options: argparse.Namespace) -> Handler:
+    """Return the handler of a subcommand. Options that a program has made by hand need only name the `command`."""
+    handler: Handler = getattr(options, "handler", None) or (
+        _declare_commands(argparse.ArgumentParser()).choices[options.command].get_default("handler")
+    )
+    return handler
 
 
 def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
@@ -62,27 +75,17 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     """
     parser = argument_parser()
     options, rest = parser.parse_known_args(arguments)
-    if options.command == "join":  # the pieces of a ticket that has lost its beginning are a secret, too
-        rest = [re.sub(r"^(-[\w-]{5})[\w-]{20,}$", r"\1...", argument) for argument in rest]
+    finish: FinishParsing | None = getattr(options, "finish_parsing", None)
+    if finish is not None:
+        try:
+            rest = finish(options, rest)
+        except argparse.ArgumentTypeError as error:
+            parser.error(str(error))
     if "set" in options:
         options.set = [*options.set, *(argument for argument in rest if not argument.startswith("-"))]
         rest = [argument for argument in rest if argument.startswith("-")]
         if any("=" in argument for argument in rest):
             parser.error(f"{rest[0]} is no option. Write settings without hyphens: {rest[0].lstrip('-')}")
-    if options.command == "keys" and not options.name and len(rest) == 1 and not rest[0].startswith("-"):
-        options.name = rest.pop()  # it has come after an option
-    if options.command == "generate" and options.run is None and (options.checkpoints is None or options.address):
-        parser.error("generate needs CHECKPOINTS, or --run with its --address")
-    if options.command == "export" and not options.folder:
-        if len(rest) == 1 and not rest[0].startswith("-"):
-            options.folder = rest.pop()  # it has come after an option
-        elif not options.withdraw:
-            parser.error("export needs a FOLDER")
-    if options.command == "leave":
-        options.names += [argument for argument in rest if not argument.startswith("-")]  # they came after an option
-        rest = [argument for argument in rest if argument.startswith("-")]
-        if bool(options.names) == options.for_good:
-            parser.error("leave needs either a NAME, or --for-good")
     if rest:
         parser.error(f"unrecognized arguments: {' '.join(rest)}")
     return options

@@ -58,16 +58,25 @@ def _contribute(options: argparse.Namespace, console: Console) -> int:
 
 
 def _add_backup_and_restore(commands: Subcommands) -> None:
-    for name, text in (
-        ("backup", "Write your keys, and all that this machine has of its clubs, into one file."),
-        ("restore", "Bring a backup back, on this machine or on another one. It replaces nothing that is here."),
+    for name, handler, text in (
+        ("backup", _backup, "Write your keys, and all that this machine has of its clubs, into one file."),
+        (
+            "restore",
+            _restore,
+            "Bring a backup back, on this machine or on another one. It replaces nothing that is here.",
+        ),
     ):
-        command = add_command(commands, name, _backup_or_restore, text, f"tessera {name} /media/usb/club.backup")
+        command = add_command(commands, name, handler, text, f"tessera {name} /media/usb/club.backup")
         command.add_argument("file", metavar="FILE", help="the backup")
 
 
-def _backup_or_restore(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.backup import backup_command, restore_command
+def _backup(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.backup import backup_command
 
-    command = backup_command if options.command == "backup" else restore_command
-    return command(options.file, console)
+    return backup_command(options.file, console)
+
+
+def _restore(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.backup import restore_command
+
+    return restore_command(options.file, console)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import re
 
 from rich.console import Console
 
@@ -22,7 +23,9 @@ from orchestrator.cli.declaring import (
 def add_commands(commands: Subcommands) -> None:
     """Declare the commands of this module."""
     _add_host(commands)
-    _add_ticket_and_join(commands)
+    _add_ticket(commands)
+    _add_join(commands)
+    _add_pause_and_resume(commands)
     _add_owner_commands(commands)
     _add_relay(commands)
 
@@ -31,7 +34,7 @@ def _add_host(commands: Subcommands) -> None:
     host = add_command(
         commands,
         "host",
-        _joining,
+        _host,
         "Train a model with friends, and then serve it. This machine holds one part; the others come with tickets.",
         "tessera host --config my-runs/club.yaml --name Olga --expect 3 --address olga.example.org",
         "tessera host --config my-runs/club.yaml --continue data.source=more.jsonl train.steps=60",
@@ -84,11 +87,17 @@ def _add_host(commands: Subcommands) -> None:
     host.add_argument("--verbose", action="store_true", help="print every event as each participant reports it")
 
 
-def _add_ticket_and_join(commands: Subcommands) -> None:
+def _host(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.joining.host import host_command
+
+    return host_command(options, options.command_line, console)
+
+
+def _add_ticket(commands: Subcommands) -> None:
     ticket = add_command(
         commands,
         "ticket",
-        _joining,
+        _ticket,
         "Print a command with which one more participant joins a run (owner or delegate).",
         "tessera ticket --name Ada",
         "tessera ticket 1217-093000-otter",
@@ -109,10 +118,30 @@ def _add_ticket_and_join(commands: Subcommands) -> None:
     ticket.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
     ticket.add_argument("--delegate", default="", metavar="FOLDER", help="what `tessera delegate` has written")
     ticket.add_argument("--address", default="", help=ADDRESS_HELP)
+
+
+def _ticket(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.joining.ticket import print_ticket
+
+    return print_ticket(
+        options.run,
+        options.address,
+        options.owner,
+        options.days,
+        options.machines,
+        options.delegate,
+        options.site,
+        options.name,
+        options.source,
+        getattr(options, "renew", False),
+    )
+
+
+def _add_join(commands: Subcommands) -> None:
     join = add_command(
         commands,
         "join",
-        _joining,
+        _join,
         "Join a run, with a ticket from the run's owner.",
         "tessera join tessera1-...",
         "tessera join tessera1-... --background --hours 22-7 --up 10mbit",
@@ -133,34 +162,65 @@ def _add_ticket_and_join(commands: Subcommands) -> None:
     join.add_argument(
         "--service", action="store_true", help="print a systemd or launchd file that joins after each start"
     )
-    for name, text in (
-        ("pause", "Let this machine finish its work, and wait."),
-        ("resume", "Let this machine work again after `tessera pause`. To continue a training, repeat its command."),
+    join.set_defaults(finish_parsing=_hide_ticket_pieces)
+
+
+def _hide_ticket_pieces(options: argparse.Namespace, rest: list[str]) -> list[str]:
+    """The pieces of a ticket that has lost its beginning are a secret too, which an error message would repeat."""
+    return [re.sub(r"^(-[\w-]{5})[\w-]{20,}$", r"\1...", argument) for argument in rest]
+
+
+def _join(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.joining.command import join_command
+
+    return join_command(options, console)
+
+
+def _add_pause_and_resume(commands: Subcommands) -> None:
+    for name, handler, text in (
+        ("pause", _pause, "Let this machine finish its work, and wait."),
+        (
+            "resume",
+            _resume,
+            "Let this machine work again after `tessera pause`. To continue a training, repeat its command.",
+        ),
     ):
-        command = add_command(commands, name, _joining, text, f"tessera {name}")
+        command = add_command(commands, name, handler, text, f"tessera {name}")
         command.add_argument(
             "run", nargs="?", default="", help="run id (default: all runs that this machine has joined)"
         )
+
+
+def _pause(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.joining.background import pause
+
+    return pause(options.run, console, resume=False)
+
+
+def _resume(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.joining.background import pause
+
+    return pause(options.run, console, resume=True)
 
 
 def _add_owner_commands(commands: Subcommands) -> None:
     revoke = add_command(
         commands,
         "revoke",
-        _joining,
+        _revoke,
         "Remove participants from a run for good, or take back tickets that nobody has used yet (run owner only).",
         "tessera revoke 1217-093000-otter amber-bear",
     )
     complete_with(revoke.add_argument("run", help="run id"), complete_run)
     revoke.add_argument("names", nargs="+", metavar="NAME", help="of a participant, or of a delegate")
     renew = add_command(
-        commands, "renew", _joining, "Extend the tickets of all participants now (run owner only).", "tessera renew"
+        commands, "renew", _renew, "Extend the tickets of all participants now (run owner only).", "tessera renew"
     )
     complete_with(renew.add_argument("run", nargs="?", default="", help=RUN_HELP), complete_run)
     delegate = add_command(
         commands,
         "delegate",
-        _joining,
+        _delegate,
         "Let another person print tickets (run owner only).",
         "tessera delegate 1217-093000-otter lab",
     )
@@ -176,10 +236,22 @@ def _add_owner_commands(commands: Subcommands) -> None:
         command.add_argument("--address", default="", help=ADDRESS_HELP)
 
 
-def _joining(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.joining.command import run_joining_command
+def _revoke(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.joining.owner import revoke
 
-    return run_joining_command(options, options.command_line, console)
+    return revoke(options.run, options.names, options.address, options.owner, console)
+
+
+def _renew(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.joining.owner import renew
+
+    return renew(options.run, options.address, options.owner, console)
+
+
+def _delegate(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.joining.owner import delegate
+
+    return delegate(options.run, options.name, options.out, options.owner, console, separate=options.separate)
 
 
 def _add_relay(commands: Subcommands) -> None:

@@ -15,6 +15,7 @@ from orchestrator.cli.declaring import (
     add_command,
     add_config_arguments,
     add_version_choice,
+    is_one_word,
 )
 from orchestrator.cli.sampling_flags import add_sampling_flags
 
@@ -89,6 +90,16 @@ def _add_export(commands: Subcommands) -> None:
     by_files.add_argument(
         "--approval", action="extend", nargs="+", default=[], metavar="FILE", help="files that trustees have sent back"
     )
+    export.set_defaults(finish_parsing=_take_folder)
+
+
+def _take_folder(options: argparse.Namespace, rest: list[str]) -> list[str]:
+    if not options.folder and is_one_word(rest):
+        options.folder = rest[0]
+        return []
+    if not options.folder and not options.withdraw:
+        raise argparse.ArgumentTypeError("export needs a FOLDER")
+    return rest
 
 
 def _export(options: argparse.Namespace, console: Console) -> int:
@@ -119,6 +130,13 @@ def _add_generate(commands: Subcommands) -> None:
     form.add_argument("--chat", action="store_true", help="use the chat template (default if it has or learned one)")
     form.add_argument("--raw", action="store_true", help="continue the prompt as it is")
     _add_writer_choice(generate)
+    generate.set_defaults(finish_parsing=_require_model)
+
+
+def _require_model(options: argparse.Namespace, rest: list[str]) -> list[str]:
+    if options.run is None and (options.checkpoints is None or options.address):
+        raise argparse.ArgumentTypeError("generate needs CHECKPOINTS, or --run with its --address")
+    return rest
 
 
 def _generate(options: argparse.Namespace, console: Console) -> int:
@@ -225,7 +243,7 @@ def _add_keys(commands: Subcommands) -> None:
         commands,
         "keys",
         _keys,
-        "Make, list and revoke the API keys of the runs that you own.",
+        "Make, list and revoke the API keys of your runs and clubs.",
         "tessera keys new alice",
         "tessera keys list",
         "tessera keys revoke alice",
@@ -238,6 +256,14 @@ def _add_keys(commands: Subcommands) -> None:
     complete_with(run, complete_run)
     keys.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
     keys.add_argument("--address", default="", help=ADDRESS_HELP)
+    keys.set_defaults(finish_parsing=_take_key_name)
+
+
+def _take_key_name(options: argparse.Namespace, rest: list[str]) -> list[str]:
+    if not options.name and is_one_word(rest):
+        options.name = rest[0]
+        return []
+    return rest
 
 
 def _keys(options: argparse.Namespace, console: Console) -> int:

@@ -75,6 +75,14 @@ def _add_stop_and_leave(commands: Subcommands) -> None:
         "--for-good", action="store_true", help="leave a club: hand over your stage, your copies and your trustee key"
     )
     leave.add_argument("--address", default="", help=ADDRESS_HELP)
+    leave.set_defaults(finish_parsing=_take_names)
+
+
+def _take_names(options: argparse.Namespace, rest: list[str]) -> list[str]:
+    options.names += [argument for argument in rest if not argument.startswith("-")]  # they came after an option
+    if bool(options.names) == options.for_good:
+        raise argparse.ArgumentTypeError("leave needs either a NAME, or --for-good")
+    return [argument for argument in rest if argument.startswith("-")]
 
 
 def _stop(options: argparse.Namespace, console: Console) -> int:

@@ -23,7 +23,7 @@ def _add_training_commands(commands: Subcommands) -> None:
     simulate = add_command(
         commands,
         "simulate",
-        _with_config,
+        _simulate,
         "Train on this machine with several participants and emulated network links.",
         "tessera simulate --config my-runs/quickstart.yaml",
         "tessera simulate --config my-runs/quickstart.yaml train.steps=20 'data.source=/my/texts/*.txt'",
@@ -40,7 +40,7 @@ def _add_training_commands(commands: Subcommands) -> None:
     train = add_command(
         commands,
         "train",
-        _with_config,
+        _train,
         "Train on an existing Ray cluster.",
         "tessera train --config my-runs/cluster.yaml ray.address=auto",
     )
@@ -50,7 +50,7 @@ def _add_training_commands(commands: Subcommands) -> None:
     reference = add_command(
         commands,
         "reference",
-        _with_config,
+        _reference,
         "Run the same training in one process, for comparison.",
         "tessera reference --config my-runs/quickstart.yaml",
     )
@@ -64,11 +64,29 @@ def _add_training_commands(commands: Subcommands) -> None:
     )
 
 
+def _simulate(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.config_commands import simulate_command
+
+    return simulate_command(options, console)
+
+
+def _train(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.config_commands import train_command
+
+    return train_command(options, console)
+
+
+def _reference(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.config_commands import reference_command
+
+    return reference_command(options, console)
+
+
 def _add_data(commands: Subcommands) -> None:
     data = add_command(
         commands,
         "data",
-        _with_config,
+        _data,
         "Show samples as the model gets them, with the tokens that it learns marked.",
         "tessera data --config finetune.yaml data.source=chats.jsonl",
     )
@@ -78,11 +96,17 @@ def _add_data(commands: Subcommands) -> None:
     data.add_argument("--json", action="store_true", help="print a line of JSON for each sample, with its token ids")
 
 
+def _data(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.config_commands import samples_command
+
+    return samples_command(options, console)
+
+
 def _add_plan(commands: Subcommands) -> None:
     plan = add_command(
         commands,
         "plan",
-        _with_config,
+        _plan,
         "Predict the speed of a run, and find the best layout for its participants.",
         "tessera plan --config my-runs/quickstart.yaml",
         "tessera plan --config run.yaml --participants participants.yaml --tokens 1e9",
@@ -99,11 +123,17 @@ def _add_plan(commands: Subcommands) -> None:
     plan.add_argument("--json", action="store_true", help="print JSON")
 
 
+def _plan(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.config_commands import plan_command
+
+    return plan_command(options, console)
+
+
 def _add_invite(commands: Subcommands) -> None:
     invite = add_command(
         commands,
         "invite",
-        _with_config,
+        _invite,
         "Create the keys, certificates and member list for a run across several sites.",
         "tessera invite --config run.yaml --out invitation --address 203.0.113.5:7000 --address 198.51.100.7:7000",
     )
@@ -125,11 +155,17 @@ def _add_invite(commands: Subcommands) -> None:
     )
 
 
+def _invite(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.config_commands import invite_command
+
+    return invite_command(options, console)
+
+
 def _add_doctor(commands: Subcommands) -> None:
     doctor = add_command(
         commands,
         "doctor",
-        _with_config,
+        _doctor,
         "Check whether this machine can take part in a run, and say what to mend.",
         "tessera doctor",
         "tessera doctor tessera1-...",
@@ -151,10 +187,10 @@ def _add_doctor(commands: Subcommands) -> None:
     doctor.add_argument("--json", action="store_true", help="print JSON")
 
 
-def _with_config(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.config_commands import run_config_command
+def _doctor(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.config_commands import doctor_command
 
-    return run_config_command(options, options.command_line, console)
+    return doctor_command(options, console)
 
 
 def _add_tokenize(commands: Subcommands) -> None:

@@ -1,4 +1,4 @@
-"""Subcommands that take a run config: `simulate`, `train`, `reference`, `plan`, `doctor` and `invite`."""
+"""The commands that take a run config. Each function returns the exit code, and raises ValueError for a mistake."""
 
 from __future__ import annotations
 
@@ -6,14 +6,16 @@ import argparse
 import dataclasses
 import math
 import sys
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
+from functools import partial, wraps
 from pathlib import Path
 
 from rich.console import Console
 
+from checkpoint.compat.moved import moved_name
 from checkpoint.storage.urls import local_path
 from checkpoint.storage.user_folders import absolute_path
+from orchestrator.cli.declaring import Handler
 from orchestrator.cli.joining.examine import examine_ticket
 from orchestrator.config.loading import as_settings, as_yaml, given_keys, load
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -22,50 +24,94 @@ from tessera import runs
 from tessera.own_parts import for_planning, prepared
 
 
-def run_config_command(options: argparse.Namespace, command_line: str, console: Console) -> int:
-    """Read the config, run the subcommand with it, and return the exit code. Raises ValueError."""
-    if options.command == "doctor" and options.set and is_ticket(options.set[0]):
-        if options.device:
-            raise ConfigError("`tessera doctor --device` checks only this machine: leave the ticket out.")
-        return examine_ticket(options.set[0], options.set[1:], options.reach, as_json=options.json, console=console)
-    config = load(options.config, options.set, partial(_resumes_format_1, dry_run=options.dry_run))
-    if getattr(options, "verbose", False):
-        config = dataclasses.replace(config, telemetry=dataclasses.replace(config.telemetry, verbose=True))
-    if options.dry_run:
-        sys.stdout.write(as_yaml(config, values_of=as_settings))
-        return 0
-    if options.command == "doctor" and options.device:
+def _with_config(work: Callable[[RunConfig, argparse.Namespace, Console], int]) -> Handler:
+    """Return a handler that reads the config, and gives it to `work` unless `--dry-run` asks only to print it."""
+
+    @wraps(work, assigned=("__name__", "__qualname__", "__doc__"))
+    def handler(options: argparse.Namespace, console: Console) -> int:
+        config = load(options.config, options.set, partial(_resumes_format_1, dry_run=options.dry_run))
+        if getattr(options, "verbose", False):
+            config = dataclasses.replace(config, telemetry=dataclasses.replace(config.telemetry, verbose=True))
+        if options.dry_run:
+            sys.stdout.write(as_yaml(config, values_of=as_settings))
+            return 0
+        return work(config, options, console)
+
+    return handler
+
+
+@_with_config
+def simulate_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
+    """Train on a local Ray cluster, with the joins and removals of `--trace` if there is one."""
+    config = prepared(config)
+    if options.trace:
+        config = _with_trace(config, options.trace, options.trace_speed)
+    return runs.run("simulate", config, options.command_line, console)
+
+
+@_with_config
+def train_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
+    """Train on an existing Ray cluster."""
+    return runs.run("train", prepared(config), options.command_line, console)
+
+
+@_with_config
+def reference_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
+    """Train in this process."""
+    return runs.run("reference", prepared(config), options.command_line, console, routes=getattr(options, "routes", ""))
+
+
+@_with_config
+def samples_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
+    """Show samples of the config's data."""
+    from orchestrator.cli.data import data_command
+
+    return data_command(prepared(config), options, console)
+
+
+@_with_config
+def plan_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
+    """Show the predicted speed and the best layout."""
+    from orchestrator.planning.command import show_plan
+
+    return show_plan(
+        for_planning(config),
+        options.participants,
+        options.tokens,
+        as_json=options.json,
+        console=console,
+        arguments=options.set,
+        given=given_keys(options.config, options.set),
+        fastest=getattr(options, "fastest", False),
+    )
+
+
+@_with_config
+def invite_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
+    """Write the invitation of a run across several sites."""
+    config = prepared(config)
+    runs.check_command("invite", config)
+    return _invite(config, absolute_path(options.out, "--out"), options.address, console, options.site)
+
+
+def doctor_command(options: argparse.Namespace, console: Console) -> int:
+    """Examine this machine for a ticket, if the first argument is one, and otherwise for a config."""
+    if not (options.set and is_ticket(options.set[0])):
+        return _examine_machine(options, console)
+    if options.device:
+        raise ConfigError("`tessera doctor --device` checks only this machine: leave the ticket out.")
+    return examine_ticket(options.set[0], options.set[1:], options.reach, as_json=options.json, console=console)
+
+
+@_with_config
+def _examine_machine(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
+    if options.device:
         from orchestrator.doctor.device_proof import show_proof
 
         return show_proof(config.local, as_json=options.json, console=console)
-    if options.command == "plan":
-        from orchestrator.planning.command import show_plan
+    from orchestrator.doctor.command import show_findings
 
-        return show_plan(
-            for_planning(config),
-            options.participants,
-            options.tokens,
-            as_json=options.json,
-            console=console,
-            arguments=options.set,
-            given=given_keys(options.config, options.set),
-            fastest=getattr(options, "fastest", False),
-        )
-    config = prepared(config)
-    if options.command == "data":
-        from orchestrator.cli.data import data_command
-
-        return data_command(config, options, console)
-    if options.command == "doctor":
-        from orchestrator.doctor.command import show_findings
-
-        return show_findings(config, options.reach, as_json=options.json, console=console)
-    if options.command == "invite":
-        runs.check_command("invite", config)
-        return _invite(config, absolute_path(options.out, "--out"), options.address, console, options.site)
-    if options.command == "simulate" and options.trace:
-        config = _with_trace(config, options.trace, options.trace_speed)
-    return runs.run(options.command, config, command_line, console, routes=getattr(options, "routes", ""))
+    return show_findings(prepared(config), options.reach, as_json=options.json, console=console)
 
 
 def _resumes_format_1(config: RunConfig, *, dry_run: bool) -> bool:
@@ -102,3 +148,6 @@ def _invite(config: RunConfig, folder: Path, addresses: list[str], console: Cons
     for note in (*invitation_notes(config, members, sites), *invitation_readers(config)):
         console.print(note, markup=False, highlight=False, soft_wrap=True)
     return 0
+
+
+__getattr__ = partial(moved_name, __name__)

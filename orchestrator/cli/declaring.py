@@ -14,6 +14,12 @@ from orchestrator.cli.completion import complete_assignment, complete_with
 Subcommands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 Handler = Callable[[argparse.Namespace, Console], int]
 """Runs a subcommand and returns its exit code. Besides the arguments, the options have the whole `command_line`."""
+FinishParsing = Callable[[argparse.Namespace, list[str]], list[str]]
+"""What a subcommand may set as its default `finish_parsing`, for rules that argparse cannot express.
+
+It gets the options and the arguments that argparse has left over, and returns those that it does not take itself.
+It raises `argparse.ArgumentTypeError` for a wrong combination.
+"""
 
 OWNER_HELP = "folder with the owner's key (default: where the run created it)"
 RUN_HELP = "run id (default: the newest run)"
@@ -62,6 +68,11 @@ def add_config_arguments(command: argparse.ArgumentParser) -> None:
         help="settings that override the file; `tessera config` explains them",
     )
     complete_with(settings, complete_assignment)
+
+
+def is_one_word(rest: list[str]) -> bool:
+    """Whether argparse has left over just one positional argument, as it does when that follows an option."""
+    return len(rest) == 1 and not rest[0].startswith("-")
 
 
 def add_version_choice(command: argparse.ArgumentParser, default: str) -> None:

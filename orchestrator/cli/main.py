@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 import shlex
 import sys
 from collections.abc import Sequence
 
+from rich.console import Console
+
 from actors.interface.errors import problem
-from orchestrator.cli.arguments import argument_parser, parse_arguments
+from orchestrator.cli.arguments import argument_parser, handler_of, parse_arguments
 from orchestrator.cli.completion import complete
-from orchestrator.cli.declaring import Handler
 from orchestrator.output.standard_streams import standard_console
 from orchestrator.run.participants.pasted_ticket import packed_tickets, with_clean_ticket
 
@@ -36,10 +38,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             elif packed_tickets(" ".join(given)):  # any other message would repeat it
                 sys.stderr.write("tessera: A ticket is for `tessera join` or `tessera doctor` only.\n")
                 return 2
-            options = parse_arguments(given)
-            options.command_line = shlex.join(["tessera", *given])
-            handler: Handler = options.handler
-            return handler(options, console)
+            return run_command(parse_arguments(given), shlex.join(["tessera", *given]), console)
         except Exception as error:
             if (sentence := problem(error)) is None:
                 raise
@@ -47,3 +46,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return 2
         except KeyboardInterrupt:
             return 130
+
+
+def run_command(options: argparse.Namespace, command_line: str, console: Console) -> int:
+    """Run the subcommand of parsed options, and return its exit code. Raises ValueError for a user's mistake."""
+    options.command_line = command_line
+    return handler_of(options)(options, console)
