@@ -140,7 +140,7 @@ def has_handed_over(me: str, disks: Mapping[str, Disk], run: RunState, rules: Ch
 
 
 def past_mail(own: Disk, disks: Collection[Disk]) -> list[str]:
-    """Return the mail of a member that nobody who is present waits for. An asker who returns still has her request."""
+    """Return the mail of a member that nobody who is present waits for. An asker who returns still has its request."""
     asking = {path for disk in disks for path in disk.files if path.startswith(ASKING)}
     entry = reached_entry(own.files)
     return [path for path, place in own.places.items() if place.kind is Kind.MAIL and is_past(path, entry, asking)]

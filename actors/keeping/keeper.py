@@ -69,7 +69,15 @@ Effect = Send | SendChunk | StoreFile | Notify
 
 
 class Keeper:
-    """One member's side of the protocol."""
+    """One member's side of copying checkpoints among the members' disks, as a state machine without files or sockets.
+
+    `KeepingDriver` gives it peers, messages and `Tick`s, and reports the folder's content with `Scanned`. It fetches
+    nothing before the first scan. Each `StoreFile` has to be named in a later `Scanned`, also if the write has failed;
+    until then that file counts as under way.
+
+    A download is stored only if it has the announced hash. A wrong one is reported, and fetched from others or later.
+    It never deletes: `KeptFolder` does that, once a newer checkpoint is whole.
+    """
 
     def __init__(self, me: str, person: str, rules: CheckpointConfig, now: float) -> None:
         self._me = me

@@ -1,6 +1,6 @@
 """One file with all that a person must keep of her clubs, and the way back from it.
 
-It is a ZIP archive of parts of the state folder, with the file `tessera-backup.json`, which names its format.
+It is a ZIP archive of parts of the state directory, with the file `tessera-backup.json`, which names its format.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ LEFT_OUT = (
 )
 """What belongs to a process, or can be fetched or computed again. `{own}` is the member's name.
 
-Each is a whole path in the state folder, because people's names are names of files, too: `revoked.names/Sherlock`.
+Each is a whole path in the state directory, because people's names are names of files, too: `revoked.names/Sherlock`.
 """
 TEMPORARY = ".*.tmp"
 """The name of a file that `atomic_write` has not finished."""

@@ -67,13 +67,20 @@ NO_RUN = "none"
 
 
 class Duties:
-    """One command's work for its club. Call `look` every second, from one thread at a time.
+    """The background work of a member's command: mail, the log, keys for new trustees, and the accepted files.
+
+    The commands of host and guest each make one. They call `look` about every second, from one thread at a time, both
+    while they wait and while their participant runs. Without that, a trustee's key does not vote, and the club may lack
+    the quorum for any change.
+
+    Each look starts from what is on the disk, so one that is left out or interrupted loses nothing. It may block on the
+    network. It raises ValueError and OSError, and the next look tries again.
 
     Args:
-        club: the member's folder. She need not have heard of a run yet.
+        club: the member's folder, which need not have a run yet.
         say: tells the person.
-        limits: of this machine.
-        clock: of this machine.
+        limits: this machine's limits, of which that on the disk counts here.
+        clock: gives the time.
         network: reaches the other members.
     """
 

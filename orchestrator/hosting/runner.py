@@ -54,15 +54,20 @@ def take_part(
 ) -> int:
     """Lock a member's folder, wait for the club's run, take part until it ends here, and return the exit code.
 
-    It does not return if the command starts again. Raises ValueError, OSError, and KeyboardInterrupt while it waits.
+    `host` and `join` below call it, for the commands, the API and the simulation alike. One call is one run. If the
+    club goes on with another, `system.ended` starts the command again and this does not return. So whatever the next
+    run needs has to be in the folder by then.
+
+    Raises ConfigError if another command has the folder, other ValueErrors and OSError, and KeyboardInterrupt while it
+    waits.
 
     Args:
         kind: `host` or `join`.
-        folder: of the member.
+        folder: the member's state directory for this club.
         own: has the settings of this machine.
         role: makes the host's or the guest's side, once the folder is locked and work is allowed.
-        console: for the person.
-        system: of this machine.
+        console: gets what the person is told.
+        system: this machine's clock, network, threads and participants.
     """
     with only_join(folder, by_user=not system.is_restarted) as note:
         if not system.is_restarted:

@@ -130,7 +130,7 @@ class CommandSystem(System, ABC):
 
     @abstractmethod
     def check_block(self, config: RunConfig, folder: Path, allowed: str, console: Console) -> None:
-        """Raise ConfigError unless a guest lets the run use the own block that its model names, if any."""
+        """Raise ConfigError unless a guest lets the run use the custom block that its model names, if any."""
 
 
 SYSTEM = System()

@@ -52,7 +52,15 @@ class State(Enum):
 
 
 class GuestLife:
-    """Decides what a guest's machine does. The first event has to be `Inspected`."""
+    """Decides what a guest's machine does: apply to the host, rejoin the stored run, or follow the club to a later one.
+
+    It is a state machine without files, sockets or clocks, for one run and the wait before it. `GuestCommand` drives it
+    through a `LifeDriver`. The first event has to be `Inspected`, `Tick`s have to follow, and each `Ask` needs its
+    `Answered`. Effects are carried out in their order. An event that does not fit the state is ignored.
+
+    Once the club has a log, only the log says which run there is; the one exception is the serving run that members
+    begin while the host is off. Before that, it follows no notice that would lose a version of the stored one.
+    """
 
     def __init__(self) -> None:
         self.state = State.INSPECTING

@@ -51,7 +51,14 @@ class State(Enum):
 
 
 class HostLife:
-    """Decides what the host's machine does. The first event has to be `Inspected`.
+    """Decides what the host's machine does: resume the stored run, or gather people and propose the next one.
+
+    It is a state machine without files, sockets or clocks, for one run and the wait before it. `HostCommand` drives it
+    through a `LifeDriver`. The first event has to be `Inspected`, and `Tick`s have to follow. Effects are carried out
+    in their order, because a notice is stored before it is published. An event that does not fit the state is ignored.
+
+    Apart from the founding, a new run starts only once the club's log has its notice. A request that cannot be met ends
+    with the effect `Refuse`, and a run with `End`, which says whether the command starts again.
 
     Args:
         wish: what the command asks for.

@@ -61,12 +61,18 @@ def open_requests(state: ClubState, messages: Sequence[Message]) -> list[Request
 
 
 class ClubLog:
-    """It reads the disk once, so each look needs a new one. All methods raise ValueError and OSError.
+    """One member's view of the club's log: its newest state, the open requests, and a way to sign them.
+
+    Commands and `Duties` make one whenever they look, because it reads the disk only once. Asking, agreeing and
+    refusing just write a signed file into this member's mail. The state does not change by that: couriers carry the
+    file to the others, and it counts once `Ordering` has made it an entry.
+
+    The constructor and all methods raise ValueError and OSError.
 
     Args:
-        folder: of the member.
-        state: the newest one that she knows.
-        messages: those in her mail, if the caller has read them.
+        folder: the member's state directory for this club.
+        state: the newest state of the log that this member knows.
+        messages: those in the member's mail, if the caller has read them.
     """
 
     def __init__(self, folder: Path, state: ClubState, messages: Sequence[Message] | None = None) -> None:

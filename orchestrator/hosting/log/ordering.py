@@ -55,10 +55,16 @@ def _urgency(request: Request) -> tuple[bool, int]:
 
 
 class Ordering:
-    """Call `look` every second or so. A new one loses nothing. Its methods raise ValueError and OSError.
+    """Follows the club's log on this machine, and votes on its next entry with each trustee key that is here.
+
+    `Duties` calls `look` about every second, from one thread at a time. It only reads and writes files, which the
+    courier carries. A promise or a vote is saved beside its key, under a lock, before it is posted. So a new object, or
+    a restart, loses nothing, and two commands of one machine cannot contradict each other.
+
+    Its methods raise ValueError and OSError, and the next look tries again.
 
     Args:
-        folder: of the member.
+        folder: the member's state directory for this club.
         clock: returns a monotonic time in seconds.
     """
 

@@ -31,7 +31,7 @@ class Courier:
         self._network = network
         self._visits = itertools.count()
         self._silent: dict[str, int] = {}
-        """For how many more rounds each address is passed over."""
+        """For how many more rounds each address is skipped."""
         self._lock = threading.Lock()
 
     def reached(self, address: str) -> None:

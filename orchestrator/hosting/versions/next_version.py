@@ -78,7 +78,14 @@ def check_continuable(first: Mapping[str, Any], asked: Mapping[str, Any], run_id
 
 @dataclass(frozen=True)
 class NextVersion:
-    """Makes the config of a version after the first. Its methods raise ValueError and OSError.
+    """Makes the config of a version after the first: the host's new settings, resumed from the parent version.
+
+    `HostCommand` calls `resolved` when the club is to train on. The caller has to refuse changes of the `FIXED`
+    settings first, with `check_continuable`. `resolved` reads the manifests of earlier versions, and writes the new
+    version's tokens into the host's folder. It decides nothing: the version begins only when the log has its notice.
+
+    It raises ConfigError if the tokenizer differs or the parent cannot be continued, and other ValueErrors and OSError
+    if data or checkpoints cannot be read.
 
     Args:
         config: the command's, with the club's store.

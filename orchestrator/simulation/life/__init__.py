@@ -1,7 +1,7 @@
 """The whole life of a club in virtual time, with the product's commands `tessera host` and `tessera join`.
 
 program.py         runs a blocking command in virtual time
-machine.py         a person's machine, with its state folder and its backups
+machine.py         a person's machine, with its state directory and its backups
 machine_world.py   how the machines reach each other, and their participants
 system.py          the clock, network and threads that the commands are handed
 seams.py           what the libraries below them get in place of calendars and random keys

@@ -1,4 +1,4 @@
-"""A person's machine: its state folder, the commands that run on it, and her backups."""
+"""A person's machine: its state directory, the commands that run on it, and her backups."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Machine:
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
-        """Let the product take this machine's state folder for the user's while the block lasts."""
+        """Let the product take this machine's state directory for the user's while the block lasts."""
         before = os.environ[STATE]
         os.environ[STATE] = str(self.disk)
         try:

@@ -183,13 +183,13 @@ class ClubWorld(RuntimeWorld):
         shutil.rmtree(home.folder)
 
     def back_up(self, home: Home) -> Path:
-        """Copy a home's state folder, and return the copy."""
+        """Copy a home's state directory, and return the copy."""
         copy = self.folder / "backups" / f"{home.name}-{self.now:.3f}"
         shutil.copytree(home.folder, copy)
         return copy
 
     def restore(self, home: Home, copy: Path) -> None:
-        """Switch a home off, and replace its state folder by a copy."""
+        """Switch a home off, and replace its state directory by a copy."""
         self.wipe(home)
         shutil.copytree(copy, home.folder, dirs_exist_ok=True)  # a thread of the dead process may still write
         self.invariants.not_saved(home.peer)  # its vote may be older than what it has sent

@@ -57,7 +57,7 @@ def local_steps(seed: int, interval: int) -> dict[str, Any]:
 
 
 def with_rounds(play_seed: Callable[..., Counter[str]], interval: int, seed: int, bits: int = 32) -> Counter[str]:
-    """Run the world of a seed with `local_steps`, and averages of so many bits."""
+    """Run the world of a seed with `local_steps`, and averages of this many bits."""
     changes = local_steps(seed, interval)
     return play_seed(seed, **changes | {"averaging": replace(changes.get("averaging", AveragingConfig()), bits=bits)})
 
