@@ -47,7 +47,7 @@ class Approval:
     code: str
     """The `machine_code`."""
     name: str
-    """Of the person, as the trustee knows her."""
+    """The name of the person, as the trustee knows her."""
     person: str
     """The group in which her machines have one share."""
     spans: Spans
@@ -134,7 +134,7 @@ class Admissions:
         self._logged: list[str] = []
         self._read: set[str] = set()
         self._layers: dict[str, frozenset[int]] = {}
-        """By peer id, for the approvals so far."""
+        """Peer id -> the layers that the approvals so far give it."""
 
     @property
     def is_needed(self) -> bool:

@@ -42,7 +42,7 @@ class CheckpointConfig:
     """Timeline that this run begins with, above all others in its checkpoint folder. The launcher sets it."""
     keep_model: bool = False
     """Without `url`, write checkpoints to a folder of this training in `models/` of telemetry.output. The same command
-    continues a training that was stopped; any other run gets a new folder."""
+    continues a training run that was stopped; any other run gets a new folder."""
     held_out: str = ""
     """Ranges of tokens that stay held out after resuming with a corpus that has changed. The launcher sets it."""
     trustees: list[str] = field(default_factory=list)

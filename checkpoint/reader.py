@@ -41,7 +41,7 @@ class StoredPart:
 
     index: PartIndex
     paths: tuple[str, ...]
-    """Of the data files in the store, in the order of the index."""
+    """The paths of the data files in the store, in the order of the index."""
 
 
 def open_checkpoint(
@@ -102,7 +102,7 @@ class Reader:
         self._keys = {commitment(key): key for key in keys}
         self._read: list[int] = []
         self._paths: dict[int, tuple[str, ...]] = {}
-        """By the id of the index."""
+        """Id of an index -> the paths of its data files."""
         self._entries: dict[str, list[tuple[PartIndex, Entry]]] = {}
         for part in parts or ():
             self._paths[id(part.index)] = part.paths

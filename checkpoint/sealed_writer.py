@@ -37,11 +37,11 @@ class SealedPartWriter(PartWriter):
         super().__init__(store, attempt, replace(sizes, block_bytes=sizes.block_bytes + TAG_BYTES))
         self._terms = terms
         self._keys: dict[int, tuple[bytes, SealedKey]] = {}
-        """By layer."""
+        """Layer -> its key, plain and sealed."""
         self._layers: list[int] = []
-        """Of each data file."""
+        """The layer of each data file."""
         self._encryptor: BlockEncryptor | None = None
-        """Of the file that is being filled."""
+        """The encryptor of the file that is being filled."""
 
     def discard(self) -> None:
         """Abort, and delete the data files: no later attempt replaces them, and they may have filled the disk."""

@@ -1,4 +1,4 @@
-"""An own decoder block: a small mixture of experts. Run it with `python own_block.py [section.key=value ...]`."""
+"""A custom decoder block: a small mixture of experts. Run it with `python own_block.py [section.key=value ...]`."""
 
 import sys
 

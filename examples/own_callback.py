@@ -1,4 +1,4 @@
-"""An own callback: stops a run at a target loss. Run it with `python own_callback.py [section.key=value ...]`."""
+"""A custom callback: stops a run at a target loss. Run it with `python own_callback.py [section.key=value ...]`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""An own source of documents: sums that are made up. Run it with `python own_source.py [section.key=value ...]`."""
+"""A custom source of documents: sums that are made up. Run it with `python own_source.py [section.key=value ...]`."""
 
 import random
 import sys

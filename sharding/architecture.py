@@ -67,7 +67,7 @@ class TensorSpec:
     path: str
     """Its name in transformers' layer; outside the layers, that in the whole model."""
     shape: tuple[Size, ...]
-    """That of a linear layer is (outputs, inputs)."""
+    """The shape; that of a linear layer is (outputs, inputs)."""
     stored: str
     """Its name in the model's files."""
     role: Role = Role.PLAIN
@@ -275,6 +275,6 @@ def parse_architecture(text: str) -> Architecture:
 
 @lru_cache(maxsize=1)
 def _adapter() -> Any:
-    from pydantic import TypeAdapter  # processes of runs with the own decoder do without it
+    from pydantic import TypeAdapter  # processes of runs with the built-in decoder do without it
 
     return TypeAdapter(Architecture)

@@ -80,7 +80,7 @@ class ModelConfig:
     pad_token_id: Annotated[int, Interval(ge=-1, le=10_000_000)] = -1
     """From `pretrained`: the token whose embedding is not trained, as in transformers. -1: none."""
     block: str = ""
-    """Name of an own decoder block, installed or registered. Empty: that of `family`."""
+    """Name of a custom decoder block, installed or registered. Empty: that of `family`."""
     block_options: dict[str, Any] = field(default_factory=dict, hash=False)
     """Keyword arguments of its class."""
     block_hash: str = ""
@@ -112,8 +112,8 @@ class ModelConfig:
     adapter_hash: str = ""
     """Hash of its weights, set by the launcher. Another adapter is refused."""
     implementation: Literal["auto", "transformers"] = "auto"
-    """What computes a pretrained model. `auto`: Tessera's own decoder if it has the architecture, and else the modules
-    of transformers. `transformers`: always those."""
+    """What computes a pretrained model. `auto`: Tessera's built-in decoder if it has the architecture, and else the
+    modules of transformers. `transformers`: always those."""
     architecture: str = field(default="", repr=False)
     """The description of a model that is computed with transformers' modules; see `sharding.architecture`."""
     layer_costs: list[Annotated[int, Interval(ge=0, le=10**15)]] = field(default_factory=list, hash=False)
@@ -127,7 +127,7 @@ class ModelConfig:
 
     @property
     def generic(self) -> Architecture | None:
-        """The model's description, unless the own decoder computes it. Raises ValueError if it is damaged."""
+        """The model's description, unless the built-in decoder computes it. Raises ValueError if it is damaged."""
         return parse_architecture(str(self.architecture)) if self.architecture else None
 
     @property
@@ -210,7 +210,7 @@ class AveragingConfig:
     """How often the replicas of a stage average, and how exactly."""
 
     interval: Annotated[int, Interval(ge=1, le=1_000)] = 1
-    """Steps of a round. 1: replicas average their gradients in every step. Above 1, each takes so many steps on its
+    """Steps of a round. 1: replicas average their gradients in every step. Above 1, each takes this many steps on its
     own microbatches, and then they average their weights (DiLoCo): far fewer bytes, for a slightly higher loss."""
     bits: Annotated[int, Interval(ge=4, le=32)] = 32
     """Bits of each value that replicas send each other: 32, 16, 8 or 4."""
@@ -302,8 +302,8 @@ class LayoutConfig:
     stages: Annotated[int, Interval(ge=1, le=1_000)] = 4
     """Pipeline stages; each is a contiguous range of layers."""
     layers_per_stage: list[Annotated[int, Interval(ge=1, le=1_000)]] = field(default_factory=list)
-    """Number of layers of each stage, for stages whose participants are of unlike speed or memory: `[1, 4, 3]`. Empty:
-    the largest stage is as small as possible. `tessera plan` finds good numbers."""
+    """Number of layers of each stage, for stages whose participants are of different speed or memory: `[1, 4, 3]`.
+    Empty: the largest stage is as small as possible. `tessera plan` finds good numbers."""
     replicas: Annotated[int, Interval(ge=1, le=1_000)] = 2
     """Participants that the launcher starts for each stage."""
     spares: Annotated[int, Interval(ge=0, le=1_000)] = 0

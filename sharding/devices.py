@@ -31,7 +31,7 @@ class Device:
     name: str
     compute_type: Literal["fp32", "bf16"]
     capability: tuple[int, int] | None = None
-    """Of a GPU."""
+    """The compute capability of a GPU."""
     native_bf16: bool | None = None
     """See `has_bf16`. If it is None, the capability is NVIDIA's and decides."""
 

@@ -18,7 +18,7 @@ OffloadPlace = Literal["none", "cpu", "disk"]
 
 @dataclass(frozen=True)
 class LocalOverride:
-    """Values for one participant or one stage that replace the common ones: unlike machines can serve one stage."""
+    """Values for one participant or one stage that replace the common ones: dissimilar machines can serve one stage."""
 
     who: str = ""
     """A participant's name, `stage-2`, or `stage-2/1` (the second replica of stage 2)."""
@@ -63,9 +63,9 @@ class LocalConfig:
     """Tensor parallel ranks of one participant. They split each layer, by attention heads and feed-forward columns. A
     participant uses data_parallel x tensor_parallel devices."""
     tensor_shares: list[Share] = field(default_factory=list)
-    """Relative sizes of the tensor parallel ranks, for devices of unlike speed or memory. With [2, 1], the first one
-    gets twice as many heads and columns as the second. A rank without a number has 1. If empty, unlike GPUs get parts
-    by their speed."""
+    """Relative sizes of the tensor parallel ranks, for devices of different speed or memory. With [2, 1], the first one
+    gets twice as many heads and columns as the second. A rank without a number has 1. If empty, dissimilar GPUs get
+    parts by their speed."""
     sequence_parallel: bool = False
     """Tensor parallel ranks also share norms and the residual stream: each computes some of the tokens there, which
     takes less memory."""

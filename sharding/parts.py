@@ -1,4 +1,4 @@
-"""Finds a user's own parts by name, and hashes their source without running any of it.
+"""Finds a user's custom parts by name, and hashes their source without running any of it.
 
 A part is an entry point of an installed package, or was given to `tessera.register` by the program that has started
 this process. A name is only ever looked up in these two places: it is never a path to import.
@@ -23,7 +23,7 @@ REGISTERED = "TESSERA_REGISTERED_PARTS"
 
 
 class PartError(ValueError):
-    """An own part cannot be found or used. The message is one sentence for the user."""
+    """A custom part cannot be found or used. The message is one sentence for the user."""
 
 
 @dataclass(frozen=True)

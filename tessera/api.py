@@ -63,9 +63,9 @@ def host(
     serve_version: int = 0,
     abandon: bool = False,
 ) -> Result:
-    """Start this machine's part of a training and gather the others, as `tessera host` does with the same options.
+    """Start this machine's part of a training run and gather the others, as `tessera host` does with the same options.
 
-    The call returns when the training has ended. The same call continues a training, and serves one that has ended.
+    The call returns when the training has ended. The same call continues a training run, and serves one that has ended.
     The last four arguments are `--continue`, `--from`, `--serve` and `--abandon`.
     KeyboardInterrupt and `StopRun` take only this machine away. Raises ConfigError and RunError.
     """

@@ -1,4 +1,4 @@
-"""Measures an own block on the meta device, and refuses one that replicas could not compute alike.
+"""Measures a custom block on the meta device, and refuses one that replicas could not compute alike.
 
 Legend: B batch, T tokens, D hidden size.
 """

@@ -17,7 +17,7 @@ class Step:
     loss: float
     """Mean over the step's tokens, in nats."""
     validation_loss: float | None
-    """Of the parameters before this step's update, if it was measured."""
+    """The validation loss of the parameters before this step's update, if it was measured."""
     grad_norm: float | None
     """Before clipping."""
     lr: float

@@ -39,7 +39,7 @@ END_S = 900.0
 KILL_AFTER = 3
 """This many KeyboardInterrupts kill the child: the first one stops the run, the second one skips its checkpoint."""
 LOG_BYTES = 4000
-"""Of the output of a child that has died, which the error quotes."""
+"""The most bytes of the output of a child that has died, which the error quotes."""
 ERRORS = {kind.__name__: kind for kind in (errors.ConfigError, errors.RunError, errors.CheckpointError)}
 
 

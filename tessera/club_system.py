@@ -109,7 +109,7 @@ class CalledMachine(ThisMachine):
         return self._callers_watcher
 
     def ended(self, folder: Path, end: RunEnded, console: Console, *, restarts: bool) -> int:
-        """Return the exit code. The call returns with the end of a training, and else raises StartAgainError."""
+        """Return the exit code. The call returns with the end of a training run, and else raises StartAgainError."""
         if end.outcome != "finished" and (restarts or comes_back(folder, end.outcome, 0.0)):
             raise StartAgainError
         return EXIT_CODES[end.outcome]

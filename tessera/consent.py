@@ -1,4 +1,4 @@
-"""A ticket may name an own block. It runs only if this machine has the same source, and its owner agrees."""
+"""A ticket may name a custom block. It runs only if this machine has the same source, and its owner agrees."""
 
 from __future__ import annotations
 

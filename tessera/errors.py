@@ -18,7 +18,7 @@ class TesseraError(Exception):
 
 
 class ConfigError(TesseraError, ValueError):
-    """A setting, the data or an own part cannot be used."""
+    """A setting, the data or a custom part cannot be used."""
 
 
 class RunError(TesseraError):

@@ -24,7 +24,7 @@ Kind = Literal["block", "source", "callback"]
 T = TypeVar("T", bound=Callable[..., Any])
 
 VARIABLE = "TESSERA_REGISTERED_PARTS"
-"""That of `sharding.parts`, which this process does not import."""
+"""The environment variable of `sharding.parts`, which this process does not import."""
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 
 _parts: dict[tuple[str, str], Callable[..., Any]] = {}

@@ -31,7 +31,7 @@ if TYPE_CHECKING:  # commands that do not train import this module, too
     from orchestrator.telemetry.telemetry import Telemetry
 
 OUTCOMES: dict[int, Literal["finished", "stopped", "failed"]] = {0: "finished", 1: "failed", 130: "stopped"}
-"""By exit code."""
+"""Exit code -> the outcome that it stands for."""
 
 
 def run(
@@ -43,9 +43,23 @@ def run(
     *,
     routes: str = "",
 ) -> int:
-    """Train, and return the exit code. The config is `prepared`. Raises ValueError, and what a callback raises.
+    """Carry out one run in this process, and return its exit code: 0 finished, 1 failed, 130 stopped.
 
-    routes: the output folder of the run that `reference` follows.
+    The handlers of `simulate`, `train`, `reference`, `serve` and `join` call it, as do a club's runner and the API's
+    child process. `reference` trains here without Ray. Every other command goes to the driver, which starts a local Ray
+    cluster unless the command is `train` or a Ray address is set. The driver handles signals, so call this from the
+    main thread.
+
+    Raises ValueError for a config that cannot be used, and at the end whatever a callback has raised. A run that fails
+    raises nothing: its reason is in the report and in `watcher.failure`.
+
+    Args:
+        command: the name of the subcommand.
+        config: with its custom parts, as `own_parts.prepared` returns it.
+        command_line: what the report shows as the command.
+        console: gets the progress.
+        watcher: feeds the callbacks; by default those of `telemetry.callbacks`.
+        routes: the output folder of the run that `reference` follows.
     """
     watcher = watcher or command_watcher(config, console)
     check_command(command, config)

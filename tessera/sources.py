@@ -1,4 +1,4 @@
-"""Writes what an own source yields to one file in the cache, from which the run reads as from any other.
+"""Writes what a custom source yields to one file in the cache, from which the run reads as from any other.
 
 So only the driver runs the source, once: it may be slow, random, or need packages that participants do not have.
 """
@@ -21,7 +21,7 @@ from orchestrator.data.tokens.tokenised import cache_folder
 from sharding.parts import PartError, load_part
 
 PREFIX = "part:"
-"""Of a `data.source` that names an own source."""
+"""The beginning of a `data.source` that names a custom source."""
 HEADER = (20240801, 7)
 """Magic number and version of llm.c's files of 32-bit token ids. The number of ids follows, in 256 integers in all."""
 

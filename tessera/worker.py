@@ -106,7 +106,7 @@ class Caller(io.TextIOBase):
         self._continued.release()
 
     def _stop(self) -> None:
-        """Stop a training between two steps. Interrupt all else, and the wait for the last checkpoint."""
+        """Stop a training run between two steps. Interrupt all else, and the wait for the last checkpoint."""
         self._stops += 1
         if self._stops == 1 and self.watcher.trains:
             self.watcher.stop()
@@ -278,7 +278,7 @@ def main() -> None:
         sentence = str(error) if isinstance(error, RunError) else problem(error)
         kind = "ConfigError" if isinstance(error, ValueError) else "RunError"
         kind = "CheckpointError" if job in ("export", "generate") else kind
-        if sentence is None:  # a bug, here or in an own part
+        if sentence is None:  # a bug, here or in a custom part
             caller.answer(error="RunError", message=reason(error), traceback=traceback.format_exc())
         else:
             own = (

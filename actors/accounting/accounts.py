@@ -26,7 +26,7 @@ from actors.steps.state_transfer.messages import ChunkPage, ChunkRequest
 
 log = logging.getLogger("tessera.accounting")
 TICK_S = 1.0
-"""Between two `Tick`s. A participant that is killed loses what it has counted since the last one."""
+"""The seconds between two `Tick`s. A participant that is killed loses what it has counted since the last one."""
 RESEND_S = 5.0
 COLLECTORS = 8
 """Founders that get all records and pass on the keys. With fewer, a site's report may have none of them."""

@@ -23,7 +23,7 @@ NAMED_ROWS = 1 << 14
 MAX_ROWS = 1 << 15
 
 MAX_KEPT_ROWS = 1 << 17
-"""Of one signer, over all its processes."""
+"""The most rows of one signer, over all its processes."""
 OTHER_KEYS = "(others)"
 MAX_TEXT = 64
 

@@ -17,7 +17,7 @@ MAX_BYTES = 32 << 20
 ANSWER_S = 10.0
 """Then the next founder is asked."""
 COPIES = 4
-"""That one process of a peer gets at most."""
+"""The most copies of the vocabulary that one process of a peer gets."""
 
 
 class VocabularyTransfer:

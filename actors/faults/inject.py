@@ -86,7 +86,7 @@ class Injector:
         self._trigger = Trigger(spec.faults, *self._place)
         self._log = FaultLog(Path(spec.faults_folder))
         self._timers: list[asyncio.TimerHandle] | None = None
-        """Of faults at a second; None before training has begun."""
+        """The timers of faults at a second; None before training has begun."""
         self._cuts = 0
         self._liar = Liar()
         self.instead = self._liar.instead

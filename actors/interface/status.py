@@ -83,7 +83,7 @@ class GroupShare:
     """The most that a group has ever held, in this run and those that it resumes."""
 
     share: float
-    """Of the model's parameters."""
+    """The group's fraction of the model's parameters."""
     group: str
     """A site or a delegate; else the names of its members, or the beginning of its id."""
     limit: float

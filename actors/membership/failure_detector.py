@@ -32,7 +32,7 @@ _SIGNERS = 6
 _WITNESSES = 2
 """Such statements that are kept and passed on: one may be of the accuser."""
 _MIN_SHARE = 0.2
-"""Of all members; below it, and below two, silent deaths count as separate failures."""
+"""The smallest fraction of all members; below it, and below two, silent deaths count as separate failures."""
 
 
 class FailureDetector:

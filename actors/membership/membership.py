@@ -58,12 +58,19 @@ _FORGET_INTERVAL_S = 60.0
 
 
 class Membership:
-    """One member's view of the mesh.
+    """One member's gossip view of the mesh: who is present, suspected, dead or gone.
+
+    `GossipDriver` drives it in a run, and the simulator in virtual time. The caller gives `handle` one event at a time,
+    carries out the effects, and sends a `Tick` by `next_deadline`. A call that comes much later is taken for a stall of
+    this process, for which no peer is blamed. Statements that are invalid change nothing, and are counted in `refused`.
+
+    Views differ between members, and each side of a partition drops the other. So this view only says whom to talk to.
+    Votes are counted in the step protocol's committed view.
 
     Args:
         member: what this member's record says.
         signer: signs and verifies statements.
-        profile: timing.
+        profile: the intervals and timeouts of the kind of network.
         rng: source of randomness.
         now: seconds of the clock that all later calls use.
         generation: the first incarnation. It is above all that earlier processes of this identity used, as far as this

@@ -40,7 +40,15 @@ async def keep_out_removed(folder: Path, expel: Callable[[list[str]], None]) -> 
 
 @dataclass(eq=False, repr=False)
 class AdmissionDriver:
-    """Runs in the participant's event loop, in a club whose trustees admit."""
+    """Keeps a participant up to date on whom its club's trustees have admitted, and applies for this machine.
+
+    `ParticipantRuntime` runs `run` as a task if the club's trustees admit newcomers. It polls the store, and wakes the
+    step protocol when it finds new admissions. While this machine lacks one, it posts an application for the stage that
+    the run would give it, and shows the code that a trustee has to compare.
+
+    It decides nothing: replicas ask their own `Admissions` before they hand out weights. A store that cannot be reached
+    is tried again at the next look, and raises nothing.
+    """
 
     spec: ParticipantSpec
     admissions: Admissions

@@ -59,15 +59,15 @@ class RunCheckpoints:
     spec: ParticipantSpec
     """The participant, with the run's store."""
     protocol: StepProtocol
-    """Of the participant; its decision and view are saved with the checkpoint."""
+    """The step protocol of the participant; its decision and view are saved with the checkpoint."""
     tell: Callable[[events.Event], None]
     """Takes events for the protocol."""
     report: Callable[[RunEvent], None]
     """Called with events for the user."""
     records: Sequence[CommitRecord]
-    """Of the decided steps; the newest last."""
+    """The commit records of the decided steps; the newest last."""
     sealed: SealedStore | None = None
-    """Of a run with trustees."""
+    """The sealed store of a run with trustees."""
     keeping: KeepingDriver | None = field(default=None, kw_only=True)
     """Of a run whose members keep its checkpoints."""
     _marks: set[str] = field(default_factory=set)

@@ -41,7 +41,7 @@ PAGE_DECISIONS = 256
 PAGE_BYTES = 2 << 20
 
 MAX_PENDING = 16 * PAGE_DECISIONS
-"""While the store fails, a process keeps so many decisions. It reports that it keeps no further ones."""
+"""While the store fails, a process keeps this many decisions. It reports that it keeps no further ones."""
 PAGE_S = 3600.0
 """The longest time for which a decision stays out of the store while nobody comes back."""
 

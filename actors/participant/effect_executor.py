@@ -18,7 +18,14 @@ from actors.steps.core import effects, events
 
 @dataclass(eq=False, repr=False)
 class EffectExecutor:
-    """Effects come in the protocol's order: acceptor state is on disk before the message that depends on it is sent."""
+    """Gives each effect of the step protocol to the links, the shards, the disk or the event log.
+
+    `StepDriver` calls `execute` in the event loop, in the protocol's order. Acceptor state is written before `execute`
+    returns. If the disk has refused it, messages that would bind this voter are dropped until a write succeeds.
+    Computing and checkpoints are only started here, and their results return to the protocol as events.
+
+    An effect without a case of its own is an operation of the shards. So a new effect of any other kind needs a case.
+    """
 
     gossip: GossipDriver
     """Probes suspected peers, and publishes this participant's throughput and departure."""

@@ -76,7 +76,7 @@ class FallbackReporter:
         self._newest = (0, -1)
         """Era and step of the newest record that is written."""
         self._slot = -1
-        """Of the newest decision that is written."""
+        """The slot of the newest decision that is written."""
         self._event = 0
         """Number of the newest event that is written."""
         self._done = False

@@ -54,7 +54,7 @@ class GatewayAccess:
     port: int
     secret: bytes = dataclasses.field(repr=False)
     stage: int
-    """That it serves now; -1 for none."""
+    """The stage that the participant serves now; -1 for none."""
 
 
 def unpacker() -> Any:

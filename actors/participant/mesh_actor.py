@@ -37,7 +37,16 @@ KEPT_HEAP = 128 << 20
 
 @ray.remote(num_cpus=0, max_restarts=-1, max_concurrency=MAX_CALLS)
 class MeshActor:
-    """The control process of one participant: identity, links, gossip and the step protocol."""
+    """The control process of one participant: identity, links, gossip and the step protocol.
+
+    The driver's launcher creates it, and calls `open`, `listen` and `start` in that order. From then on the participant
+    needs no calls: drivers only `poll` it and pass on users' commands. Ray runs these calls in threads, and those that
+    touch the protocols hand their work to the one event loop and wait for it. An error there reaches the caller as a
+    RayTaskError.
+
+    Nothing may block that loop, and this process must not import torch, because peers take a silent process for dead.
+    Ray restarts a killed actor without limit, and the new process comes back from the participant's folder by itself.
+    """
 
     def __init__(self, spec: ParticipantSpec) -> None:
         keep_heap(KEPT_HEAP)

@@ -15,8 +15,8 @@ def notice_answer(folder: Path, protocol: StepProtocol | None, peer_id: str, req
     """Return a line that names the newest change of view, and then the host's notice; nothing without one.
 
     Args:
-        folder: of the member, which has her notice.
-        protocol: of her participant, once its run has begun.
+        folder: the member's, which has the club's notice.
+        protocol: the step protocol of this participant, once its run has begun.
         peer_id: of the member who asks.
         request: may show that member's own notice. One that begins with `MAIL` gets the answer of `PostOffice`.
     """

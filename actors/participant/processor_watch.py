@@ -15,7 +15,7 @@ from actors.run_events.base import RunEvent
 from actors.run_events.participant import ProcessorsShort, ProcessorWait
 
 INTERVAL_S = 2.0
-"""Between two measurements. A shortage counts if two in a row show it."""
+"""The seconds between two measurements. A shortage counts if two in a row show it."""
 MIN_WAIT = 0.1
 """Share of the time. A process that hardly runs may wait longer than it runs, and still delay nobody."""
 GROWTH = 1.3
@@ -90,7 +90,7 @@ class ProcessorWatch:
         """Length and wait of the last interval if it was short of processors; zeros once they are in the sums."""
         self._short_s = self._waited_s = self._reported_s = 0.0
         self.share = 0.0
-        """Of the time that the participant waits for a processor now; 0 without a shortage."""
+        """The fraction of the time that the participant waits for a processor now; 0 without a shortage."""
 
     def take(self, now: float, times: ProcessorTimes) -> None:
         """Take a measurement."""

@@ -98,22 +98,31 @@ class Endpoint:
 
 
 class ParticipantRuntime:
-    """Implements `FaultVictim`. Not thread-safe: everything runs in one event loop.
+    """Connects one participant's protocols to its links, shards and disk. It knows nothing of Ray.
+
+    `ParticipantProcess` makes one as soon as its transport listens; simulations make many in one process. Call `start`
+    once and `close` at the end. Messages and the results of shards arrive at `handle`, which passes each to the
+    protocol that it belongs to. Events for the step protocol wait until the run has begun here: for a founder when all
+    founders are found, and at once for a joiner or a restarted process.
+
+    It is not thread-safe: everything runs in one event loop. An error in a background task ends the run through `fail`.
+    An error inside a protocol goes to `broken` instead, since only a restart repairs a half-changed state. It
+    implements `FaultVictim`.
 
     Args:
-        spec: the participant.
+        spec: the participant's name, stage and settings.
         endpoint: where it listens.
         crypto: signs for its identity.
         event_log: takes events for the user.
         make_shards: makes its shards.
-        clock: of the process; its monotonic clock is that of the event loop.
+        clock: the process's clock, whose monotonic time is that of the event loop.
         rng: chooses members to probe and to gossip with; None: seeded by the system.
         make_faults: makes the hook that injects faults into this participant.
         broken: called with an event for the user if an error has left the state of this participant half changed. The
             process then has to restart. None: such errors are only raised.
         capacity: the `StepSetup.stage_bytes` up to which it can serve a stage; 0 for any.
         device: the same for participants that share their processors; empty if it shares none.
-        newest_level: of this release. Simulations mix several.
+        newest_level: the newest protocol level of this release. Simulations mix several.
     """
 
     def __init__(
@@ -148,7 +157,7 @@ class ParticipantRuntime:
             notices_copies=spec.mesh.hosted,
         )
         self._first_stage = spec.stage.index
-        """With which the run has begun; -1 for a participant that joins."""
+        """The stage with which the run has begun; -1 for a participant that joins."""
         self._acceptor_state = self._storage.acceptor_state()
         """Of an earlier process."""
         if self._acceptor_state is not None:

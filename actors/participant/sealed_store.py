@@ -241,7 +241,8 @@ class SealedStore:
                         stages = (await asyncio.to_thread(load_named_manifest, store, id, named)).stages
                         paths += [f"{id.stage(one.stage)}/{part.index_file}" for one in stages for part in one.parts]
                         paths += [path for part in stages[stage].parts for path in data_files(id, stage, part)]
-                # A club that only serves starts again with an earlier checkpoint. A training cannot change its start.
+                # A club that only serves starts again with an earlier checkpoint. A training run cannot change its
+                # start.
                 has_way_back = self.spec.serve.only or id != self.spec.checkpoint.resumed
                 if has_way_back and keeping.is_given_up(id) and not keeping.is_offered(paths):
                     raise CheckpointError(f"no member that is present has a good copy of stage {stage} of {id.folder}.")

@@ -49,12 +49,20 @@ class ServingParts:
 
 
 class ServingDriver:
-    """Everything runs in one event loop.
+    """Feeds events to the serving protocol in real time, and gives its replies to the gateways that wait for them.
+
+    `ParticipantRuntime` makes one if the run answers requests. It passes on messages, runs `keep_time` as a task, and
+    calls `follow` whenever the step protocol has settled, so that answers know which weights the shards hold. The
+    gateway's socket calls `ask` and `cancel`. A receiver may be called before `ask` returns, and is forgotten after its
+    last reply.
+
+    Everything runs in one event loop, and the protocol is never re-entered. If it or an effect raises, `broken` is told
+    and the error is raised again.
 
     Args:
-        spec: the participant.
-        parts: of its runtime.
-        clock: of the process.
+        spec: the participant's name, stage and settings.
+        parts: what carries out the effects.
+        clock: gives the time of each event.
         broken: called with the event and the error if handling an event fails.
         device: see `ServingProtocol`.
     """

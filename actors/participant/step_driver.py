@@ -25,13 +25,20 @@ more, a participant blames its peers for its own stall."""
 
 
 class StepDriver:
-    """Gives events to the protocol, and its effects to the executor. Everything runs in one event loop.
+    """Feeds events to the step protocol in real time, and its effects to the executor.
+
+    `ParticipantRuntime` makes it when the run has begun, calls `handle` for each event, and runs `keep_time` as a task.
+    All of that has to happen in one event loop. An effect may call `handle` again: that event waits until all effects
+    of the present one are carried out, so the protocol is never re-entered.
+
+    If the protocol or an effect raises, `broken` is told and the error is raised again. After an error inside the
+    protocol, no further event reaches it.
 
     Args:
-        protocol: of this participant.
+        protocol: this participant's step protocol.
         executor: carries out the effects, in their order.
         storage: remembers that the run has begun.
-        clock: of the process.
+        clock: gives the time of each event.
         faults: sees each effect before it is carried out, and may end the process there.
         broken: called with the event and the error if handling an event fails.
         settled: called whenever all events are handled, and their effects carried out.

@@ -53,7 +53,7 @@ class StoredProof:
     proven: ProvenDecision
     signer: str = ""
     signature: bytes = b""
-    """Of `manifest_text`."""
+    """The signature of `manifest_text`."""
 
     def to_bytes(self) -> bytes:
         """Return the file's content."""

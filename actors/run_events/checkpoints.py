@@ -10,7 +10,7 @@ class CheckpointCompleted(RunEvent):
     """The manifest of a checkpoint is written, so the checkpoint exists."""
 
     folder: str
-    """Of the checkpoint, below the store's root."""
+    """The folder of the checkpoint, below the store's root."""
     tensor_bytes: int
     parts: int
     deleted: int

@@ -127,9 +127,9 @@ class CorpusDiffers(RunEvent):
 
     participant: str
     fingerprint: str
-    """Of its data."""
+    """The fingerprint of its data."""
     expected: str
-    """Of the run's data."""
+    """The fingerprint of the run's data."""
     template = "{participant} has data with the fingerprint {fingerprint}, but the run's is {expected}"
 
 

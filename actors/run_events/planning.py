@@ -150,7 +150,7 @@ class ParametersDisputed(RunEvent):
     step: int
     difference: str
     commit: int | None
-    """To which the leader proposes to return; None if there is none."""
+    """The commit to which the leader proposes to return; None if there is none."""
 
     @property
     def sentence(self) -> str:

@@ -13,7 +13,7 @@ class WeightsDownloading(RunEvent):
     file: str
     number: int
     files: int
-    """That hold tensors of its stage."""
+    """The number of files that hold tensors of its stage."""
     size_bytes: int = 0
     """So many bytes of its stage are here."""
     total_bytes: int = 0

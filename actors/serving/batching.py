@@ -1,4 +1,12 @@
-"""The routes that pass a replica, and which of their pieces it computes next."""
+"""The routes that pass a replica, and which of their pieces it computes next.
+
+A replica computes all that waits in one batch, which reads the weights once. Stage 0 divides the answers on a route
+into one batch for each device, so all stages work at once. Stages that share a machine's cores count as one device, and
+take turns with all of them; set `serve.threads` to give each its own.
+
+While answers are being written, stage 0 lets prompts pass one small piece at a time. It sizes a piece by the time that
+the last one took, to delay the answers by about 0.3 s or one trip.
+"""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ class CacheRoom:
         self._context = context
         self._routes = routes
         self.parked: dict[tuple[str, int], ParkedCache] = {}
-        """By the entry and the number of its route."""
+        """(Entry, route number) -> the cache that is parked for it."""
         self.freed: list[int] = []
         """Slots whose caches go with the next batch, before it makes any."""
 
@@ -67,7 +67,7 @@ class CacheRoom:
         return True
 
     def grow(self, route: HostedRoute, tokens: int) -> bool:
-        """Give an open route room for so many tokens in all. Return False if other routes have it."""
+        """Give an open route room for this many tokens in all. Return False if other routes have it."""
         if (more := self._bytes(route.stage, tokens) - route.nbytes) > 0:
             if more > self._obtainable():
                 return False

@@ -29,7 +29,7 @@ class ServingSetup:
     max_context: int
     cache_bytes: int
     bytes_per_token: tuple[int, ...]
-    """Of the cache, by stage."""
+    """The bytes of a token in the cache, by stage."""
     max_requests: int
     trains: bool = False
     """Whether the weights change, so that answers need copies of them."""

@@ -87,7 +87,7 @@ def known_draft_model(serve: ServeConfig, model: ModelConfig) -> DraftModel | No
 def draft_source(serve: ServeConfig, model: ModelConfig) -> str:
     """Return the name or folder of a run's draft model; empty if it has none.
 
-    `auto` chooses none beside a training, whose memory was planned without it.
+    `auto` chooses none beside a training run, whose memory was planned without it.
     """
     if serve.draft_model != AUTO:
         return serve.draft_model

@@ -2,7 +2,7 @@
 
 A draft either repeats what followed the same tokens earlier in the text, or comes from a small model. If each draft is
 right with the probability a, a trip with k drafts gives 1 + a + ... + a^k tokens. The policy measures a and the time
-that drafts add to a trip, and takes the k that gives the most tokens a second. That is often 0.
+that drafts add to a trip, and takes the k that gives the most tokens per second. That is often 0.
 """
 
 from __future__ import annotations

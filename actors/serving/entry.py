@@ -37,13 +37,14 @@ from actors.steps.schema.digest import digest
 from sharding.generation.batch import BLOCK, NO_MATCH, NO_TOKEN, NOT_FINITE, Score
 
 GRACE_TICKS = 2
-"""For which a request that has a route waits for replicas that may offer a better one."""
+"""The ticks for which a request that has a route waits for replicas that may offer a better one."""
 PATIENCE_TICKS = 10
-"""For which a new request waits for replicas that do not answer. An answer under way waits for `TIMEOUT_TICKS`."""
+"""The ticks for which a new request waits for replicas that do not answer. An answer under way waits for
+`TIMEOUT_TICKS`."""
 LINGER_TICKS = 60
 """After the last request, for which replicas are still asked. A later request waits for one more round trip."""
 MAX_ROUTES = 32
-"""That are opened for an answer without a token coming."""
+"""The most routes that are opened for an answer without a token coming."""
 QUEUE_S = 300.0
 """An answer waits for room for at most this long."""
 OLD_LEVEL = "Penalties, min_p, schemas and scores need a newer level than this run has: see `tessera upgrade`."
@@ -79,7 +80,7 @@ class Answer:
     since: int
     """Tick from which on it has had no running route."""
     round: int = 0
-    """Of the request for statuses that was sent for it; 0: none was."""
+    """The number of the request for statuses that was sent for it; 0: none was."""
     attempt: Attempt | None = None
     attempts: int = 0
     refusals: dict[str, Obstacle] = field(default_factory=dict)
@@ -94,11 +95,17 @@ class Answer:
 
 
 class Entry:
-    """The answers that this participant's gateways wait for.
+    """Finds a route for each request of this participant's gateways, and passes the tokens back to them.
+
+    `ServingProtocol` calls it. Unless it is cancelled, each `Requested` ends with exactly one of two effects: an
+    `Answered` that has a `finish`, or a `Refused` with a sentence for the client. Nothing is raised for a bad request.
+
+    It keeps the tokens of each answer. So when a hop is lost, a new route takes them as part of its prompt, and the
+    client sees no token twice. From its first token on, an answer stays with one version of the weights.
 
     Args:
         context: shared state.
-        first_number: of its routes; above those of all earlier processes of this participant.
+        first_number: the number of its first route; above those of all earlier processes of this participant.
     """
 
     def __init__(self, context: ServingContext, first_number: int) -> None:

@@ -17,7 +17,7 @@ class Situation:
 
     view: CommittedView
     stage: int = -1
-    """That it serves as a member of the view; -1 if it is none."""
+    """The stage that this participant serves as a member of the view; -1 if it is no member."""
     newest: int = -1
     """Version of the last commit."""
     is_built: bool = False
@@ -42,7 +42,7 @@ class Requested:
     answered: tuple[int, ...] = ()
     """What another entry has given of it, before it was lost."""
     version: int = -1
-    """Of the weights that have."""
+    """The version of the weights that have written the answer so far."""
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,8 @@ from actors.serving.context import ServingContext
 from actors.serving.messages import MAX_LISTED, ReplicaStatus, StatusRequest
 
 MAX_CANDIDATES = 8
-"""Of each stage, the nearest ones. More spread the load further, and cost more messages."""
+"""The most replicas of each stage that are considered: the nearest ones. More spread the load further, and cost more
+messages."""
 SILENT_TICKS = 4
 """Without a status, after which another replica takes over. With fewer, a busy machine loses its routes; with more,
 answers stand still for longer when one freezes."""

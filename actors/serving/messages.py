@@ -61,13 +61,13 @@ class ReplicaStatus(ServingMessage):
     """What an entry needs to choose a route."""
 
     round: int
-    """Of the last request."""
+    """The number of the last request."""
     held: int
     """Version of its shards' weights; -1 for none."""
     versions: tuple[int, ...]
     """Those with which it can answer."""
     routes: int
-    """Of other entries."""
+    """The number of open routes of other entries."""
     batch_s: float
     """Time for a batch without prompts, with its wait for the device; 0 before the first one."""
     round_trips: dict[str, float]
@@ -219,7 +219,7 @@ class Chosen:
     entry: str
     number: int
     position: int
-    """That of the token: the one after the piece, unless a draft was wrong."""
+    """The position of the token: the one after the piece, unless a draft was wrong."""
     token: int
     """Or `NO_TOKEN`, `NOT_FINITE` or `NO_MATCH`."""
     agreed: tuple[int, ...] = field(default=(), metadata=ADDED)

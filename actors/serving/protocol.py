@@ -32,7 +32,14 @@ CLOSED = "about a route that is closed"
 
 
 class ServingProtocol:
-    """One participant's state. It needs a `Tick` every `setup.tick_s`.
+    """One participant's side of generation through the stages, as a state machine without sockets, clocks or torch.
+
+    `ServingDriver` drives it. The caller has to carry out the effects of `handle` in their order, answer `ComputeBatch`
+    with `BatchComputed`, send a `Tick` every `setup.tick_s`, and send a `Situation` whenever the view or the held
+    weights change. It stores no vote: after a restart, entries open their routes again.
+
+    Messages of non-members, of closed routes, or against `sender_rules.py` are counted and ignored. `handle` raises
+    TypeError for a message of another protocol, which is the caller's bug.
 
     Args:
         setup: what the protocol needs of the run config.

@@ -35,7 +35,7 @@ from sharding.generation.batch import Array, Batch, BatchResult, NewSequence
 LEASE_TICKS = TIMEOUT_TICKS // 2
 """Without a word from an entry, after which its caches and the copies that it wanted are freed."""
 
-# A batch is stuck after so many ticks, if it also has taken so many times as long as any before.
+# A batch is stuck after this many ticks, if it also has taken this many times as long as any before.
 STUCK_TICKS = 8
 STUCK_FACTOR = 10
 
@@ -68,12 +68,20 @@ class RunningBatch:
 
 
 class Replica:
-    """The routes that pass this participant."""
+    """This participant as a hop on the routes of answers: keeps their caches, and computes their pieces in batches.
+
+    `ServingProtocol` calls it with messages that it has checked, and calls `work` after each event. The shards have at
+    most one batch at a time, so whatever arrives meanwhile joins a later one (continuous batching). The first stage
+    adds the drafts of speculative decoding.
+
+    It never repairs a route. If it lacks the weights, room or a neighbour, it frees the cache and sends `RouteRefused`,
+    and the entry looks for another route. Caches of an entry that is silent for `LEASE_TICKS` are freed, too.
+    """
 
     def __init__(self, context: ServingContext) -> None:
         self._context = context
         self.routes: dict[tuple[str, int], HostedRoute] = {}
-        """By entry and number."""
+        """(Entry, route number) -> the route."""
         self._kept = KeptVersions(context)
         self._leases: dict[str, Lease] = {}
         self.room = CacheRoom(context, self.routes)

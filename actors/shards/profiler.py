@@ -296,5 +296,5 @@ class StepProfiler:
 
 
 def _line_seconds(nbytes: int, mbps: float) -> float:
-    """Return how long an emulated line needs for so many bytes; 0 if it is not limited."""
+    """Return how long an emulated line needs for this many bytes; 0 if it is not limited."""
     return round(Bucket(mbps).charge(0.0, max(0, nbytes), busy=False), DIGITS)

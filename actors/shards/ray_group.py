@@ -98,7 +98,7 @@ class RayShardGroup:
         self._closed = False
         self._on_lost = on_lost
         self._channels: dict[int, DirectChannel] = {}
-        """By rank. One without it gets Ray's calls."""
+        """Rank -> its direct channel. One without it gets Ray's calls."""
         suffix = f".{number}" if number else ""
         self._actors = [
             cast(Any, ShardActor)

@@ -58,7 +58,7 @@ class SharedVectors:
 
     def __init__(self) -> None:
         self._used: dict[int, _File] = {}
-        """By the address of their memory."""
+        """Address of a vector's memory -> its file."""
         self._free: list[_File] = []
         """One at most: new memory costs a page fault for every 4 KiB, in each process."""
         self._keeps_free = True

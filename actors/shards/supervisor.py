@@ -66,10 +66,19 @@ def describe_failure(spec: ParticipantSpec, error: BaseException) -> str:
 
 
 class ShardSupervisor:
-    """Drives one `ShardGroup` after the other. Everything runs in one event loop.
+    """Builds a participant's shards, passes work to them, and replaces them when they die.
+
+    `ParticipantRuntime` makes one, and calls `open` once and `close` at the end, all in one event loop. The methods for
+    work return at once, and an event answers each of them. Work is dropped while there are no shards, and results of
+    earlier shards are never reported. The protocol learns of that from `ShardsLost`, and of new shards from
+    `ShardsReady`.
+
+    Errors of shards are not raised. They lead to new shards, with activation checkpointing if a pass has run out of
+    memory. If a stage's first build raises an error, or more than `MAX_ERRORS` come without an update in between,
+    `fail` is called.
 
     Args:
-        spec: the participant.
+        spec: the participant's name, stage and settings.
         make: makes a group for a spec; gets a function to call when the group dies, and the number of earlier groups.
         tell: takes events for the protocol.
         fail: called with a sentence when nothing can be built.
@@ -94,7 +103,7 @@ class ShardSupervisor:
         self._wants_initial = wants_initial
         self._founds = founds
         self._weights: StageWeights | None = None
-        """Of a pretrained model, from the first build of the stage on."""
+        """The weights of a pretrained model, from the first build of the stage on."""
         self._spec = spec
         self._make = make
         self._tell = tell
@@ -102,7 +111,7 @@ class ShardSupervisor:
         self._add_event = add_event
         self._profiler = profiler or StepProfiler(spec)
         self._number = 0
-        """Of the next group."""
+        """The number of the next group."""
         self._group: ShardGroup | None = None
         self._samples: StepSamples | None = None
         self.level: Callable[[], int] = lambda: FIRST_LEVEL

@@ -14,7 +14,8 @@ from actors.transport.wire.values import Array
 AT_ONCE = 8
 """Microbatches that are read at a time."""
 RETRY_S = 10.0
-"""Between attempts while the store fails. Longer ones spare it; shorter ones end a pause of the run sooner."""
+"""The seconds between attempts while the store fails. Longer ones spare it; shorter ones end a pause of the run
+sooner."""
 
 
 class TokenReader:

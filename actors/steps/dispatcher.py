@@ -128,11 +128,19 @@ def in_order(parts: Sequence[Part]) -> list[Part]:
 
 
 class Dispatcher:
-    """Hands each event to the part that handles it, and then what follows from it at this participant.
+    """Hands each event to the one part that handles it, and then all that follows from it at this participant.
+
+    Only `StepProtocol.handle` calls it. It checks a message before any part sees it. One about an earlier step or slot
+    is ignored. One that is early waits in a bounded buffer until its decision or its parameters are here. One that
+    breaks its rule in `sender_rules.py` is dropped and reported. So a part can rely on those checks, and need not
+    repeat them.
+
+    Messages that a part sends to its own participant are handled after that part has returned, within the same call.
+    Two parts that handle the same thing, or that send each other messages without end, fail an assertion.
 
     Args:
         context: shared state; its `everyone` becomes all parts.
-        parts: all parts. Two that handle the same are a fault of this program.
+        parts: all parts of the protocol.
         arrange: changes the order in which parts see hooks; simulations prove with it that the order does not matter.
     """
 

@@ -62,12 +62,24 @@ NO_DECISION = Decision(-1, -1, (), -1)
 
 
 class StepProtocol:
-    """One participant's protocol state.
+    """One participant's side of the agreement on steps, as a state machine without sockets, clocks or torch.
+
+    `StepDriver` drives it in a run, and the simulator in virtual time. The caller has four duties:
+
+    1. Call `handle` for one event at a time, with a time that never goes back.
+    2. Carry out the returned effects in their order. `SaveAcceptorState` comes first, and has to be on the disk before
+       a vote that follows it is sent; otherwise a restarted voter could vote twice.
+    3. Answer each effect with the event that its docstring names.
+    4. Send a `Tick` when `next_deadline` has come.
+
+    A message that is stale, or that its sender may not send, is counted and ignored. The end of the run is an effect
+    (`Finished`, `Failed` or `Departed`). So an exception from `handle` is a bug, after which the object must not be
+    used.
 
     Args:
         setup: what the protocol needs of the run config.
         me: this process.
-        members: of view 0, when the run begins; empty for a process that joins a run under way.
+        members: the voters of view 0, when the run begins; empty for a process that joins a run under way.
         traffic: returns the bytes that were sent since it was last called.
         signatures: signs the votes of this participant, and checks those of others.
         owner_signed: whether the run's owner has signed a removal of voters.

@@ -44,7 +44,7 @@ class Dialer:
     buffer: int | None
     """Bytes of the socket buffers; None for the system's choice."""
     connections: OpenConnections
-    """To which it adds new ones."""
+    """The connections to which it adds new ones."""
     relayed: RelayedConnections
     """Calls peers behind routers."""
     refusals: Refusals

@@ -24,7 +24,7 @@ logger = logging.getLogger("tessera.transport")
 MAX_WITHOUT_HELLO = 4
 """Connections of one peer whose hello has not arrived: both lanes, and both again after a break."""
 WARN_S = 3600.0
-"""Between two warnings that this relay has too many links."""
+"""The seconds between two warnings that this relay has too many links."""
 
 
 def keeps_link(before: Peer | None, now: Peer) -> bool:

@@ -1,4 +1,4 @@
-"""The speed of transformers' modules beside the own decoder: whole steps of SmolLM2-135M in three stages."""
+"""The speed of transformers' modules beside the built-in decoder: whole steps of SmolLM2-135M in three stages."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KINDS = {"lora": ("model.lora_rank=16", "model.lora_targets=all-linear"), "full"
 
 
 def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
-    """Return the own decoder's processor time over that of the generic stage, as medians of alternating steps."""
+    """Return the built-in decoder's processor time over the generic stage's, as medians of alternating steps."""
     figures: dict[str, float] = {}
     for kind in KINDS:
         figures |= _of_kind(kind, options.repeats)

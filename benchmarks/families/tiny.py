@@ -54,7 +54,7 @@ def _table(outcomes: Mapping[str, Outcome]) -> Iterator[str]:
         cells = ["", "", one.refusal.removesuffix(".")]
         if one.model is not None and (found := one.model.generic) is not None:
             notes = {
-                "the own decoder computes it by default": family in CLASSES,
+                "the built-in decoder computes it by default": family in CLASSES,
                 "text part only": found.has_towers,
                 "routers are frozen": found.has_router,
                 f"{found.width // one.model.hidden_size} times the traffic": found.width > one.model.hidden_size,

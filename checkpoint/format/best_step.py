@@ -14,7 +14,7 @@ MAX_LOSS = 1e30
 
 @dataclass(frozen=True)
 class BestStep:
-    """What the validations of a training have found so far.
+    """What the validations of a training run have found so far.
 
     The best checkpoint is usually that of `commit`. It is another one if the model was best before the first step, or
     if the checkpoint could not be written.

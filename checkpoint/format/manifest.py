@@ -46,7 +46,8 @@ class Manifest:
     layout: JsonObject = field(default_factory=dict)
     """The layout that wrote the checkpoint, for information: every layout can read it."""
     version: int = VERSION
-    """Of its format. In version 1, `config` has old names, and `data_position` another kind of fingerprint."""
+    """The version of its format. In version 1, `config` has old names, and `data_position` another kind of
+    fingerprint."""
     seal: SealTerms | None = None
     """Only in version 3, whose tensors are encrypted."""
 
@@ -73,7 +74,7 @@ class Manifest:
 
     @property
     def ends_early(self) -> bool:
-        """Whether this is the last checkpoint of a training that has stopped early."""
+        """Whether this is the last checkpoint of a training run that has stopped early."""
         return self.best is not None and self.best.last_commit == self.id.commit
 
     def to_bytes(self) -> bytes:

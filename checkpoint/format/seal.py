@@ -13,7 +13,8 @@ from checkpoint.format.names import NAME_CHARACTERS
 from checkpoint.format.strict_json import Fields, JsonObject, MalformedError, encode
 
 SEALED_VERSION = 3
-"""Of the manifest and the indexes. Plain checkpoints stay at version 2, which earlier releases read."""
+"""The format version of the manifest and the indexes. Plain checkpoints stay at version 2, which earlier releases
+read."""
 MAX_TRUSTEES = 32
 TAG_BYTES = 16
 """Each encrypted block is this much longer than its values."""
@@ -40,9 +41,9 @@ class SealTerms:
     threshold: int
     """Trustees that are needed."""
     layer_shares: tuple[float, ...]
-    """Of the model's parameters, by layer."""
+    """The fractions of the model's parameters, by layer."""
     max_share: float
-    """That one key or group may have."""
+    """The largest share of the model that one key or group may have."""
 
     @cached_property
     def digest(self) -> str:
@@ -98,7 +99,7 @@ class SealedKey:
     shares: tuple[str, ...]
     """One for each trustee, encrypted to it; hexadecimal."""
     share_hashes: tuple[str, ...]
-    """Of the shares themselves, by which a wrong one is told from the others."""
+    """The hashes of the shares themselves, by which a wrong one is told from the others."""
 
     def to_json(self) -> JsonObject:
         """Return the key as a JSON object."""

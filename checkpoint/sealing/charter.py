@@ -77,9 +77,9 @@ class Charter:
     owner: str
     """The public key of the host's person."""
     host: str
-    """The name of her machine."""
+    """The name of the host's machine."""
     authority: str
-    """Her certificate, in PEM. It signs tickets and notices."""
+    """The host's certificate, in PEM. It signs tickets and notices."""
     admission: Admission = "host"
     """Who decides that a machine gets trained weights."""
     seats: tuple[Seat, ...] = ()

@@ -34,7 +34,7 @@ VERSION = 1
 MAX_BYTES = 4 << 20
 LOG = "log"
 REACHED = "wishes/entry-"
-"""Begins the name of a member's own file that says how far her log has come. She takes no mail of earlier entries."""
+"""Begins the name of a member's own file that says how far its log has come. It takes no mail of earlier entries."""
 ASKING = "wishes/ask-"
 LIFETIME = 64
 """A request to a club lapses after so many entries of its log."""
@@ -53,7 +53,7 @@ def passing_prefix(path: str) -> str:
 
 
 def reached_entry(paths: Iterable[str]) -> int:
-    """Return how far the log of a member has come, given her files."""
+    """Return how far the log of a member has come, given its files."""
     numbers = (path.removeprefix(REACHED) for path in paths if path.startswith(REACHED))
     return max((int(one) for one in numbers if one.isdecimal()), default=0)
 

@@ -35,7 +35,7 @@ class KeyRequest:
     reply_to: PublicKey
     """A key for this request alone."""
     run: str = ""
-    """Of the participant; empty for an export."""
+    """The run of the participant; empty for an export."""
     decision: bytes = b""
     """The proven decision by which it needs the keys."""
     signature: bytes = b""
@@ -189,9 +189,9 @@ class Answers:
         self._reply_key = reply_key
         self.wanted = wanted
         self.shares: dict[int, Shares] = {}
-        """By the trustee's number."""
+        """Number of a trustee -> its shares."""
         self.refusals: dict[int, KeyAnswer] = {}
-        """Of those that have given no shares."""
+        """The answers of the trustees that have given no shares."""
         self._seen: set[str] = set()
 
     def take(self, answer: KeyAnswer) -> None:
@@ -227,7 +227,7 @@ class Answers:
 
     @property
     def has_wrong_shares(self) -> bool:
-        """Whether a trustee's shares do not fit. While keys are dealt again, she may know other terms than these."""
+        """Whether a trustee's shares do not fit. While keys are dealt again, it may know other terms than these."""
         return any(one.refusal == WRONG_SHARES for one in self.refusals.values())
 
     @property

@@ -1,7 +1,7 @@
 """Gives a sealed checkpoint the trustees of a later charter, without anybody opening the model.
 
-Whoever may hold some layers may know their keys, so she can split them anew: a *dealing*. The commitments in the
-indexes prove that they are the same keys, and data and manifest stay as they are. She then gets the shares back from
+Whoever may hold some layers may know their keys, so it can split them again: a *dealing*. The commitments in the
+indexes prove that they are the same keys, and data and manifest stay as they are. It then gets the shares back from
 the new trustees, and signs that they give the keys. The new terms count once every layer has such a signature.
 
     <checkpoint>/proof-dealing-<name>
@@ -65,7 +65,7 @@ class Dealing:
     charter: str
     """Its hash."""
     dealer: str
-    """Her peer id."""
+    """The peer id of that member."""
     keys: tuple[SealedKey, ...]
 
     @staticmethod

@@ -1,7 +1,7 @@
 """Files that one member of a club offers to others, beside the checkpoints on the members' disks.
 
     texts/<bundle>/<hash>    a piece, named by its hash. The one named like the bundle lists the files and their pieces
-    wishes/text-<bundle>     this member keeps the bundle, and fetches the pieces that she lacks
+    wishes/text-<bundle>     this member keeps the bundle, and fetches the pieces that it lacks
 
 A piece is fetched whole or not at all, so a transfer that was cut off goes on with the next one.
 """

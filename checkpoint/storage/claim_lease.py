@@ -20,7 +20,7 @@ RENEWAL_S = 20.0
 """Time between two renewals. More often costs requests; less often, a second run waits longer to hear of the first."""
 LEASE_S = 90.0
 """A claim that was not renewed for this long has run out. With less time, a run that cannot reach its store for a
-moment loses it; with more, a training that continues on another machine after a failure waits for longer."""
+moment loses it; with more, a training run that continues on another machine after a failure waits for longer."""
 POLL_S = 2.0
 """Time between two looks at the claim of another run."""
 

@@ -1,4 +1,4 @@
-"""Small files in a store that name the runs which write to it, so that two trainings never mix in one folder.
+"""Small files in a store that name the runs which write to it, so that two training runs never mix in one folder.
 
 A run writes its claim before it trains, renews it (`claim_lease`), and deletes it at its end. If two runs start at the
 same moment, each writes its claim before it lists those of others, so at least one of them sees the other.
@@ -35,7 +35,7 @@ class RunClaim:
     process_table: str
     """Says whether `process` can be looked up from here; see `process_table`. Machines can have equal host names."""
     process: int
-    """Of its driver."""
+    """The process id of its driver."""
     started: int
     """Seconds since 1970."""
     first_timeline: int

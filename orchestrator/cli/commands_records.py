@@ -46,7 +46,7 @@ def _add_shares(commands: Subcommands) -> None:
         commands,
         "shares",
         _shares,
-        "Show each person's contribution to training and serving, from signed records. It moves no money.",
+        "Show each person's credit for training and serving, from signed records. It moves no money.",
         "tessera shares outputs/1217-093000-otter",
         "tessera shares outputs/1217-093000-otter --amount 1500 --payees payees.csv --csv",
     )

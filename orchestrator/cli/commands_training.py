@@ -166,7 +166,7 @@ def _add_doctor(commands: Subcommands) -> None:
         commands,
         "doctor",
         _doctor,
-        "Check whether this machine can take part in a run, and say what to mend.",
+        "Check whether this machine can take part in a run, and say what to fix.",
         "tessera doctor",
         "tessera doctor tessera1-...",
         "tessera doctor --device",

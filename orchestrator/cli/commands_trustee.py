@@ -25,7 +25,7 @@ def add_commands(commands: Subcommands) -> None:
     approve = add_command(
         actions, "approve", _trustee, text, approve_example, "tessera trustee approve ada export.request"
     )
-    approve.add_argument("key", nargs="?", default="", metavar="KEY", help="default: yours in each hosted training")
+    approve.add_argument("key", nargs="?", default="", metavar="KEY", help="default: yours in each club")
     text = "Write the requests of a waiting run to a file for trustees elsewhere, or bring their answers to it."
     ask = add_command(
         actions,
@@ -35,7 +35,7 @@ def add_commands(commands: Subcommands) -> None:
         "tessera trustee ask sealed",
         "tessera trustee ask sealed --answers keys.ada.answers",
     )
-    ask.add_argument("store", metavar="STORE", help="the checkpoints, or the name of a hosted training")
+    ask.add_argument("store", metavar="STORE", help="the checkpoints, or the name of a club")
     ask.add_argument("--out", default="keys.request", metavar="FILE", help="default: keys.request")
     ask.add_argument("--answers", nargs="+", default=[], metavar="FILE", help="what `trustee run` has written")
     _add_grant(actions)
@@ -100,11 +100,11 @@ def _trustee(options: argparse.Namespace, console: Console) -> int:
 def _add_grant(actions: Subcommands) -> None:
     text = "Sign a file that allows a number of log-probabilities of a sealed model, such as for `tessera eval`."
     grant = add_command(actions, "grant", _grant, text, "tessera trustee grant club --tokens 100000")
-    grant.add_argument("store", metavar="STORE", help="the checkpoints, or the name of a hosted training")
+    grant.add_argument("store", metavar="STORE", help="the checkpoints, or the name of a club")
     grant.add_argument("--tokens", required=True, type=above_zero(int), metavar="N", help="how many may be scored")
     grant.add_argument("--account", default="", metavar="NAME", help="the API key that may use it (default: none)")
     grant.add_argument("--commit", "--step", type=int, metavar="N", help="default: that which `serve` would take")
-    grant.add_argument("--key", default="", metavar="KEY", help="default: yours in a hosted training, or local ones")
+    grant.add_argument("--key", default="", metavar="KEY", help="default: yours in a club, or local ones")
     grant.add_argument("--file", default="scores.grant", metavar="FILE", help="default: scores.grant")
 
 

@@ -22,7 +22,7 @@ from orchestrator.telemetry.format.text import count, size
 from tessera.own_parts import prepared
 
 LINE_BYTES = 10**8
-"""Of text, between two lines of progress in a log."""
+"""The bytes of text, between two lines of progress in a log."""
 
 
 def tokenize_command(options: argparse.Namespace, console: Console) -> int:

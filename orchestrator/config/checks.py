@@ -155,7 +155,7 @@ def check_model_share(config: RunConfig) -> None:
     except ValueError as error:
         raise ConfigError(str(error)) from None
     largest = max(share(sized, stage) for stage in stages)
-    is_known = model.block_sizes or not model.block  # an own block is measured later
+    is_known = model.block_sizes or not model.block  # a custom block is measured later
     enough = math.ceil(largest * 100) / 100
     if layout.stages > 1 and is_known and not is_within(largest, layout.max_model_share):
         digits = next((n for n in range(6) if round(100 * largest, n) > round(100 * layout.max_model_share, 6)), 6)

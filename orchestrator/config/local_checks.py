@@ -45,7 +45,7 @@ def check_local(config: RunConfig) -> None:
                 f"parallel ranks. Set {key}.tensor_parallel={len(local.tensor_shares)}."
             )
         if model.block and local.zero_stage == 3:
-            raise ConfigError(f"{key}.zero_stage=3 cannot know which parameters an own block uses. Set it to 2.")
+            raise ConfigError(f"{key}.zero_stage=3 cannot know which parameters a custom block uses. Set it to 2.")
         if model.generic and local.zero_stage == 3:
             raise ConfigError(f"{key}.zero_stage=3 does not work with the layers of transformers. Set it to 2.")
         if local.offload != "none" and local.zero_stage == 0:

@@ -14,12 +14,12 @@ from sharding.local_config import LocalConfig
 from sharding.pretrained.hub import is_folder
 
 JOB_FILES = "runtime_resources"
-"""Ray unpacks the working folder of a job below a folder of this name, which all users of the machine can read. It
+"""Ray unpacks the working directory of a job below a folder of this name, which all users of the machine can read. It
 deletes the files after the job."""
 
 
 def with_absolute_paths(config: RunConfig) -> RunConfig:
-    """Return the config with all relative paths completed by the working folder. URLs stay as they are.
+    """Return the config with all relative paths completed by the working directory. URLs stay as they are.
 
     Raises ValueError for a path that cannot be used, and ConfigError for outputs that Ray would delete.
     """
@@ -101,7 +101,7 @@ def _absolute_url(url: str, key: str) -> str:
 
 
 def _check_outside_job(key: str, given: str, path: str, reason: str) -> None:
-    """Raise ConfigError if a path is in the working folder of a Ray job, which `reason` describes."""
+    """Raise ConfigError if a path is in the working directory of a Ray job, which `reason` describes."""
     if JOB_FILES in Path(path).parts:
         raise ConfigError(
             f"{key}={given} is in the working folder of a Ray job, which {reason}. Use an absolute path, or one that "

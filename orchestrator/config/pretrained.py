@@ -15,7 +15,7 @@ from sharding.pretrained.files import commit_of
 from sharding.pretrained.formats import PUBLISHED
 from sharding.pretrained.hub import PretrainedError
 
-# Usual peak learning rates. The default of a training from scratch would erase what the model knows.
+# Usual peak learning rates. The default of a training run from scratch would erase what the model knows.
 FULL_RATE = 2e-5
 LORA_RATE = 2e-4
 
@@ -71,7 +71,7 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
 
 
 def warmup_steps(steps: int) -> int:
-    """Return the default of `optimizer.warmup_steps` for a fine-tuning of so many steps."""
+    """Return the default of `optimizer.warmup_steps` for a fine-tuning of this many steps."""
     return min(MAX_WARMUP_STEPS, round(WARMUP_SHARE * steps))
 
 
@@ -80,7 +80,7 @@ def _generic_defaults(described: str, model: ModelConfig) -> Given:
     for name, usual in vars(ModelConfig()).items():
         if name.startswith(OWN_DECODER) and getattr(model, name) != usual:
             raise ConfigError(
-                f"model.{name} is a setting of Tessera's own decoder. transformers computes this model as its "
+                f"model.{name} is a setting of Tessera's built-in decoder. transformers computes this model as its "
                 "config.json says: change it there, in a copy of the model's folder."
             )
     try:
@@ -93,7 +93,7 @@ def _generic_defaults(described: str, model: ModelConfig) -> Given:
 def check_generic(model: ModelConfig) -> None:
     """Raise ConfigError unless this machine can compute a model that needs transformers."""
     if (model.architecture or model.implementation != "auto") and not model.is_pretrained:
-        raise ConfigError("model.implementation needs model.pretrained: a new model has Tessera's own decoder.")
+        raise ConfigError("model.implementation needs model.pretrained: a new model has Tessera's built-in decoder.")
     try:
         if model.generic:
             check_transformers(model.transformers_version)
@@ -132,8 +132,8 @@ def check_pretrained(config: RunConfig) -> None:
         )
     if 0 < model.sliding_window < length and not config.train.auto_seq_len:
         raise ConfigError(
-            f"The model attends only to the last {model.sliding_window} tokens, and the own decoder has no sliding "
-            f"window: set model.implementation=transformers, or train.seq_len={length} to at most "
+            f"The model attends only to the last {model.sliding_window} tokens, and the built-in decoder has no "
+            f"sliding window: set model.implementation=transformers, or train.seq_len={length} to at most "
             f"{model.sliding_window}."
         )
     if model.is_pretrained:

@@ -15,7 +15,7 @@ from orchestrator.config.run_config import ConfigError
 
 MAX_BYTES = 4 << 20
 MAX_VALUES = 200_000
-"""Of a document, with each alias counted as all that it stands for."""
+"""The most values of a document, with each alias counted as all that it stands for."""
 MAX_DEPTH = 30
 
 

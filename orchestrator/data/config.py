@@ -72,8 +72,8 @@ class DataConfig:
     tokenizer_revision: str = ""
     """Branch, tag or commit of a `data.tokenizer` of the Hub. Empty: its main branch."""
     encoding: str = ""
-    """Of files that are not UTF-8 and have no byte order mark, such as `cp1252`, `cp1251`, `gbk` or `shift_jis`.
-    Empty: they are refused. `utf-8` accepts text files with any number of invalid bytes."""
+    """The encoding of files that are not UTF-8 and have no byte order mark, such as `cp1252`, `cp1251`, `gbk` or
+    `shift_jis`. Empty: they are refused. `utf-8` accepts text files with any number of invalid bytes."""
     format: Literal["auto", "text", "json", "csv"] = "auto"
     """How files of text are read. `auto`: by their names and content."""
     split_at_marks: bool = True
@@ -95,8 +95,8 @@ class DataConfig:
     kept_tokens: str = ""
     """A folder with a copy of the sources' token ids, which is read in their place. A club's host sets it."""
     share_mb: Annotated[float, Interval(ge=0, le=100_000), Unit("MB")] = 1000.0
-    """The members of a club keep the tokens of a training up to this size, so that it goes on while the host is off.
-    With 0 they keep none, and only see them as they pass."""
+    """The members of a club keep the tokens of a training run up to this size, so that it goes on while the host is
+    off. With 0 they keep none, and only see them as they pass."""
 
     def sources(self) -> list[tuple[DataConfig, float]]:
         """Return the settings of each source as if it were the only one, with its weight."""

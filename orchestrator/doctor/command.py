@@ -64,7 +64,7 @@ def examine(config: RunConfig, addresses: Sequence[str], greeter: Greeter | None
 
 
 def check_before_hosting(config: RunConfig, console: Console) -> None:
-    """Print what Windows has to allow for her ports. Raises ConfigError for a wrong GPU."""
+    """Print what Windows has to allow for the host's ports. Raises ConfigError for a wrong GPU."""
     for one in check_wsl(lan=config.serve.lan):
         if one.level is not Level.GOOD:
             _say(one, console)

@@ -1,4 +1,4 @@
-"""Small trainings and answers that a device computes beside a replica on the CPU, with the engines of a real run.
+"""Small training runs and answers that a device computes beside a replica on the CPU, with the engines of a real run.
 
 DeepSpeed knows one kind of device in a process. So each replica has its own process; both run the same code, and
 exchange their results as they go. Passes may differ by rounding. Weights must have the same bits after every update.

@@ -27,7 +27,7 @@ class TrialResult:
     skipped: str = ""
     """The reason why the trial was left out."""
     unusable: str = ""
-    """Why torch cannot use the device at all, and what mends that. It may name folders, so no report has it."""
+    """Why torch cannot use the device at all, and what fixes that. It may name folders, so no report has it."""
 
     def compare(self, what: str, difference: float, limit: float) -> None:
         """Record a difference from the CPU."""

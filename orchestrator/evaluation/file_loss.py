@@ -1,4 +1,4 @@
-"""The loss on a file, which is read as the data of a training are. Of conversations, the answers count."""
+"""The loss on a file, which is read as the data of a training run are. Of conversations, the answers count."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _ADVICE = {
     r"data\.field=?": "--field ",
     r"(--file|--field) (?=[ ,.;])": r"\1",
 }
-"""What a training would advise -> what this command, which takes no settings, says instead."""
+"""What a training run would advise -> what this command, which takes no settings, says instead."""
 
 
 def _for_this_command(message: str) -> str:

@@ -78,7 +78,7 @@ def local_target(source: str, commit: int | None, base: str, **where: Any) -> Ta
 
 
 def _longest_scored(model: ModelConfig, context: int) -> int:
-    """The own decoder scores with Mistral's sliding window. Qwen has one in only some of its layers."""
+    """The built-in decoder scores with Mistral's sliding window. Qwen has one in only some of its layers."""
     return context if model.family == "mistral" else min(context, model.sliding_window or context)
 
 

@@ -81,7 +81,7 @@ def export_model(
     """
     if saved.model.block:
         raise ExportError(
-            f"This model has the own block {saved.model.block!r}, which transformers does not know. "
+            f"This model has the custom block {saved.model.block!r}, which transformers does not know. "
             "`tessera generate` runs it."
         )
     _check_is_no_source(saved, folder)

@@ -60,8 +60,8 @@ def check_folder(folder: Path, *, overwrite: bool) -> None:
 def new_folder(folder: Path, needed: int, *, overwrite: bool) -> Iterator[Path]:
     """Yield an empty folder whose files replace the model in `folder` at the end. Other files stay.
 
-    It is inside of `folder`, which may be a mount point or the working folder. After an error everything is as before,
-    and what a killed export has left is removed by the next one.
+    It is inside of `folder`, which may be a mount point or the working directory. After an error everything is as
+    before, and what a killed export has left is removed by the next one.
 
     Args:
         folder: created if necessary.

@@ -36,7 +36,7 @@ class Found:
 
     store: Store
     url: str
-    """Of the store."""
+    """The URL of the store."""
     manifest: Manifest
     passed_over: list[CatalogEntry]
     """Newer ones that cannot be used."""

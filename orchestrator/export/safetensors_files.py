@@ -28,7 +28,7 @@ TYPES = {"float32": "F32", "bfloat16": "BF16", "float16": "F16", "int64": "I64"}
 ACTIVATION_SCALES = (".input_scale", ".input_zero_point", ".activation_scale", "attn.k_scale", "attn.v_scale")
 """Quantised models have these for kernels that also round activations. They mean nothing beside widened weights."""
 PIECE_VALUES = 1 << 19
-"""Of a tensor that are in memory together."""
+"""The most values of a tensor that are in memory together."""
 
 
 @dataclass(frozen=True)

@@ -87,7 +87,7 @@ def with_saved_model(
 ) -> T:
     """Call `use` with the result of `open_saved_model`, and again with an older one if it finds the newest damaged.
 
-    `say` gets a line for each checkpoint that is passed over. Without `keys`, a sealed one opens only if the user's
+    `say` gets a line for each checkpoint that is skipped. Without `keys`, a sealed one opens only if the user's
     own key suffices.
     """
     damaged: set[CheckpointId] = set()

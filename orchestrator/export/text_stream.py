@@ -9,7 +9,7 @@ INCOMPLETE = "\ufffd"
 CONTEXT = 4
 """Tokens of the prompt that are decoded again. Some tokenizers drop the space with which a text begins."""
 MAX_BYTES = 4
-"""Of a character."""
+"""The most bytes of a character."""
 _CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 
 

@@ -53,7 +53,7 @@ class KeyFile:
     """The keys for the runs that this user owns. Methods raise KeyFileError.
 
     Args:
-        path: of the file; empty for the one in this user's state folder.
+        path: of the file; empty for the one in this user's state directory.
     """
 
     def __init__(self, path: str = "") -> None:

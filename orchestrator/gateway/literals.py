@@ -1,4 +1,4 @@
-"""Reads values as JSON, Python and Gemma write them. Nothing is evaluated, and no character is passed over."""
+"""Reads values as JSON, Python and Gemma write them. Nothing is evaluated, and no character is skipped."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from sharding.generation.grammars import MAX_SYMBOLS, parser_limits
 MAX_REFERENCES = 256
 """`$ref`s in the schemas of one request. The library follows them by recursion."""
 MAX_PARTS = 50_000
-"""Of the schemas of one request, as `written_size` counts them."""
+"""The most parts of the schemas of one request, as `written_size` counts them."""
 _LAYOUT = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
 """If it may, a small model can write spaces until `max_tokens`."""
 _SIMPLE_OBJECT = {"type", "properties", "required", "title", "description", "$defs", "$schema"}

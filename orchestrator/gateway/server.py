@@ -45,7 +45,7 @@ class Offer:
     """What a gateway serves."""
 
     names: tuple[str, ...]
-    """Of the model: the one that is listed, and others that are accepted."""
+    """The names of the model: the one that is listed, and others that are accepted."""
     model: ServedModel
     vocabulary: Callable[[], Vocabulary]
     """Raises ApiError while it is not there."""
@@ -60,7 +60,15 @@ class Offer:
 
 
 class Gateway:
-    """Serves one model."""
+    """The HTTP server of the OpenAI API for one model: turns requests into token ids, and streams the answers back.
+
+    `RunGateway` makes one, calls `start` with a bound socket, and `close` at the end, all in one event loop. It holds
+    no weights, and gets its tokens from `offer.model`. The guard admits each request before its body is read.
+
+    Every error becomes a response in the API's form, or the last event of a stream that has begun; an unexpected one is
+    logged, too. Answers beyond `offer.max_requests` are refused, and a client that neither sends nor reads for
+    `CLIENT_S` is dropped.
+    """
 
     def __init__(self, offer: Offer, guard: Guard) -> None:
         self._offer = offer

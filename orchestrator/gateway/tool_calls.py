@@ -1,4 +1,8 @@
-"""Reads the calls that a model has written between its marks, in any of the usual notations. Nothing is evaluated."""
+"""Reads the calls that a model has written between its marks, in any of the usual notations. Nothing is evaluated.
+
+A call counts only if it is closed and all of its text is used. A value between tags gets the type that its schema
+allows, also through `$ref`, `allOf`, `anyOf`, `oneOf` and `enum`; a value in JSON stays as it was written.
+"""
 
 from __future__ import annotations
 

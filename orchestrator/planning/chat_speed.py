@@ -2,6 +2,11 @@
 
 A token passes all stages in turn, and returns to the first. A stage takes as long as reading its weights, or as
 starting its operations if that is longer. These are estimates from data sheets: no card has been timed.
+
+Each stage reads its weights at 70 % of its memory's bandwidth, or waits for the start of its operations, and each hop
+adds its delay. The bandwidths come from data sheets; 20 GB/s is assumed for a machine without a named GPU. No card has
+been timed. Of a mixture, only the experts that a token uses count. Stages of transformers' modules also copy a cache of
+2,048 tokens, or its window.
 """
 
 from __future__ import annotations
@@ -31,7 +36,7 @@ USUAL_CPU_BYTES_PER_S = 20e9
 BANDWIDTH_SHARE = 0.7
 """The share of that bandwidth which decoding is assumed to reach."""
 
-# Of one layer for one token, counted on the pretended GPU: in the own decoder, and in transformers' Gemma.
+# Of one layer for one token, counted on the mock GPU: in the built-in decoder, and in transformers' Gemma.
 OWN_OPERATIONS = 54
 GENERIC_OPERATIONS = 100
 

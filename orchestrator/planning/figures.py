@@ -28,7 +28,7 @@ class ParticipantFigures:
     """10**9 bytes on the wire that it sends in a day."""
     gb_down_per_day: float
     memory_gib: float
-    """That its stage takes."""
+    """The memory that its stage takes, in GiB."""
 
     @property
     def busiest(self) -> float:

@@ -36,7 +36,7 @@ class SpeedLimit:
     participant: int | None = None
     """Its number."""
     uplink: bool = False
-    """Of a link: whether it is the uplink."""
+    """If the limit is a link, whether it is the uplink."""
 
 
 def speed_limit(planned: PlannedLayout) -> SpeedLimit:

@@ -1,4 +1,4 @@
-"""What machines offer to a hosted training, and the cut of the model that fits them."""
+"""What machines offer to a club, and the cut of the model that fits them."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class Cut:
 
     layout: LayoutConfig
     stages: dict[str, int]
-    """By the name of the offer. A machine that fits nowhere is left out."""
+    """Name of an offer -> its stage. A machine that fits nowhere is left out."""
     seconds: float = 0.0
     """About how long a step takes."""
 

@@ -163,7 +163,7 @@ class RunPlan:
     advice: Sequence[str] = ()
     """Sentences on settings with which two stages would fit, if that is much faster."""
     fastest: bool = False
-    """Whether layouts are ranked by tokens a second, and not by the time to a loss."""
+    """Whether layouts are ranked by tokens per second, and not by the time to a loss."""
 
     @property
     def chat_tokens_per_s(self) -> float:
@@ -228,7 +228,7 @@ def plan_run(
         kept: keys of settings that the plan does not choose.
         given: keys of all that the user has set. The plan chooses the others that make the model fit; with None, none.
         in_bf16: the participants with the speeds that they have if the plan chooses that type.
-        fastest: rank by tokens a second, and not by the time to a loss.
+        fastest: rank by tokens per second, and not by the time to a loss.
     """
     layout: RunLayout | None
     if participants is None:

@@ -22,7 +22,7 @@ TOLERANCE = 0.1
 """For a pretrained model, settings that cost less loss are chosen even if a step takes this much longer."""
 INTERVALS = (16, 32, 64, 128)
 MIN_ROUNDS = 20
-"""Of a run, for an interval above the first: no training with fewer was measured."""
+"""The fewest rounds of a run, for an interval above the first: no training with fewer was measured."""
 RATIOS = (16.0, 64.0)
 """Of `transform` for a new model; those that `scripts/bench codecs` measures."""
 LOCAL_STEPS_EXCESS = {(2, 32): 0.007, (4, 32): 0.024}
@@ -46,7 +46,8 @@ TUNED_REPLICAS = 8
 HIGHEST_TUNING_LR = 2.8e-3
 """No fine-tuning with local steps was measured with more replicas, or at a higher rate."""
 SAME_RATE_GAIN_KEPT = 0.75
-"""Of the dense tuning, by so many replicas without a higher rate (`scripts/bench finetune --only gain_kept`)."""
+"""The share of a dense fine-tuning's gain that many replicas keep without a higher rate (`scripts/bench finetune --only
+gain_kept`)."""
 
 
 def with_traffic_settings(

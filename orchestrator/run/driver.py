@@ -110,7 +110,7 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console, 
     """
     say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
     news: list[RunEvent] = []
-    # A club's host has seen the model and the data of a training while she has gathered its members.
+    # A club's host has seen the model and the data of a training run while she has gathered its members.
     is_known = config.mesh.hosted and config.site.trains and not config.telemetry.verbose
     config = with_store(resolve_config(config, None if is_known else console, news.append), say)
     start = resolve_checkpoint(config, news.append, say=say)
@@ -140,7 +140,16 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console, 
 
 
 class Driver:
-    """Drives one run, whose id, report folder and store this process has claimed."""
+    """Launches this site's participants on Ray, watches them until the run ends here, and writes the report.
+
+    The function `run` makes one for each run, after it has claimed the run's id, report folder and store, and calls
+    `Driver.run` once. The driver takes no part in a step, so the participants go on if it is killed. If it ends in any
+    other way, it ends the participants and the local cluster that it has started, unless the user has chosen to detach
+    or `ray job stop` leaves too little time for the last checkpoint.
+
+    A failure of the run, of Ray or of the disk becomes exit code 1 and a sentence in the report. `Driver.run` raises
+    RunIdTakenError and ClusterUnreachableError, which leave no report, and passes on the exception of a bug.
+    """
 
     def __init__(self, config: RunConfig, folder: Path, command_line: str, console: Console) -> None:
         self._config = config

@@ -96,7 +96,7 @@ class PolledParticipant:
     last_event: int = 0
     """Number of the newest event that was received."""
     last_slot: int = 0
-    """Of the newest decision that was received."""
+    """The slot of the newest decision that was received."""
     is_stopping: bool = False
     """Whether its process has begun to stop with a last checkpoint."""
     is_dead: bool = False
@@ -160,7 +160,7 @@ class RunMonitor:
         self._looked_at = time.monotonic()
         self._status_at = 0.0
         self._step_s = 0.0
-        """Of the newest commit."""
+        """The duration of the newest commit."""
         self._round_step = 0
         """The step under way in a round of local steps, of which no commit tells yet."""
         self._ended_at: float | None = None

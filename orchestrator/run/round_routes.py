@@ -22,7 +22,7 @@ class RoundRoutes:
     first: int
     """The step that begins it."""
     routes: Sequence[Sequence[Route]]
-    """Of each microbatch of each of its steps."""
+    """The route of each microbatch of each of its steps."""
 
     @property
     def steps(self) -> range:

@@ -1,4 +1,4 @@
-"""Finds the best checkpoint of a training, which its newest manifest names."""
+"""Finds the best checkpoint of a training run, which its newest manifest names."""
 
 from __future__ import annotations
 

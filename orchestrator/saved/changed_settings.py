@@ -178,7 +178,9 @@ def _check_architecture(manifest: Manifest, before: dict[str, Any], model: Model
     old = parse_architecture(text) if (text := before.get("architecture")) else None
     new = model.generic
     if (old and (old.model_type, old.kinds, old.layers)) != (new and (new.model_type, new.kinds, new.layers)):
-        what = f"{old.model_type} in transformers {before.get('transformers_version')}" if old else "the own decoder"
+        what = (
+            f"{old.model_type} in transformers {before.get('transformers_version')}" if old else "the built-in decoder"
+        )
         raise ConfigError(
             f"checkpoint.resume: checkpoint {manifest.id.folder} has other layers, those of {what}. Use the same "
             f"model, with model.implementation={before.get('implementation', 'auto')}."

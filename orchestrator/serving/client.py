@@ -29,7 +29,7 @@ SILENT_PINGS = 4
 LOST_PINGS = 60
 """The same without another one."""
 MAX_ENTRIES = 4
-"""That a request tries without a token coming."""
+"""The most entry participants that a request tries without a token coming."""
 UNREACHABLE = (
     "No participant of the run answers on this machine. It may still be starting, or have ended. A training answers "
     "only with serve.while_training=true."

@@ -94,7 +94,8 @@ def served_config(
 
 
 def _named_source(given: Given) -> str:
-    """Return what the settings of a training make, and only without that what they begin with. Raises ConfigError."""
+    """Return what the settings of a training run make, and only without that what they begin with. Raises
+    ConfigError."""
     if given.get("checkpoint.keep_model") and not given.get("checkpoint.url"):
         raise ConfigError("Name what to serve: the run's output folder, or the one that it printed after `Model:`.")
     for key in ("checkpoint.url", "checkpoint.resume", "model.pretrained"):

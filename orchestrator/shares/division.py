@@ -32,7 +32,7 @@ class Share:
     peer_ids: set[str] = field(default_factory=set)
     runs: set[str] = field(default_factory=set)
     trained_tokens: int = 0
-    """That have passed its stage."""
+    """The training tokens that have passed its stage."""
     served_tokens: int = 0
     training: Fraction = Fraction(0)
     """Its part of the whole that comes from training."""
@@ -51,7 +51,7 @@ class VersionData:
 
     number: int
     first_timeline: int
-    """Of the run that has trained it."""
+    """The first timeline of the run that has trained it."""
     people: Mapping[str, Fraction]
 
 

@@ -205,12 +205,12 @@ class StoredRuns:
     ) -> StoredRun | None:
         """Return the run that has written a checkpoint. Without its id, it is one with the child's store or folder.
 
-        The settings in its manifest choose among trainings that have had the same id.
+        The settings in its manifest choose among training runs that have had the same id.
         """
         saved_hash = _saved_hash(manifest.config) if manifest is not None else ""
 
         def is_same_training(one: StoredRun) -> bool:
-            """A hosted training keeps its id and its owner when it goes on to serve."""
+            """A club keeps its id and its owner when it goes on to serve."""
             if child is None or child.genesis.run_id != one.genesis.run_id:
                 return False
             club = child.setting("checkpoint", "resume_manifest") and child.setting("checkpoint", "keepers")
@@ -236,7 +236,7 @@ class StoredRuns:
             return is_near and one.order <= child.order
 
         def rank(one: StoredRun) -> tuple[object, ...]:
-            # The runs of one training follow each other by their timelines, whatever their reports say.
+            # The runs of one training run follow each other by their timelines, whatever their reports say.
             is_earlier = child is None or is_same_training(one) or one.order <= child.order
             return (
                 one.genesis.config_hash == saved_hash,

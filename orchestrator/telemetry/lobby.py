@@ -1,4 +1,4 @@
-"""Shows who has come to a hosted training and what is missing, in the terminal and on the live page."""
+"""Shows who has come to a club and what is missing, in the terminal and on the live page."""
 
 from __future__ import annotations
 

@@ -7,13 +7,13 @@ from pathlib import Path
 from orchestrator.telemetry.config import TelemetryConfig
 
 JOINED_REPORTS = "outputs/joined"
-"""Has a folder of reports for each guest, so that a run's own driver may use the same working folder."""
+"""Has a folder of reports for each guest, so that a run's own driver may use the same working directory."""
 REBUILT = "rebuilt.records"
-"""In a member's state folder: a ledger for each run of her club, made from its store. They have no reports."""
+"""In a member's state directory: a ledger for each run of her club, made from its store. They have no reports."""
 
 
 def folder_of_run(run_id: str) -> Path:
-    """Return the folder of a run that was started or joined from the working folder. It may not exist."""
+    """Return the folder of a run that was started or joined from the working directory. It may not exist."""
     started = Path(TelemetryConfig().output) / run_id
     joined = (guest / run_id for guest in sorted(Path(JOINED_REPORTS).glob("*")))
     return next((one for one in (started, *joined) if one.is_dir()), started)

@@ -57,7 +57,7 @@ class Telemetry:
         self.outcome_shown = False
         """Whether the progress display has printed how the run ended."""
         self.last_commit = 0
-        """Of the newest step that was committed."""
+        """The commit of the newest step that was committed."""
         self.stop_requested = False
         """Set by an output that wants the run to stop."""
         self.newest_status: MeshStatus | None = None

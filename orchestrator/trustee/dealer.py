@@ -1,4 +1,4 @@
-"""A member's part in a change of trustees: she deals the keys of her own layers again; see `resealing.py`."""
+"""A member's part in a change of trustees: it deals the keys of its own layers again; see `resealing.py`."""
 
 from __future__ import annotations
 
@@ -152,7 +152,7 @@ def _rotations(numbers: list[int], count: int) -> Iterator[list[int]]:
 def keys_for_dealer(store: Store, request: KeyRequest, manifest: Manifest) -> KeySet | Refusal | None:
     """Return the keys of which a dealer gets a trustee's shares. None while a file is missing. Raises CheckpointError.
 
-    She gets those of her seat in the newest charter that the checkpoint's trustees or their successors have signed.
+    It gets those of its seat in the newest charter that the checkpoint's trustees or their successors have signed.
     """
     assert manifest.seal is not None
     chain = next(iter(chains_from(store, manifest.seal)), ())

@@ -84,7 +84,7 @@ class KeyFolder:
 
     @contextlib.contextmanager
     def given(self, terms: SealTerms) -> Iterator[Holdings]:
-        """Yield what this trustee has given of a training, in all its runs. Additions are on disk at the end.
+        """Yield what this trustee has given of a training run, in all its runs. Additions are on disk at the end.
 
         Raises TrusteeError, OSError.
         """
@@ -108,7 +108,7 @@ def own_key() -> KeyFolder | None:
 
 
 def local_keys(member: Path | None = None) -> Iterator[KeyFolder]:
-    """Yield all readable keys in this user's state folder, or in the one that has a `member`'s folder of a club.
+    """Yield all readable keys in this user's state directory, or in the one that has a `member`'s folder of a club.
 
     Raises ValueError without a home.
     """

@@ -1,4 +1,4 @@
-"""The members of a hosted training as its trustees. Each one's command answers for its own person."""
+"""The members of a club as its trustees. Each one's command answers for its own person."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def member_key(name: str) -> KeyFolder:
 
 
 def kept_here(run_id: str = "") -> list[tuple[KeyFolder, str]]:
-    """Return this person's key and folder of checkpoints for a hosted training, or for each. Raises ValueError."""
+    """Return this person's key and folder of checkpoints for a club, or for each. Raises ValueError."""
     return [(_key_for(store), str(store)) for store in kept_stores(run_id)]
 
 
@@ -62,7 +62,7 @@ def _key_for(store: Path) -> KeyFolder:
 
 
 def store_named(place: str) -> str:
-    """Return this machine's folder of a hosted training if the user has written its name, and else the place itself."""
+    """Return this machine's folder of a club if the user has written its name, and else the place itself."""
     with contextlib.suppress(ValueError):  # this user has no home
         if place and (stores := kept_stores(place)) and not checkpoint_ids(Store.open(place)):
             return str(stores[0])
@@ -117,11 +117,11 @@ def member_trustee(config: RunConfig, key: KeyFolder, say: Callable[[str], None]
     """Give members the keys of their own stages while a run lasts. `say` tells the person of requests for more."""
     settings = config.checkpoint
     url = settings.url or settings.resume
-    # The member has checked this run against her club's charter. So she serves no other, and this one may differ from
+    # The member has checked this run against its club's charter. So it serves no other, and this one may differ from
     # the runs before it in its trustees and its host.
     policy = Policy(frozenset({PublicKey.parse(settings.owner)}), allows_changes=True, config_hash=config_hash(config))
     folders = {one.key.public: one for one in (*local_keys(), key)}  # a restored key may have any name
-    # Her own key answers also if it is no trustee's: it may become one, or still hold shares of older checkpoints.
+    # Its own key answers also if it is no trustee's: it may become one, or still hold shares of older checkpoints.
     named = [one for one in folders.values() if url and (one is key or str(one.key.public) in settings.trustees)]
 
     def trustee(one: KeyFolder) -> Trustee:

@@ -29,7 +29,7 @@ class Policy:
     """What a trustee's person has allowed."""
 
     owners: frozenset[PublicKey]
-    """Of the runs that it serves."""
+    """The owners' keys of the runs that it serves."""
     max_share: float = 0.0
     """A run may have this `layout.max_model_share`, even if that of the checkpoint was lower."""
     allows_changes: bool = False

@@ -88,7 +88,7 @@ class Trustee:
         self._early: dict[str, str] = {}
         """The checkpoint's folder, by request. On the members' disks, a request can arrive before its manifest."""
         self._keys: tuple[str, KeySet] | None = None
-        """Of the manifest with this hash: all members ask for the same one."""
+        """The key set of the manifest with this hash: all members ask for the same one."""
         self._known: object = None
         """The files that were there when those requests were last tried."""
         self._problem = ""
@@ -203,7 +203,7 @@ class Trustee:
         terms = manifest.seal
         seat = charters_after(self.store, terms)[-1].seat(request.asker)
         assert seat is not None
-        # The log has checked the seat. Like `_grant`, a trustee also counts what she herself has given.
+        # The log has checked the seat. Like `_grant`, a trustee also counts what it has given itself.
         with self._folder.given(terms) as given:
             share = LayerShares(terms.layer_shares, (), 1.0).share(seat.layers | given.of(seat.key, seat.person))
             if not is_within(share, max(terms.max_share, self._policy.max_share)):

@@ -122,7 +122,7 @@ class StoredRuns:
         self.store = store
         self.signatures = signatures or Checker()
         self._runs: dict[str, StoredRun | None] = {}
-        """By path."""
+        """Path -> the run that is stored there."""
 
     def named(self, run_id: str) -> list[StoredRun]:
         """Return the runs of an id. A resume with the same invitation has the same one."""
@@ -192,7 +192,7 @@ class StoredRuns:
     def newest(
         self, user: Callable[[], str], skip: Collection[CheckpointId], option: str
     ) -> tuple[Manifest, list[CatalogEntry]]:
-        """Like `newest_good`, but pass over those with a `doubt`. `option`: by which the user names a commit."""
+        """Like `newest_good`, but skip those with a `doubt`. `option`: by which the user names a commit."""
         doubted: dict[CheckpointId, CatalogEntry] = {}
         while True:
             try:

@@ -33,7 +33,7 @@ class DecisionChain:
         self._proofs = proofs
         self.view = first
         self.slot = 0
-        """Of the newest decision that was followed."""
+        """The slot of the newest decision that was followed."""
 
     def follow(self, proven: ProvenDecision) -> str:
         """Take the next decision; return why it is none of the run, empty if it is."""

@@ -32,7 +32,7 @@ class Members:
     """Everybody who has had a place in a run."""
 
     names: Mapping[str, str]
-    """By peer id."""
+    """Peer id -> name."""
     barred: frozenset[str]
     """Peer ids of those that the run has removed for false work or for a lie."""
     people: Mapping[str, str] = field(default_factory=dict)

@@ -29,9 +29,10 @@ from sharding.codecs.shared_memory import share_memory
 MASSIVE = 8
 """A token that is so many times as large as the median one travels in bf16 (Sun et al., arXiv 2402.17762)."""
 EXACT_SHARE = 0.5
-"""Of the planes. If more tokens are massive than fit into it, the first ones travel in bf16."""
+"""The fraction of the planes. If more tokens are massive than fit into it, the first ones travel in bf16."""
 STEPS = 64
-"""The weight of a token's prediction is a byte, of which so many steps are 1. It is 0 where the prediction is wrong."""
+"""The weight of a token's prediction is a byte, of which this many steps are 1. It is 0 where the prediction is
+wrong."""
 
 
 class AllChannelsCodec:

@@ -21,10 +21,11 @@ class Known:
     """What both sides of a boundary know about a message without reading it."""
 
     ids: Tensor | None = None
-    """Of the tokens but for the first one of each sequence, [B, T - 1]: the labels but for the last one. Only
+    """The ids of the tokens but for the first one of each sequence, [B, T - 1]: the labels but for the last one. Only
     `transform` uses them."""
     lengths: tuple[int, ...] | None = None
-    """Of each sequence, up to its last token that counts in the loss. Later ones, such as padding, have no effect."""
+    """The length of each sequence, up to its last token that counts in the loss. Later ones, such as padding, have no
+    effect."""
 
     @classmethod
     def of(cls, labels_BT: Tensor) -> Known:

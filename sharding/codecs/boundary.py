@@ -34,11 +34,11 @@ class Boundary:
     """How activations and gradients travel between two neighbouring stages. Both sides build the same."""
 
     forward: Codec
-    """Of activations."""
+    """The codec of activations."""
     backward: Codec
-    """Of their gradients."""
+    """The codec of the activations' gradients."""
     calibration: Calibration | None = None
-    """Of `transform` above 4x for pretrained weights."""
+    """The calibration of `transform` above 4x for pretrained weights."""
     others: Mapping[Coding, Boundary] = field(default_factory=dict, compare=False)
     """Its codecs while a run calibrates or checks these."""
 

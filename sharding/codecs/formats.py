@@ -87,7 +87,7 @@ class QuantizedFormat:
     """Integer codes, and for each block of neighbouring values a range (the bits of a bfloat16) and an offset."""
 
     bits: int
-    """Of a code: 4 or 8. Two codes of 4 bits share a byte."""
+    """The bits of a code: 4 or 8. Two codes of 4 bits share a byte."""
     block_size: int
     """Values of a block at most. All blocks of a row have the same size."""
 
@@ -126,7 +126,7 @@ class TransformFormat:
     kept: int
     """The first this many channels are sent."""
     bits: float
-    """Of a message, for each value of the tensor."""
+    """The bits of a message, for each value of the tensor."""
     by_channel: bool
     """Whether a row has one coefficient of all tokens, as for activations, or all coefficients of one token."""
 
@@ -157,7 +157,7 @@ class AllChannelsFormat:
     width: int
     """Hidden size."""
     bits: float
-    """Of a message, for each value of the tensor."""
+    """The bits of a message, for each value of the tensor."""
     forward: bool
     """Whether it has activations."""
     calibrated: bool

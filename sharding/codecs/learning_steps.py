@@ -2,7 +2,7 @@
 
 Its sums travel exactly, and can be several times as large as a rounded average. So a run that saves bytes collects them
 only in the last step of each span. Spans grow with the age of the run, because the start needs short ones: there, the
-prediction of a gradient is soon out of date, and then makes a training diverge.
+prediction of a gradient is soon out of date, and then makes a training run diverge.
 """
 
 from __future__ import annotations

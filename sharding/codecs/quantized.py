@@ -28,7 +28,7 @@ class QuantizedCodec:
 
     A value is `range * (code / levels - offset / 255)`. With few bits, the error is much smaller than that of levels
     which are symmetric around zero. With 8 bits, zeros stay exactly zero. A block that contains NaN or an infinite
-    value has no finite values after decoding, so a training that diverges is noticed.
+    value has no finite values after decoding, so a training run that diverges is noticed.
 
     Args:
         format_: of the messages.

@@ -42,7 +42,8 @@ from sharding.codecs.formats import TransformFormat
 from sharding.codecs.shared_memory import on_device
 
 SMALLEST_SHARE = 1e-3
-"""Of the mean variance. Smaller coefficients have one bit anyway, so their size does not matter to the others."""
+"""The smallest fraction of the mean variance. Smaller coefficients have one bit anyway, so their size does not matter
+to the others."""
 
 
 class TransformCodec:

@@ -40,7 +40,7 @@ class Crossing:
     def __init__(self, boundary: Boundary) -> None:
         self.boundary = boundary
         self.coding = Coding.CODEC
-        """Of the next microbatches."""
+        """The coding of the next microbatches."""
         self.collects = True
         """Whether the codecs will learn from them."""
         self._sums: dict[Direction, Tensor] = {}

@@ -1,7 +1,7 @@
 """Gradient accumulation over the microbatches of a step, and the order in which participants exchange gradients.
 
 That order is one flat fp32 vector of all parameters of the stage, in the order of the module, of which each local rank
-has a part. It does not depend on the layout, so that unlike participants can average.
+has a part. It does not depend on the layout, so that dissimilar participants can average.
 
 During the step, a rank accumulates the parameters as it holds them: whole, or slices with tensor parallelism. Slices
 are put together once in a step, by `export`. With several data parallel ranks, the gradient of each parameter goes to

@@ -39,7 +39,7 @@ class CommonState:
         self._start = torch.empty(length)
         self._velocity = torch.zeros(length)
         self._updates = 0.0
-        """Of the run, before this round: the optimizer's step count in a state, whoever writes it."""
+        """The updates of the run, before this round: the optimizer's step count in a state, whoever writes it."""
         self._take_own_weights()
         own.forget_moments()
 

@@ -24,7 +24,7 @@ BF16_WIDTH = 1024
 OUT_OF_MEMORY = ("out of memory", "ALLOC_FAILED", "can't allocate memory")
 """CUDA, cuBLAS and the CPU's allocator raise plain RuntimeErrors with these words."""
 FULL_UNDER_WSL = "device not ready"
-"""That is how the driver of Windows can report a card that is nearly full."""
+"""The message with which the driver of Windows can report a card that is nearly full."""
 
 
 def choose_device(kind: str) -> str:

@@ -85,7 +85,8 @@ from sharding.zero.spare_buffers import free_spare_buffers
 Key = tuple[int, int]
 """(step, index) of a microbatch."""
 OFFLOAD_THREADS = 4
-"""That update offloaded weights while a GPU waits, unless `local.threads` are more. They use up the memory's bus."""
+"""The threads that update offloaded weights while a GPU waits, unless `local.threads` are more. They use up the
+memory's bus."""
 
 
 @accepts_aliases(
@@ -125,7 +126,21 @@ class LossResult:
 
 
 class StageEngine(FormerMembers):
-    """One shard of a stage. With several ranks, all of them must make the same calls in the same order."""
+    """The torch side of one shard: computes passes, sums their gradients, and applies updates through DeepSpeed.
+
+    A `ShardActor` makes one for its device. A step has these calls:
+
+    1. For each microbatch, `forward` and later `backward`, or `loss` on the last stage. Microbatches may interleave,
+       and a repeated key adds no gradient.
+    2. `export_gradient`, for the average among the replicas, or `keep_gradient` if there are no others.
+    3. `apply` with the decided average, or `discard` to forget the step.
+
+    With local steps, `inner_step`, `export_round` and `apply_round` take the place of the last two. Replicas that apply
+    the same average to the same state get the same bits, on any device; see this package's docstring.
+
+    With several ranks, all of them must make the same calls in the same order, or they wait for each other for ever.
+    `backward` raises KeyError without its `forward`, and `load_named_state` ValueError for a state that does not fit.
+    """
 
     def __init__(self, spec: EngineSpec) -> None:
         self.spec = spec
@@ -220,7 +235,7 @@ class StageEngine(FormerMembers):
         trim_heap(self._trained_count)
 
     def _tensor_weights(self) -> tuple[float, ...]:
-        """Return the share of each tensor parallel rank: as configured, or by the measured speed of unlike GPUs."""
+        """Return the share of each tensor parallel rank: as configured, or by the measured speed of dissimilar GPUs."""
         local = self.spec.local
         if local.tensor_parallel == 1 or local.tensor_shares or self.device == "cpu":
             return local.tensor_weights

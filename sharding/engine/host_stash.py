@@ -2,6 +2,9 @@
 
 With activation checkpointing they always do: only the input of each block is copied. Without it, a block keeps about
 twenty times as much, so they move only when the GPU is nearly full.
+
+torch rounds each pinned block up to a power of two, which the estimate counts for rows of the full length. It also
+keeps the smaller blocks of trimmed rows, which are not counted and can at most double that.
 """
 
 from __future__ import annotations

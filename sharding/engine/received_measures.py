@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 NEWEST_WEIGHT = 0.25
-"""Of an activation's direction in the usual one."""
+"""The weight of an activation's direction in the usual one."""
 
 
 def root_mean_square(x_BTK: Tensor) -> float:

@@ -60,7 +60,7 @@ class WeightUpdate:
         self._inner: ReproducibleOptimizer = getattr(optimizer, "optimizer", optimizer)
         self._fragments = find_fragments(parameters, optimizer)
         self._factors: dict[int, tuple[float, ...]] = {}
-        """Of this update, by the id of a tensor of master weights."""
+        """The factors of this update, by the id of a tensor of master weights."""
 
     def begin(self) -> None:
         """Count the step. With ZeRO 3, let go of gathered parameters, which are about to be out of date."""

@@ -105,7 +105,7 @@ class Batch:
     """One call of a shard. It returns x_RW for the next stage; on the last stage, a token for each piece."""
 
     version: int = 0
-    """Of the weights."""
+    """The version of the weights."""
     freed: tuple[int, ...] = ()
     """Slots whose caches are dropped first."""
     opened: tuple[NewSequence, ...] = ()
@@ -120,7 +120,7 @@ class Batch:
     drafts: tuple[int, ...] = ()
     """On stage 0, how many tokens the draft model may add to each piece."""
     bits: int = 0
-    """Rows travel as integers of so many bits, or with 0 as they are."""
+    """Rows travel as integers of this many bits, or with 0 as they are."""
     may_narrow: bool = False
     """Whether a shard that computes an fp32 model in bf16 may send bf16."""
     is_base: bool = False

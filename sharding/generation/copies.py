@@ -54,7 +54,7 @@ class CommitCopies:
         self._computes = engine.ranks.data_rank == 0
         self._decoder = StageDecoder(spec.model, spec.stage, compute_type, self._group, engine.device, kept)
         self._copies: dict[int, StageWeights | None] = {}
-        """By version; None on a rank that does not compute."""
+        """Version -> its copy of the weights; None on a rank that does not compute."""
         self._frozen: StageWeights | None = None
 
     def keep(self, versions: Sequence[int]) -> None:

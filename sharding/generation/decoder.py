@@ -100,7 +100,7 @@ class StageDecoder:
             self._layers = BatchedModuleLayers(stage.layers) if model.generic.shares_passes else ModuleLayers()
         self._last = LastStage(self._layers, model.vocab_size, device) if stage.head else None
         self.sequences: dict[int, CachedSequence] = {}
-        """By slot."""
+        """Slot -> the sequence in it."""
 
     @torch.inference_mode()
     def run(self, batch: Batch, weights: Any) -> Computed:

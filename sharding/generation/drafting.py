@@ -26,9 +26,9 @@ from sharding.pretrained.files import commit_of
 
 log = logging.getLogger("tessera.generation")
 KEPT_CACHES = 4
-"""The small model keeps the caches of so many sequences, those that it has drafted for last."""
+"""The small model keeps the caches of this many sequences, those that it has drafted for last."""
 CATCH_UP = 256
-"""The small model reads at most so many tokens in one batch, so that a long prompt does not stop the stream."""
+"""The small model reads at most this many tokens in one batch, so that a long prompt does not stop the stream."""
 
 
 class Generator(Protocol):

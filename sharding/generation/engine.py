@@ -36,13 +36,18 @@ from sharding.zero.heap import trim_heap
 
 
 class ServingEngine:
-    """Its state has the names of `StageEngine`'s, but only the trained parameters, rounded to the model's type.
+    """The torch side of a shard that only generates: weights and caches, without DeepSpeed or an optimizer.
 
-    So it reads a part of a checkpoint, and replicas fetch and hash it as in training. With several ranks, all of them
-    must make the same calls in the same order.
+    A `ShardActor` makes one in place of a `StageEngine` if the run does not train. It begins with the initial weights,
+    which `load_named_state` replaces, and computes each batch in `generate`. Batches have to come in order, because
+    each may open, extend and free sequences.
+
+    Its state has the names of `StageEngine`'s, but only the trained parameters, rounded to the model's type. So it
+    reads a part of a checkpoint, and replicas fetch and hash it as in training. With several ranks, all of them must
+    make the same calls in the same order. `load_named_state` raises ValueError for a state that does not fit.
 
     Args:
-        spec: of the shard, whose ranks are all tensor parallel.
+        spec: the settings of the shard, whose ranks are all tensor parallel.
         kept: see `StageDecoder`.
     """
 

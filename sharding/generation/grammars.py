@@ -15,7 +15,8 @@ from sharding.generation.batch import Array
 MAX_UNPACKED = 128 << 20
 """The bytes of a tokenizer's files at most. Those of large vocabularies have about 30 MB."""
 MAX_SYMBOLS = 50_000
-"""Of a compiled grammar. The largest schemas without references that a request may have stay below it."""
+"""The most symbols of a compiled grammar. The largest schemas without references that a request may have stay below
+it."""
 KEPT_GRAMMARS = 8
 """So many compiled grammars are kept, for the other answers of their requests and for later ones."""
 

@@ -46,7 +46,15 @@ class _Piece:
 
 
 class LastStage:
-    """Keeps what the choice of tokens needs to know of each sequence."""
+    """Turns the last stage's hidden states into tokens: applies penalties and schemas, samples, and verifies drafts.
+
+    `StageDecoder` calls `follow` for every batch, also one without tokens, and then `choose`. A sequence has to be
+    opened by a batch before `choose` sees it, and before it is freed; otherwise KeyError is raised.
+
+    A draft counts only if it equals the token that is sampled at its position, so speculative decoding does not change
+    how tokens are chosen. A piece within a prompt gives `NO_TOKEN`, and a schema that allows nothing more gives
+    `NO_MATCH`.
+    """
 
     def __init__(self, layers: CachedLayers, vocab_size: int, device: str) -> None:
         self._layers = layers

@@ -1,4 +1,4 @@
-"""Computes the layers of Tessera's own decoder for pieces of many sequences at once.
+"""Computes the layers of Tessera's built-in decoder for pieces of many sequences at once.
 
 It is the model of `sharding.model`, without modules and gradients. The tokens of all pieces are rows of one matrix, so
 the weights are read once for a batch.

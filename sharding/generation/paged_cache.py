@@ -24,7 +24,7 @@ from sharding.generation.batch import BLOCK, blocks_for
 from sharding.generation.layers import Span
 
 SHORT_BLOCKS = 4
-"""Sequences of up to so many blocks attend together. On a GPU, so do longer ones of a similar length."""
+"""Sequences of up to this many blocks attend together. On a GPU, so do longer ones of a similar length."""
 
 
 @dataclass(frozen=True)
@@ -49,9 +49,14 @@ class AttentionPlan:
 
 
 class PagedCache:
-    """The pool doubles when it is full, but not beyond `limit` tokens unless a batch needs more.
+    """The key-value cache of the built-in decoder's layers in one stage, for all sequences together.
 
-    The caller sets `limit`, where 0 means none, and keeps its batches within it.
+    For each batch, `OwnLayers` calls `plan` once, and then `attend` for each layer with that plan. A plan is valid only
+    until the next `plan` or `copy`, since these may move a sequence's blocks. `free` returns blocks to the pool, which
+    never shrinks.
+
+    The pool doubles when it is full, but not beyond `limit` tokens unless a batch needs more. It refuses nothing: the
+    caller sets `limit`, where 0 means none, and keeps its batches within it.
     """
 
     def __init__(self, layers: int, kv_heads: int, head_size: int, dtype: torch.dtype, device: str) -> None:
@@ -146,7 +151,7 @@ class PagedCache:
         return AttentionCall(rows, len(spans), stored, mask)
 
     def _resize(self, slot: int, tokens: int) -> list[int]:
-        """Give a sequence exactly the blocks for so many tokens; return those that are new."""
+        """Give a sequence exactly the blocks for this many tokens; return those that are new."""
         table = self._tables.setdefault(slot, [])
         wanted = blocks_for(tokens)
         self._unused.update(table[wanted:])

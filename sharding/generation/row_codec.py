@@ -18,7 +18,7 @@ from sharding.generation.batch import CODEC_BLOCK, Array
 
 
 def encode_rows(x_RW: Tensor, bits: int, dtype: str) -> Array:
-    """Return bytes with codes of so many bits, or with `bits=0` all values as fp32 or bf16."""
+    """Return bytes with codes of this many bits, or with `bits=0` all values as fp32 or bf16."""
     if not bits:
         return DenseCodec(DenseFormat(dtype), x_RW.dtype).encode(x_RW)[0]
     parts = QuantizedCodec(QuantizedFormat(bits, CODEC_BLOCK), x_RW.dtype).quantize(x_RW)

@@ -130,7 +130,7 @@ class DecoderWeights:
         self.trained = [name for name in self.slices if is_adapter(name) or not model.lora_rank]
         """Names of the parameters that training changes, in the model's order."""
         self.tensors: dict[str, Tensor] = {}
-        """By parameter; views of the projections."""
+        """Parameter name -> its tensor; these are views of the projections."""
         self._blocks: dict[str, Tensor] = {}
         """The memory, by the first parameter in it."""
         self._frozen: dict[str, Tensor] = {} if frozen is None else frozen._blocks

@@ -1,1 +1,10 @@
-"""Cuts a model of transformers into stages, without code for any one family."""
+"""Cuts a model of transformers into stages, without code for any one family.
+
+Every stage runs the model's own `forward`, so masks, positions and scalings are those of transformers. The layers of
+earlier stages are skipped, and the pass ends where the next stage begins (`sharding/generic/shell.py`). Linear layers,
+the embedding and the head are replaced by Tessera's, which bring adapters, quantised weights and the loss in chunks.
+Both kinds of stage are a `StageModule`.
+
+The check writes a description of all tensors (`sharding/architecture.py`), which travels in tickets and checkpoints. So
+a joiner needs no file of the model to build its stage, and downloads, transfers and exports work without transformers.
+"""

@@ -102,7 +102,7 @@ class PooledCache(StageCache):
         self.capacity = 0
         """The number of places in each pool."""
         self.limit = 0
-        """The pools grow beyond so many places only as far as they must. With 0 they always double."""
+        """The pools grow beyond this many places only as far as they must. With 0 they always double."""
 
     def _whole_layer(self, usual: Any) -> Any:
         # One mask serves all layers with a window, so all of them show the widest.

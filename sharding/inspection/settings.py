@@ -1,4 +1,4 @@
-"""Chooses what computes a pretrained model. Imports torch only for a model that the own decoder does not have."""
+"""Chooses what computes a pretrained model. Imports torch only for a model that the built-in decoder does not have."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A pipeline stage made of transformers' modules, for the architectures that the own decoder does not have.
+"""A pipeline stage made of transformers' modules, for the architectures that the built-in decoder does not have.
 
 Legend: B batch, T tokens, W channels at a boundary.
 """

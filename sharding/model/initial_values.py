@@ -37,7 +37,7 @@ class InitialValues:
         self._pretrained = PretrainedWeights(model) if model.pretrained else None
         self._frozen: dict[str, bytes] = {}
         self._own: tuple[str, dict[str, Tensor]] = "", {}
-        """The own block that was built last: the number of its layer, and its parameters."""
+        """The custom block that was built last: the number of its layer, and its parameters."""
 
     def __call__(self, name: str, shape: Sequence[int]) -> Tensor:
         """Return a whole parameter. It is fp32, but rounded to the model's type."""

@@ -54,7 +54,7 @@ class LayerCache:
 class KVCache:
     """Of one batch of sequences of equal length. Each stage may have its own, with only its layers.
 
-    With a `window`, each token of the own decoder attends only to so many tokens, itself included.
+    With a `window`, each token of the built-in decoder attends only to so many tokens, itself included.
     """
 
     def __init__(self, window: int = 0) -> None:

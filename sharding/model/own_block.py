@@ -1,4 +1,4 @@
-"""Builds a user's own decoder block, `model.block`, so that it is the same in every process."""
+"""Builds a user's custom decoder block, `model.block`, so that it is the same in every process."""
 
 from __future__ import annotations
 

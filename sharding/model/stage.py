@@ -35,7 +35,7 @@ from sharding.pretrained.names import is_adapter
 
 
 class Stage(StageModule):
-    """A stage of Tessera's own decoder. With tensor parallelism, each parameter is this rank's slice."""
+    """A stage of Tessera's built-in decoder. With tensor parallelism, each parameter is this rank's slice."""
 
     def __init__(self, model: ModelConfig, spec: StageSpec, group: TensorParallelGroup = ALONE) -> None:
         super().__init__()

@@ -35,7 +35,7 @@ SMALLEST_NORM = 1e-7
 """Matrices with a smaller norm are not scaled up to norm 1."""
 FLOAT64_DIGITS = 53
 MAX_DIGITS = 22
-"""Of a rounded element: three bytes hold them, with the sign."""
+"""The most binary digits of a rounded element: three bytes hold them, with the sign."""
 FEW_COLUMNS = 32
 """So many are orthogonalised one after the other, which is quicker than many small exact products."""
 

@@ -3,7 +3,7 @@
 torch's own optimizers use `lerp`, `addcmul`, `addcdiv` and `add(alpha=...)`. Their kernels multiply and add in one
 rounding or in two, depending on the processor, the size of the tensor and the build. These use only operations that
 IEEE 754 rounds correctly, one at a time: addition, multiplication, division and square root. Factors are computed in
-float64. So replicas on unlike machines, which apply the same averaged gradient, keep equal parameters.
+float64. So replicas on dissimilar machines, which apply the same averaged gradient, keep equal parameters.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ class TensorParallelGroup:
     rank: int = 0
     """This process's number in the group."""
     weights: tuple[float, ...] = (1.0,)
-    """Share of the work of each rank, in any unit: equal values, or measured speeds of unlike devices."""
+    """Share of the work of each rank, in any unit: equal values, or measured speeds of dissimilar devices."""
     processes: dist.ProcessGroup | None = None
     """For collective calls; None with one rank."""
     sequence_parallel: bool = False

@@ -53,7 +53,7 @@ class RecordingLinear(nn.Linear):
     take: Callable[[Tensor], None] | None = None
     """Is set with `record`, for a layer that has computed its weight's gradient by itself."""
     may_record = True
-    """False in an own block, which may use the weight in other ways, or not at all."""
+    """False in a custom block, which may use the weight in other ways, or not at all."""
     frozen: FrozenMatrix | None = None
     """With `model.frozen`, this takes the place of the weight, which is empty then."""
     may_quantize = True
@@ -106,7 +106,7 @@ class WeightGradients:
         self._add_product = add_product
         self._at_once = at_once
         self._key: Key | None = None
-        """Of the microbatch whose backward pass runs."""
+        """The key of the microbatch whose backward pass runs."""
         self._records: dict[Key, list[tuple[str, Tensor, Tensor]]] = {}
         for name, layer in self._layers.items():
             layer.record = partial(self._record, name)

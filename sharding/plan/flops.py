@@ -37,13 +37,13 @@ def forward_flops(model: ModelConfig, stage: StageSpec, tokens: int) -> int:
 
 
 def backward_cost(model: ModelConfig, stage: StageSpec, tokens: int) -> float:
-    """Return the FLOPs of the backward pass over those of the forward pass. Frozen weights need no gradient."""
+    """Return the FLOPs of the backward skip those of the forward pass. Frozen weights need no gradient."""
     frozen = 2 * tokens * _matrices(model, stage) if model.lora_rank else 0
     return BACKWARD_COST - frozen / max(1, forward_flops(model, stage, tokens))
 
 
 def muon_flops(model: ModelConfig, stage: StageSpec) -> int:
-    """Return the FLOPs of Muon's orthogonalisations in one update. A user's own block counts as square matrices."""
+    """Return the FLOPs of Muon's orthogonalisations in one update. A user's custom block counts as square matrices."""
     if model.lora_rank:
         return 4 * MUON_ITERATIONS * model.lora_rank * _adapters(model, stage)
     if model.generic:

@@ -25,7 +25,7 @@ class LayerShares:
     """How much of the model each layer is, and how much one key or group may have."""
 
     shares: tuple[float, ...]
-    """Of the model's parameters, by layer."""
+    """The fractions of the model's parameters, by layer."""
     stages: tuple[range, ...]
     """The layers of each stage."""
     limit: float

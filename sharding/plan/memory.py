@@ -2,7 +2,7 @@
 
 The factors for working memory and activations were measured on CPUs, as the peak of a process's own memory, in the
 layouts of `tests/sharding/plan/test_memory.py`. `scripts/bench local` checks them with another model. Those for
-GPUs come from the pretended one, and `scripts/bench large --only gpu_memory` checks them.
+GPUs come from the mock one, and `scripts/bench large --only gpu_memory` checks them.
 
 Legend: D hidden size, F intermediate size, V vocabulary.
 """
@@ -43,7 +43,7 @@ COPIED_AT_ONCE = 128 << 20
 SNAPSHOT_PATIENCE_S = 5.0
 """The longest such wait. A longer one saves memory with a slow disk, and delays the step."""
 DISK_BYTES_PER_S = 400 << 20
-"""Of a SATA SSD."""
+"""The speed of a SATA SSD."""
 MUON_COPIES = 12
 """Temporary fp32 copies of the matrix that Muon orthogonalises."""
 PASS_OVERHEAD = 0.2
@@ -58,7 +58,7 @@ BLOCK_GRADIENTS = 0.35
 ALLOCATOR_GAPS = 0.05
 """This share of the activations is left for the gaps in CUDA's allocator. It was not measured on a card."""
 CHECKPOINT_SHARE = 0.35
-"""Of a block's activations, which a CPU's heap keeps in spite of activation checkpointing."""
+"""The fraction of a block's activations, which a CPU's heap keeps in spite of activation checkpointing."""
 FINAL_NORM_COPIES = 6
 """The last norm keeps at most so many times the bytes of its input, since it computes in fp32."""
 LOGIT_COPIES = 3
@@ -72,9 +72,9 @@ class Microbatches:
     """The work that a shard holds at once."""
 
     sequences: int
-    """Of a microbatch."""
+    """The sequences of a microbatch."""
     tokens: int
-    """Of a sequence."""
+    """The tokens of a sequence."""
     in_flight: int
     """Microbatches whose backward pass is still to come."""
     weights_apart: bool = False
@@ -87,7 +87,7 @@ class Duties:
 
     control_process: bool = False
     replicas: int = 1
-    """Of its stage."""
+    """The number of replicas of its stage."""
     averaging: AveragingConfig = dataclasses.field(default_factory=AveragingConfig)
     snapshots: bool = False
     """Whether it writes them."""
@@ -270,7 +270,8 @@ def _blocks_bytes(
     *,
     on_gpu: bool,
 ) -> list[int]:
-    """Return what each block of a stage keeps of one token: as it was measured, or by the own decoder's formula."""
+    """Return what each block of a stage keeps of one token: as it was measured, or by the built-in decoder's
+    formula."""
     measured = [one.kept(work.tokens, is_bf16=size < FP32) for one in model.measured(stage.layers)]
     return measured or [_block_bytes(model, local, share, size, on_gpu=on_gpu)] * len(stage.layers)
 

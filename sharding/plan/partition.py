@@ -183,7 +183,7 @@ def balanced_layers(layers: int, stages: int, rate: Callable[[StageSpec], float]
         stages: number of stages.
         rate: returns the speed at which the participants of a stage train it, in tokens/s; 0 if it does not fit into
             their memory. More blocks must not make it higher.
-        first: the first stage gets at least so many blocks, if the others still have one each.
+        first: the first stage gets at least this many blocks, if the others still have one each.
     """
     blocks = [min(first, layers - stages + 1), *[1] * (stages - 1)]
 

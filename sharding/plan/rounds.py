@@ -24,7 +24,7 @@ class Rounds:
 
     averaging: AveragingConfig
     steps: int
-    """Of the run, with those that calibrate the codec."""
+    """The steps of the run, with those that calibrate the codec."""
     codec_steps: CodecSteps = field(default_factory=CodecSteps)
 
     def length(self, step: int) -> int:

@@ -47,7 +47,7 @@ def config_of(model: ModelConfig, dtype: str, original: Mapping[str, Any]) -> di
 
 
 def _described_config(model: ModelConfig, architecture: Architecture, dtype: str) -> dict[str, Any]:
-    """Return the model's own config.json, with what a training may have changed."""
+    """Return the model's own config.json, with what a training run may have changed."""
     changed: dict[str, Any] = {"tie_word_embeddings": model.tie_embeddings, "dtype": dtype, "torch_dtype": dtype}
     config = architecture.config | changed
     of_text = changed | {"vocab_size": model.vocab_size}

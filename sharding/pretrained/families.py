@@ -49,7 +49,7 @@ FIXED = {
 
 
 class OtherArchitectureError(ValueError):
-    """The own decoder does not compute a model. transformers' modules may."""
+    """The built-in decoder does not compute a model. transformers' modules may."""
 
 
 def model_config(source: str, revision: str) -> dict[str, Any]:
@@ -62,7 +62,7 @@ def model_config(source: str, revision: str) -> dict[str, Any]:
 
 
 def model_settings(source: str, revision: str) -> dict[str, Any]:
-    """Return the values of `ModelConfig` for a pretrained model in the own decoder. Raises PretrainedError."""
+    """Return the values of `ModelConfig` for a pretrained model in the built-in decoder. Raises PretrainedError."""
     config = model_config(source, revision)
     try:
         return settings_of(config)
@@ -74,7 +74,7 @@ def settings_of(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values of `ModelConfig` for the content of a config.json. Raises ValueError with the reason."""
     family = config.get("model_type")
     if not isinstance(family, str) or family not in CLASSES:
-        raise OtherArchitectureError(f"its type is {family!r:.60}, and Tessera's own decoder has {KNOWN}")
+        raise OtherArchitectureError(f"its type is {family!r:.60}, and Tessera's built-in decoder has {KNOWN}")
     config = {**DEFAULTS[family], **config}
     _check_is_plain(config, family)
     found: dict[str, Any] = {ours: _whole(config, theirs) for ours, theirs in SIZES.items()}

@@ -26,9 +26,9 @@ from sharding.pretrained.ranges import SHA256, HubFile
 SINGLE = "model.safetensors"
 INDEX = "model.safetensors.index.json"
 DIGITS = 32
-"""Of a file's SHA-256 that a run keeps: 128 bits, since a ticket carries those of all files."""
+"""The hex digits of a file's SHA-256 that a run keeps: 128 bits, since a ticket carries those of all files."""
 NOTED_FROM = 1 << 26
-"""The hashes of files with so many bytes are noted."""
+"""The hashes of files with this many bytes are noted."""
 SEPARATOR = "-"
 
 

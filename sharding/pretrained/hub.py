@@ -22,7 +22,7 @@ _HUB_PAGE = re.compile(
 )
 COMMIT = re.compile(r"[0-9a-f]{40}")
 MAX_JSON_BYTES = 32 << 20
-"""Of a config or an index of tensors. Those of real models have less than a tenth of it."""
+"""The most bytes of a config or an index of tensors. Those of real models have less than a tenth of it."""
 LISTING_S = 3.0
 _unanswered: set[Path] = set()
 """The optional files that this process has asked for without a network. Each attempt takes half a minute."""

@@ -68,7 +68,7 @@ class ScaledMatrix(TensorSource):
     """A published matrix, or those of all experts. Its type is F32 if its scales change within 32 values."""
 
     kind: str
-    """That of its codes: FP8, MXFP4, INT4 or INT8."""
+    """The format of its codes: FP8, MXFP4, INT4 or INT8."""
     codes: StoredTensor
     """As bytes."""
     scales: StoredTensor

@@ -26,7 +26,7 @@ from sharding.pretrained.value_types import ITEM_TYPES, PLAIN, QUANTIZED, SCALED
 
 Shapes = Mapping[str, tuple[int, ...]]
 TYPE_BYTES = {"F32": 4, "BF16": 2, "F16": 2}
-"""Of an element, by the name that safetensors has for its type."""
+"""The bytes of an element, by the name that safetensors has for its type."""
 
 
 def parameter_shapes(model: ModelConfig, stage: StageSpec) -> dict[str, tuple[int, ...]]:

@@ -116,7 +116,7 @@ def test_a_checkpoint_names_its_block_generates_with_it_and_resumes_only_with_it
     assert (saved.model.block, saved.model.block_hash) == ("own", model.block_hash)
     writer = load_model(saved).module
     torch.testing.assert_close(torch.cat([writer(ids, cache) for ids in IDS.split([22, 1, 1], 1)], 1), run.logits())
-    with pytest.raises(ValueError, match="has the own block 'own', which transformers does not know"):
+    with pytest.raises(ValueError, match="has the custom block 'own', which transformers does not know"):
         export_model(saved, tmp_path / "exported")
 
     def changes(**values) -> list[str]:

@@ -41,7 +41,7 @@ def main() -> None:
     assert any("resum" in event.detail.lower() for event in events)
     (manifest, *_) = Path(result.checkpoint).glob("*/manifest.json")
     assert f"block_hash: {result.report['config']['model']['block_hash']}" in json.loads(manifest.read_text())["config"]
-    with pytest.raises(tessera.CheckpointError, match="has the own block 'moe'"):
+    with pytest.raises(tessera.CheckpointError, match="has the custom block 'moe'"):
         tessera.export(result, "model")
 
     assert ray.get(ray.remote(lambda: 7).remote()) == 7 and not ray.util.list_named_actors(all_namespaces=True)

@@ -97,7 +97,7 @@ class MemberRecord:
     digest: int = field(repr=False)
     """64-bit hash of the signed body; their sum is the view hash."""
     ticket: str = ""
-    """With which it has come, by its certificate; empty if the run's owner has invited it itself."""
+    """The ticket with which it has joined, by its certificate; empty if the run's owner has invited it directly."""
     devices: str = ""
     """What its shards compute on, for people; empty until they are built."""
     group: str = ""

@@ -34,7 +34,7 @@ class Spared:
     live: Collection[CheckpointId]
     """The checkpoints that stay in any case."""
     first_timeline: int = 0
-    """Of the run. Checkpoints of earlier timelines were written by other runs."""
+    """The first timeline of the run. Checkpoints of earlier timelines were written by other runs."""
     resumed: CheckpointId | None = None
     """The checkpoint with which the run has begun."""
 

@@ -13,7 +13,7 @@ OWNER_FILES = ("owner.key", "ca.pem")
 KEPT = "kept.checkpoints"
 """In a `joined_folder`. No participant's name has a dot."""
 NOTICE = "notice.json"
-"""In a `joined_folder`: the host's signed word on how the run starts."""
+"""In a `joined_folder`: the host's signed statement of how the run starts."""
 CORRECTIONS = "corrections.notices"
 """A folder beside it. For each member that has shown a later notice, it has a file that the command reads."""
 CORRECTION = b"correction\n"

@@ -32,7 +32,8 @@ from checkpoint.storage.store import Store
 from checkpoint.write_part import write_in_steps
 
 PAUSE_S = 0.002
-"""Between two tensors, so that a computation can lock the engine. Shorter delays training, longer the checkpoint."""
+"""The seconds between two tensors, so that a computation can lock the engine. Shorter delays training, longer the
+checkpoint."""
 OPTIMIZER_STATE = "optimizer."
 """The names of tensors that belong to the optimizer begin with this."""
 Key = tuple[int, int, int]
@@ -212,7 +213,7 @@ def load_published(copy: Any, spec: ParticipantSpec, checkpoint: PublishedCheckp
 def _with_empty_averages(reader: Reader, inventory: Iterable[SliceLike]) -> Iterator[tuple[Any, Any]]:
     """Yield a stage's state in the order of its inventory.
 
-    Averages that only this run's optimizer has are zero, as at the beginning of a training.
+    Averages that only this run's optimizer has are zero, as at the beginning of a training run.
     """
     slices = [TensorSlice.of(one) for one in inventory]
     saved = reader.names()

@@ -20,7 +20,7 @@ from checkpoint.states.state_file import open_state, write_state
 from sharding.plan.memory import SNAPSHOT_PATIENCE_S
 
 SNAPSHOT_BLOCK_BYTES = 1 << 20
-"""Of a snapshot's blocks, each of which has a hash."""
+"""The size of a snapshot's blocks, each of which has a hash."""
 
 
 def states_folder(spec: ParticipantSpec) -> Path:
@@ -54,7 +54,7 @@ class StateSaver:
         self._lock = lock
         self._rank = rank
         self._tensors: dict[ExportState | SaveSnapshot, LiveTensors] = {}
-        """Of the files that are being written."""
+        """The tensors of the files that are being written."""
 
     def begin(self, operation: ExportState | SaveSnapshot) -> None:
         """Begin to save; the caller holds the lock. Several ranks put tensors together, so they do it at once."""

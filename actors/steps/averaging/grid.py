@@ -21,7 +21,7 @@ from operator import mul
 from actors.steps.core.step_state import StepContext
 
 LINK_SHARE = 3 / 8
-"""Of a participant's links, for averaging. The others are for microbatches, orders and gossip."""
+"""The fraction of a participant's links, for averaging. The others are for microbatches, orders and gossip."""
 SEATING_LEVEL = 12
 """The level of the protocol from which an order's weights say who is left over."""
 

@@ -18,7 +18,7 @@ class ReplicaSum:
 
     average: Float32
     sent_bytes: tuple[int, ...]
-    """By each replica, without the headers of messages."""
+    """The bytes sent by each replica, without the headers of messages."""
 
 
 def sum_of_replicas(

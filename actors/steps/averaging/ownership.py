@@ -11,7 +11,7 @@ from functools import lru_cache
 from actors.steps.averaging.grid import Grid
 
 MAX_WEIGHT = 16
-"""Of the replica that owns most. A replica's share is its weight over the sum of the weights."""
+"""The weight of the replica that owns most. A replica's share is its weight over the sum of the weights."""
 WORTHWHILE = 0.9
 """Unequal shares are used if a round then takes at most this part of the time: measured rates are noisy."""
 

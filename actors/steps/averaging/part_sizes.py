@@ -86,7 +86,7 @@ class PartSizes:
         self._total = 0
         self._length = 1
         self._parts: dict[str, PartSize] = {}
-        """Of the round under way, the own one included."""
+        """The parts of the round under way, the own one included."""
         self._measured: dict[tuple[str, bool], float] = defaultdict(float)
         """(Sender, whether they are sums) -> squares of its slices in that round."""
         self._chunks: set[tuple[str, bool, int]] = set()

@@ -52,11 +52,11 @@ class CompletedAverage:
 
     step: int
     digest: str
-    """By which a decision names it."""
+    """The hash by which a decision names it."""
     sum_of_squares: float
     average: Float32 | KeptGradient
     hashes: tuple[bytes, ...]
-    """Of the chunks in which the replicas have added it."""
+    """The hashes of the chunks in which the replicas have added it."""
     replicas: int
     sums: tuple[SignedSum, ...] = ()
     """Of a signed round."""
@@ -67,7 +67,14 @@ class CompletedAverage:
 
 
 class ReplicaRound(Part):
-    """The rounds of this replica's stage, one at a time.
+    """This replica's part in the all-reduce of its stage's gradient. Here, a round is one attempt at that.
+
+    `PlanFollower` calls `begin` at the leader's order, `exported` when the shards have handed out the gradient, and
+    `slice` for each message of another replica. A new order ends the round before it. Slices of an earlier round are
+    ignored, and those of a later one wait. If slices are missing for too long, the leader is told whose they are.
+
+    It applies nothing. Finished averages are kept by their digest, up to `MAX_AVERAGES`, because a new leader may have
+    the voters decide on an earlier one than the newest. `StageState` takes the decided one with `known`.
 
     Args:
         context: shared state.
@@ -80,7 +87,7 @@ class ReplicaRound(Part):
         self.sizes: PartSizes | None = None
         """Judges the replicas' parts, in a run that checks work."""
         self._judged: tuple[PartSizes, AverageFormat] | None = None
-        """Of the round under way, unless it calibrates."""
+        """The part sizes and the format of the round under way, unless it calibrates."""
         self.order: StartAveraging | None = None
         self._reduce: AllReduce | None = None
         self._reorder_buffer: list[tuple[str, GradientSlice, Any]] = []
@@ -91,7 +98,7 @@ class ReplicaRound(Part):
         self._early: deque[tuple[str, GradientSlice, Any]] = deque()
         """Slices of the round that arrived before the gradient and are not added yet."""
         self._sums: dict[int, SignedSum] = {}
-        """Of a signed round, by chunk."""
+        """Chunk -> its signed sum, in a signed round."""
         self._exports = 0
         self._kept = False
         """Whether the round under way has ended with a `KeptGradient`."""

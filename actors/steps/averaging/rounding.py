@@ -44,7 +44,7 @@ SMALLEST_SCALE = 2.0**-110
 
 
 def encoded_size(blocks: int, bits: int) -> int:
-    """Return the bytes of so many blocks."""
+    """Return the bytes of this many blocks."""
     return blocks * BLOCK * bits // 8 + (0 if bits == 16 else SEED_BYTES + 2 * blocks)
 
 

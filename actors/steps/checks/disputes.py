@@ -8,7 +8,7 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message
 
 REMINDER_STEPS = 100
-"""A dispute about one member is told once in so many steps."""
+"""A dispute about one member is told once in this many steps."""
 MAX_NAMED = 8
 
 

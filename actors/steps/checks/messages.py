@@ -17,11 +17,11 @@ class CheckOrder:
     index: int
     route: PlannedRoute
     stage: int
-    """Of the member that is checked, and of the twin."""
+    """The stage of the member that is checked, and of the twin."""
     witness: str
     twin: str
     seed: bytes
-    """Of the random projections."""
+    """The seed of the random projections."""
     signature: bytes = b""
     """The witness's. Without it, the other neighbour gives the twin nothing."""
 

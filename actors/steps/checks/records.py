@@ -66,7 +66,7 @@ class Record:
     waiting: list[CheckOrder] = field(default_factory=list)
     """Checks that need `gradient`, which is not here yet."""
     size: float = -1.0
-    """Of the input; see `Computed`, also for the next field."""
+    """The size of the input; see `Computed`, also for the next field."""
     turn: float = -1.0
 
     @property

@@ -43,7 +43,7 @@ class _Task:
     request: Recompute | None = None
     """The one that the shards have."""
     inner_steps: int = 0
-    """Of the weights for the first request."""
+    """The inner steps of the weights for the first request."""
     findings: list[tuple[SignedAnswer, TwinFinding]] = field(default_factory=list)
     """After the first request; not signed."""
 
@@ -67,7 +67,7 @@ class Twin(Part):
         super().__init__(context)
         self._inner_steps = inner_steps
         self._tasks: dict[bytes, _Task] = {}
-        """By the signature of their order."""
+        """Signature of an order -> its task."""
         self._ended: dict[bytes, None] = {}
         self._numbers = count(1)
 

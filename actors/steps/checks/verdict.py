@@ -2,6 +2,9 @@
 
 docs/checking_work.md says what honest machines differ by. Old decisions are verified by these limits, so they may
 only become lower.
+
+Codecs amplify rounding. So a twin that disagrees computes again with 3 % noise, and widens the tolerance by twice its
+own change.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from actors.steps.core.arrays import PROJECTIONS
 from actors.steps.schema.digest import digest
 
 TOLERANCE = 0.1
-"""Of the `distance` between results of the same weights."""
+"""The tolerance of the `distance` between results of the same weights."""
 
 # Within a round of local steps, replicas have other weights. This is the tolerance of the distance between the
 # directions then, which is 1.41 for unrelated ones; and the factor by which the sizes may differ. Honest replicas

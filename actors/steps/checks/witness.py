@@ -32,7 +32,7 @@ from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.pipeline.pass_watch import PassWatch
 from actors.steps.schema.digest import digest
 
-# Of the passes of a newcomer, and of a member after a dispute, at least this share is checked, for so many steps.
+# Of the passes of a newcomer, and of a member after a dispute, at least this share is checked, for this many steps.
 WATCHED_SHARE = 0.25
 WATCHED_STEPS = 20
 

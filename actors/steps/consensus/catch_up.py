@@ -19,8 +19,8 @@ from actors.steps.consensus.messages import Decided
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision, leading
 
 PAGE_BYTES = 256 << 10
-"""Of an answer, unless a single decision is larger. Larger pages delay other control messages; smaller ones cost round
-trips."""
+"""The most bytes of an answer, unless a single decision is larger. Larger pages delay other control messages; smaller
+ones cost round trips."""
 LAST_CHANGES = 2
 """Changes of view in an abridged answer. They connect it with the answers of others, which are a moment older."""
 STORED_PAGE = 32

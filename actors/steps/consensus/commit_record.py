@@ -13,7 +13,7 @@ from actors.steps.schema.packed_work import PackedWork
 from sharding.plan.pairs import NO_TALLY, PairTally
 
 MAX_SLICES = 512
-"""Of a timeline."""
+"""The most slices of a timeline."""
 
 
 @dataclass(frozen=True)
@@ -158,7 +158,7 @@ class LocalSteps:
     rates: tuple[float, ...]
     """Learning rates."""
     microbatches: int
-    """Of each step."""
+    """The number of microbatches of each step."""
     counted: dict[str, bytes]
     """Participant name -> bitmap of the microbatches that it counted, numbered through the round."""
     packed: PackedWork | None = field(default=None, metadata=ADDED)

@@ -19,7 +19,7 @@ MANY_MEMBERS = 32
 LONG_TURN = 16
 
 FEWEST_VOTERS = 3
-"""Of a committee, so that one can be lost."""
+"""The fewest voters of a committee, so that one can be lost."""
 
 
 def quorum_of(voters: int, liars: int) -> int:

@@ -35,7 +35,7 @@ REFERENCE = re.compile(r"([0-9]{1,18}:[0-9a-f]{64})?")
 NamedManifest = tuple[int, int, bytes]
 """Timeline and commit of a sealed checkpoint, and the hash of its manifest."""
 MAX_MANIFESTS = 4
-"""That a decision names. A rollback goes back further if the newest checkpoint is damaged."""
+"""The most manifests that a decision names. A rollback goes back further if the newest checkpoint is damaged."""
 ROSTER = (
     "members",
     "assignments",
@@ -61,7 +61,7 @@ class SignedProposal:
     slot: int
     ballot: int
     digest: bytes
-    """Of the decision."""
+    """The hash of the decision."""
     signature: bytes
     """The leader's."""
 
@@ -105,13 +105,14 @@ class Decision:
     step: int
     """The step that is to be computed next; also the commit of the parameters that it needs."""
     record: CommitRecord | None = None
-    """Of the step that this commits; None for a change of view or a rollback."""
+    """The record of the step that this commits; None for a change of view or a rollback."""
     averages: dict[int, str] = field(default_factory=dict)
     """Stage -> hash of the average whose update leads to `step`; empty if there is none."""
     holders: tuple[str, ...] = ()
     """Peer ids of the replicas that held these averages."""
     clip_factor: float = 1.0
-    """By which the averages are multiplied. Changes of view keep all three fields for replicas that are behind."""
+    """The factor by which the averages are multiplied. Changes of view keep all three fields for replicas that are
+    behind."""
     finished: bool = False
     assignments: dict[str, tuple[int, ...]] = field(default_factory=dict)
     """Peer id -> all stages that it has been assigned, the newest last."""
@@ -377,7 +378,7 @@ class MemberReport:
     unreachable: tuple[str, ...] = ()
     """Members that it cannot reach."""
     parameter_hash: str = ""
-    """Of the parameters that it holds; empty while an update is under way."""
+    """The hash of the parameters that it holds; empty while an update is under way."""
     snapshots: tuple[int, ...] = ()
     """Commits of its stage that are on its disk."""
     newest_checkpoint: tuple[int, int] = NO_CHECKPOINT

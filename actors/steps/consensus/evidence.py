@@ -14,7 +14,7 @@ class SignedAnswer:
     index: int
     stage: int
     inner_steps: int
-    """That its weights had taken in the round; 0 for the weights that all replicas have in common."""
+    """The inner steps that its weights had taken in the round; 0 for the weights that all replicas have in common."""
     inputs: tuple[bytes, ...]
     """Hash of the stage's input and, for a gradient, of the gradient that came back. Empty stands for none: for token
     ids that it has read itself, and for what comes back to the last stage."""
@@ -36,7 +36,7 @@ class TwinFinding:
     answer: bytes
     """Digest of the `SignedAnswer`."""
     seed: bytes
-    """Of the random projections."""
+    """The seed of the random projections."""
     claimed: bytes
     """Projections of the answer, float32."""
     own: bytes

@@ -24,7 +24,7 @@ class Heartbeat(SlotMessage):
     slot: int
     ballot: int
     number: int
-    """Of its last order; 0 if it has given none."""
+    """The number of its last order; 0 if it has given none."""
     wants_reports: bool
     """The leader is stuck, and needs to know what members hold."""
     steps_down: bool = False
@@ -58,7 +58,7 @@ class Plan(SlotMessage):
     number: int
     step: int
     routes: RouteTable
-    """Of all microbatches of one step that are not done. Those that an earlier plan has chosen continue."""
+    """The routes of all microbatches of one step that are not done. Those that an earlier plan has chosen continue."""
     workers: tuple[str, ...]
     """Members that compute in this step."""
     reset: tuple[str, ...]
@@ -133,9 +133,9 @@ class ReadyToCommit(SlotMessage):
     average_hash: str
     """Empty in a closing step."""
     sum_of_squares: float
-    """Of the stage's averaged gradient; equal on all replicas."""
+    """The sum of squares of the stage's averaged gradient; equal on all replicas."""
     parameter_hash: str
-    """Of the parameters before the update."""
+    """The hash of the parameters before the update."""
     counted: tuple[int, ...]
     tokens_per_s: float
     traffic: Traffic

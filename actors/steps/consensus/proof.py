@@ -32,9 +32,10 @@ MAX_RECENT = 64
 MAX_RECENT_VOTERS = 2000
 
 MAX_KEPT_BYTES = 2 << 20
-"""Of the changes of view, and of the last decisions, as they would be sent."""
+"""The most bytes of the changes of view, and of the last decisions, as they would be sent."""
 MAX_KEPT_ENTRIES = 1 << 20
-"""Of the rosters of some decisions that are kept. Each change copies a roster's lists, at about 50 bytes an entry."""
+"""The most entries of the rosters of some decisions that are kept. Each change copies a roster's lists, at about 50
+bytes an entry."""
 
 
 class Signatures(Protocol):

@@ -19,7 +19,7 @@ from actors.transport.wire.errors import WireError
 from actors.transport.wire.fields import Budget, converter_for
 
 MAX_ROSTER_BYTES = 64 << 20
-"""Of all entries. `room.py` refuses newcomers before that."""
+"""The most bytes of all entries. `room.py` refuses newcomers before that."""
 UNREADABLE = (WireError, ValueError, TypeError, KeyError, IndexError, RecursionError, msgpack.UnpackException)
 """What decoding raises for bytes that stand for no value."""
 
@@ -45,7 +45,7 @@ class RosterChange:
     base: bytes
     """Digest of the one before."""
     edits: dict[str, Edit]
-    """By name of the field."""
+    """Name of a roster's field -> its edit."""
 
     @property
     def weight(self) -> int:

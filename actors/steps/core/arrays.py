@@ -21,7 +21,7 @@ class KeptGradient:
     """Stands for a gradient that stays in the shards, because no other participant needs it."""
 
     number: int
-    """Of the first request that it has answered. Equal numbers mean equal values."""
+    """The number of the first request that it has answered. Equal numbers mean equal values."""
     sum_of_squares: float
 
     def tobytes(self) -> bytes:

@@ -46,11 +46,11 @@ class Recompute:
     sent: Tensors
     """The activation that the other replica has made of it."""
     gradient: Tensors
-    """That has come back."""
+    """The gradient that has come back."""
     returned: Tensors
     """The other replica's gradient of the input."""
     seed: bytes
-    """Of the random projections."""
+    """The seed of the random projections."""
     common: bool = True
     """With the weights of the last commit, even if this replica has taken inner steps since."""
     perturbed: bool = False
@@ -140,7 +140,7 @@ class StoreWeights:
     """Write a fetched chunk of frozen weights to the local disk; answered by `WeightsStored`, unless the disk fails."""
 
     digest: str
-    """Of all the weights; see `WeightsOffer`."""
+    """The hash of all the weights; see `WeightsOffer`."""
     types: tuple[str, ...]
     chunk: int
     chunk_size: int

@@ -56,7 +56,7 @@ class WeightsMissing:
 
     stage: int
     elements: tuple[int, ...]
-    """Of each tensor."""
+    """The number of elements of each tensor."""
     reason: str
     """Why their source does not give them."""
 
@@ -119,7 +119,7 @@ class Recomputed:
     """Random projections of a pass that was computed again: arrays [2, PROJECTIONS], for activation and gradient."""
 
     number: int
-    """That of the request."""
+    """The number of the request that this answers."""
     claimed: Any
     """Of what the other replica has sent."""
     own: Any
@@ -131,7 +131,7 @@ class GradientExported:
 
     step: int
     number: int
-    """That of the request."""
+    """The number of the request that this answers."""
     values: Float32 | KeptGradient
     counted: frozenset[int]
     """Microbatches whose gradient is in it, as the shards know them."""
@@ -198,7 +198,7 @@ class ParametersHashed:
     """The hash of the parameters that the shards held when it was requested."""
 
     number: int
-    """That of the request."""
+    """The number of the request that this answers."""
     parameter_hash: str
 
 
@@ -303,7 +303,7 @@ class PeerUp:
     name: str = ""
     """For messages; empty if it is not known."""
     ticket: str = ""
-    """With which it has come, by its certificate; empty if the run's owner has invited it itself."""
+    """The ticket with which it has joined, by its certificate; empty if the run's owner has invited it directly."""
     presumed: bool = False
     """The link has not formed yet, and does with the first message. This event is then repeated."""
     capacity: int = 0

@@ -117,7 +117,8 @@ class StepSetup(StepSections):
     hosted: bool = False
     """See `MeshConfig.hosted`. The protocol asks for the properties that follow from it."""
     newest_level: int = NEWEST_LEVEL
-    """That of this release. What a participant sends and computes depends only on `Decision.level`."""
+    """The newest protocol level of this release. What a participant sends and computes depends only on
+    `Decision.level`."""
     trains: bool = True
     """False in a run that only answers requests: its leaders decide changes of view, and plan no step."""
     wished_stage: int = -1

@@ -48,11 +48,11 @@ class PendingUpdate:
     """A decided average that is being applied, or was applied last."""
 
     commit: int
-    """Of the parameters afterwards."""
+    """The commit of the parameters afterwards."""
     average: Float32 | KeptGradient
     clip_factor: float
     hashes: tuple[bytes, ...]
-    """Of the average's chunks, as in `CompletedAverage`."""
+    """The hashes of the average's chunks, as in `CompletedAverage`."""
     replicas: int
     """Number of replicas that made it."""
     length: int = 1
@@ -376,7 +376,8 @@ class StepContext:
         return RunShape(setup.stages, setup.num_microbatches, setup.most_validations, setup.liars, interval, packs)
 
     def packs_work(self, plain_bytes: int) -> bool:
-        """Whether microbatches of the round under way travel as `PackedWork`, if they would else take so many bytes."""
+        """Whether microbatches of the round under way travel as `PackedWork`, if they would else take this many
+        bytes."""
         is_long = plain_bytes > (self.setup.plain_work_bytes if self.setup.few else 0)
         return is_long and self.decision.level >= PACKING_LEVEL and self.step >= 0 and self.is_local(self.step)
 

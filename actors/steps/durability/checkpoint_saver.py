@@ -54,7 +54,15 @@ MAX_REASON = 400
 
 
 class CheckpointSaver(Part):
-    """The run's checkpoints at one participant, one at a time."""
+    """Writes this participant's share of the run's checkpoints, one checkpoint at a time.
+
+    A decision that makes a checkpoint due also fixes its writers, so all members agree on them without a message. The
+    part is written as soon as the shards hold that commit. `RunStop` calls `save_now` for a last checkpoint. The leader
+    asks `settled` before the run ends, and may `order` another attempt.
+
+    A checkpoint exists only once its manifest is written, which needs the receipts of all stages. A store that fails
+    raises nothing here: another holder tries, or the checkpoint counts as failed and the user is told.
+    """
 
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)

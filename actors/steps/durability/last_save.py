@@ -7,7 +7,7 @@ from collections.abc import Iterable
 LAST_SAVE_TIMEOUTS = 30.0
 """The run waits for its last checkpoint for at least this many minimum timeouts."""
 LAST_SAVE_BYTES_PER_S = 1e6
-"""It waits longer for a large stage: a second for so many bytes of its memory, of which 60 % are saved. That
+"""It waits longer for a large stage: a second for this many bytes of its memory, of which 60 % are saved. That
 suffices for one replica with an uplink of 5 Mbit/s."""
 
 # A writer with a limit gives about half of it to the store. One that reports fewer bytes/s gets no more time.

@@ -45,9 +45,9 @@ class Spread(Message):
     common: tuple[bytes, ...]
     """Encoded messages for all."""
     count: int
-    """Of the author's items."""
+    """The number of the author's items."""
     signature: bytes
-    """Of the fields above, and of the root of a hash tree over all items."""
+    """The signature of the fields above, and of the root of a hash tree over all items."""
     first: int
     """Place of `items` among all."""
     items: tuple[tuple[bytes, bytes], ...]
@@ -55,7 +55,7 @@ class Spread(Message):
     proof: bytes
     """Hashes that lead from these items to the root."""
     level: int
-    """Of the receiver in the tree: 0 for a voter that spreads it for another member."""
+    """The level of the receiver in the tree: 0 for a voter that spreads it for another member."""
     low: bytes
     high: bytes
     """The receiver passes it on to the tags from `low` up to this one; both are empty if it is the last."""

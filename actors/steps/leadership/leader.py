@@ -42,7 +42,16 @@ TIMERS = ("gather", "done", "straggler", "prepared", "heartbeat", "start", "lost
 
 
 class Leader(Part):
-    """The slot that this participant leads, if it does. Each event goes to the phase that the slot is in.
+    """Leads a slot to its decision, if it is this participant's turn or it has won an election.
+
+    Every participant has one, which is idle most of the time. `slot_begun` starts it with ballot 0 at the slot's first
+    leader, and `LeaderElection` with a higher ballot after that one has failed. Each message and timer goes to the
+    present phase, which returns the next one.
+
+    Its own state may be lost at any time: a successor rebuilds it from what the members report. For safety, a leader
+    must propose again what a quorum's promises show as accepted. It skips that question only with ballot 0, where
+    nothing can have been accepted before, and a restarted process never uses ballot 0 for the slot that it may have
+    led.
 
     Args:
         context: shared state.

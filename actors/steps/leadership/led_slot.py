@@ -27,7 +27,7 @@ from actors.steps.view_change.returning_stages import ReturningStages
 from actors.steps.view_change.view_change import next_view
 
 MAX_ORDERS = 1 << 32
-"""Of one process in one slot."""
+"""The most orders of one process in one slot."""
 SILENT_HEARTBEATS = 1.1
 """So members of a large mesh hear from the leader about every second heartbeat."""
 STEP_DOWN_HEARTBEATS = 4

@@ -23,7 +23,14 @@ from actors.steps.member.self_report import SelfReport
 
 
 class PaxosAcceptor(Part):
-    """Answers candidates and leaders.
+    """This member's vote: promises to follow a leader, and accepts or refuses what that leader proposes.
+
+    The dispatcher gives it `Prepare` and `Accept` messages of the present slot. Beyond the rules of Paxos, it checks a
+    proposal against the last decision: rollbacks, assignments, tickets, removals and the protocol level. A forbidden
+    proposal gets no answer, and the user is told why, once.
+
+    Promises and votes are kept in `context.paxos`. `StepProtocol.handle` saves them before the answer is sent, so a
+    voter keeps its word after a restart.
 
     Args:
         context: shared state; its Paxos instance holds the votes.

@@ -41,7 +41,7 @@ class DetailsTransfer(Part):
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)
         self._wanted: dict[int, _Wanted] = {}
-        """By slot."""
+        """Slot -> the details that are wanted of it."""
         self._allowance = Allowance(context)
 
     @on_message(DetailsRequest)

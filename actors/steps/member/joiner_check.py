@@ -15,6 +15,13 @@ from actors.steps.state_transfer.messages import StateMismatch
 class JoinerCheck(Part):
     """Attests to the leader which joiners of this stage hold the right parameters.
 
+    A joiner's `AdmissionRequest` has the hash of what it holds. As soon as this replica is a member and has the hash of
+    the same commit, it compares the two. If they are equal, the leader gets a `StateAttestation`, without which it
+    admits nobody to a stage that has a replica. If they differ, the joiner gets a `StateMismatch`, and fetches the
+    state again.
+
+    A request about an earlier commit is dropped without an answer, because this replica no longer has that hash.
+
     Args:
         context: shared state.
         leader: decides about admission, if this participant leads.

@@ -17,7 +17,7 @@ from actors.steps.member.roster_transfer import RosterTransfer
 from actors.steps.schema.size import MAX_BYTES
 
 CHANGE_BYTES = MAX_BYTES // 2
-"""Of all changes of rosters in one message. Where one does not fit, the receiver fetches the roster."""
+"""The most bytes of all changes of rosters in one message. Where one does not fit, the receiver fetches the roster."""
 Carrier = Accept | Decided | Promise
 CARRIERS = frozenset((Accept, Decided, Promise))
 """Messages with decisions."""

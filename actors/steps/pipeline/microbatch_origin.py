@@ -20,7 +20,15 @@ Key = tuple[Purpose, int]
 
 
 class MicrobatchOrigin(Part):
-    """The microbatches that this participant originates in the current step."""
+    """Sends the microbatches that the plan gives this participant into the pipeline, and reports when they are done.
+
+    `PlanFollower` calls `follow_plan` for each plan of the leader. At most `max_in_flight` microbatches are under way,
+    which bounds the activations that the stages keep. A result counts only if it has come by the microbatch's present
+    route; a microbatch whose route has changed starts again from its tokens.
+
+    It never changes a route itself. When a microbatch is late, it tells the leader and waits again, for longer. It
+    remembers what is done until the step ends, so that it can tell a new leader.
+    """
 
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)

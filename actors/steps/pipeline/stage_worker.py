@@ -104,7 +104,16 @@ class _Entry:
 
 
 class StageWorker(Part):
-    """The microbatches of the current step, or of a round of local steps, at this participant."""
+    """Runs the forward and backward passes of this participant's stage, for one step or one round of local steps.
+
+    `Forward` and `Backward` messages become jobs of the shards, and each `Computed` event sends the result to the next
+    hop of the route. Messages of an outdated route are ignored, and a missing gradient is reported to the leader.
+
+    `counted` must always name exactly the microbatches whose gradient the shards hold, because the leader plans from
+    it. So a microbatch is entered even if its route has changed meanwhile, and never twice. `reset` and `shards_lost`
+    empty it together with the shards' sum. Between `pause` and `resume`, while the replicas average, no job that would
+    be counted is started.
+    """
 
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)

@@ -14,7 +14,8 @@ from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.planning.member_reports import MemberReports
 
 MAX_DISRUPTIONS = 12
-"""Of one member in one step. With fewer, honest members are excluded on bad links; more let a liar waste time."""
+"""The most disruptions of one member in one step. With fewer, honest members are excluded on bad links; more let a liar
+waste time."""
 FALSE_COMPLETION = 4
 """Disruptions that it counts for. So a member that reports one is excluded before those that correct it."""
 

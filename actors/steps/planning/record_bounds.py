@@ -60,7 +60,7 @@ def is_round(context: StepContext, record: CommitRecord) -> bool:
 
 
 def is_packed_work(context: StepContext, packed: PackedWork, steps: int) -> bool:
-    """Whether this can be the work of so many steps, at the run's level."""
+    """Whether this can be the work of this many steps, at the run's level."""
     setup = context.setup
     return context.decision.level >= PACKING_LEVEL and packed.fits(steps, setup.num_microbatches, setup.stages)
 

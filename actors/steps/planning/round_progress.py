@@ -39,7 +39,8 @@ class RoundProgress:
         self.begun = 1
         """Steps of which a microbatch was planned or counted. The round cannot end with fewer."""
         self.losses: list[float] = []
-        """Of the first steps, as they were when each was complete. Repeats meet later weights, and change none."""
+        """The losses of the first steps, as they were when each was complete. Repeats meet later weights, and change
+        none."""
         self._progress_at = math.inf
         """When a microbatch was last completed, or planning began."""
         self._awaited: set[str] = set()

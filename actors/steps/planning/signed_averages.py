@@ -22,7 +22,7 @@ from actors.steps.schema.digest import digest
 from actors.steps.schema.signed_sum import SignedSum
 
 TOLERANCE = 1e-5
-"""Between sums of squares. A leader is stricter."""
+"""The tolerance between sums of squares. A leader is stricter."""
 
 
 def statement(average_hash: str, squares: float, group: Iterable[str], counted: Work) -> SignedSum:

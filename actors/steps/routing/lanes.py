@@ -22,8 +22,8 @@ from actors.steps.schema.packed_work import lane_stride
 LANE_WIDTH = 2
 """Workers of the largest stage in a lane. With one, a straggler cannot be told from the others of its routes."""
 MAX_NEIGHBOURS = 8
-"""Of a worker in each direction. A route has more only to reach those that have counted its microbatch, to avoid late
-workers, or if all others have as many."""
+"""The most neighbours of a worker in each direction. A route has more only to reach those that have counted its
+microbatch, to avoid late workers, or if all others have as many."""
 
 
 @dataclass

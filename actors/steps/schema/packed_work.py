@@ -46,7 +46,7 @@ class PackedWork:
     """The participants of each table, of which no two have counted the same microbatch."""
     steps: int
     microbatches: int
-    """Of each step."""
+    """The number of microbatches of each step."""
     data: bytes
 
     @classmethod

@@ -170,7 +170,7 @@ class Transfers:
     def __init__(self) -> None:
         self.state: ChunkFetch | None = None
         self.averages: dict[int, AverageFetch] = {}
-        """By the commit to which each of them leads."""
+        """Commit -> the fetch of the average that leads to it."""
 
     def __iter__(self) -> Iterator[ChunkFetch]:
         yield from [self.averages[commit] for commit in sorted(self.averages)]

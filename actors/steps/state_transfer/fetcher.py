@@ -40,7 +40,20 @@ REQUEST_HEARTBEATS = 5
 
 
 class StateFetcher(Part):
-    """The receiving side. `weights` hears of new shards, and of parameters that differ from a replica's."""
+    """Brings this participant's shards to the run's present commit, from the other replicas of its stage.
+
+    It starts by itself when parameters are missing: after a join, new shards or a missed commit. Snapshots and
+    checkpoints have their turn before it. It fetches one state in chunks from several replicas, loads it, and then
+    applies the averages of the commits that were made meanwhile. The run does not wait for that.
+
+    Each chunk is checked against the hash in its offer, and the loaded state against the offered hash of the
+    parameters. Damage is reported, and fetched again from others if there are any. It never gives up or raises: it asks
+    until the parameters are here.
+
+    Args:
+        context: shared state.
+        weights: hears of new shards, and of parameters that differ from a replica's.
+    """
 
     def __init__(self, context: StepContext, weights: WeightFetcher | None = None) -> None:
         super().__init__(context)

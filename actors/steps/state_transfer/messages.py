@@ -127,7 +127,7 @@ class WeightsOffer(Message):
     """
 
     types: tuple[str, ...]
-    """Of each tensor, as safetensors names them."""
+    """The type of each tensor, as safetensors names them."""
     chunks: tuple[bytes, ...]
     """Hash of each chunk; see `actors.steps.core.arrays.digest`."""
 

@@ -56,7 +56,15 @@ class _Kept:
 
 
 class StateProvider(Part):
-    """The sending side."""
+    """Offers this replica's state, and the averages of later commits, to replicas that are behind.
+
+    It answers the requests of their `StateFetcher`, and `StageState` calls `applied` after each update. Every request,
+    also that for a single chunk, has to pass `may_receive`: only a peer that the committed view has assigned to this
+    stage, within its share of the model, gets anything.
+
+    One exported state serves all who ask. `MAX_FETCHERS` and `MAX_AVERAGES` bound what is kept, and it is dropped when
+    nobody asks any more. A request that cannot be served may get no answer, so the asking side repeats it.
+    """
 
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)

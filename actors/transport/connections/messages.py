@@ -81,7 +81,7 @@ class RelayCall:
     """Another participant, which cannot reach the receiver, calls it through the sender."""
 
     token: str
-    """Of the call, for the answer."""
+    """The token of the call, for the answer."""
     addresses: tuple[str, ...]
     """From which the caller has called: outside its router, and inside."""
 

@@ -23,7 +23,7 @@ from actors.transport.wire.errors import IdentityError, WireError
 MAX_FRAME = 512 << 10
 MAX_HELLO = 8 << 10
 MAX_OBSERVATIONS = 4
-"""Of one connection: an answer is longer than its request."""
+"""The most observations of one connection: an answer is longer than its request."""
 WRITE_LIMIT = 1 << 20
 """Above this many unsent bytes, further messages to a slow peer are dropped."""
 _BUFFER = 16 << 10

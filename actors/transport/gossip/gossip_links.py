@@ -45,7 +45,7 @@ MAX_IDLE_S = 120.0
 _DUPLICATE_CLOSE_S = 1.0
 """Seconds after which the second connection between the same two participants is closed."""
 _MIN_SPACING_S = 1e-6
-"""Between two delayed messages of one connection, because timers for the same time fire in any order."""
+"""The seconds between two delayed messages of one connection, because timers for the same time fire in any order."""
 _PREFIX = "tcp:"
 
 

@@ -53,7 +53,7 @@ class LineTime(BusyTime):
         """Peer id -> recent bytes, and the seconds that they took."""
 
     def add_transfer(self, peer: str, nbytes: int, began: float, ended: float) -> None:
-        """Add an interval in which so many bytes passed to or from a peer."""
+        """Add an interval in which this many bytes passed to or from a peer."""
         self._recent_s += self.add(began, ended)
         earlier_bytes, earlier_s = self._peers.get(peer, (0.0, 0.0))
         self._peers[peer] = (earlier_bytes + nbytes, earlier_s + ended - began)
@@ -89,12 +89,12 @@ class TransferTime(BusyTime):
         """The part in which they had arrived in part."""
 
     def add_upload(self, peer: str, nbytes: int, began: float, ended: float) -> None:
-        """Add an interval in which so many bytes of tensors waited to be sent to a peer."""
+        """Add an interval in which this many bytes of tensors waited to be sent to a peer."""
         self.add(began, ended)
         self.uploads.add_transfer(peer, nbytes, began, ended)
 
     def add_download(self, peer: str, nbytes: int, began: float, ended: float) -> None:
-        """Add an interval in which so many bytes of a tensor arrived from a peer."""
+        """Add an interval in which this many bytes of a tensor arrived from a peer."""
         self.add(began, ended)
         self.downloads.add_transfer(peer, nbytes, began, ended)
 

@@ -1,1 +1,10 @@
-"""How members of a large mesh reach each other without a link between each two of them."""
+"""How members of a large mesh reach each other without a link between each two of them.
+
+Above 65 members, relays cannot all be connected either. Each keeps links to its neighbours on four rings (Space
+Shuffle), so a message takes about three hops among a hundred relays. If no neighbour is nearer to the target, the relay
+opens a new link. Gossip prefers existing links.
+
+A home keeps only two relays if fewer than one member in five has an address. It gets each message through all of them,
+and adds two for each that falls silent. A relay with more than 60 links asks homes to use their next choice for 5 to 15
+minutes. Everybody can calculate a home's choices, and looks for it at the first six.
+"""

@@ -15,9 +15,9 @@ from actors.transport.overlay.rings import RingOverlay, relays_of_a_home
 from actors.transport.overlay.routes import Overlay
 
 GOSSIP_SHARE = 3 / 16
-"""Of `max_links`, which links that can close leave to gossip and to those that are about to form."""
+"""The fraction of `max_links`, which links that can close leave to gossip and to those that are about to form."""
 FULL_SHARE = 15 / 16
-"""Of `max_links`, above which a relay is full."""
+"""The fraction of `max_links`, above which a relay is full."""
 RECENT_S = 30.0
 """A link that was used within this time counts for more than one that is kept for others."""
 LEAVE_S = 5.0

@@ -20,10 +20,11 @@ RINGS = 4
 CANDIDATES = 6
 """Relays at which others look for a home. It takes the next one for each that is silent or full."""
 MANY_HOMES = 12
-"""Of a relay, on average. Above this, homes keep two relays instead of three."""
+"""The number of homes of a relay, on average. Above this, homes keep two relays instead of three."""
 MAX_RING_HOPS = 32
 MAX_PASSES = 4
-"""Of an envelope through one relay: it has a copy for each relay of its receiver, and one may turn back."""
+"""The most passes of an envelope through one relay: it has a copy for each relay of its receiver, and one may turn
+back."""
 _TURN = 1 << 32
 
 

@@ -15,9 +15,11 @@ from collections.abc import Callable, Iterable, Set
 from typing import NamedTuple
 
 RELAYS = 3
-"""Of each member. With fewer, it is cut off when they die together; with more, each relay has more links."""
+"""The number of relays of each member. With fewer, it is cut off when they die together; with more, each relay has more
+links."""
 MAX_HOPS = 4
-"""Of a message: to a relay of its sender, to one of its receiver, to another if that has no link, to the receiver."""
+"""The most hops of a message: to a relay of its sender, to one of its receiver, to another if that has no link, to the
+receiver."""
 MAX_QUIET_S = 5.0
 """A home sends nothing through a relay that is quiet for longer. With more, a dead relay loses more messages; with
 less, homes dial others between two probes."""
@@ -41,7 +43,7 @@ class Overlay:
     """
 
     max_passes = 1
-    """Of an envelope through one relay."""
+    """The most passes of an envelope through one relay."""
 
     def __init__(self, public: frozenset[str], name_of: Callable[[str], str] = str) -> None:
         self.public = public

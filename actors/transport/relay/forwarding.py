@@ -96,7 +96,7 @@ class Forwarding:
     """Accepts calls and answers of members, and copies bytes between them."""
 
     run_id: str
-    """Of the run. It is empty at a `tessera relay`, which knows its members only by their keys."""
+    """The id of the run. It is empty at a `tessera relay`, which knows its members only by their keys."""
     is_member: Callable[[str], bool]
     """Whether a peer belongs to the run."""
     verify: Callable[[str, bytes, bytes], bool]

@@ -25,7 +25,7 @@ Found = Callable[[socket.socket, str], None]
 PUNCH_S = 8.0
 """Both try for this long. Lost packets are sent again after a second and after three; busy participants begin late."""
 _FIRST_PAUSE_S = 0.05
-"""Between two attempts after a router has refused the first one; it doubles."""
+"""The seconds between two attempts after a router has refused the first one; it doubles."""
 _GLOBAL_IPV6 = ipaddress.IPv6Network("2000::/3")
 
 

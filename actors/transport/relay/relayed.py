@@ -32,7 +32,7 @@ AGAIN_S = 60.0
 """A relay counts as failed for this long. With more, a lane stays with a farther relay; with less, it returns to one
 that is dead or full."""
 MAX_ADDRESSES = 2
-"""Of the other side of a call, which are tried: outside its router, and inside."""
+"""The most addresses of the other side of a call, which are tried: outside its router, and inside."""
 CONNECT_S = 4.0
 """Time limit for the connection to a relay, which is known to be up. With less, lost packets end a call; with more, a
 dead relay is replaced later."""

@@ -66,7 +66,7 @@ async def read_request(
 
 
 async def read_exactly(sock: socket.socket, count: int) -> bytes:
-    """Read so many bytes and no more. Raises EOFError and OSError."""
+    """Read this many bytes and no more. Raises EOFError and OSError."""
     data = b""
     while len(data) < count:
         part = await asyncio.get_running_loop().sock_recv(sock, count - len(data))

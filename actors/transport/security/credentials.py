@@ -32,7 +32,7 @@ class _Certificate:
     """Its validity."""
     end: datetime
     ticket: str = ""
-    """Of the voucher that has signed it; empty if the run's owner has."""
+    """The ticket of the voucher that has signed it; empty if the run's owner has."""
     group: str = ""
 
 

@@ -27,7 +27,7 @@ class Succession:
     members: tuple[str, ...] = ()
     """The peer ids for which their certificates count."""
     host: str = ""
-    """The peer id of the present host. She counts as having no ticket, and all other members as having one."""
+    """The peer id of the present host. It counts as having no ticket, and all other members as having one."""
 
     @staticmethod
     def load(folder: Path) -> Succession:

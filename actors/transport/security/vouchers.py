@@ -95,7 +95,7 @@ class Voucher:
     """Lets its holder join a run once."""
 
     certificate: bytes
-    """Of the voucher's key, and after it that of the delegate that has signed it, if any; DER."""
+    """The certificate of the voucher's key, and after it that of the delegate that has signed it, if any; DER."""
     key: bytes
     """The private key, 32 bytes."""
 

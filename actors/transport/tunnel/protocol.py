@@ -12,7 +12,7 @@ Whoever simply connects to the relay's port reaches the host, or while she is of
 That one answers the token with a new connection, and the relay joins the two. With the token `CALL`, a `RelayRequest`
 follows, and the relay introduces any two members as a member with an open port would.
 
-A host of version 0.5.0 attaches with `ATTACH` and her own signature, and gets no calls.
+A host of version 0.5.0 attaches with `ATTACH` and its own signature, and gets no calls.
 """
 
 from __future__ import annotations

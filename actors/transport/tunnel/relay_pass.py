@@ -26,7 +26,7 @@ class RelayPass:
     """A key that all members share, signed by the club's first host. It outlasts her, and opens nothing else."""
 
     issuer: str
-    """Her peer id, which is the `KEY` of `tessera relay`."""
+    """The host's peer id, which is the `KEY` of `tessera relay`."""
     secret: str
     signature: str
 

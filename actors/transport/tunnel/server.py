@@ -36,14 +36,14 @@ MAX_ATTACHED = 128
 class _Attached:
     writer: asyncio.StreamWriter
     token: bytes
-    """With which it has attached."""
+    """The token with which it has attached."""
 
 
 class TunnelServer:
     """Lends a port to one club.
 
     Args:
-        host_id: the public key of its first host's participant, in hex. Only she and those with her pass can attach.
+        host_id: the public key of its first host's participant, in hex. Only it and those with its pass can attach.
         budget: limits the rate, of which all source addresses get equal parts.
         say: tells the relay's person when members come and go.
     """
@@ -58,7 +58,7 @@ class TunnelServer:
         self._waiting = FairPlaces[socket.socket](protocol.MAX_WAITING, self._hosts_sources)
         self._tasks: dict[socket.socket, asyncio.Task[None]] = {}
         self._attached: dict[str, _Attached] = {}
-        """By peer id, in the order in which they have come."""
+        """Peer id -> the attached peer, in the order in which they have come."""
         self._turn = 0
         self._forwarding = Forwarding("", self._attached.__contains__, is_signed, self._tell, self.refusals)
         self._forwarding.budget = budget
@@ -165,7 +165,7 @@ class TunnelServer:
         """Return who takes a connection that names nobody. All get the same member, so that they form one mesh."""
         hosts = [one for one in self._attached.values() if one.token != protocol.AS_MEMBER]
         self._turn += 1
-        if hosts:  # there are two until a former host hears of her successor
+        if hosts:  # there are two until a former host hears of its successor
             return hosts[self._turn % len(hosts)]
         return next(iter(self._attached.values()), None)
 

@@ -1,4 +1,4 @@
-"""`tessera host`: starts this machine's part of a training, and gathers the others by ticket."""
+"""`tessera host`: starts this machine's part of a training run, and gathers the others by ticket."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`tessera join` with the ticket of a hosted training: waits for the host's notice, and takes part as that says."""
+"""`tessera join` with the ticket of a club: waits for the host's notice, and takes part as that says."""
 
 from __future__ import annotations
 

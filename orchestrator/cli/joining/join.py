@@ -57,15 +57,20 @@ class How(StrEnum):
 def join_run(text: str, settings: Sequence[str], how: How, command_line: str, console: Console, block: str = "") -> int:
     """Join the run of a ticket, and work until it ends or Ctrl+C; return the exit code.
 
+    `tessera join` calls it for every run but a club's, which goes through `orchestrator/hosting/runner.py`. It locks
+    the participant's folder, checks the machine and the connection, waits for the allowed hours, and starts a driver.
+    If the participant is to come back, as after a limit or a sleep, the command starts itself again and this does not
+    return.
+
+    Raises ConfigError for a ticket or a setting that cannot be used, and if another command runs with the same ticket.
+
     Args:
         text: the ticket.
-        settings: of this machine, as `key=value`.
+        settings: this machine's own, as `key=value`.
         how: in this terminal, or without one.
         command_line: for the report.
         console: for progress.
-        block: name of an own block that the run may use on this machine.
-
-    Raises ConfigError for a ticket or a setting that cannot be used.
+        block: the name of a custom block that the run may use on this machine.
     """
     ticket = Ticket.decode(text, is_renewed)
     folder = joined_folder(ticket.run_id, ticket.name)

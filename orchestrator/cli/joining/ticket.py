@@ -128,7 +128,7 @@ def print_ticket(
 
 
 def _print_hosted(training: Training, person: str, machines: int, use_by: int, holder: str, install: str = "") -> int:
-    """Print tickets from the files of a training, so that its host need not run."""
+    """Print tickets from the files of a training run, so that its host need not run."""
     person = training.person_of(person or _new_name(training.run_id, training.invited()))
     if url := training.asked.get(URL):
         sys.stderr.write(f"{rights_advice(shared_url(url))}\n")

@@ -44,7 +44,8 @@ from sharding.plan.pairs import NO_PAIR, held_out_pair, trained_pair
 _BEGINNING_TOKENS = 200
 """Decoded to show a user what the run trains on."""
 _SEARCHED_TOKENS = 2**28
-"""Of ids outside the cache. With more, or at a URL, held-out text is not hashed or searched: that reads too much."""
+"""The largest number of ids outside the cache. With more, or at a URL, held-out text is not hashed or searched: that
+reads too much."""
 
 
 @dataclass(frozen=True)
@@ -98,7 +99,7 @@ class DataDescription:
     has_pairs: bool = False
     """Whether each two documents, and each two samples, are a pair of a preference tuning."""
     validation: DataDescription | None = None
-    """That of `data.validation`, all of whose samples count as `train_windows`."""
+    """The description of `data.validation`, all of whose samples count as `train_windows`."""
     shared: int = 0
     """Its conversations that the training data have, too."""
     packed_rows: int = 0

@@ -1,4 +1,4 @@
-"""A copy of a training's token ids outside the cache, with which it goes on whatever happens to its sources.
+"""A copy of a training run's token ids outside the cache, with which it goes on whatever happens to its sources.
 
     <name>.tokens, <name>.json    as in the cache, for each source; `kept_name` is the name
     validation.json               the rows that are validated on, if they are those of an earlier training
@@ -77,7 +77,7 @@ def _link_or_copy(source: Path, target: Path) -> None:
 
 @dataclass(frozen=True)
 class ValidationSet:
-    """The samples on which a training has validated, so that later trainings can be compared with it."""
+    """The samples on which a training run has validated, so that later training runs can be compared with it."""
 
     rows: list[list[int]]
     """Token ids, with `~id` where a token does not count. They have no padding."""

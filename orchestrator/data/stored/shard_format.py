@@ -30,7 +30,7 @@ VERSION = 1
 BLOCK = 64
 """Tokens. More make the checksums a smaller share; fewer waste less at the ends of a range."""
 TABLE_BYTES = 2**25
-"""Of each file of a table but the last."""
+"""The bytes of each file of a table but the last."""
 _CRC_BYTES = 4
 
 Hash = Annotated[str, Field(pattern="^[0-9a-f]{32}$")]
@@ -52,7 +52,7 @@ class Manifest:
 
     whole: Counts
     without_copies: Counts | None
-    """Of the first ones of equal documents; None if so many others are there that no run will need it."""
+    """The counts of the first ones of equal documents; None if so many others are there that no run will need it."""
     copies: int
     conversations: bool
     dtype: Literal["|u1", "<u2", "<u4", "<i4"]

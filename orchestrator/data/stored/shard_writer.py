@@ -63,9 +63,9 @@ class Progress:
     doing: str
     documents: int = 0
     bytes: int = 0
-    """Of the documents."""
+    """The bytes of the documents."""
     share: float | None = None
-    """Of the source; None if its size is not known."""
+    """The fraction done of the source; None if its size is not known."""
 
 
 @dataclass(frozen=True)

@@ -35,7 +35,7 @@ from orchestrator.data.tokens.repeats import REPEAT
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, Tokenizer, restore
 
 _MANIFEST_BYTES = 2**20
-"""Of a corpus with a trillion tokens, roughly."""
+"""The size of the manifest of a corpus with a trillion tokens, roughly."""
 
 
 class Shards:

@@ -1,4 +1,4 @@
-"""A training's token ids in the form in which a club's members get them: without any name of the host's machine.
+"""A training run's token ids in the form in which a club's members get them: without any name of the host's machine.
 
 They are the files of `kept_tokens.py` for sources with made-up names, and `tokens.json`, which says how to mix them.
 """

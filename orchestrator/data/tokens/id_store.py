@@ -65,7 +65,7 @@ class CorpusRecord:
     dtype: str
     """`<u1`, `<u2` or `<u4`; `<i4` for conversations, whose tokens are `~id` where they do not count."""
     fingerprint: str
-    """Of the documents and their ids; see `orchestrator.data.fingerprint`."""
+    """A hash of the documents and their ids; see `orchestrator.data.fingerprint`."""
     tokenizer: str
     """Result of the tokenizer's `dump`."""
     check: str

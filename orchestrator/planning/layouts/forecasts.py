@@ -142,7 +142,7 @@ class PlannedLayout:
     step: PlannedStep
     forecast: StepForecast
     tokens: int
-    """Of one step."""
+    """The tokens of one step."""
     token_factor: float = 1.0
     """How many times as many tokens it needs for a loss as exact averaging without a codec; see `loss_table.py`."""
 

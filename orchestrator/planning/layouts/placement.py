@@ -1,6 +1,6 @@
 """Finds the layers and the participants of each stage, so that the slowest stage is as fast as possible.
 
-A participant trains as many tokens a second in a stage as the slowest of its device, its uplink and its downlink
+A participant trains as many tokens per second in a stage as the slowest of its device, its uplink and its downlink
 allows. The speed of a stage is the sum over its participants, and the slowest stage limits the pipeline.
 """
 
@@ -37,7 +37,7 @@ class StageCost:
     """What a stage costs its participants."""
 
     flops: float
-    """Of one token, forward and backward."""
+    """The FLOPs of one token, forward and backward."""
     memory: float
     """Bytes; infinite for a stage that nobody may hold."""
     sent: float
@@ -212,7 +212,7 @@ class PlacementSearch:
 
 
 def stages_of(layers: Sequence[int]) -> list[StageSpec]:
-    """Return stages with so many blocks."""
+    """Return stages with this many blocks."""
     last = len(layers) - 1
     ranges = pairwise(accumulate(layers, initial=0))
     return [StageSpec(stage, last + 1, *ends, stage == 0, stage == last) for stage, ends in enumerate(ranges)]

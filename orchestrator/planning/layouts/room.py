@@ -20,7 +20,7 @@ from sharding.plan.frozen_sizes import BYTES_PER_PARAMETER, ROUNDED, weight_byte
 from sharding.plan.partition import StageSpec, stage_parameters
 
 PUBLISHED_BYTES = 2
-"""Of a parameter in a model's files. Nearly all large models are published in 16 bits."""
+"""The bytes of a parameter in a model's files. Nearly all large models are published in 16 bits."""
 
 
 class Room:

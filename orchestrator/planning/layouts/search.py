@@ -22,7 +22,7 @@ from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.planned_step import MAX_VISITS
 
 MAX_MICROBATCHES = 4096
-"""Of one step. With more, participants would mostly handle messages."""
+"""The most microbatches of one step. With more, participants would mostly handle messages."""
 MAX_SIMULATED = 8
 """Layouts that are simulated."""
 MAX_SIMULATED_PASSES = 30_000
@@ -192,7 +192,7 @@ def _sized(
 
 @lru_cache(maxsize=16)
 def _divisors(sequences: int, together: int) -> tuple[int, ...]:
-    """Return the numbers of equal microbatches into which a step divides, if so many sequences stay together."""
+    """Return the numbers of equal microbatches into which a step divides, if this many sequences stay together."""
     return tuple(
         number for number in range(1, min(sequences, MAX_MICROBATCHES) + 1) if not sequences % (number * together)
     )

@@ -39,7 +39,7 @@ from sharding.plan.presets import PRESETS
 from sharding.sections import Sections
 from sharding.train_config import TrainConfig
 
-# So many rounds are looked at, of a run with so many steps.
+# So many rounds are looked at, of a run with this many steps.
 SAMPLED = 100
 ENDLESS = 10**9
 
@@ -49,7 +49,7 @@ BYTE_IDS = 256
 SUBWORD_IDS = 32_000
 """Token ids of a tokenizer.json, if neither the config nor the preset says how many."""
 SUM_BYTES = 4
-"""Of one of the sums from which `transform` learns, when replicas average."""
+"""The bytes of one of the sums from which `transform` learns, when replicas average."""
 ROUNDING_S = 25e-9
 """To encode a value of a rounded average and to decode two, measured on a CPU core."""
 CODEC_FLOPS = 150.0
@@ -91,7 +91,7 @@ def mean_round_steps(config: RunConfig) -> float:
 
 
 def extra_rounds(config: RunConfig, steps: float) -> float:
-    """Return how many more rounds a run of so many steps has because its first ones are short."""
+    """Return how many more rounds a run of this many steps has because its first ones are short."""
     averaging = config.averaging
     if not (averaging.has_local_steps and averaging.growth):
         return 0.0
@@ -149,7 +149,8 @@ class StageCosts:
         )
 
     def flops_per_s(self, stage: StageSpec, tokens_per_s: float) -> float:
-        """Return the FLOP/s of a device that trains so many tokens a second in a stage, with the run's microbatches."""
+        """Return the FLOP/s of a device that trains so many tokens per second in a stage, with the run's
+        microbatches."""
         cost = self.of(stage)
         tokens = self._train.microbatch_size * self._train.seq_len
         seconds = tokens / tokens_per_s

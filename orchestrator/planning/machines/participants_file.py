@@ -85,7 +85,7 @@ class ParticipantEntry:
     """Participants of the same kind. Give one of `gpu`, `tflops` and `tokens_per_s`."""
 
     name: str = ""
-    """Of the participant; several get numbers."""
+    """The name of the participant; several get numbers."""
     count: Annotated[int, Interval(ge=1, le=MAX_PARTICIPANTS)] = 1
     """How many there are."""
     gpu: GpuName | None = None
@@ -119,7 +119,7 @@ def read_participants(
 
     Args:
         path: of the file: a YAML list with the settings of `ParticipantEntry`.
-        flops_per_s: returns the speed in FLOP/s of a device that trains so many tokens a second.
+        flops_per_s: returns the speed in FLOP/s of a device that trains so many tokens per second.
         bf16: whether GPUs that have this type compute with it.
     """
     entries = list(_entries(path))

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 MAX_WIDTH = 1024
 """The FLOP/s of wider models are about the same, and they would take long to measure."""
 MEASURED_FLOPS = 2e9
-"""Of one measurement: a tenth of a second on one core."""
+"""The FLOPs of one measurement: a tenth of a second on one core."""
 REPEATS = 3
 TOLERANCE_4_BITS = 0.03
 """The relative error of a product, which is rounded to bf16."""
@@ -66,7 +66,7 @@ def measured_flops(model: ModelConfig, seq_len: int, participants: int) -> float
 def main(device: str, threads: int) -> None:
     """Print a device's name, its peak FLOP/s, and the free bytes of the machine and of its GPUs, as JSON.
 
-    Then follow whether the device is fast in bf16, and whether it computes rightly with weights in 4 bits.
+    Then follow whether the device is fast in bf16, and whether it computes correctly with weights in 4 bits.
     """
     import torch
 

@@ -50,7 +50,7 @@ class PipelineWork:
     routes: Sequence[Route]
     """Route of each microbatch."""
     boundaries: Sequence[BoundaryBytes]
-    """Between each stage and the next one."""
+    """The bytes that pass between each stage and the next one."""
     schedule: PipelineSchedule
 
 

@@ -81,7 +81,7 @@ class PlannedStep:
     replicas: Sequence[StageReplica]
     microbatches: int
     boundaries: Sequence[BoundaryBytes]
-    """Between each stage and the next one."""
+    """The bytes that pass between each stage and the next one."""
     gradient_bytes: Sequence[float]
     """Bytes that each stage's replicas average."""
     schedule: PipelineSchedule

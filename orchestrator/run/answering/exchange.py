@@ -19,9 +19,9 @@ from orchestrator.run.answering.run_keys import signed_keys
 
 log = logging.getLogger("tessera.gateway")
 INTERVAL_S = 2.0
-"""Between two questions to each participant, and so between two versions of the file."""
+"""The seconds between two questions to each participant, and so between two versions of the file."""
 KEYS_S = 0.1
-"""Between two looks at the file of keys. A revocation needs that long to leave this site."""
+"""The seconds between two looks at the file of keys. A revocation needs that long to leave this site."""
 
 
 class Exchange:

@@ -127,7 +127,7 @@ def _check_choice(settings: CheckpointConfig) -> None:
 def _begins_here(settings: CheckpointConfig) -> bool:
     """Whether the run is the first one in a store that it resumes from and saves to.
 
-    So the same command starts a training, and continues it after a failure.
+    So the same command starts a training run, and continues it after a failure.
     """
     if settings.resume != settings.url or settings.resume_commit is not None:
         return False

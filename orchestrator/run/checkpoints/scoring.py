@@ -16,8 +16,8 @@ from orchestrator.saved.changed_settings import is_same_corpus
 def with_scoring(config: RunConfig, manifest: Manifest, report_event: Callable[[RunEvent], None]) -> RunConfig:
     """Return the config with the steps that have scored before a checkpoint, and those that will after it.
 
-    With the same pairs, the reference stays. With other pairs, or after a training of another kind, the checkpoint's
-    model becomes the reference. The config has its steps of calibration already.
+    With the same pairs, the reference stays. With other pairs, or after a training run of another kind, the
+    checkpoint's model becomes the reference. The config has its steps of calibration already.
     """
     before = saved_run(manifest)
     commit = manifest.id.commit

@@ -80,7 +80,7 @@ def _training(config: RunConfig) -> dict[str, object]:
 
 
 def _folder_name(config: RunConfig) -> str:
-    """Return a name that differs for another training, another experiment with it, or another start."""
+    """Return a name that differs for another training run, another experiment with it, or another start."""
     settings = config.checkpoint
     values = without_added_defaults(as_dict(config))
     start = [settings.resume, settings.resume_timeline, settings.resume_commit, settings.skip_steps]

@@ -44,7 +44,7 @@ def claimed_store(
         say: called with a sentence for the user before a wait of more than a moment.
         goes_on: asked at the end, whether guests continue the run. They then keep the claim.
 
-    Raises ConfigError if the store cannot be written, or if it belongs to another training.
+    Raises ConfigError if the store cannot be written, or if it belongs to another training run.
     """
     if not config.checkpoint.url or (config.checkpoint.is_sealed and not config.site.manages):
         yield
@@ -104,7 +104,7 @@ def _check_room(store: Store, config: RunConfig, say: Callable[[str], None]) -> 
 
 
 def _check_free(store: Store, config: RunConfig, claims: dict[str, RunClaim], say: Callable[[str], None]) -> None:
-    """Raise ConfigError if another run writes to the store, or if it has the checkpoints of another training."""
+    """Raise ConfigError if another run writes to the store, or if it has the checkpoints of another training run."""
     invited = not config.site.starts_all and config.run_id in claims  # another site has begun the run
     others = [claim for claim in claims.values() if not (invited and claim.run == config.run_id)]
     if why := why_in_use(store, config, say, others):
@@ -163,7 +163,7 @@ def _refusal(config: RunConfig, why: str) -> ConfigError:
 
 
 def _continues(store: Store, settings: CheckpointConfig) -> bool:
-    """Whether the run continues a training that is in its store: the checkpoint that it resumes from is there."""
+    """Whether the run continues a training run that is in its store: the checkpoint that it resumes from is there."""
     if settings.resume == settings.url:
         return True
     if settings.resumed is None:

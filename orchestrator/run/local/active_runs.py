@@ -21,7 +21,7 @@ class ActiveRun:
 
     run_id: str
     address: str
-    """Of the run's Ray cluster."""
+    """The address of the run's Ray cluster."""
     token: str
     """For that cluster; empty if it needs none."""
     driver: int

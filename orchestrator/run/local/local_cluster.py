@@ -41,7 +41,7 @@ START_TIMEOUT_S = 600.0
 """`ray.init` waits without end if its first workers have started too late."""
 EXIT_TIMEOUT_S = 20.0
 MAX_ERROR_BYTES = 100_000
-"""Of one process, that are saved after a failure."""
+"""The most bytes of one process's errors that are saved after a failure."""
 MAX_TEMP_BYTES = 25
 """Length of the folder for temporary files. Ray makes sockets 78 bytes below it, and macOS allows 103 for a socket."""
 
@@ -61,7 +61,7 @@ class LocalCluster:
             dashboard: start Ray's dashboard, too.
             object_store_mb: size of the object store.
             terminal: file descriptor for what the user must know if the driver dies; by default standard error.
-            forks: fork its workers where that is possible, so that a training starts sooner.
+            forks: fork its workers where that is possible, so that a training run starts sooner.
         """
         use_loopback()
         self._temp = _make_private_folder()
@@ -207,7 +207,7 @@ def _environment() -> dict[str, str]:
 
 
 def gpu_count() -> int | None:
-    """Return the number of GPUs that shards can reserve, or None where Ray counts them rightly."""
+    """Return the number of GPUs that shards can reserve, or None where Ray counts them correctly."""
     return 0 if sys.platform == "darwin" else len(amd_cards()) or None
 
 

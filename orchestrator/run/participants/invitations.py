@@ -39,7 +39,7 @@ class RunData:
     fingerprint: str
     """`data.fingerprint`."""
     vocab_size: int
-    """Of the model."""
+    """The vocabulary size of the model."""
     tokenizer_hash: str
     """`data.tokenizer_hash`."""
 

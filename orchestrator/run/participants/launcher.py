@@ -51,7 +51,7 @@ MAX_BOOTSTRAP_ADDRESSES = 16
 ANSWER_TIMEOUT_S = 180.0
 """For each step of the launch."""
 LOOK_INTERVAL_S = 2.0
-"""Between two looks at who is still awaited."""
+"""The seconds between two looks at who is still awaited."""
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,7 @@ PREFIX = "tessera1-"
 MAX_CHARACTERS = 20_000
 MAX_PASTED = 10 * MAX_CHARACTERS
 MAX_BYTES = 200_000
-"""Of a ticket that is unpacked."""
+"""The most bytes of a ticket that is unpacked."""
 CHECKSUM_BYTES = 4
 
 _BEGINNING = re.compile(r"tessera(\d+)-", re.IGNORECASE)

@@ -16,11 +16,11 @@ from actors.transport.wire.errors import IdentityError
 from orchestrator.config.run_config import RunConfig
 
 INTERVAL_S = 1800.0
-"""Between two looks. A home that works for one hour a day is found."""
+"""The seconds between two looks. A home that works for one hour a day is found."""
 CLUB_INTERVAL_S = 20.0
 """A club may rest for years after one evening. So the short tickets of release 0.5.0 are made long at once."""
 DUE_SHARE = 0.5
-"""Of a ticket's time. The owner may be away for the rest of it."""
+"""The fraction of a ticket's lifetime that marks it as due for renewal. The owner may be away for the rest of it."""
 ANSWER_S = 5.0
 
 

@@ -43,13 +43,21 @@ def is_ticket(text: str) -> bool:
 
 @dataclass(frozen=True)
 class Ticket:
-    """An invitation for somebody whose key is not known yet."""
+    """An invitation for somebody whose key is not known yet: all that a machine needs to find a run and be let in.
+
+    `tessera ticket` makes one and prints `encode()`; `tessera join` and `tessera doctor` read it with `decode`. It
+    contains the private key of its voucher, with which the newcomer signs a certificate for a key of its own. So it is
+    a secret, and must not appear in logs or reports.
+
+    `decode` takes the text as untrusted, and raises ConfigError if it is damaged, expired or of another version. The
+    constructor checks nothing. New values are only appended to the encoding, so that earlier tickets stay readable.
+    """
 
     run_id: str
     name: str
-    """Of the participant that joins."""
+    """The name of the participant that joins."""
     settings: Settings
-    """That all participants share, where they are not the defaults."""
+    """The settings that all participants share, where they are not the defaults."""
     data: RunData
     addresses: tuple[tuple[str, str], ...]
     """(Name, host:port) of participants."""
@@ -76,7 +84,7 @@ class Ticket:
 
     @property
     def is_hosted(self) -> bool:
-        """Whether it is for a hosted training. It then has no other settings: the host's notices have those."""
+        """Whether it is for a club. It then has no other settings: the host's notices have those."""
         return self.settings.get("mesh.hosted") is True
 
     def encode(self) -> str:

@@ -11,7 +11,7 @@ from sharding.config import ModelConfig
 
 
 def architecture_lines(model: ModelConfig) -> Iterator[str]:
-    """Yield whole sentences; none for a model in the own decoder."""
+    """Yield whole sentences; none for a model in the built-in decoder."""
     if (found := model.generic) is None:
         return
     yield (

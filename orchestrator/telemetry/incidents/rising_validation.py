@@ -9,7 +9,7 @@ from actors.run_events.driver import ValidationRising
 RISES = 2
 """Validations in a row with a higher loss than the one before."""
 MARGIN = 0.02
-"""Above the lowest loss, as a share of it. Less would report the noise of a training that has converged."""
+"""Above the lowest loss, as a share of it. Less would report the noise of a training run that has converged."""
 
 
 class RisingValidation:

@@ -19,7 +19,7 @@ MIN_SHARE = 0.25
 MIN_S = 0.5
 
 MAX_INCIDENTS = 1000
-"""Of a run. The oldest are dropped first."""
+"""The most incidents of a run. The oldest are dropped first."""
 
 
 class StepTime(NamedTuple):

@@ -80,7 +80,7 @@ class Series:
     points: Sequence[tuple[int, float]]
     dots: bool = False
     every: int = 1
-    """Of a thinned series, only the first point in so many steps is a fair sample; the others are peaks."""
+    """Of a thinned series, only the first point in this many steps is a fair sample; the others are peaks."""
 
 
 def line_chart(series: Sequence[Series], label: str, write: Callable[[float], str], *, zero: bool = False) -> Markup:

@@ -42,7 +42,7 @@ class Bottleneck:
     participants: tuple[str, ...]
     """Whose shards, line or machine it is; for a link the sender and the receiver. Empty if it is nobody's."""
     stage: int | None
-    """Theirs; for a link the sender's."""
+    """The stage of the participants that are the bottleneck; for a link, the sender's."""
     share: float
     """Share of the time in which it is in use, or in which shards wait for it."""
     sentence: str

@@ -34,7 +34,7 @@ class RunProfile:
         self._codec = codec
         self._boundary_bytes = self._averaging_bytes = 0
         self._seconds = 0.0
-        """Of all steps, also of those whose records have no profiles."""
+        """The total time of all steps, also of those whose records have no profiles."""
         self._first: tuple[int, int] | None = None
         self._shortages: dict[str, tuple[float, float]] = {}
         """Participant -> seconds in which its machine was short of processors, and those in which it waited."""

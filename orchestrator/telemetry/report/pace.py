@@ -1,4 +1,5 @@
-"""The speed of a training while it trains. A step that has waited through a night says nothing about the next one."""
+"""The speed of a training run while it trains. A step that has waited through a night says nothing about the next
+one."""
 
 from __future__ import annotations
 

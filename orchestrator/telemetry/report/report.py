@@ -39,7 +39,7 @@ from orchestrator.telemetry.report.step_series import StepSeries
 from orchestrator.telemetry.report.totals import StepSums, totals
 
 MAX_SEGMENTS = 100
-"""Of one participant. Beyond this, the shortest becomes part of the one before it."""
+"""The most segments of one participant. Beyond this, the shortest becomes part of the one before it."""
 SCHEMA = "tessera.report/1"
 MAX_EVENTS = 10_000
 """Events in a report. The oldest are dropped first."""

@@ -9,7 +9,7 @@ from typing import Generic, TypeVar
 MAX_POINTS = 1000
 """A series with more points is thinned."""
 MAX_INTERVALS = 200
-"""Of a thinned series. With four points each and the newest ones, room for 100 points is left."""
+"""The most intervals of a thinned series. With four points each and the newest ones, room for 100 points is left."""
 NEWEST = 100
 """Points at the end that are never thinned."""
 

@@ -30,7 +30,7 @@ class StepFigures(NamedTuple):
     control_bytes: int
     boundary_bytes: dict[str, int]
     microbatches: dict[str, int]
-    """By participant."""
+    """Participant -> the number of its microbatches."""
 
     @classmethod
     def of(cls, record: CommitRecord) -> StepFigures:

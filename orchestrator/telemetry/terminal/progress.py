@@ -27,7 +27,7 @@ from orchestrator.telemetry.terminal.weight_bars import WeightBars
 SYMBOLS = {Severity.INFO: "·", Severity.WARNING: "!", Severity.ERROR: "✗"}
 """Before a line. They alone distinguish the severities."""
 WAIT_INTERVAL_S = 20.0
-"""Between lines that say for whom a run waits."""
+"""The seconds between lines that say for whom a run waits."""
 WAIT_TOLD_S = 3.0
 """A shorter wait of a hosted run gets no line."""
 PLAIN_PHASES = ("waiting", "building")

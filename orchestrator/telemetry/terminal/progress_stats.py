@@ -40,7 +40,7 @@ class ProgressStats:
         self.margins = ""
         """The margin and the accuracy of the newest validation, in a preference tuning."""
         self.losses: list[float] = []
-        """Of every `_stride`-th step."""
+        """The loss of every `_stride`-th step."""
         self.uncommitted: dict[int, float] = {}
         """Step -> loss, of complete steps in the round under way."""
         self._stride = 1

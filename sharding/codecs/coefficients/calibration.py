@@ -34,7 +34,7 @@ GRADIENT_RIDGE = 0.2
 RIDGE = 0.05
 
 ITERATIONS = 6
-"""Of the orthogonal iteration. The directions within a row need not be exact."""
+"""The number of rounds of the orthogonal iteration. The directions within a row need not be exact."""
 
 
 class Calibration:

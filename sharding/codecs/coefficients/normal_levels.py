@@ -9,7 +9,7 @@ from itertools import pairwise
 from statistics import NormalDist
 
 ROUNDS = 200
-"""Of the alternation between thresholds and levels. It begins close to its end."""
+"""The number of rounds of the alternation between thresholds and levels. It begins close to its end."""
 
 
 @dataclass(frozen=True)

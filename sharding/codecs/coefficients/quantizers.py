@@ -12,7 +12,7 @@ through thresholds. The decoded values are a little larger than the levels, so t
 Rotation: it makes the values of a row nearly normal, whatever outliers it has. Its signs differ between tokens, so the
 errors of similar tokens cancel (Vargaftik et al., EDEN, arXiv 2108.08842). Gradients need that most. The gradient of a
 weight is a sum over tokens in which almost everything cancels; an error that similar tokens have in common does not,
-and makes a training diverge even if it is small.
+and makes a training run diverge even if it is small.
 
 Legend: R sequences, T tokens, K coefficients, C groups, Z sizes from which bits may be counted, G rows of a token,
 N rows, M values or codes of a row, P planes, W bytes of a plane.
