@@ -21,6 +21,37 @@ also if participants run elsewhere. A value may refer to another setting or to a
 
 `tessera config --markdown` writes this page.
 """
+MAIN_SETTINGS = {
+    "model.preset": "The size of a new model.",
+    "model.pretrained": "The model to fine-tune instead.",
+    "model.lora_rank": "Above 0, only adapters are trained.",
+    "model.frozen": "Fewer bits let a large model fit, as in QLoRA.",
+    "data.source": "The texts or conversations.",
+    "data.tokenizer": "The tokenizer of a new model.",
+    "train.steps": "How long to train; or set `train.epochs`.",
+    "train.seq_len": "The tokens of a sequence.",
+    "train.microbatch_size": "The sequences of a microbatch; fewer need less memory.",
+    "train.num_microbatches": "The microbatches of a step.",
+    "optimizer.lr": "The highest learning rate.",
+    "layout.stages": "Into how many parts the model is cut.",
+    "layout.replicas": "The participants of each stage.",
+    "layout.max_model_share": "The most of the model that anybody gets.",
+    "local.dtype": "`auto` uses bf16 where it is faster.",
+    "mesh.profile": "Sets all timeouts; `wan` is for the internet.",
+    "codec.name": "The compression between stages.",
+    "averaging.interval": "Above 1, replicas take local steps, as in DiLoCo.",
+    "checkpoint.url": "Where checkpoints are written.",
+    "checkpoint.trustees": "Whose keys open encrypted checkpoints.",
+}
+"""The settings with which the page opens -> what each one is for."""
+_SHORT_VALUES = (
+    ("a whole number from ", "integer, "),
+    ("a number from ", ""),
+    ("a number ", ""),
+    ("one of ", ""),
+    ("a list of ", ""),
+)
+"""A table says in its heading that these are the allowed values, so it needs fewer words than a message."""
 
 
 def explained(key: str = "") -> str:
@@ -34,7 +65,7 @@ def explained(key: str = "") -> str:
 def markdown_page() -> str:
     """Return the text of docs/config.md."""
     general = [setting for setting in user_settings().values() if setting.key.split(".")[0] not in sections()]
-    parts = [PAGE_HEAD, _table(general)]
+    parts = [PAGE_HEAD, "## The twenty that matter most\n", _main_table(), "## General\n", _table(general)]
     for name, explanation in sections().items():
         inside = [setting for setting in user_settings().values() if _is_below(setting.key, name)]
         parts += [f"## {name}\n\n{' '.join(explanation.split())}\n", _table(inside)]
@@ -65,10 +96,35 @@ def _indented(text: str) -> str:
     return textwrap.fill(text, WIDTH, initial_indent="    ", subsequent_indent="    ", break_on_hyphens=False)
 
 
+def _default_cell(setting: Setting) -> str:
+    return f"`{_text(setting.default)}`" if _text(setting.default) else ""
+
+
+def _allowed_cell(setting: Setting) -> str:
+    allowed = setting.allowed
+    return next(
+        (short + allowed.removeprefix(long) for long, short in _SHORT_VALUES if allowed.startswith(long)), allowed
+    )
+
+
+def _main_table() -> str:
+    rows = (
+        f"| `{key}` | {_default_cell(user_settings()[key])} | {purpose} |" for key, purpose in MAIN_SETTINGS.items()
+    )
+    return "\n".join(["| setting | default | purpose |", "|---|---|---|", *rows]) + "\n"
+
+
+def _is_override(setting: Setting) -> bool:
+    """Whether a key of a list `overrides` only stands for the setting of the same name in its section."""
+    return ".overrides[]." in setting.key and setting.key.replace(".overrides[]", "") in user_settings()
+
+
 def _table(rows: list[Setting]) -> str:
-    lines = ["| setting | default | value | meaning |", "|---|---|---|---|"]
-    for setting in rows:
-        default = f"`{_text(setting.default)}`" if _text(setting.default) else ""
+    lines = ["| setting | default | allowed | meaning |", "|---|---|---|---|"]
+    overrides = ", ".join(f"`{one.key.rpartition('.')[2]}`" for one in rows if _is_override(one))
+    for setting in (one for one in rows if not _is_override(one)):
         meaning = setting.explanation.replace("|", r"\|")
-        lines.append(f"| `{setting.key}` | {default} | {setting.allowed} | {meaning} |")
+        if setting.key.endswith(".overrides"):
+            meaning += f" Besides `who`, an entry can have {overrides}."
+        lines.append(f"| `{setting.key}` | {_default_cell(setting)} | {_allowed_cell(setting)} | {meaning} |")
     return "\n".join(lines) + "\n"

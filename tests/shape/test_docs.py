@@ -11,7 +11,7 @@ import pytest
 
 from tests.shape.modules import PACKAGES, ROOT, load
 
-PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md")), ROOT / "tests" / "TESTING.md"]
 LINK = re.compile(r"\]\((?!https?:)([^)#]*)(?:#([^)]*))?\)")
 CODE = re.compile(r"`([^`\n]+)`")
 SOURCE = re.compile(r"(?:actors|benchmarks|checkpoint|orchestrator|sharding|tests|docs|scripts)/[\w./*-]*")

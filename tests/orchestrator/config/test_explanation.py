@@ -17,6 +17,15 @@ def test_the_page_of_settings_is_up_to_date() -> None:
     assert PAGE.read_text() == markdown_page(), "Run `tessera config --markdown > docs/config.md`."
 
 
+def test_the_page_opens_with_twenty_settings_and_names_all_others() -> None:
+    _, first, *rest = markdown_page().split("\n## ")
+    assert first.count("\n| `") == 20
+    rows = {line.split("`")[1]: line for line in "\n".join(rest).splitlines() if line.startswith("| `")}
+    for key in user_settings():
+        entries, _, name = key.partition("[].")
+        assert key in rows or f"`{name}`" in rows[entries]
+
+
 def test_every_setting_and_section_has_an_explanation() -> None:
     assert [key for key, setting in user_settings().items() if not setting.explanation.endswith(".")] == []
     assert [name for name, explanation in sections().items() if not explanation] == []
