@@ -16,8 +16,9 @@ from orchestrator.cli import (
     commands_setup,
     commands_training,
     commands_trustee,
+    declaring,
 )
-from orchestrator.cli.declaring import FinishParsing, Handler, Subcommands
+from orchestrator.cli.declaring import FinishParsing, Handler
 from orchestrator.cli.overview import OverviewFormatter, grouped_help
 from orchestrator.installation.versions import version_line
 
@@ -53,7 +54,7 @@ def argument_parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _declare_commands(parser: argparse.ArgumentParser) -> Subcommands:
+def _declare_commands(parser: argparse.ArgumentParser) -> declaring.Subcommands:
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     for module in MODULES:
         module.add_commands(commands)

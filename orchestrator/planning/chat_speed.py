@@ -3,10 +3,9 @@
 A token passes all stages in turn, and returns to the first. A stage takes as long as reading its weights, or as
 starting its operations if that is longer. These are estimates from data sheets: no card has been timed.
 
-Each stage reads its weights at 70 % of its memory's bandwidth, or waits for the start of its operations, and each hop
-adds its delay. The bandwidths come from data sheets; 20 GB/s is assumed for a machine without a named GPU. No card has
-been timed. Of a mixture, only the experts that a token uses count. Stages of transformers' modules also copy a cache of
-2,048 tokens, or its window.
+A stage is taken to reach 70 % of its memory's bandwidth, which is 20 GB/s for a machine without a named GPU, and each
+hop adds its delay. Of a mixture, only the experts that a token uses count. Stages of transformers' modules also copy a
+cache of 2,048 tokens, or its window.
 """
 
 from __future__ import annotations
