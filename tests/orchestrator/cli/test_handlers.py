@@ -32,3 +32,22 @@ def test_pause_and_resume_differ(command: str, resumes: bool, monkeypatch) -> No
     monkeypatch.setattr("orchestrator.joining.background.pause", lambda run, console, resume: (run, resume))
     options = parse_arguments([command, "club"])
     assert handler_of(options)(options, Console()) == ("club", resumes)
+
+
+@pytest.mark.parametrize(
+    ("line", "name", "value"),
+    [
+        ("export kept --merge my-model", "folder", "my-model"),
+        ("keys new --json alice", "name", "alice"),
+        ("leave run --address here Ada Bo", "names", ["Ada", "Bo"]),
+    ],
+)
+def test_a_command_takes_its_last_arguments_also_after_an_option(line: str, name: str, value: object) -> None:
+    assert getattr(parse_arguments(line.split()), name) == value
+
+
+@pytest.mark.parametrize(("line", "needed"), [("export kept", "a FOLDER"), ("leave run Ada --for-good", "either")])
+def test_a_command_refuses_what_argparse_cannot(line: str, needed: str, capsys) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        parse_arguments(line.split())
+    assert f"needs {needed}" in capsys.readouterr().err
