@@ -93,6 +93,12 @@ def plan_conversations(index: Tokens, seq_len: int, holdout: float, padding: int
     return ConversationSamples(seq_len, padding, places[~is_held], places[is_held], counts)
 
 
+def one_text(tokens: int, seq_len: int, padding: int) -> ConversationSamples:
+    """Return a text that is shorter than a window as one padded sample."""
+    counts = ConversationCounts(cut=0, beyond=0, unanswered=0, longest=tokens)
+    return ConversationSamples(seq_len, padding, np.array([[0, tokens]], np.int64), np.empty((0, 2), np.int64), counts)
+
+
 def _too_few(source: str, usable: int, seq_len: int, counts: ConversationCounts) -> DataError:
     has = f"data.source '{source}' has {'only one' if usable else 'no'} conversation with an answer"
     if counts.beyond:

@@ -22,7 +22,12 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import data_fingerprint, mixed_fingerprint, with_packing, with_validation
 from orchestrator.data.notes import Notes
 from orchestrator.data.row_lines import row_lines
-from orchestrator.data.samples.conversations import ConversationCounts, ConversationSamples, plan_conversations
+from orchestrator.data.samples.conversations import (
+    ConversationCounts,
+    ConversationSamples,
+    one_text,
+    plan_conversations,
+)
 from orchestrator.data.samples.kept import Passage, locate, passages, with_held_out
 from orchestrator.data.samples.leaks import Samples, is_enough, without_leaks
 from orchestrator.data.samples.microbatches import FirstSample as FirstSample
@@ -199,7 +204,7 @@ class CorpusTokens(Microbatches):
             documents=record.documents,
             bytes=record.bytes,
             beginning=_beginning(self._corpus, self.tokenizer, windows),
-            conversations=windows.counts if isinstance(windows, ConversationSamples) else None,
+            conversations=windows.counts if isinstance(windows, ConversationSamples) and record.conversations else None,
             has_own_template="chat_template" in self.tokenizer.settings,
             notes=self._corpus.notes,
             has_separator=self.tokenizer.separator is not None,
@@ -506,6 +511,8 @@ class OpenTokens:
 
     def _planned(self, corpus: CorpusIds, data: DataConfig) -> Samples:
         if corpus.index is None:
+            if not data.holdout and 1 < corpus.record.tokens <= self.train.seq_len:  # a short note beside other data
+                return one_text(corpus.record.tokens, self.train.seq_len, corpus.separator or 0)
             return plan_windows(corpus.record.tokens, self.train.seq_len, data.holdout, data.source)
         try:
             return plan_conversations(
