@@ -46,7 +46,8 @@ class DataConfig:
 
     source: str = "stdlib"
     """`stdlib` (the source code of the Python installation; participants need the same Python release); a file, folder,
-    glob or fsspec URL of text, JSON, CSV or Parquet, also compressed (.gz, .bz2, .xz, .zst); or `hf:NAME` /
+    glob or fsspec URL of text, JSON, CSV or Parquet, also compressed (.gz, .bz2, .xz, .zst), of PDF or Word files
+    (needs the extra `documents`), or of the exports of chat programs; or `hf:NAME` /
     `hf:NAME:CONFIG` for the `train` split of a Hugging Face dataset (needs the package `datasets`). Also shards of
     `tessera tokenize`, `.bin` files of nanoGPT or llm.c, and a folder of `save_to_disk`. A site of an
     invited run may have `none`: its participants compute, but others read the tokens. `example:facts`: the
@@ -54,7 +55,8 @@ class DataConfig:
     field: str = "text"
     """Field or column that contains the text, in JSON, CSV, Parquet and datasets. Rows without it may be
     conversations: `messages`, `conversations`, `prompt` with `completion`, or `instruction` with `output`, among
-    others. `a.b` names a field inside another, and `a,b` the fields of a question and of its answer."""
+    others. `a.b` names a field inside another, and `a,b` the fields of a question and of its answer. In the export
+    of a messenger, `from:NAME` makes that person's messages the answers."""
     tokenizer: str = "bytes"
     """`bytes`, `bpe` (trained on the corpus), the path or URL of a tokenizer.json, or a model: its folder, or
     `OWNER/MODEL` of the Hugging Face Hub. A model also gives its special tokens and its chat template. Shards bring

@@ -44,6 +44,14 @@ class Topic(StrEnum):
     """Conversations whose text has the name of a special token, by name."""
     ENDLESS = "endless"
     """The chat template writes no end token after an answer."""
+    REMOVED = "removed"
+    """What a file has besides its text, such as pictures and a program's markup, by kind."""
+    EXPORTED = "exported"
+    """Chats that an assistant has exported, by its name."""
+    PEOPLE = "people"
+    """Those who have written in the exports of messengers, besides the person whose answers are learned."""
+    TRANSCRIPT = "transcript"
+    """Exports of WhatsApp that are read as plain text."""
 
 
 @dataclass

@@ -13,6 +13,17 @@ def row_lines(notes: Notes) -> Iterator[str]:
         yield f"Warning: the chat template drops {lost}. data.chat_template names another template."
     for why, number, places in notes.of(Topic.UNLEARNED):
         yield f"Not learned: an answer {why}, in {_rows(number)} ({places[0]})."
+    for program, number, _ in notes.of(Topic.EXPORTED):
+        yield f"Of {number:,} chat{'s' * (number != 1)} from {program}, the visible branch is read."
+    for _, _, files in notes.of(Topic.TRANSCRIPT):
+        yield (
+            f"WhatsApp's {files[0]} is read as plain text, without its times. To learn one person's messages as "
+            "answers, set data.field=from:NAME."
+        )
+    if removed := [f"{what} ({number:,}, first in {places[0]})" for what, number, places in notes.of(Topic.REMOVED)]:
+        yield f"Removed: {'; '.join(removed)}."
+    for _, _, files in notes.of(Topic.PEOPLE):
+        yield f"Other people's messages are in {', '.join(files)}, and the model may repeat them. Ask them first."
     if keys := _listed(notes, Topic.IGNORED):
         yield f"Ignored keys: {keys}."
     for what_counts, number, _ in notes.of(Topic.WRITTEN):

@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from itertools import product
 from typing import Any
 
+from orchestrator.data.chats.ratings import RATED_DOWN, is_rated_down
 from orchestrator.data.corpus.field_paths import matching_names
-from orchestrator.data.corpus.learning_marks import LEARNS, MEDIA, SKIPS, is_empty, marks_in
+from orchestrator.data.corpus.learning_marks import LEARNS, MEDIA, SKIPS, is_empty, marks_in, shows_picture
 from orchestrator.data.corpus.printed_values import looks_like_turns
 from orchestrator.data.corpus.reading import too_deep
 from orchestrator.data.corpus.tool_calls import described_tool, drop_undeclared_nulls, parsed
@@ -22,6 +23,7 @@ from orchestrator.data.corpus.turns import (
     check_media,
     ignored,
     new_turn,
+    plain_text,
     read_list,
     read_text,
     read_turns,
@@ -121,9 +123,10 @@ def is_preference(place: str, fields: tuple[str, str]) -> DataError:
     )
 
 
-def conversation_in(row: Mapping[Any, Any], field: str, place: str) -> Conversation | None:
+def conversation_in(row: Mapping[Any, Any], field: str, place: str, *, of_pair: bool = False) -> Conversation | None:
     """Return the conversation of a row, None if it has no such shape. `field` may name its list of turns.
 
+    An answer that is rated down counts only `of_pair`, where it may be the rejected one.
     Raises DataError, which begins with `place`, when it has the shape and is not valid, and LeftOutError.
     """
     named = row.get(field)
@@ -132,12 +135,20 @@ def conversation_in(row: Mapping[Any, Any], field: str, place: str) -> Conversat
         return None
     reader = _RowReader({name if field_name(name) in row else field_name(name): one for name, one in row.items()})
     try:
-        return reader.conversation(field_name(field) if is_named else "", place)
+        return reader.conversation(field_name(field) if is_named else "", place, of_pair=of_pair)
     except BadRowError as error:
-        kind = NullTextError if isinstance(error, NullError) else DataError
+        kind = {NullError: NullTextError, _TooLongRowError: TooLongError}.get(type(error), DataError)
         raise kind(f"{place} {error}, or remove the row.") from None
     except RecursionError:
         raise too_deep(place) from None
+
+
+class TooLongError(DataError):
+    """A conversation is above the limit."""
+
+
+class _TooLongRowError(BadRowError):
+    """The same, before its place is known."""
 
 
 class _RowReader:
@@ -148,7 +159,7 @@ class _RowReader:
         self._read = set[Any]()
         self._remarks: Remarks = set()
 
-    def conversation(self, named: str, place: str) -> Conversation:
+    def conversation(self, named: str, place: str, *, of_pair: bool) -> Conversation:
         check_media(self._row)
         for key, is_learned in marks_in(self._row).items():
             if self._take(key) is not None and not is_learned:
@@ -165,6 +176,9 @@ class _RowReader:
             for number, turn in enumerate(turns)
             if turn.pop("weight", 1) and turn["role"] == "assistant" and number >= len(turns) - len(taught)
         ]
+        if not of_pair and (bad := [number for number in answers if is_rated_down(turns[number])]):
+            answers = [number for number in answers if number not in bad]
+            self._remarks.add((Topic.UNLEARNED, RATED_DOWN))
         tools = self._tools()
         drop_undeclared_nulls([call for turn in turns for call in turn.get("tool_calls", ())], tools)
         # Tokenizers refuse half a surrogate pair, which JSON allows. Parquet has values that JSON lacks.
@@ -172,7 +186,9 @@ class _RowReader:
             "utf-8", "replace"
         )
         if len(written) > MAX_CONVERSATION_BYTES:
-            raise BadRowError(f"is a conversation above the limit of {MAX_CONVERSATION_BYTES >> 20} MiB; shorten it")
+            raise _TooLongRowError(
+                f"is a conversation above the limit of {MAX_CONVERSATION_BYTES >> 20} MiB; shorten it"
+            )
         plain = json.loads(written)
         remarks = frozenset(self._remarks | ignored(self._row, self._read))
         return Conversation(plain[0], answers, plain[1] or None, place, plain[2] or None, remarks)
@@ -232,7 +248,9 @@ class _RowReader:
         value = self._take(name)
         if isinstance(value, list) and sum(isinstance(one, str) for one in value) > 1 and name.startswith("answer"):
             raise BadRowError(f"has several texts in '{name}'; choose one, as in data.field=question,{name}.0")
-        text = read_text(value, f"'{name}'")
+        if role == "user" and shows_picture({"content": value}):
+            raise LeftOutError(f"with a picture in '{name}'")
+        text = plain_text(read_text(value, f"'{name}'"), self._remarks)
         return new_turn(role, text) | {"weight": bool(text.strip())}
 
     def _history(self) -> list[Turn]:

@@ -16,10 +16,13 @@ from typing import BinaryIO, cast
 from checkpoint.storage.urls import open_place
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.encodings import check_encoding
+from orchestrator.data.corpus.export_files import ratings_path, read_ratings
 from orchestrator.data.corpus.file_search import Listing, find_files, list_files
-from orchestrator.data.corpus.formats import TEXT, check_name, is_its_document, read_file
+from orchestrator.data.corpus.formats import TEXT, check_archive, check_name, is_its_document, read_file
+from orchestrator.data.corpus.messenger_files import NoAnswersError
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.selection import SHARD_FILE, SHARDS_MANIFEST, Selection
+from orchestrator.data.corpus.streams import seekable
 from orchestrator.data.digest import RunningDigest
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
@@ -40,16 +43,18 @@ class TextFiles:
         self._field = field
         self._reading = reading or Reading()
         listing = listing or selected_files(source, self._reading)
-        for name in listing.names:
-            self._check_name(listing.folder + name)
         self._names = "\0".join(listing.names)
         """In one string, as a list takes 60 bytes more for each."""
         self._listing = dataclasses.replace(listing, names=[])
+        for name in listing.names:
+            self._check_name(listing.folder + name)
         self._position: tuple[int, BinaryIO] = (0, io.BytesIO())
         """Number and stream of the file that is being read."""
 
     def __iter__(self) -> Iterator[Document]:
         """Yield the documents file by file. Raises DataError when a file cannot be read or parsed."""
+        unanswered: list[NoAnswersError] = []
+        number = 0
         for number, name in enumerate(self._each_name()):
             path = self._listing.folder + name
             try:
@@ -60,10 +65,15 @@ class TextFiles:
                     continue
                 with self._open(path) if content is None else io.BytesIO(content) as stream:
                     self._position = number, stream
-                    yield from read_file(stream, self._field, path, self._reading)
+                    yield from read_file(stream, self._field, path, self._with_ratings(path))
+            except NoAnswersError as error:
+                unanswered.append(error)
+                self._reading.notes.add(Topic.LEFT, "without answers of that person", path.rpartition("/")[2])
             except Exception:
                 with readable(path):  # only now, as it would take a tenth of a small file's time
                     raise
+        if len(unanswered) > number:
+            raise unanswered[0]
 
     def stamp(self) -> str | None:
         """Hash path, size and content mark of every file; None if one has no mark (HTTP, memory)."""
@@ -76,6 +86,8 @@ class TextFiles:
                     return None
                 if file.size:  # the log of a run is empty at first, and then left out
                     running.add(f"{file.path} {file.size} {file.mark}")
+                if ratings := self._ratings(file.path):
+                    running.add(ratings)
         return running.hex()
 
     def share_read(self) -> float:
@@ -92,6 +104,19 @@ class TextFiles:
 
     def _check_name(self, path: str) -> None:
         check_name(path)
+        if path.lower().endswith(".zip"):
+            with readable(path), self._open(path) as stream, seekable(stream) as file:
+                check_archive(file, path)
+
+    def _ratings(self, path: str) -> bytes:
+        """Return the content of the file that has the ratings of ChatGPT's export, if this is one."""
+        files = self._listing.file_system
+        return bytes(files.cat_file(beside)) if (beside := ratings_path(path)) and files.isfile(beside) else b""
+
+    def _with_ratings(self, path: str) -> Reading:
+        if not (ratings := self._ratings(path)):
+            return self._reading
+        return dataclasses.replace(self._reading, rated_down=read_ratings(ratings, ratings_path(path)))
 
     def _each_name(self) -> Iterator[str]:
         return (found[0] for found in re.finditer(r"[^\0]+", self._names))

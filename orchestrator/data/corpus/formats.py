@@ -8,20 +8,35 @@ import importlib
 import lzma
 import re
 import sys
+import zipfile
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from typing import Any, BinaryIO
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, BinaryIO, cast
 
 from orchestrator.data.corpus.conversations import Document
+from orchestrator.data.corpus.document_files import read_document
+from orchestrator.data.corpus.embedded_pictures import may_have_pictures
 from orchestrator.data.corpus.encodings import as_utf8
+from orchestrator.data.corpus.export_files import BESIDE_CHATS, chats_in, ratings_path, read_ratings
 from orchestrator.data.corpus.json_rows import begins_like_json, begins_with_row, json_documents
+from orchestrator.data.corpus.messenger_files import (
+    check_form,
+    is_messenger_json,
+    is_whatsapp_text,
+    names_person,
+    read_messenger_json,
+    read_whatsapp,
+)
 from orchestrator.data.corpus.parquet import read_parquet
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.selection import OWN, OWN_BEGINNING
-from orchestrator.data.corpus.streams import split_beginning
+from orchestrator.data.corpus.streams import seekable, split_beginning
 from orchestrator.data.corpus.tables import begins_like_table, table_documents
 from orchestrator.data.corpus.text import read_utf8_text
-from orchestrator.data.corpus.unpacking import Unpacking
+from orchestrator.data.corpus.unpacking import Unpacking, check_growth
+from orchestrator.data.documents import pdf, word
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
 
@@ -58,17 +73,50 @@ def _open_zstandard(stream: BinaryIO) -> Any:
     return importlib.import_module(_ZSTANDARD).ZstdFile(stream)
 
 
+def _read_export(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
+    """Yield the chats in a zip archive, as which ChatGPT, Claude and WhatsApp hand out their exports."""
+    with seekable(stream) as file:
+        check_archive(file, path)
+        with zipfile.ZipFile(file) as archive:
+            sizes = {one.filename: (one.compress_size, one.file_size) for one in archive.infolist()}
+            chats = chats_in(archive)
+            for name in sorted(sizes.keys() - {*chats, *map(ratings_path, chats)}):
+                reading.notes.add(Topic.LEFT, BESIDE_CHATS, name, int(not name.endswith("/")))
+            for name in chats:
+                check_growth(path, *sizes[name])
+                rated = reading
+                if (ratings := ratings_path(name)) in sizes:
+                    check_growth(path, *sizes[ratings])
+                    rated = replace(reading, rated_down=read_ratings(archive.read(ratings), f"{path}/{ratings}"))
+                with archive.open(name) as member:
+                    yield from read_file(cast(BinaryIO, member), field, f"{path}/{name}", rated)
+
+
+def check_archive(file: BinaryIO, path: str) -> None:
+    """Raise DataError unless a zip archive is the export of a chat program."""
+    with suppress(zipfile.BadZipFile, RuntimeError), zipfile.ZipFile(file) as archive:  # the second: a password
+        if chats_in(archive):
+            return
+    raise _unreadable(Format(ARCHIVE.name, (), advice=_UNPACK), path)
+
+
 _ZSTANDARD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
 _ZSTANDARD_FRAME = _begins(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
 _UNPACK = "unpack it and name its folder in data.source"
 _DECOMPRESS = "decompress it, or compress it with gzip or zstd"
 _EXPORT = "save its text as a text file"
 _ZIP = _begins(rb"PK(\x03\x04|\x05\x06)")
+_OLD_OFFICE = _begins(rb"\xd0\xcf\x11\xe0")
 
 TEXT = Format("text", (), read=lambda stream, field, path, reading: read_utf8_text(stream, path, reading))
 """Everything that is not in the table."""
 JSON = Format("JSON", (".jsonl", ".ndjson", ".json", ".jsonlines"), read=json_documents)
 TABLE = Format("a table", (".csv", ".tsv"), read=table_documents)
+MESSENGER = Format("a messenger's export", (), read=read_messenger_json)
+WHATSAPP = Format("WhatsApp's export", (), read=read_whatsapp)
+ARCHIVE = Format("a zip archive", (".zip",), _ZIP, read=_read_export)
+PDF = Format(pdf.NAME, (".pdf",), _begins(rb"%PDF-"), read=partial(read_document, pdf.pdf_text))
+WORD = Format(word.NAME, (".docx",), _ZIP, read=partial(read_document, word.word_text))
 FORMATS = (
     Format("gzip", (".gz",), _begins(rb"\x1f\x8b"), unpack=gzip.open),
     Format("bzip2", (".bz2",), _begins(rb"BZh[1-9](1AY&SY|\x17rE8P\x90)"), unpack=bz2.open),
@@ -78,14 +126,15 @@ FORMATS = (
     TABLE,
     Format("Parquet", (".parquet",), _begins(rb"PAR1"), read=read_parquet),
     Format("a tar archive", (".tar", ".tgz", ".tbz2", ".txz"), _begins(rb".{257}ustar"), advice=_UNPACK),
-    Format("a zip archive", (".zip",), _ZIP, advice=_UNPACK),
+    ARCHIVE,
     Format("a 7z archive", (".7z",), _begins(rb"7z\xbc\xaf\x27\x1c"), advice=_UNPACK),
     Format("a rar archive", (".rar",), _begins(rb"Rar!\x1a\x07"), advice=_UNPACK),
-    Format("an office document", (".docx", ".pptx", ".odt", ".epub", ".pages"), _ZIP, advice=_EXPORT),
+    WORD,
+    Format("an office document", (".pptx", ".odt", ".epub", ".pages"), _ZIP, advice=_EXPORT),
     Format("a spreadsheet", (".xlsx", ".xlsm", ".ods", ".numbers"), _ZIP, advice="export it as CSV in UTF-8"),
-    Format("an old office file", (".xls", ".ppt"), _begins(rb"\xd0\xcf\x11\xe0"), advice="export it as text or CSV"),
+    Format("an old office file", (".xls", ".ppt"), _OLD_OFFICE, advice="export it as text or CSV"),
     Format("rich text", (".rtf",), _begins(rb"\{\\rtf1"), advice=_EXPORT),
-    Format("a PDF document", (".pdf",), _begins(rb"%PDF-"), advice=_EXPORT),
+    PDF,
     Format("compressed with lz4", (".lz4",), _begins(rb"\x04\x22\x4d\x18"), advice=_DECOMPRESS),
     Format("compressed with compress", (".z",), _begins(rb"\x1f\x9d"), advice=_DECOMPRESS),
     Format("compressed with brotli", (".br",), advice=_DECOMPRESS),
@@ -127,11 +176,20 @@ def read_file(stream: BinaryIO, field: str, path: str, reading: Reading | None =
             reading.notes.add(Topic.LEFT, OWN, file)
             return
         found = _CHOSEN.get(reading.format) or _kind_of_text(found, beginning, field, path, name)
+        if found is JSON and is_messenger_json(beginning, field):
+            found = MESSENGER
     elif raw.seekable():
         stream = raw
     if found.read is None:
         raise _unreadable(found, path)
-    reading.notes.add(Topic.TAKEN, found.name, file)
+    if names_person(field) and found not in (MESSENGER, WHATSAPP, ARCHIVE):
+        if found in (TEXT, PDF, WORD):
+            raise DataError(
+                f"{path} is no export of WhatsApp, Telegram, Discord or Messenger, which data.field={field} is for; "
+                "leave it out, or give it a place of its own in data.mix."
+            )
+        field = "text"  # files of conversations may lie beside the exports
+    reading.notes.add(Topic.TAKEN, found.name, file, int(found is not ARCHIVE))
     try:
         yield from found.read(stream, field, path, reading)
     except DataError as error:
@@ -151,6 +209,10 @@ def is_its_document(content: bytes, field: str, path: str, reading: Reading) -> 
         return False
     if _ANY_MARK.match(content) or _POINTER.match(content) or OWN_BEGINNING.match(content):
         return False
+    if names_person(field) or may_have_pictures(content) or content.startswith(b"AuthorID"):
+        return False
+    if content[:1].isdigit() and is_whatsapp_text(content, field, path.rpartition("/")[2]):
+        return False
     try:
         content.decode()
     except UnicodeDecodeError:
@@ -162,8 +224,11 @@ def _kind_of_text(named: Format, beginning: bytes, field: str, path: str, name: 
     """Return the format of a file in UTF-8. Rows are not taken for text, whatever the name says."""
     if named is not TEXT and _WEB_PAGE.match(beginning):
         raise DataError(f"{path} is a web page, not {named.name}; download the file itself, by its raw link.")
+    check_form(beginning, field, path)
     if named is JSON or begins_with_row(beginning, field):
         return JSON
+    if named is TEXT and is_whatsapp_text(beginning, field, name):
+        return WHATSAPP
     if named is TEXT and _SAYS_NOTHING.fullmatch(name):
         if begins_like_json(beginning, len(beginning) < _BEGINNING_BYTES):
             return JSON
@@ -189,6 +254,8 @@ def _recognise(beginning: bytes, path: str, name: str) -> Format:
     """Return the format by the content, or else by the name. Raises DataError when the name is wrong."""
     check_pointer(beginning, path)
     named = _named(name)
+    if named is WORD and _OLD_OFFICE.match(beginning):
+        raise DataError(f"{path} is encrypted, or in Word's old format; save a copy as .docx without a password.")
     if _ANY_MARK.match(beginning):
         fitting = [each for each, mark in _MARKED if mark.match(beginning)]
         return named if named in fitting else fitting[0]

@@ -13,7 +13,7 @@ from typing import Any, BinaryIO
 from orchestrator.data.corpus.conversations import Document, parsed_list, turns_in
 from orchestrator.data.corpus.encodings import as_utf8, not_utf8
 from orchestrator.data.corpus.reading import MAX_NESTING, MAX_ROW_BYTES, MAX_VALUES, Reading, row_too_large, too_deep
-from orchestrator.data.corpus.rows import documents_in, has_document, matching_names, no_field
+from orchestrator.data.corpus.rows import documents_in, exporter_of, has_document, matching_names, no_field
 from orchestrator.data.corpus.selection import HELD_OUT_SPLITS
 from orchestrator.data.corpus.streams import BLOCK_BYTES
 from orchestrator.data.errors import DataError
@@ -24,6 +24,8 @@ _LIST_NAMES = frozenset({"data", "rows", "records", "items", "examples", "docume
 _SMALL_OBJECT = 4 * 2**20
 """Bytes of a file's first object up to which it is parsed whole, to see whether it is a row or holds the rows."""
 _MAX_MEMBERS = 10_000
+_CHAT_LEVELS = 4
+"""Telegram's export of an account has its messages in `chats.list[n]`."""
 _LONG_TEXT = 200
 """Characters of a member from which on it is likelier the text than a title."""
 _LONGEST_TOKEN = 32
@@ -59,7 +61,47 @@ def json_documents(stream: BinaryIO, field: str, path: str, reading: Reading) ->
         _check_nesting(row, place)
         name = field or "text"
         is_text = are_texts and isinstance(row, str)
-        yield from documents_in({name: row} if is_text else row, name if is_text else field, place, reading.notes)
+        if is_text:
+            yield from documents_in({name: row}, name, place, reading.notes)
+        else:
+            yield from documents_in(row, field, place, reading.notes, rated_down=reading.rated_down)
+
+
+def lists_of_messages(stream: BinaryIO, path: str) -> Iterator[Iterator[tuple[object, str]]]:
+    """Yield the elements of each chat of a messenger's export, with their places. Each is read before the next.
+
+    Such a file is one object, and often above the limit of a row. Raises DataError.
+    """
+    scanner = _Scanner(stream, path)
+    while scanner.next():
+        if scanner.next() == "[" and "messages" not in _as_object(scanner.peek_element()):
+            yield _elements(scanner)
+        else:
+            yield from _lists_inside(scanner, _CHAT_LEVELS)
+
+
+def _as_object(value: object) -> dict[str, object]:
+    """An element that is too large to be looked at is a whole chat."""
+    return value if isinstance(value, dict) else {"messages": None}
+
+
+def _lists_inside(scanner: _Scanner, levels: int) -> Iterator[Iterator[tuple[object, str]]]:
+    """Go through the next value, and yield each list under the name `messages`."""
+    closing = {"{": "}", "[": "]"}.get(scanner.next())
+    if closing is None or not levels:
+        scanner.value()
+        return
+    scanner.take(scanner.next())
+    while not scanner.take(closing):
+        name = scanner.value() if closing == "}" else None
+        if closing == "}" and not scanner.take(":"):
+            raise scanner.invalid("':' is missing")
+        if name == "messages" and scanner.next() == "[":
+            yield _elements(scanner)
+        else:
+            yield from _lists_inside(scanner, levels - 1)
+        if not scanner.take(",") and scanner.next() != closing:
+            raise scanner.invalid(f"',' or '{closing}' is missing" if scanner.next() else "the file ends too early")
 
 
 def begins_with_row(beginning: bytes, field: str) -> bool:
@@ -113,6 +155,8 @@ def _rows(scanner: _Scanner, field: str, reading: Reading) -> Iterator[tuple[obj
 
 def _is_row(value: object, field: str) -> bool:
     """Whether this is an object with a document, and not one with a column of texts."""
+    if isinstance(value, dict) and exporter_of(value, field):
+        return True
     if not isinstance(value, dict) or not has_document(value, field):
         return False
     return not any(isinstance(value[name], list) and not turns_in(value[name]) for name in matching_names(value, field))
@@ -182,6 +226,8 @@ def _members(
 
 def _holds_rows(name: str, first: object, field: str) -> bool:
     """Whether a list with this name and first element is the list of rows."""
+    if exporter_of({name: [first]}, field):
+        return False
     if isinstance(first, str):
         return name in _LIST_NAMES or name.lower() in HELD_OUT_SPLITS or bool(matching_names([name], field))
     return isinstance(first, dict) and turns_in([first]) is None and (name in _LIST_NAMES or _is_row(first, field))

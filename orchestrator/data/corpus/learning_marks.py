@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -31,6 +32,7 @@ MEDIA = frozenset(
     for medium in ("image", "video", "audio")
     for ending in ("", "s", "_url", "_urls", "_path", "_paths")
 )
+_SHOWN_PICTURE = re.compile(r"\]\(data:image/[\w.+-]+;base64,[A-Za-z0-9+/]{64}")
 _TRUTHS = dict.fromkeys(("true", "1", "1.0", "yes"), True) | dict.fromkeys(("false", "0", "0.0", "no"), False)
 
 
@@ -48,6 +50,18 @@ def marks_in(thing: Mapping[Any, Any]) -> dict[str, bool]:
 def medium_in(thing: Mapping[Any, Any]) -> str:
     """Return a key that brings an image, a sound or a video, or nothing."""
     return next((key for key, value in thing.items() if key in MEDIA and not is_empty(value)), "")
+
+
+def shows_picture(turn: Mapping[Any, Any]) -> bool:
+    """Whether a turn has a picture among its `files`, as Open WebUI writes them, or in its Markdown."""
+    files = turn.get("files")
+    for file in files if isinstance(files, list) else ():
+        if isinstance(file, Mapping) and any(
+            str(file.get(key)).startswith("image") for key in ("type", "content_type")
+        ):
+            return True
+    text = turn.get("content", turn.get("value"))
+    return isinstance(text, str) and bool(_SHOWN_PICTURE.search(text))
 
 
 def is_empty(value: object) -> bool:

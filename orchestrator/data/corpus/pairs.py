@@ -168,7 +168,7 @@ class _PairReader:
         return [{"role": role, "content": value}]
 
     def _parsed(self, turns: list[Any], context: Mapping[str, Any]) -> Conversation:
-        found = conversation_in({**context, "messages": turns}, "", self._place)
+        found = conversation_in({**context, "messages": turns}, "", self._place, of_pair=True)
         assert found is not None
         return found
 

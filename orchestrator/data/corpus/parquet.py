@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import importlib
-import shutil
-import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack
 from typing import Any, BinaryIO
 
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.rows import has_document, no_field, table_documents
+from orchestrator.data.corpus.streams import seekable
 from orchestrator.data.errors import DataError
 
 _ROWS_AT_ONCE = 256
@@ -24,12 +22,7 @@ def read_parquet(stream: BinaryIO, field: str, path: str, reading: Reading | Non
     except ImportError as error:
         raise DataError(f"{path} is a Parquet file, which needs the package `pyarrow`: pip install pyarrow.") from error
     notes = (reading or Reading()).notes
-    with ExitStack() as stack:
-        file = stream
-        if not stream.seekable():  # the format's index is at the end
-            file = stack.enter_context(tempfile.TemporaryFile())
-            shutil.copyfileobj(stream, file)
-        file.seek(0)
+    with seekable(stream) as file:
         table = parquet.ParquetFile(file)
         names = table.schema_arrow.names
         if not has_document(names, field):

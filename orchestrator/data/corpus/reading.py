@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from orchestrator.data.chats.ratings import RatedDown
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
 
@@ -29,6 +30,8 @@ class Reading:
     """`data.split_at_marks`."""
     notes: Notes = field(default_factory=Notes)
     """Receives what is left out or changed."""
+    rated_down: RatedDown = field(default_factory=dict)
+    """What the file beside an export of ChatGPT says about its answers."""
 
 
 def row_too_large(place: str, cause: str = "") -> DataError:

@@ -10,12 +10,15 @@ from dataclasses import replace
 from typing import Any
 
 from checkpoint.compat.moved import moved_name
+from orchestrator.data.chats.assistants import OPEN_WEBUI, assistant_of, branch_of
+from orchestrator.data.chats.ratings import RatedDown
 from orchestrator.data.corpus.conversations import (
     BESIDE_TURNS,
     FIELDS,
     Conversation,
     Document,
     NullTextError,
+    TooLongError,
     conversation_in,
     field_name,
     has_conversation,
@@ -23,12 +26,13 @@ from orchestrator.data.corpus.conversations import (
     preference_fields,
     turns_in,
 )
+from orchestrator.data.corpus.embedded_pictures import PICTURES, without_pictures
 from orchestrator.data.corpus.field_paths import MISSING, paths_to, roots_of, value_at
 from orchestrator.data.corpus.field_paths import matching_names as matching_names
 from orchestrator.data.corpus.pairs import PAIR_FIELD, no_pair, pair_in
 from orchestrator.data.corpus.reading import MAX_ROW_BYTES, row_too_large
 from orchestrator.data.corpus.tool_calls import without_filled_keys
-from orchestrator.data.corpus.turns import LeftOutError, ignored
+from orchestrator.data.corpus.turns import LeftOutError, Turn, ignored
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes, Topic
 
@@ -51,16 +55,28 @@ def has_document(names: Collection[Any], field: str) -> bool:
     return bool(matching_names(names, field) or roots_of(names, field)) or has_conversation(list(names))
 
 
-def documents_in(row: object, field: str, place: str, notes: Notes, *, is_table: bool = False) -> Iterator[Document]:
+def documents_in(
+    row: object, field: str, place: str, notes: Notes, *, is_table: bool = False, rated_down: RatedDown | None = None
+) -> Iterator[Document]:
     """Yield the document of a row, or count the row as one without text. Raises DataError.
 
-    `is_table` says that the row is from a format whose cells are all texts.
+    `is_table` says that the row is from a format whose cells are all texts. `rated_down` is that of `Reading`.
     """
+    if isinstance(row, Mapping) and (program := exporter_of(row, field)):
+        branch = branch_of(row, place, rated_down or {})
+        notes.add_all({*branch.remarks, (Topic.EXPORTED, program)}, os.path.basename(place))
+        yield from exported_documents(branch.turns(), place, notes)
+        return
     try:
         documents = _pair(row, place, is_table) if field == PAIR_FIELD else (document_in(row, field, place),)
     except LeftOutError as error:
         notes.add(Topic.SKIPPED, str(error), os.path.basename(place))
         return
+    if isinstance(documents[0], bytes):
+        plain, pictures = without_pictures(documents[0])
+        if pictures:
+            notes.add(Topic.REMOVED, PICTURES, os.path.basename(place), pictures)
+            documents = (plain if plain.strip() else b"",)
     if not all(documents):
         notes.add(Topic.SKIPPED, "with an empty or null text", os.path.basename(place))
         return
@@ -69,6 +85,26 @@ def documents_in(row: object, field: str, place: str, notes: Notes, *, is_table:
     elif isinstance(row, Mapping) and len(row) > 1 and not FIELDS.isdisjoint(row.keys() - {field}):
         notes.add_all(ignored(row, {*roots_of(row, field), field}), os.path.basename(place))
     yield from documents
+
+
+def exporter_of(row: Mapping[Any, Any], field: str) -> str:
+    """Return the assistant that has exported a row; nothing if none has, or if `field` asks for another part of it."""
+    if not (program := assistant_of(row)) or field == PAIR_FIELD:
+        return ""
+    if program != OPEN_WEBUI and has_conversation(row, field):  # a data set that has kept its source beside its turns
+        return ""
+    return program if field.endswith("messages") or not roots_of(row, field) else ""
+
+
+def exported_documents(turns: list[Turn], place: str, notes: Notes) -> Iterator[Document]:
+    """Yield the conversation of an export. Nobody edits those, so one that cannot be learned is only counted."""
+    if not turns:
+        notes.add(Topic.SKIPPED, "without an answer to learn", os.path.basename(place))
+        return
+    try:
+        yield from documents_in({"messages": turns}, "", place, notes)
+    except TooLongError:
+        notes.add(Topic.SKIPPED, "above the limit of a conversation", os.path.basename(place))
 
 
 def table_documents(
@@ -127,6 +163,8 @@ def document_in(row: object, field: str, place: str) -> Document:
             and not row.keys() & set(USUAL_FIELDS) - {field}
             and (path := next(paths_to(row, wanted), ""))
         ):
+            if path == "chat.messages" and turns_in(value_at(row, path)):  # Open WebUI's export, without its tree
+                return _at_paths(row, path, place)
             raise DataError(
                 f"{place} has no text in the field '{field}', but inside another; set data.field={path[:80]}."
             )

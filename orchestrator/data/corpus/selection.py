@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable, Collection
 from typing import Any
 
+from orchestrator.data.corpus.export_files import BESIDE_CHATS, exports_in
 from orchestrator.data.notes import Notes, Topic
 
 OWN = "Tessera's own"
@@ -111,6 +112,10 @@ class Selection:
 
     def of_dataset(self, root: str, paths: list[str]) -> list[str]:
         """Return the paths without what a dataset has beside its training data: its card and its other splits."""
+        _, beside = exports_in(paths, lambda path: self._peek(root + path))
+        for path in sorted(beside):
+            self.leave(path, BESIDE_CHATS)
+        paths = [path for path in paths if path not in beside] if beside else paths
         trained = {_shape(path, TRAIN) for path in map(str.lower, paths) if "train" in path and TRAIN.search(path)}
         trained = {shape for shape in trained if _is_data(shape)}
         others = (path for path in paths if not _is_about(path) and not _is_script(path))

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import io
+import shutil
+import tempfile
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from itertools import chain
 from typing import Any, BinaryIO, cast
 
@@ -44,6 +47,19 @@ def blocks_of(stream: BinaryIO) -> Iterator[bytes]:
     """Yield the rest of a stream in blocks."""
     while block := stream.read(BLOCK_BYTES):
         yield block
+
+
+@contextmanager
+def seekable(stream: BinaryIO) -> Iterator[BinaryIO]:
+    """Yield a stream at its beginning, for formats whose index is at the end. One that cannot seek is copied."""
+    if stream.seekable():
+        stream.seek(0)
+        yield stream
+        return
+    with tempfile.TemporaryFile() as file:
+        shutil.copyfileobj(stream, file)
+        file.seek(0)
+        yield file
 
 
 def split_beginning(stream: BinaryIO, size: int) -> tuple[bytes, BinaryIO]:

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import BinaryIO
 
+from orchestrator.data.corpus.embedded_pictures import PICTURES, PictureFilter
 from orchestrator.data.corpus.encodings import SAMPLE_BYTES, as_utf8, is_binary, is_utf8, not_utf8
 from orchestrator.data.corpus.reading import END_OF_TEXT, Reading
 from orchestrator.data.corpus.streams import blocks_of
@@ -42,10 +43,14 @@ def read_utf8_text(stream: BinaryIO, path: str, reading: Reading) -> Iterator[by
     mark = END_OF_TEXT.encode() if reading.split_at_marks else b""
     line = 1
     before = b""
+    without_pictures = PictureFilter()
     for document in _divided(with_unix_lines(stream), MAX_DOCUMENT_BYTES, mark):
         line += before.count(b"\n")
         _check_text(document, path, line, reading)
-        yield (before := document)
+        before = document
+        if (plain := without_pictures(document)) == document or plain.strip():
+            yield plain
+    reading.notes.add(Topic.REMOVED, PICTURES, os.path.basename(path), without_pictures.count)
 
 
 def text_documents(stream: BinaryIO, limit: int = MAX_DOCUMENT_BYTES) -> Iterator[bytes]:

@@ -7,7 +7,10 @@ from collections.abc import Mapping
 from itertools import pairwise
 from typing import Any
 
-from orchestrator.data.corpus.learning_marks import is_empty, marks_in, medium_in
+from orchestrator.data.chats.branch import UNSEEN
+from orchestrator.data.chats.markup import MARKUP, without_details
+from orchestrator.data.corpus.embedded_pictures import PICTURES, without_pictures
+from orchestrator.data.corpus.learning_marks import is_empty, marks_in, medium_in, shows_picture
 from orchestrator.data.corpus.tool_calls import calls_in, parsed
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
@@ -51,8 +54,13 @@ def read_turns(value: object, name: str, remarks: Remarks) -> list[Turn]:
     """Return the turns in a field. Each has a `weight`, which says whether it may be learned."""
     turns: list[Turn] = []
     was_call = False
+    has_picture = False
     for number, given in enumerate(read_list(value, name), start=1):
         read = _turn(given if isinstance(given, Mapping) else {}, f"turn {number} of '{name}'", remarks)
+        if has_picture and read[-1]["role"] == "assistant":
+            read[-1]["weight"] = False
+            remarks.add((Topic.UNLEARNED, UNSEEN))
+        has_picture |= read[-1]["role"] == "user" and shows_picture(given)
         is_call = _speaker(given) in _CALLERS
         if is_call and was_call and turns[-1]["weight"] == read[-1]["weight"]:  # calls that are made together
             turns[-1]["tool_calls"] += read[-1]["tool_calls"]
@@ -101,6 +109,9 @@ def _turn(given: Mapping[str, Any], where: str, remarks: Remarks) -> list[Turn]:
     except ValueError as error:
         raise BadRowError(f"has {error} in {where}; repair it") from None
     text = read_text("" if content is None and calls else content, where)
+    if role == "assistant":
+        text = _plain_answer(text, others, remarks)
+    text = plain_text(text, remarks)
     for key, is_learned in marks.items():
         if role == "assistant" and not is_learned:
             remarks.add((Topic.UNLEARNED, f"that '{key}' marks as not to be learned, in whole or in part"))
@@ -108,6 +119,25 @@ def _turn(given: Mapping[str, Any], where: str, remarks: Remarks) -> list[Turn]:
             remarks.add((Topic.IGNORED, f"'{key}' of a turn that is no answer"))
     whole = new_turn(role, text) | {key: others[key] for key in sorted(others, key=str)}
     return results if results and not text else [*results, whole | {"weight": all(marks.values())}]
+
+
+def _plain_answer(text: str, others: Turn, remarks: Remarks) -> str:
+    """Return an answer without Open WebUI's markup, and move its reasoning to the other keys of its turn."""
+    plain, reasoning = without_details(text)
+    if plain != text:
+        remarks.add((Topic.REMOVED, MARKUP))
+    if reasoning:
+        others.setdefault("reasoning_content", reasoning)
+    return plain
+
+
+def plain_text(text: str, remarks: Remarks) -> str:
+    """Return the text of a turn without embedded pictures."""
+    plain, count = without_pictures(text.encode("utf-8", "surrogatepass"))
+    if not count:
+        return text
+    remarks.add((Topic.REMOVED, PICTURES))
+    return plain.decode("utf-8", "surrogatepass").strip()
 
 
 def _is_data(content: object) -> bool:

@@ -16,6 +16,19 @@ MAX_LAYERS = 3
 _COUNTED_BLOCK = 2**12
 
 
+def check_growth(path: str, packed: int, size: int) -> None:
+    """Raise DataError if a file of an archive, which states both sizes, is above the limit."""
+    if size > MAX_RATIO * packed + FREE_BYTES:
+        raise _grows_too_much(path)
+
+
+def _grows_too_much(path: str) -> DataError:
+    return DataError(
+        f"{path} unpacks to more than {FREE_BYTES >> 20} MiB and {MAX_RATIO} times its size, which is the limit; if it "
+        "really is your corpus, decompress it first."
+    )
+
+
 class Unpacking:
     """All layers of compression of one file."""
 
@@ -46,10 +59,7 @@ class Unpacking:
             held_bytes = held_bytes + len(block)
             size = size + len(block)
             if held_bytes > FREE_BYTES:
-                raise DataError(
-                    f"{self._path} unpacks to more than {FREE_BYTES >> 20} MiB and {MAX_RATIO} times its size, which "
-                    "is the limit; if it really is your corpus, decompress it first."
-                )
+                raise _grows_too_much(self._path)
             if size <= MAX_RATIO * self._packed:
                 yield from held
                 held = []

@@ -21,7 +21,7 @@ import pytest
 
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
-from orchestrator.data.corpus.formats import FORMATS
+from orchestrator.data.corpus.formats import ARCHIVE, FORMATS
 from orchestrator.data.errors import DataError
 
 ROWS = b'{"text": "one"}\n{"text": "two"}\n'
@@ -155,8 +155,7 @@ def test_a_wrong_element_of_an_array_is_named(tmp_path: Path, content: bytes, sa
         ("a.txt", tar("w:xz"), "is a tar archive: unpack it"),
         ("a.zip", zipped(), "is a zip archive: unpack it"),
         ("a.txt", zipped(), "is a zip archive: unpack it"),
-        ("a.docx", zipped(), "is an office document: save its text as a text file, or leave it out."),
-        ("a.pdf", b"%PDF-1.7\n", "is a PDF document: save its text"),
+        ("a.odt", zipped(), "is an office document: save its text as a text file, or leave it out."),
         ("a.lz4", b"\x04\x22\x4d\x18rest", "is compressed with lz4: decompress it"),
         ("a.txt", b"\x04\x22\x4d\x18rest", "is compressed with lz4: decompress it"),
         ("a.parquet", b"plain text", "cannot be read as Parquet, which its name says; check its name"),
@@ -247,7 +246,7 @@ def test_zstandard_is_read_to_the_last_frame(tmp_path: Path, monkeypatch: pytest
 
 
 def test_empty_files_of_any_format_have_no_documents(tmp_path: Path) -> None:
-    readable = [format.endings[0] for format in FORMATS if not format.advice]
+    readable = [format.endings[0] for format in FORMATS if not format.advice and format is not ARCHIVE]
     for ending in (".txt", *readable):
         (tmp_path / f"a{ending}").write_bytes(b"")
     (tmp_path / "b.txt").write_text("text")

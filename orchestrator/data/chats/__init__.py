@@ -1,0 +1,5 @@
+"""The exports of chat programs, as plain turns. Nothing here opens a file.
+
+Of assistants (ChatGPT, Claude, Open WebUI), each row is one chat: see `assistants`.
+Of messengers (Telegram, Discord, Messenger, WhatsApp), `dialogues` makes one person's messages the answers.
+"""

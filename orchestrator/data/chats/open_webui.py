@@ -1,0 +1,74 @@
+"""Reads a row of Open WebUI's export of chats, or of its export of feedback.
+
+A chat has a tree in `history`. A row of feedback has a rating, the id of the answer, and a snapshot of its chat.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from orchestrator.data.chats.branch import UNFINISHED, Branch, path_to
+from orchestrator.data.chats.markup import without_details, without_source_numbers
+from orchestrator.data.chats.ratings import RATED_DOWN, is_down, is_rated_down
+
+
+def is_open_webui(row: Mapping[Any, Any]) -> bool:
+    """Whether a row is a chat or a rating."""
+    return _is_feedback(row) or bool(_tree(_chat(row)))
+
+
+def _is_feedback(row: Mapping[Any, Any]) -> bool:
+    return "snapshot" in row and isinstance(row.get("data"), Mapping) and "rating" in row["data"]
+
+
+def _chat(holder: Mapping[Any, Any]) -> Mapping[Any, Any]:
+    while isinstance(holder.get("chat"), Mapping):
+        holder = holder["chat"]
+    return holder
+
+
+def _tree(chat: Mapping[Any, Any]) -> Mapping[Any, Any]:
+    history = chat.get("history")
+    nodes = history.get("messages") if isinstance(history, Mapping) else None
+    return nodes if isinstance(nodes, Mapping) else {}
+
+
+def open_webui_branch(row: Mapping[Any, Any]) -> Branch:
+    """Return what the user has seen of a chat. Of a row of feedback, only the rated answer is learned."""
+    is_feedback = _is_feedback(row)
+    chat = _chat(row["snapshot"] or {} if is_feedback else row)
+    rated = (row.get("meta") or {}).get("message_id") if is_feedback else None
+    messages = _messages(chat, rated)
+    branch = Branch()
+    branch.say("system", (chat.get("params") or {}).get("system") or chat.get("system") or "")
+    for message in messages:
+        if message.get("files"):
+            branch.attach()
+        if message["role"] != "assistant":
+            branch.say(message["role"], message.get("content") or "")
+            continue
+        counts = not is_feedback or message is messages[-1]
+        is_bad = is_down(row["data"]) if is_feedback else is_rated_down(message)
+        is_cut = bool(message.get("error")) or message.get("done") is False
+        written = message.get("content") or _output(message, "message")
+        text, reasoning = without_details(written)
+        text = without_source_numbers(text) if message.get("sources") or message.get("citations") else text
+        flaw = RATED_DOWN if is_bad else UNFINISHED * is_cut
+        branch.answer(branch.cleaned(written, text), reasoning or _output(message, "reasoning"), flaw, counts=counts)
+    return branch
+
+
+def _messages(chat: Mapping[Any, Any], rated: object) -> list[Any]:
+    """Return the branch that ends with the rated answer, or else the visible one."""
+    if tree := _tree(chat):
+        is_lost = rated is not None and rated not in tree
+        return [] if is_lost else path_to(rated or chat["history"].get("currentId"), tree, "parentId")
+    listed = list(chat.get("messages") or ())
+    return listed[: next((at for at, one in enumerate(listed, 1) if rated and one.get("id") == rated), None)]
+
+
+def _output(message: Mapping[str, Any], kind: str) -> str:
+    """Newer versions leave `content` empty, and store the items of OpenAI's Responses API."""
+    items = (one for one in message.get("output") or () if one.get("type") == kind)
+    return "\n\n".join("".join(part.get("text") or "" for part in one.get("content") or ()) for one in items).strip()

@@ -1,0 +1,154 @@
+"""Reads the files that messengers export. `data.field=from:NAME` says whose messages are the answers."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import re
+import shlex
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import BinaryIO
+
+from orchestrator.data.chats.dialogues import ANSWERS_FROM, NOTICES, Message, answerers, dialogues
+from orchestrator.data.chats.messengers import READERS, messenger_of
+from orchestrator.data.chats.whatsapp import has_messages, is_whatsapp, whatsapp_messages
+from orchestrator.data.corpus.conversations import Document
+from orchestrator.data.corpus.json_rows import lists_of_messages
+from orchestrator.data.corpus.reading import Reading
+from orchestrator.data.corpus.rows import exported_documents
+from orchestrator.data.corpus.text import read_utf8_text, text_documents
+from orchestrator.data.errors import DataError
+from orchestrator.data.notes import Topic
+
+_FIRST_MESSAGE = re.compile(r'"messages"\s*:\s*\[\s*(?=\{)')
+_FIRST_ELEMENT = re.compile(r"\s*\[\s*(?=\{)")
+_TELEGRAM_ACCOUNT = re.compile(r'\s*\{\s*"about"\s*:\s*"[^"]*Telegram')
+"""The export of a whole account has its contacts first."""
+_TELEGRAM_JSON = "Telegram's export as a web page: export the chat again in the format JSON"
+_DISCORD_JSON = "an export of DiscordChatExporter that is not read: export the channel again in the format JSON"
+_CHATGPT_JSON = "ChatGPT's export as a web page: name conversations.json"
+_OTHER_FORMS = {
+    r'(?s)\s*<!DOCTYPE html>.{0,300}<title>Exported Data</title>.*class="page_wrap"': _TELEGRAM_JSON,
+    r"(?s)\s*<html>.{0,300}<title>ChatGPT Data Export</title>": _CHATGPT_JSON,
+    r"(?si)\s*<!DOCTYPE html>.*\.preamble__guild-icon|={40,}\s+Guild: |AuthorID,Author,Date,Content,": _DISCORD_JSON,
+}
+_SHOWN_NAMES = 8
+
+
+class NoAnswersError(DataError):
+    """The named person has written nothing in a file. Among other files, it is left out."""
+
+
+def names_person(field: str) -> bool:
+    """Whether a `data.field` says whose messages are the answers."""
+    return field.startswith(ANSWERS_FROM)
+
+
+def is_messenger_json(beginning: bytes, field: str) -> bool:
+    """Whether a file of JSON is the export of a messenger, and `field` names nothing else in it."""
+    if field not in ("", "text", "messages") and not names_person(field):
+        return False
+    text = beginning.decode("utf-8", "replace")
+    if _TELEGRAM_ACCOUNT.match(text):
+        return True
+    found = _FIRST_MESSAGE.search(text) or (_FIRST_ELEMENT.match(text) if names_person(field) else None)
+    if found is None or re.search(r'"text"\s*:', text[: found.start()]):
+        return False
+    with suppress(ValueError, RecursionError):
+        first, _ = json.JSONDecoder().raw_decode(text.lstrip("[ \t\r\n"))
+        if (
+            found.re is _FIRST_MESSAGE and isinstance(first, dict) and "text" in first
+        ):  # the messages are only beside it
+            return False
+    with suppress(ValueError, RecursionError):
+        return bool(messenger_of(json.JSONDecoder().raw_decode(text, found.end())[0]))
+    return False
+
+
+def is_whatsapp_text(beginning: bytes, field: str, name: str) -> bool:
+    """Whether a text is the export of WhatsApp. Less is asked of it once the user has named a person."""
+    text = beginning.decode("utf-8", "replace")
+    return has_messages(text) if names_person(field) else is_whatsapp(text, name)
+
+
+def check_form(beginning: bytes, field: str, path: str) -> None:
+    """Raise DataError for an export whose program also writes a form that can be read."""
+    if field == "text" or names_person(field):
+        for pattern, advice in _OTHER_FORMS.items():
+            if re.match(pattern.encode(), beginning):
+                raise DataError(f"{path} is {advice}, or leave it out.")
+
+
+def read_messenger_json(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
+    """Yield the conversations of each chat in a file. Raises DataError."""
+    chats = (_messages(elements) for elements in lists_of_messages(stream, path))
+    return _conversations(chats, field, path, reading)
+
+
+def _messages(elements: Iterable[tuple[object, str]]) -> list[Message]:
+    messages = []
+    program = ""
+    for element, place in elements:
+        program = program or messenger_of(element)
+        try:
+            messages.append(READERS[program](element))  # type: ignore[arg-type]
+        except (AttributeError, KeyError, TypeError):
+            raise DataError(f"{place} is not as {program or 'a messenger'} writes a message; remove it.") from None
+    times = [one.time for one in messages if one.time is not None]
+    return messages[::-1] if times and times[0] > times[-1] else messages
+
+
+def read_whatsapp(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
+    """Yield the conversations of a chat, or without a person's name its plain text. Raises DataError."""
+    texts = (text.decode("utf-8", "replace") for text in read_utf8_text(stream, path, reading))
+    messages = whatsapp_messages(line for text in texts for line in text.removesuffix("\n").split("\n"))
+    if names_person(field):
+        yield from _conversations([messages], field, path, reading)
+        return
+    name = os.path.basename(path)
+    said = [one for one in messages if one.text]
+    reading.notes.add(Topic.TRANSCRIPT, "", name)
+    reading.notes.add(Topic.PEOPLE, "", name, len({one.sender for one in said}))
+    reading.notes.add(Topic.REMOVED, NOTICES, name, len(messages) - len(said))
+    transcript = "".join(f"{one.sender}: {one.text}\n" for one in said)
+    yield from text_documents(io.BytesIO(transcript.encode()))
+
+
+def _conversations(chats: Iterable[list[Message]], field: str, path: str, reading: Reading) -> Iterator[Document]:
+    name = os.path.basename(path)
+    people: Counter[str] = Counter()
+    answering: set[str] = set()
+    removed: Counter[str] = Counter()
+    count = 0
+    for messages in chats:
+        people.update(one.sender for one in messages if one.text)
+        if not (names_person(field) and (senders := answerers(messages, field))):
+            continue
+        answering |= senders
+        for turns in dialogues(messages, senders, removed):
+            count += 1
+            yield from exported_documents(turns, f"{path}, conversation {count}", reading.notes)
+    if not count:
+        raise _no_answers(path, field, people, has_written=bool(answering))
+    reading.notes.add(Topic.PEOPLE, "", name, len(people.keys() - answering))
+    for what, number in removed.items():
+        reading.notes.add(Topic.REMOVED, what, name, number)
+
+
+def _no_answers(path: str, field: str, people: Counter[str], *, has_written: bool) -> DataError:
+    names = ["".join(filter(str.isprintable, name))[:60] for name, _ in people.most_common(_SHOWN_NAMES)]
+    if not names:
+        return NoAnswersError(f"{path} is a messenger's export without any written message; export the chat again.")
+    listed = ", ".join(names) + ", ..." * (len(people) > len(names))
+    example = f"data.field={shlex.quote(ANSWERS_FROM + names[0])}"
+    if not names_person(field):
+        return DataError(f"{path} is a chat between people ({listed}); name whose messages are the answers: {example}.")
+    person = field.removeprefix(ANSWERS_FROM)
+    if has_written:
+        return NoAnswersError(f"{path} has no message of {person} that answers another person; it has: {listed}.")
+    return NoAnswersError(
+        f"{path} has no message of '{person}' (it has: {listed}); name one of these, as in {example}."
+    )

@@ -1,0 +1,110 @@
+"""Returns the text of a PDF file, without what only its pages have: running heads, numbers and broken words."""
+
+from __future__ import annotations
+
+import os
+import re
+import unicodedata
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import closing
+from itertools import pairwise
+from typing import Any, BinaryIO
+
+from orchestrator.data.documents.libraries import library
+from orchestrator.data.errors import DataError
+
+NAME = "a PDF document"
+MAX_PAGES = 5000
+
+_END_BYTES = 2**16
+_FEW_CHARACTERS = 50
+"""A scanned page may have that many, from a stamp or a page number."""
+_BROKEN_WORD = re.compile(r"(?<!\w)(\w*+)[\x02\ufffe]\n?(\w*)")
+"""PDFium writes one of these characters for a hyphen at the end of a line."""
+_LIGATURE = re.compile("[\ufb00-\ufb06]")
+_NO_TEXT = re.compile("[\x00\x01\x03-\x08\x0b\x0c\x0e-\x1f\ue000-\uf8ff\ufffd]")
+"""What a font gives that does not say which characters it shows."""
+_PAGE_NUMBERS = (re.compile(r"^\W*(\d+)\b"), re.compile(r"\b(\d+)(?: ?/ ?\d+| \w{2,3} \d+)?[\s)\]–-]*$"))
+_MAX_HEAD = 100
+
+
+def pdf_text(file: BinaryIO, path: str, removed: Counter[str]) -> str:
+    """Return the text of a file that can seek. `removed` counts what it lacks. Raises DataError."""
+    pdfium = library("pypdfium2", path, NAME)
+    file.seek(max(0, file.seek(0, os.SEEK_END) - _END_BYTES))
+    if b"%%EOF" not in file.read():  # PDFium may return the first pages without a word
+        raise DataError(f"{path} is a PDF document whose end is missing; get the file again, or leave it out.")
+    file.seek(0)
+    try:
+        with closing(pdfium.PdfDocument(file)) as document:
+            if len(document) > MAX_PAGES:
+                raise DataError(f"{path} has {len(document):,} pages, and the limit is {MAX_PAGES:,}; divide it.")
+            pages = [_page(pdfium, document, number) for number in range(len(document))]
+    except pdfium.PdfiumError as error:
+        if error.err_code in (pdfium.raw.FPDF_ERR_PASSWORD, pdfium.raw.FPDF_ERR_SECURITY):
+            raise DataError(f"{path} is encrypted; save a copy without a password, or leave it out.") from None
+        raise DataError(f"{path} is a damaged PDF document; get the file again, or leave it out.") from None
+    scans = sum(is_scan for _, is_scan in pages)
+    whole = "".join(text for text, _ in pages)
+    if all(is_scan or not text for text, is_scan in pages) or 5 * len(_NO_TEXT.findall(whole)) > len(whole):
+        raise DataError(
+            f"{path} has no text that can be read, as is usual for a scan; let a program such as OCRmyPDF recognise "
+            "its text, or leave it out."
+        )
+    removed["pages that are only pictures"] += scans
+    lines = _without_running_heads([_NO_TEXT.sub("", text).splitlines() for text, _ in pages], removed)
+    text = _LIGATURE.sub(lambda found: unicodedata.normalize("NFKC", found[0]), _unwrapped(lines))
+    return _with_whole_words(text) + "\n"
+
+
+def _page(pdfium: Any, document: Any, number: int) -> tuple[str, bool]:
+    """Return the text of a page, and whether the page is a picture."""
+    with closing(document[number]) as page, closing(page.get_textpage()) as characters:
+        text = characters.get_text_bounded().strip()
+        pictures = page.get_objects(filter=[pdfium.raw.FPDF_PAGEOBJ_IMAGE])
+        return text, len(text) < _FEW_CHARACTERS and next(pictures, None) is not None
+
+
+def _without_running_heads(pages: Sequence[list[str]], removed: Counter[str]) -> list[str]:
+    """Return the lines of all pages, without first and last ones that most pages have but for their number."""
+    edges = [
+        {at: _head_forms(lines[at].strip(), page) for at in (0, len(lines) - 1)} if len(lines) > 2 else {}
+        for page, lines in enumerate(pages)
+    ]
+    counts = Counter(form for page in edges for form in set().union(*page.values()))
+    heads = {form for form, count in counts.items() if count >= 3 and 2 * count > sum(map(bool, pages))}
+    kept = []
+    for lines, page in zip(pages, edges, strict=True):
+        dropped = {at for at, forms in page.items() if forms & heads}
+        removed["running heads and page numbers"] += len(dropped)
+        kept += [line.strip() for at, line in enumerate(lines) if at not in dropped]
+    return kept
+
+
+def _head_forms(line: str, page: int) -> set[str]:
+    """Return a line as it is, and with each number at its ends as the difference to that of the page."""
+    if len(line) > _MAX_HEAD:
+        return set()
+    numbers = (found for pattern in _PAGE_NUMBERS if (found := pattern.search(line)))
+    return {line, *(f"{line[: one.start(1)]}\0{int(one[1]) - page}{line[one.end(1) :]}" for one in numbers)}
+
+
+def _unwrapped(lines: Sequence[str]) -> str:
+    """Join the lines, with a space where a long one goes on in lower case."""
+    usual = sorted(map(len, lines))[len(lines) * 3 // 4] if lines else 0
+    ends = (
+        " " if 3 * len(line) > 2 * usual and after[:1].islower() else "\n" for line, after in pairwise([*lines, ""])
+    )
+    return "".join(line + end for line, end in zip(lines, ends, strict=True)).strip()
+
+
+def _with_whole_words(text: str) -> str:
+    """A hyphen stays before a capital or a digit, and in a word that has it elsewhere, too."""
+    hyphenated = set(re.findall(r"(?<!\w)\w++-\w+", text.lower()))
+
+    def whole(found: re.Match[str]) -> str:
+        has_hyphen = not found[2][:1].islower() or f"{found[1]}-{found[2]}".lower() in hyphenated
+        return found[1] + "-" * has_hyphen + found[2]
+
+    return _BROKEN_WORD.sub(whole, text)

@@ -1,0 +1,108 @@
+"""Returns the text of a Word file, with its headings, lists and tables in the manner of Markdown."""
+
+from __future__ import annotations
+
+import re
+import zipfile
+import zlib
+from collections import Counter
+from html.parser import HTMLParser
+from typing import Any, BinaryIO
+from xml.parsers.expat import ExpatError
+
+from orchestrator.data.documents.libraries import library
+from orchestrator.data.errors import DataError
+
+NAME = "a Word document"
+MAX_XML_BYTES = 32 * 2**20
+"""About 2,000 pages. The library holds all of it, in up to 40 times its size."""
+
+_PICTURES = "embedded pictures"
+_DAMAGE = (zipfile.BadZipFile, zlib.error, ExpatError, EOFError, OSError, ValueError, LookupError, RuntimeError)
+_HEADINGS = ("h1", "h2", "h3", "h4", "h5", "h6")
+
+
+def word_text(file: BinaryIO, path: str, removed: Counter[str]) -> str:
+    """Return the text of a file that can seek, as if all tracked changes were accepted. Raises DataError.
+
+    `removed` counts what it lacks.
+    """
+    mammoth = library("mammoth", path, NAME)
+
+    def no_picture(_: object) -> list[Any]:
+        removed[_PICTURES] += 1
+        return []
+
+    try:
+        with zipfile.ZipFile(file) as archive:
+            size = sum(one.file_size for one in archive.infolist() if one.filename.endswith((".xml", ".rels")))
+        if size > MAX_XML_BYTES:
+            raise DataError(
+                f"{path} has more than {MAX_XML_BYTES >> 20} MiB of text and formatting, which is the limit; divide "
+                "it, or save its text as a text file."
+            )
+        result = mammoth.convert_to_html(file, convert_image=no_picture, include_embedded_style_map=False)
+    except DataError:
+        raise
+    except _DAMAGE as error:
+        raise DataError(f"{path} is a damaged Word document; save it again in Word, or leave it out.") from error
+    removed["the formulas of a Word document"] += any("oMath" in one.message for one in result.messages)
+    writer = _TextWriter()
+    writer.feed(result.value)
+    writer.close()
+    if not (text := writer.text()) and removed[_PICTURES]:
+        raise DataError(f"{path} has only pictures, as is usual for a scan; let a program recognise their text.")
+    return text and text + "\n"
+
+
+class _TextWriter(HTMLParser):
+    """Takes the few kinds of elements that mammoth writes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._parts: list[str] = []
+        self._lists: list[int | None] = []
+        """For each open list, the number of its latest item; None if it has bullets."""
+        self._tables = 0
+        self._is_link_back = False
+
+    def text(self) -> str:
+        lines = (line.rstrip() for line in "".join(self._parts).split("\n"))
+        return re.sub(r"\n{3,}", "\n\n", "\n".join(lines)).strip()
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        if tag in _HEADINGS and not self._tables:
+            self._parts.append("#" * int(tag[1]) + " ")
+        elif tag in ("ul", "ol"):
+            self._lists.append(0 if tag == "ol" else None)
+        elif tag == "li":
+            number = self._lists[-1] = None if self._lists[-1] is None else self._lists[-1] + 1
+            start = "" if self._tables else "\n" + "  " * (len(self._lists) - 1)
+            self._parts.append(start + ("- " if number is None else f"{number}. "))
+        elif tag == "table":
+            self._tables += 1
+        elif tag in ("td", "th"):
+            self._parts.append("| ")
+        elif tag == "br":
+            self._parts.append(" " if self._tables else "\n")
+        elif tag == "sup":  # or 10 to the power of 3 would be 103
+            self._parts.append("^")
+        elif tag == "a":
+            self._is_link_back = bool(re.match(r"#(foot|end)note-ref-", dict(attrs).get("href") or ""))
+
+    def handle_endtag(self, tag: str) -> None:
+        if tag in ("ul", "ol"):
+            self._lists.pop()
+        self._tables -= tag == "table"
+        if tag == "tr":
+            self._parts.append("|\n" if self._tables == 1 else "| ")
+        elif tag in ("p", "ul", "ol", "table", *_HEADINGS):
+            self._parts.append(" " if self._tables else "" if self._lists else "\n\n")
+        elif tag == "li" and self._tables:
+            self._parts.append(" ")
+        elif tag == "a":
+            self._is_link_back = False
+
+    def handle_data(self, data: str) -> None:
+        if not self._is_link_back:
+            self._parts.append(data.replace("\xad", ""))
