@@ -45,7 +45,9 @@ def _add_contribute(commands: Subcommands) -> None:
     choice.add_argument("--withdraw", default="", metavar="CODE", help="keep a file of yours out of later versions")
     choice.add_argument("--accept", default="", metavar="CODE", help="for the host: let the next versions learn a file")
     choice.add_argument("--decline", default="", metavar="CODE", help="for the host: let no later version learn it")
-    contribute.add_argument("--field", default="text", help="as data.field (default: text)")
+    contribute.add_argument(
+        "--field", default="text", help="as data.field (default: text); from:NAME for the chat of a messenger"
+    )
     contribute.add_argument("--samples", type=above_zero(int), default=3, metavar="N", help="how many to show")
     contribute.add_argument("--dry-run", action="store_true", help="only check the file")
     contribute.add_argument("--club", default="", metavar="RUN", help="its run id, if this machine is in several")

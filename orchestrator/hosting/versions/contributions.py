@@ -134,14 +134,14 @@ class Contributions:
         if self._log.missing(Intention((change,))):
             raise ConfigError(f"The offer counts once {self._run_id} has admitted this machine to a stage.")
 
-    def offer(self, path: Path, field: str) -> Contribution:
-        """Offer a file that has been checked. Offering the same one again changes nothing."""
+    def offer(self, path: Path, field: str, name: str = "") -> Contribution:
+        """Offer a file that has been checked, under its own `name` or another. A second offer changes nothing."""
         ending = re.sub(r"[^\w.]", "", "".join(path.suffixes[-2:]), flags=re.ASCII)[-24:]
         bundle = Bundle.offer(self._store, {f"data{ending}": path})
         known = next((one for one in self.all() if one.is_own and one.bundle == bundle), None)
         if known is None or known.state is State.WITHDRAWN or known.field != field:
             new = known or Contribution("", "", "", field, bundle, State.WAITING, is_own=True)
-            name = "".join(filter(str.isprintable, path.name))[:100]
+            name = "".join(filter(str.isprintable, name or path.name))[:100]
             self._state(replace(new, file=name, field=field), is_withdrawn=False)
         return next(one for one in self.all() if one.is_own and one.bundle == bundle)
 

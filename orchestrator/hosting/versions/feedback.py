@@ -6,13 +6,16 @@ They are ordinary files of conversations and of pairs, which she can also edit.
 from __future__ import annotations
 
 import contextlib
+import io
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from checkpoint.format.hashing import digest
 from checkpoint.storage.atomic_file import atomic_write
+from orchestrator.data.corpus.encodings import as_utf8
+from orchestrator.hosting.versions.correction_length import CorrectionLength
 
 # In a member's folder.
 FOLDER = "chat.feedback"
@@ -35,7 +38,7 @@ class Feedback:
     def add(self, turns: Sequence[Mapping[str, str]], better: str, worse: str | None = None) -> None:
         """Store the answer that a conversation should have had, alone or beside a `worse` one.
 
-        It replaces an earlier judgement of the same conversation.
+        It replaces an earlier judgement of the same conversation. A long conversation loses its first turns.
         """
         if not turns or turns[-1]["role"] != "user" or not better.strip() or better == worse:
             raise ValueError("A judgement needs a question, and an answer that is not empty and not the same.")
@@ -46,8 +49,13 @@ class Feedback:
         else:
             row = {"prompt": list(turns), "chosen": [answer], "rejected": [{"role": "assistant", "content": worse}]}
         path = self.folder / (CORRECTIONS if worse is None else PAIRS)
-        earlier = [one for one in _lines(path) if _item(one).get("context") != _item(json.dumps(row))["context"]]
-        self._write(path, [*earlier, json.dumps(row, ensure_ascii=False)])
+        said = [one["content"] for one in turns]
+        line = _line(CorrectionLength(self.folder.parent).fitted(row))
+        context = _item(line)["context"]
+        # An earlier judgement of a long conversation may have kept more turns of it, or fewer.
+        same = [said] if len(context) == len(said) else [said[start:] for start in range(len(said))]
+        earlier = [one for one in _checked_lines(path) if _item(one).get("context") not in same]
+        self._write(path, [*earlier, line])
 
     def items(self) -> list[dict[str, Any]]:
         """Return each judgement with its `name`, `context` and `question`, and its `better` and `worse` answer."""
@@ -58,13 +66,35 @@ class Feedback:
         for path in self.files():
             self._write(path, [line for line in _lines(path) if _item(line)["name"] != name])
 
+    def outdated_by(self, path: Path, offered: Iterable[str]) -> list[str]:
+        """Return the codes of the contributed files that judge a conversation which this file judges anew."""
+        judged = set(map(_context, _lines(path))) - {None} if self._has(path) else set()
+        return [code for code in offered if judged and judged & set(map(_context, _lines(self._sent(path, code))))]
+
+    def prepare(self, path: Path, outdated: Iterable[str]) -> None:
+        """Make a file ready to be contributed, if it is one of these. It takes over what is valid of `outdated`."""
+        if not self._has(path):
+            return
+        length = CorrectionLength(self.folder.parent)
+        lines = [_fitted(line, length) for line in _checked_lines(path)]
+        for code in outdated:
+            judged = set(map(_context, lines)) - {None}
+            lines = [line for line in _checked_lines(self._sent(path, code)) if _context(line) not in judged] + lines
+        self._write(path, lines)
+
     def mark_sent(self, path: Path, code: str) -> None:
         """Put a file aside once it is contributed, if it is one of these. Later judgements then make a new one."""
-        if path.resolve().parent == self.folder.resolve() and path.name in (CORRECTIONS, PAIRS):
-            path.replace(self.folder / f"sent-{code}-{path.name}")
+        if self._has(path):
+            path.replace(self._sent(path, code))
+
+    def _has(self, path: Path) -> bool:
+        return path.resolve().parent == self.folder.resolve() and path.name in (CORRECTIONS, PAIRS)
+
+    def _sent(self, path: Path, code: str) -> Path:
+        return self.folder / f"sent-{code}-{path.name}"
 
     def _write(self, path: Path, lines: Sequence[str]) -> None:
-        data = "".join(f"{line}\n" for line in lines).encode(errors="replace")
+        data = "".join(f"{line}\n" for line in lines).encode(errors="surrogateescape")
         if len(data) > MAX_BYTES:
             raise ValueError(f"{path.name} is full. Contribute it first.")
         self.folder.mkdir(mode=0o700, exist_ok=True)
@@ -73,14 +103,44 @@ class Feedback:
 
 
 def _lines(path: Path) -> list[str]:
+    """An editor may have saved the file in another encoding. Bytes that are no UTF-8 are written back as they are."""
     with contextlib.suppress(FileNotFoundError):
-        return [line for line in path.read_text("utf-8-sig", "replace").split("\n") if line.strip()]
+        content = as_utf8(io.BytesIO(path.read_bytes())).read()
+        return [line.decode(errors="surrogateescape") for line in content.splitlines() if line.strip()]
     return []
+
+
+def _checked_lines(path: Path) -> list[str]:
+    """Return the lines of a file that gets further ones. With two encodings in it, no editor could mend it."""
+    lines = _lines(path)
+    try:
+        "".join(lines).encode()
+    except UnicodeEncodeError:
+        raise ValueError(f"{path} is not in UTF-8 any more. Open it in your editor, and save it as UTF-8.") from None
+    return lines
+
+
+def _line(row: Mapping[str, Any]) -> str:
+    return json.dumps(row, ensure_ascii=False).encode(errors="replace").decode()
+
+
+def _fitted(line: str, length: CorrectionLength) -> str:
+    """Return a line that was edited, or stored by an earlier release, as `add` would. The check names a broken one."""
+    with contextlib.suppress(ValueError, LookupError, TypeError):
+        row = json.loads(line)
+        return line if (shorter := length.fitted(row)) == row else _line(shorter)
+    return line
+
+
+def _context(line: str) -> str | None:
+    return None if (said := _item(line).get("context")) is None else json.dumps(said)
 
 
 def _item(line: str) -> dict[str, Any]:
     """A line that somebody has edited beyond recognition is shown as it is, and is kept."""
-    item: dict[str, Any] = {"name": digest(line.encode(errors="replace"))[:16], "question": line, "better": ""}
+    stored = line.encode(errors="surrogateescape")
+    line = stored.decode(errors="replace")
+    item: dict[str, Any] = {"name": digest(stored)[:16], "question": line, "better": ""}
     with contextlib.suppress(ValueError, LookupError, TypeError):
         row = json.loads(line)
         *context, better = row["messages"] if "messages" in row else [*row["prompt"], *row["chosen"]]
