@@ -15,7 +15,7 @@ PAUSE_S = 3 * 3600
 """After a longer silence, people begin another subject."""
 ANSWER_WITHIN_S = 24 * 3600
 MAX_CHARACTERS = 1500
-"""Of a conversation before it takes no further question. Answers beyond a sample's end would not be learned."""
+"""The length at which a conversation ends. Answers beyond the end of a sample would not be learned."""
 
 NOTICES = "notices and placeholders"
 _UNASKED = "messages that answer nobody"
@@ -31,7 +31,7 @@ class Message:
     sender: str = ""
     text: str = ""
     time: float | None = None
-    """In seconds."""
+    """When it was sent, in seconds."""
     has_attachment: bool = False
     id: str = ""
     replies_to: str = ""

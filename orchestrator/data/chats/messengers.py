@@ -98,4 +98,4 @@ READERS: Mapping[str, Callable[[Mapping[str, Any]], Message]] = {
     "Discord": _discord,
     "Messenger": _meta,
 }
-"""By the names that `messenger_of` returns. With other objects they raise AttributeError, KeyError or TypeError."""
+"""The reader for each name of `messenger_of`. With other objects, it raises AttributeError, KeyError or TypeError."""

@@ -1,4 +1,4 @@
-"""Keeps a correction or a choice short enough to be learned. A training cuts a conversation at its end."""
+"""Keeps a correction or a choice short enough to be learned. A training run cuts a conversation at its end."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class CorrectionLength:
         first = bisect_left(shorter, True, key=self._fits)
         if first == len(shorter):
             raise ValueError(
-                f"This question and its answer have more than {self._limit:,} tokens, which a training would cut off. "
+                f"This question and its answer have more than {self._limit:,} tokens, which a training run would cut. "
                 "Ask more briefly, or shorten the answer."
             )
         return shorter[first]

@@ -111,7 +111,7 @@ def _lines(path: Path) -> list[str]:
 
 
 def _checked_lines(path: Path) -> list[str]:
-    """Return the lines of a file that gets further ones. With two encodings in it, no editor could mend it."""
+    """Return the lines of a file that gets further ones. With two encodings in it, no editor could fix it."""
     lines = _lines(path)
     try:
         "".join(lines).encode()
