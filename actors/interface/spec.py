@@ -138,6 +138,13 @@ class ParticipantSpec(ParticipantSections):
             return self.train.pairs_per_step
         return calibration_values(self.codec, self.model, self.stage)
 
+    def saves_averages(self, commit: int) -> bool:
+        """Whether a commit's checkpoint has the optimizer's averages, which are two thirds of it with AdamW.
+
+        A club's members keep the last one of each training for years, and the next version has a schedule of its own.
+        """
+        return not self.checkpoint.keepers or commit < self.codec_steps.total(self.train.steps)
+
     def serving(self, stage: int) -> ParticipantSpec:
         """The same participant with another stage."""
         return replace(self, stage=partition(self.model, self.layout.stages, self.layout.layers_per_stage)[stage])

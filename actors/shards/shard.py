@@ -421,8 +421,10 @@ class Shard:
                     return events.SaveFailed(timeline, commit, str(error))
             case effects.FinalizeStage(timeline, commit, receipts):
                 place = (self._spec.checkpoint.url, timeline, commit)
+                stage = self._spec.stage.index
+                averages = self._spec.saves_averages(commit)
                 try:
-                    receipt = finalize_parts(self._engine, place, self._spec.stage.index, receipts, self._seal)
+                    receipt = finalize_parts(self._engine, place, stage, receipts, self._seal, averages=averages)
                 except Exception as error:  # an error of any store library costs this checkpoint, and nothing else
                     return events.SaveFailed(timeline, commit, describe(error))
                 return events.StageFinalized(timeline, commit, receipt)
@@ -475,8 +477,10 @@ class Shard:
         part = operation.part
         parts = operation.parts
         several = self._spec.local.world_size > 1
+        averages = self._spec.saves_averages(operation.commit)
         if self._rank == 0:
+            writer = ascii_name(self._spec.name)
             place = (self._spec.checkpoint.url, operation.timeline, operation.commit)
-            self._saver.begin(place, self._spec.stage.index, part, parts, ascii_name(self._spec.name), copy=several)
+            self._saver.begin(place, self._spec.stage.index, part, parts, writer, copy=several, averages=averages)
         elif several:
-            self._saver.contribute(part, parts)
+            self._saver.contribute(part, parts, averages=averages)

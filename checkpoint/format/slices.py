@@ -28,6 +28,8 @@ DTYPE_BYTES = {
 # The names of AdamW's moments begin with these.
 FIRST_MOMENT = "optimizer.exp_avg."
 SECOND_MOMENT = "optimizer.exp_avg_sq."
+_AVERAGES = (FIRST_MOMENT, SECOND_MOMENT, "optimizer.momentum_buffer.", "optimizer.outer_momentum.")
+_STEP_COUNT = "optimizer.step."
 
 
 class SliceLike(Protocol):
@@ -109,6 +111,16 @@ def split_rows(one: TensorSlice, most_bytes: int) -> Iterator[tuple[int, int]]:
         yield 0, 0
     step = max(1, most_bytes // max(1, one.nbytes // max(1, one.rows)))
     yield from ((first, min(one.rows, first + step)) for first in range(0, one.rows, step))
+
+
+def without_averages(inventory: Iterable[SliceLike]) -> list[SliceLike]:
+    """Return an inventory without the optimizer's running averages. What the codec has learned stays.
+
+    AdamW's step counts go with its moments, so that it corrects its bias as in a new training.
+    """
+    slices = list(inventory)
+    counts = {_STEP_COUNT + one.name.removeprefix(FIRST_MOMENT) for one in slices if one.name.startswith(FIRST_MOMENT)}
+    return [one for one in slices if not one.name.startswith(_AVERAGES) and one.name not in counts]
 
 
 def part_of(inventory: Iterable[SliceLike], part: int, parts: int) -> tuple[TensorSlice, ...]:

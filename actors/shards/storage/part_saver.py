@@ -23,7 +23,7 @@ from checkpoint.format.errors import CheckpointError
 from checkpoint.format.names import CheckpointId, PartPlace
 from checkpoint.format.receipts import PartReceipt, StageReceipt
 from checkpoint.format.seal import SealTerms
-from checkpoint.format.slices import SliceLike, TensorSlice, part_of
+from checkpoint.format.slices import SliceLike, TensorSlice, part_of, without_averages
 from checkpoint.format.tensor_entry import empty
 from checkpoint.load import load_manifest, load_named_manifest
 from checkpoint.reader import Reader, open_checkpoint
@@ -57,6 +57,12 @@ def checkpoint_state(engine: Any) -> Any:
     return getattr(engine, "checkpoint_state", engine)
 
 
+def saved_inventory(state: Any, *, averages: bool) -> Sequence[SliceLike]:
+    """Return the slices of a `checkpoint_state` that a checkpoint has; see `ParticipantSpec.saves_averages`."""
+    inventory: Sequence[SliceLike] = state.state_inventory()
+    return inventory if averages else without_averages(inventory)
+
+
 class PartSaver:
     """Writes each part in its own thread. The engine's lock is never held while the store works.
 
@@ -79,16 +85,19 @@ class PartSaver:
         self._results: dict[Key, bytes | CheckpointError] = {}
         self._done = threading.Condition()
 
-    def begin(self, place: Place, stage: int, part: int, parts: int, writer: str, *, copy: bool) -> None:
+    def begin(
+        self, place: Place, stage: int, part: int, parts: int, writer: str, *, copy: bool, averages: bool = True
+    ) -> None:
         """Begin to write; the caller holds the lock. Parts of other commits are given up.
 
         copy: copy all tensors now, which is necessary where several ranks put them together.
+        averages: also write those of the optimizer.
         """
         url, timeline, commit = place
         for key, old in list(self._tensors.items()):
             if key[:2] != (timeline, commit):
                 self._finish(key, old, CheckpointError("the next checkpoint is due"))
-        inventory = self._engine.state_inventory()
+        inventory = saved_inventory(self._engine, averages=averages)
         names = {piece.name for piece in part_of(inventory, part, parts)}
         key = (timeline, commit, part)
         tensors = LiveTensors(self._engine.named_state(names), self._lock)
@@ -109,9 +118,9 @@ class PartSaver:
 
         threading.Thread(target=work, name="checkpoint", daemon=True).start()
 
-    def contribute(self, part: int, parts: int) -> None:
+    def contribute(self, part: int, parts: int, *, averages: bool = True) -> None:
         """Take part, on a rank that does not write, while the ranks put the tensors of a part together."""
-        names = {piece.name for piece in part_of(self._engine.state_inventory(), part, parts)}
+        names = {piece.name for piece in part_of(saved_inventory(self._engine, averages=averages), part, parts)}
         for _ in self._engine.named_state(names):
             pass
 
@@ -150,12 +159,18 @@ class PartSaver:
 
 
 def finalize_parts(
-    engine: Any, place: Place, stage: int, receipts: Sequence[bytes], seal: SealTerms | None = None
+    engine: Any,
+    place: Place,
+    stage: int,
+    receipts: Sequence[bytes],
+    seal: SealTerms | None = None,
+    *,
+    averages: bool = True,
 ) -> bytes:
     """Complete a stage whose parts are all written; return its receipt. Raises CheckpointError."""
     url, timeline, commit = place
     parts = [PartReceipt.from_json(json.loads(one)) for one in receipts]
-    inventory = checkpoint_state(engine).state_inventory()
+    inventory = saved_inventory(checkpoint_state(engine), averages=averages)
     store = Store.open(url, PATIENT)
     id = CheckpointId(timeline, commit)
     return encode(finalize_stage(store, id, stage, parts, inventory, seal))
@@ -213,7 +228,7 @@ def load_published(copy: Any, spec: ParticipantSpec, checkpoint: PublishedCheckp
 def _with_empty_averages(reader: Reader, inventory: Iterable[SliceLike]) -> Iterator[tuple[Any, Any]]:
     """Yield a stage's state in the order of its inventory.
 
-    Averages that only this run's optimizer has are zero, as at the beginning of a training run.
+    Averages that the checkpoint lacks are zero, as at the beginning of a training run.
     """
     slices = [TensorSlice.of(one) for one in inventory]
     saved = reader.names()

@@ -8,6 +8,7 @@ from pathlib import Path
 from actors.participant.storage.state_dir import KEPT
 from actors.serving.config import PublishedCheckpoint, ServeConfig
 from checkpoint.catalog import checkpoint_ids
+from checkpoint.format.slices import DTYPE_BYTES
 from checkpoint.load import load_manifest
 from checkpoint.storage.bundles import TEXTS
 from checkpoint.storage.store import Store
@@ -18,6 +19,7 @@ from orchestrator.hosting.life.events import Present
 from orchestrator.hosting.life.goals import NoRoom
 from orchestrator.telemetry.format.text import size
 from orchestrator.telemetry.incidents.incident import names
+from sharding.plan.partition import partition, trained_parameters
 
 AT_ONCE = 2
 """A member who is short of room keeps the newest whole checkpoint of a training, and the one that is being written."""
@@ -48,7 +50,8 @@ def lack_of_room(config: RunConfig, present: Present) -> NoRoom | None:
     if not rules.keepers or rules.resumed is None or any(one.room is None for one in present.values()):
         return None
     manifest = load_manifest(Store.open(rules.url), rules.resumed)
-    whole = AT_ONCE * sum(part.data_bytes for stage in manifest.stages for part in stage.parts)
+    stored = sum(part.data_bytes for stage in manifest.stages for part in stage.parts)
+    whole = AT_ONCE * max(stored, _bytes_with_averages(config))
     rooms: Counter[str] = Counter()
     for one in present.values():
         rooms[one.offer.person] += one.room or 0
@@ -63,6 +66,14 @@ def lack_of_room(config: RunConfig, present: Present) -> NoRoom | None:
         f"which have {size(usable)} for them. Raise limits.disk_gb at {names(short)}, or let the club forget a version "
         "with `tessera trustee forget`. The club goes on answering.",
     )
+
+
+def _bytes_with_averages(config: RunConfig) -> int:
+    """Return the size of a checkpoint in the middle of a training. That of a finished version has only the weights."""
+    optimizer = config.optimizer
+    averages = {"adamw": 2, "muon": 1}.get(optimizer.name, optimizer.momentum > 0) + config.averaging.has_local_steps
+    stages = partition(config.model, config.layout.stages, config.layout.layers_per_stage)
+    return DTYPE_BYTES["float32"] * (1 + averages) * sum(trained_parameters(config.model, one) for one in stages)
 
 
 def delete_forgotten(store: Store, notice: Notice) -> None:

@@ -19,7 +19,7 @@ from actors.shards.group import BuiltStage, JobResult, ShardLostError, ShardTime
 from actors.shards.operations import WRITES, Answer, Operation
 from actors.shards.recompute import cost_of
 from actors.shards.shard import Shard
-from actors.shards.storage.part_saver import checkpoint_state, describe, encode, load_published
+from actors.shards.storage.part_saver import checkpoint_state, describe, encode, load_published, saved_inventory
 from actors.steps.core import effects, events
 from actors.steps.core.shard_jobs import Job, JobKind
 from actors.steps.pipeline.schedules import schedule_of
@@ -261,7 +261,7 @@ class NumpyShardGroup:
     def _drawn(self, operation: effects.SavePart) -> tuple[Any, Any]:
         """The real engine's tensors share its memory, and the next update may come before they are written."""
         state = checkpoint_state(self.engine)
-        inventory = state.state_inventory()
+        inventory = saved_inventory(state, averages=self._spec.saves_averages(operation.commit))
         names = {piece.name for piece in part_of(inventory, operation.part, operation.parts)}
         return inventory, iter([(one, copy.deepcopy(values)) for one, values in state.named_state(names)])
 

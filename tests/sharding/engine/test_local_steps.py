@@ -16,6 +16,7 @@ from checkpoint.commit import commit
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.receipts import StageReceipt
+from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from orchestrator.run.round_routes import RoundRoutes
 from sharding.config import AveragingConfig
@@ -120,14 +121,14 @@ def test_a_joiner_without_moments_takes_no_larger_steps_than_the_others():
     assert 0 < moved.max() < 3 * config.lr, "with zero moments, the first step alone has 3.16 times the rate"
 
 
-def saved(engines, folder):
+def saved(engines, folder, **options):
     """Write a checkpoint of one stage, a part from each of its replicas; return where it is."""
     place, receipts = (str(folder), 0, 4), []
     for part, engine in enumerate(engines):
         saver = PartSaver(engine, threading.Lock())
-        saver.begin(place, 0, part, len(engines), f"writer-{part}", copy=True)
+        saver.begin(place, 0, part, len(engines), f"writer-{part}", copy=True, **options)
         receipts.append(saver.wait(0, 4, part))
-    stage = StageReceipt.from_json(json.loads(finalize_parts(engine, place, 0, receipts)))
+    stage = StageReceipt.from_json(json.loads(finalize_parts(engine, place, 0, receipts, **options)))
     commit(Store.open(str(folder)), Manifest(CheckpointId(0, 4), "run", 1, (stage,), "", layout={"stages": 1}))
     return place
 
@@ -152,6 +153,27 @@ def test_parts_of_a_replica_and_a_spare_resume_with_another_interval_and_back(tm
     assert (before[last] - values).abs().max() < 0.35 * config.lr, "zero moments would give 0.55 times the rate"
     load_checkpoint(run.engines[0], saved([exact], tmp_path / "exact"), 0, 1, reads=True)
     assert run.engines[0].parameter_hash() == exact.parameter_hash()
+
+
+def test_a_finished_version_has_a_third_of_the_bytes_and_trains_on_like_a_new_adamw_of_torch(tmp_path):
+    config = inner("adamw")
+    old, new = (Replicas(config, "a", averaging=AveragingConfig()).engines[0] for _ in range(2))
+    for step, engine in enumerate((old, old, new)):
+        engine.apply(np.full_like(engine.export_gradient(), -5e-3), 1.0, step)
+    saved([old], tmp_path / "whole")
+    load_checkpoint(new, saved([old], tmp_path / "version", averages=False), 0, 1, reads=True)
+    whole, version = (
+        load_manifest(Store.open(str(tmp_path / one)), CheckpointId(0, 4)) for one in ("whole", "version")
+    )
+    assert version.tensor_bytes == pytest.approx(whole.tensor_bytes / 3, rel=0.01)
+    assert new.parameter_hash() == old.parameter_hash()
+
+    name, values = max(new.full_parameters(), key=lambda one: one[1].numel())
+    theirs = torch.nn.Parameter(values.clone())
+    theirs.grad = torch.full_like(theirs, 1e-3)
+    torch.optim.AdamW([theirs], config.lr, (config.beta1, config.beta2), config.eps, config.weight_decay).step()
+    new.apply(np.full_like(new.export_gradient(), 1e-3), 1.0, 2)
+    assert (dict(new.full_parameters())[name] - theirs).abs().max() < 1e-3 * config.lr
 
 
 def test_local_steps_keep_at_most_8_more_bytes_a_parameter():
