@@ -262,9 +262,8 @@ class GossipDriver:
         try:
             if path.exists() and path.read_text() == text:
                 return
-            part = path.with_suffix(".part")
-            part.write_text(text)
-            part.replace(path)
+            with atomic_write(path) as file:  # a power cut must not undo a revocation
+                file.write(text.encode())
         except OSError as error:
             log.warning("cannot save the addresses of the mesh in %s: %s", path, error)
 

@@ -28,6 +28,7 @@ from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.leader_messages import Heartbeat
 from actors.steps.consensus.messages import Accept, Accepted, Decided, Endorsed, Prepare, Promise
 from actors.transport.wire.levels import NEWEST_LEVEL
+from checkpoint.storage.atomic_file import atomic_write
 
 ACCEPTOR = "vote"
 """File in the participant's folder: what it has promised and accepted."""
@@ -110,7 +111,8 @@ class StableStorage:
             self._begun = True
             with contextlib.suppress(OSError):  # an empty file fits on a full disk, and counts, too
                 if not self._began.stat().st_size:
-                    self._began.write_text(str(self._first_timeline))
+                    with atomic_write(self._began) as file:
+                        file.write(str(self._first_timeline).encode())
         except OSError as error:
             if not self._reported:
                 self._report(RunStartNotSaved(self._name, str(error)))
