@@ -158,8 +158,11 @@ class AgingClub(Player):
         """Let a night pass, and return the bytes and the processor time of the next morning's start at all members."""
         self.rest(DAY_S)
         # A new process has nothing in its caches.
-        for cache in [one for one in gc.get_objects() if type(one) is type(lru_cache(len))]:
-            if str(cache.__module__).startswith(("orchestrator.hosting", "checkpoint", "actors")):
+        kind = type(lru_cache(len))
+        for cache in [one for one in gc.get_objects() if type(one) is kind]:
+            if str(cache.__module__).startswith(
+                ("orchestrator.hosting", "orchestrator.trustee", "orchestrator.saved", "checkpoint", "actors")
+            ):
                 cache.cache_clear()
         world = self._counts
         sent = world.sent

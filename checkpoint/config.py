@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Annotated, Literal
 
 from annotated_types import Interval, Unit
@@ -11,6 +12,11 @@ from annotated_types import Interval, Unit
 from checkpoint.format.best_step import BestStep
 from checkpoint.format.names import MAX_TIMELINE, CheckpointId
 from checkpoint.format.seal import MAX_TRUSTEES
+
+
+@lru_cache(maxsize=8)
+def _ids(folders: tuple[str, ...]) -> frozenset[CheckpointId]:
+    return frozenset(filter(None, map(CheckpointId.parse, folders)))
 
 
 @dataclass(frozen=True)
@@ -77,7 +83,7 @@ class CheckpointConfig:
     @property
     def pinned_ids(self) -> set[CheckpointId]:
         """The checkpoints that `pinned` names."""
-        return {id for folder in self.pinned if (id := CheckpointId.parse(folder)) is not None}
+        return set(_ids(tuple(self.pinned)))
 
     @property
     def best_before(self) -> BestStep | None:

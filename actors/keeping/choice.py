@@ -2,20 +2,54 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections import ChainMap
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import filterfalse
 
 from actors.keeping.listing import LEAVING, Files, Kind, Place, place_of
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import data_files
-from checkpoint.sealing.mailbox import ASKING, is_past, reached_entry
+from checkpoint.sealing.mailbox import is_past, reached_entry
 from checkpoint.storage.bundles import WISH
 
 MAX_UNFINISHED = 2
 """Checkpoints without a manifest that stay: the one that is being copied, and one that a stop may add."""
+
+
+class _OneKind:
+    """A member's files of one kind. What is worked out about them holds for as long as none of them comes or goes."""
+
+    def __init__(self, places: dict[str, Place]) -> None:
+        self.places = places
+        self._compared: tuple[dict[str, Place], dict[str, Place]] | None = None
+
+    @cached_property
+    def by_checkpoint(self) -> dict[CheckpointId, dict[str, Place]]:
+        found: dict[CheckpointId, dict[str, Place]] = {}
+        for path, place in self.places.items():
+            if place.checkpoint:
+                found.setdefault(place.checkpoint, {})[path] = place
+        return found
+
+    def beyond(self, own: _OneKind) -> dict[str, Place]:
+        """Return those that another member lacks."""
+        compared = self._compared
+        if compared is None or compared[0] is not own.places:
+            lacking = {path: self.places[path] for path in filterfalse(own.places.__contains__, self.places)}
+            compared = self._compared = own.places, lacking
+        return compared[1]
+
+
+def _by_kind(paths: Iterable[str]) -> dict[Kind, dict[str, Place]]:
+    found: dict[Kind, dict[str, Place]] = {kind: {} for kind in Kind}
+    for path in paths:
+        if (place := place_of(path)) is not None:
+            found[place.kind][path] = place
+    return found
 
 
 @dataclass(frozen=True)
@@ -40,11 +74,24 @@ class Disk:
     @cached_property
     def checkpoints(self) -> dict[Kind, set[CheckpointId]]:
         """For each kind of file, the checkpoints of which it has one."""
-        found: dict[Kind, set[CheckpointId]] = {kind: set() for kind in Kind}
-        for place in self.places.values():
-            if place.checkpoint:
-                found[place.kind].add(place.checkpoint)
-        return found
+        return {kind: set(one.by_checkpoint) for kind, one in self._kinds.items()}
+
+    @cached_property
+    def _kinds(self) -> dict[Kind, _OneKind]:
+        return {kind: _OneKind(places) for kind, places in _by_kind(self.files).items()}
+
+    def following(self, earlier: Disk | None) -> Disk:
+        """Return this one, after it has taken over what is known of the same files. An old club has thousands."""
+        if earlier is not None:
+            new = _by_kind(filterfalse(earlier.files.__contains__, self.files))
+            gone = _by_kind(filterfalse(self.files.__contains__, earlier.files))
+            kinds = dict(earlier._kinds)
+            for kind in (one for one in Kind if new[one] or gone[one]):
+                kinds[kind] = _OneKind(kinds[kind].places | new[kind])
+                for path in gone[kind]:
+                    del kinds[kind].places[path]
+            vars(self)["_kinds"] = kinds
+        return self
 
 
 @dataclass(frozen=True)
@@ -141,9 +188,32 @@ def has_handed_over(me: str, disks: Mapping[str, Disk], run: RunState, rules: Ch
 
 def past_mail(own: Disk, disks: Collection[Disk]) -> list[str]:
     """Return the mail of a member that nobody who is present waits for. An asker who returns still has its request."""
-    asking = {path for disk in disks for path in disk.files if path.startswith(ASKING)}
-    entry = reached_entry(own.files)
-    return [path for path, place in own.places.items() if place.kind is Kind.MAIL and is_past(path, entry, asking)]
+    asking = _wishes(disks)
+    entry = reached_entry(own._kinds[Kind.WISH].places)
+    return [path for path in own._kinds[Kind.MAIL].places if is_past(path, entry, asking)]
+
+
+def _wishes(disks: Iterable[Disk]) -> Mapping[str, Place]:
+    return ChainMap(*(disk._kinds[Kind.WISH].places for disk in disks))
+
+
+def _lacking(kind: Kind, own: Disk, disks: Iterable[Disk]) -> list[tuple[str, Place]]:
+    found: dict[str, Place] = {}
+    for disk in disks:
+        found |= disk._kinds[kind].beyond(own._kinds[kind])
+    return sorted(found.items())
+
+
+def _parts_of(ids: Iterable[CheckpointId], disks: Collection[Disk]) -> dict[Place, list[str]]:
+    """Return the known data files of each part of some checkpoints."""
+    known: dict[str, Place] = {}
+    for id in ids:
+        for disk in disks:
+            known |= disk._kinds[Kind.DATA].by_checkpoint.get(id, {})
+    parts: dict[Place, list[str]] = {}
+    for path in sorted(known):
+        parts.setdefault(known[path], []).append(path)
+    return parts
 
 
 def wanted_files(
@@ -155,28 +225,20 @@ def wanted_files(
     """
     own = disks[me]
     live = live_checkpoints(disks.values(), run, rules)
-    known: dict[str, Place] = {}
-    for disk in disks.values():
-        known |= disk.places
-    if known.keys() <= own.files.keys():
-        return
-    of_interest = [one for one in known.items() if one[0] not in own.files or one[1].kind is Kind.DATA]
-    parts: dict[Place, list[str]] = {}
-    entry = reached_entry(own.files)
-    for path, place in sorted(of_interest, key=lambda one: (one[1].kind, one[0])):
-        if place.kind is Kind.WISH or (place.checkpoint is not None and place.checkpoint not in live):
-            continue
-        if place.kind is Kind.MAIL and is_past(path, entry, known):
-            continue
-        if place.kind is Kind.DATA:
-            parts.setdefault(place, []).append(path)
-        elif path not in own.files and place.kind is not Kind.TEXT:
-            yield path, place
+    for kind in (Kind.TOKENIZER, Kind.RECORD, Kind.INDEX, Kind.MANIFEST):
+        lacking = _lacking(kind, own, disks.values())
+        yield from (one for one in lacking if one[1].checkpoint is None or one[1].checkpoint in live)
+    if mail := _lacking(Kind.MAIL, own, disks.values()):
+        asking = _wishes(disks.values())
+        entry = reached_entry(own._kinds[Kind.WISH].places)
+        yield from (one for one in mail if not is_past(one[0], entry, asking))
     wished = checkpoints_with(Kind.WISH, [own])
     complete = checkpoints_with(Kind.MANIFEST, disks.values())
-    needed = [one for one in parts if one.checkpoint in wished or (one.checkpoint, one.stage) in run.needed]
     repairs = repairs or any(disk.is_leaving for disk in disks.values())
-    repaired = (run.newest, run.whole, run.best, *rules.pinned_ids) if repairs else ()
+    repaired = {run.newest, run.whole, run.best, *rules.pinned_ids} if repairs else set()
+    settled = set() if run.damaged else complete - wished - repaired - {id for id, _ in run.needed}
+    parts = _parts_of(live - settled, disks.values())
+    needed = [one for one in parts if one.checkpoint in wished or (one.checkpoint, one.stage) in run.needed]
     open_ = [one for one in parts if one.checkpoint not in complete or one.checkpoint in repaired]
     kept = [one for one in reversed(open_) if me in keepers_of(parts[one], disks, rules.keepers)]
     mended = [one for one in parts if any(path in run.damaged for path in parts[one])]
@@ -184,4 +246,4 @@ def wanted_files(
         if f"{place.part}.index.json" in own.files:  # its hashes verify the data
             yield from ((path, place) for path in parts[place] if path not in own.files)
     if not own.is_full:
-        yield from sorted(one for one in of_interest if one[1].kind is Kind.TEXT and WISH + one[1].part in own.files)
+        yield from (one for one in _lacking(Kind.TEXT, own, disks.values()) if WISH + one[1].part in own.files)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import os
 import zlib
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated
@@ -21,6 +21,7 @@ import msgpack
 from blake3 import blake3
 from pydantic import Field, TypeAdapter
 
+from actors.keeping.folder_tree import FolderTree
 from actors.keeping.listing import MAX_FILE_BYTES, Kind, place_of
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import WISHES
@@ -40,8 +41,8 @@ SPARE_BYTES = 64 << 20
 INCOMING = "incoming.tmp"
 """A folder beside the store. It has the beginning of one large file for each sender."""
 _Count = Annotated[int, Field(ge=0, le=MAX_FILE_BYTES)]
-Listing = dict[str, int]
-"""The size of each file, by its path."""
+Sizes = dict[str, int]
+"""By the path of a file."""
 
 
 @dataclass(frozen=True)
@@ -77,11 +78,11 @@ class Reply:
     """The answer to a `Call`."""
 
     entry: int = 0
-    parts: tuple[tuple[int, Listing], ...] = ()
+    parts: tuple[tuple[int, list[str]], ...] = ()
     wishes: tuple[str, ...] = ()
     """The checkpoints whose data it wants, for itself or to pass them on."""
     pieces: tuple[Piece, ...] = ()
-    partial: Listing = field(default_factory=dict)
+    partial: Sizes = field(default_factory=dict)
     """How much it has of the caller's large file."""
 
 
@@ -101,15 +102,15 @@ def _unpacked(data: bytes) -> object:
         raise ValueError("it is no mail") from None
 
 
-def _parts(listing: Listing, count: int) -> list[Listing]:
+def _parts(listing: Iterable[str], count: int) -> list[list[str]]:
     """Divide a listing by the hashes of its paths, so that a new file changes one small part."""
-    parts: list[Listing] = [{} for _ in range(count)]
+    parts: list[list[str]] = [[] for _ in range(count)]
     for path in sorted(listing):
-        parts[zlib.crc32(path.encode()) % count][path] = listing[path]
+        parts[zlib.crc32(path.encode()) % count].append(path)
     return parts
 
 
-def _hash(part: Listing) -> bytes:
+def _hash(part: list[str]) -> bytes:
     return blake3("\n".join(part).encode()).digest(6)
 
 
@@ -144,7 +145,7 @@ class PostOffice:
         except (ValueError, OSError):  # the caller comes again
             return b""
 
-    def _differing(self, call: Call) -> Iterator[tuple[int, Listing]]:
+    def _differing(self, call: Call) -> Iterator[tuple[int, list[str]]]:
         count = len(call.hashes)
         parts = _parts(self.listing(is_whole=call.is_whole), count) if count else []
         room = PAYLOAD_BYTES
@@ -164,11 +165,12 @@ class PostOffice:
         """Return the folders of the checkpoints that this member wishes for."""
         return [path.name for path in (self._folder / WISHES).glob("t*-c*")]
 
-    def listing(self, *, is_whole: bool) -> Listing:
-        """Return the files of the log, or all. Raises StoreError."""
-        folders = self._store.folders() if is_whole else [LOG]
-        found = {path: one.size for folder in folders for path, one in self._store.files(folder).items()}
-        return {path: size for path, size in found.items() if _is_carried(path) or path.startswith(WISH)}
+    def listing(self, *, is_whole: bool) -> set[str]:
+        """Return the files of the log, or all."""
+        below = "" if is_whole else f"{LOG}/"
+        tree = FolderTree(self._folder / below)
+        tree.scan()
+        return {path for name in tree.paths if _is_carried(path := below + name) or path.startswith(WISH)}
 
     def read(self, wanted: Iterable[tuple[str, int]]) -> tuple[Piece, ...]:
         """Return as much of these files as one call carries. Only the first one may come in part. Raises OSError."""
@@ -212,7 +214,7 @@ class PostOffice:
         draft.unlink()
         return data if len(data) == piece.size else None
 
-    def partial(self, sender: str) -> Listing:
+    def partial(self, sender: str) -> Sizes:
         """Return how much has come of a sender's large file. Raises OSError."""
         with contextlib.suppress(FileNotFoundError), self._incoming(sender).open("rb") as file:
             line = file.readline(1024)
@@ -288,13 +290,13 @@ def visit(
     entry = own.entry()
     wishes = tuple(own.wishes()[:MAX_FILES]) if is_whole else ()
     reply = call(Call(entry, is_whole, tuple(map(_hash, parts)), first % count, wishes))
-    theirs = {path: size for _, part in reply.parts for path, size in part.items()}
+    theirs = {path for _, part in reply.parts for path in part}
     compared = [path for number, _ in reply.parts for path in parts[number % count]]
     # A bundle that this member lacks differs in the listings, unless both lack it. Then both have its wish.
-    same = {path for path in listing.keys() - compared if path.startswith(WISH)}
-    checkpoints = {*(pinned or ()), *_newest({**listing, **theirs})}
+    same = {path for path in listing.difference(compared) if path.startswith(WISH)}
+    checkpoints = {*(pinned or ()), *_newest(listing | theirs)}
     fetched = Needs(entry, checkpoints, wishes, listing).lacking(theirs, listing)
-    brought = Needs(reply.entry, checkpoints, reply.wishes, same | theirs.keys()).lacking(compared, theirs)
+    brought = Needs(reply.entry, checkpoints, reply.wishes, same | theirs).lacking(compared, theirs)
     has_moved = bool(fetched or brought)
     for _ in range(MAX_CALLS):
         if not fetched and not brought:
@@ -308,13 +310,13 @@ def visit(
     return has_moved
 
 
-def _newest(listing: Mapping[str, int]) -> list[CheckpointId]:
+def _newest(listing: Iterable[str]) -> list[CheckpointId]:
     """Return the last two checkpoints that have a manifest."""
     places = filter(None, map(place_of, listing))
     return sorted(one.checkpoint for one in places if one.kind is Kind.MANIFEST and one.checkpoint)[-2:]
 
 
-def _resumed(paths: list[str], partial: Listing) -> list[tuple[str, int]]:
+def _resumed(paths: list[str], partial: Sizes) -> list[tuple[str, int]]:
     """Return the next paths with their first missing bytes, beginning with the file that has come in part."""
     begun = [(path, start) for path, start in partial.items() if path in paths and 0 <= start <= MAX_FILE_BYTES]
     return [*begun, *((path, 0) for path in paths[:MAX_FILES] if path not in partial)][:MAX_FILES]

@@ -11,7 +11,7 @@ import zlib
 from dataclasses import dataclass, replace
 
 from actors.keeping.choice import Disk, RunState, wanted_files
-from actors.keeping.listing import MAX_LISTING_BYTES, Blob, Files, FilesKept, Kind, listings, read_listing
+from actors.keeping.listing import MAX_LISTING_BYTES, Blob, Files, FilesKept, Kind, Listings, read_listing
 from actors.run_events.checkpoints import CopyDamaged
 from actors.steps.core import events
 from actors.steps.core.effects import Notify, Send
@@ -93,7 +93,11 @@ class Keeper:
         self._unread: set[str] = set()
         """The peers whose newest announcement is not in `disks` yet."""
         self._own: FilesKept | None = None
-        self._sources: dict[bytes, str | bytes] = {}
+        self._sources: dict[bytes, bytes] = {}
+        """The present listings and those before, by hash."""
+        self._paths: dict[bytes, str] | None = None
+        """The own files by hash, once somebody has asked for one."""
+        self._lister = Listings()
         self._own_listings: dict[Blob, bytes] = {}
         self._listings: dict[Blob, Files] = {}
         self._downloads: dict[bytes, tuple[Download, str]] = {}
@@ -156,12 +160,12 @@ class Keeper:
         if self._own is None or (event.files, event.is_full) != (own.files, own.is_full):
             if own.is_full and not event.is_full:
                 self._retry_at.clear()
-            self.disks[self._me] = replace(own, files=event.files, is_full=event.is_full)
+            self.disks[self._me] = replace(own, files=event.files, is_full=event.is_full).following(own)
             self.progress_at = now
             before = self._own_listings
-            (root, self._own_listings) = listings(event.files)
+            (root, self._own_listings) = self._lister.update(dict(event.files))
             self._sources = {blob.digest: data for blob, data in (before | self._own_listings).items()}
-            self._sources |= {blob.digest: path for path, blob in event.files.items()}
+            self._paths = None
             self._own = FilesKept(*root, event.is_full)
             self._announce(now)
         self._plan(now)
@@ -179,7 +183,7 @@ class Keeper:
                 self._unread.add(peer)
                 self._plan(now, only_listings_changed=True)
             case ChunkRequest(name=name, chunk=chunk):
-                source = self._sources.get(name) if chunk >= 0 else None
+                source = self._source(name) if chunk >= 0 else None
                 self._out.append(Send(peer, page(message, b"")) if source is None else SendChunk(peer, message, source))
             case StateChunk() | ChunkPage() if message.name in self._downloads:
                 download, path = self._downloads[message.name]
@@ -187,6 +191,13 @@ class Keeper:
                 self._request(now, download)
                 if message.name not in self._downloads:
                     self._plan(now, only_listings_changed=not path)
+
+    def _source(self, digest: bytes) -> str | bytes | None:
+        if digest in self._sources:
+            return self._sources[digest]
+        if self._paths is None:
+            self._paths = {blob.digest: path for path, blob in self.disks[self._me].files.items()}
+        return self._paths.get(digest)
 
     # Fetching
 
@@ -241,8 +252,11 @@ class Keeper:
             for blob in missing[: max(0, MAX_SMALL - busy)]:
                 self._begin(now, blob, [peer], "")
         else:
-            files = {path: blob for one in blobs[1:] for path, blob in self._listings[one].items()}
-            self.disks[peer] = Disk(person_of(peer, up.group, up.ticket), files, said.is_full, bool(up.ticket))
+            files: dict[str, Blob] = {}
+            for blob in blobs[1:]:
+                files.update(self._listings[blob])
+            disk = Disk(person_of(peer, up.group, up.ticket), files, said.is_full, bool(up.ticket))
+            self.disks[peer] = disk.following(self.disks.get(peer, self.disks[self._me]))
             self._unread.discard(peer)
             self.progress_at = now
         roots = [Blob(one.digest, one.size) for one in self._announced.values()]

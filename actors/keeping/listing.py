@@ -111,14 +111,36 @@ def place_of(path: str) -> Place | None:
     return None
 
 
+class Listings:
+    """A member's listings. An update packs only those that change."""
+
+    def __init__(self) -> None:
+        self._files: Files = {}
+        self._folders: dict[str, dict[str, Blob]] = {}
+        self._packed: dict[str, tuple[Blob, bytes]] = {}
+
+    def update(self, files: Files) -> tuple[Blob, dict[Blob, bytes]]:
+        """Return the root listing, and the content of all listings. The caller no longer changes `files`."""
+        paths = {path for path, _ in files.items() ^ self._files.items()}
+        self._files = files
+        for path in paths:
+            entries = self._folders.setdefault(_listing_of(path), {})
+            entries.pop(path, None)
+            if path in files:
+                entries[path] = files[path]
+        for folder in set(map(_listing_of, paths)):
+            if entries := self._folders[folder]:
+                data = msgpack.packb(dict(sorted(entries.items())))
+                self._packed[folder] = Blob.of(data), data
+            else:
+                del self._folders[folder], self._packed[folder]
+        root = msgpack.packb({folder: self._packed[folder][0] for folder in sorted(self._packed)})
+        return Blob.of(root), {Blob.of(root): root, **dict(self._packed.values())}
+
+
 def listings(files: Files) -> tuple[Blob, dict[Blob, bytes]]:
     """Return the root listing, and the content of all listings."""
-    folders: dict[str, dict[str, Blob]] = {}
-    for path in sorted(files):
-        folders.setdefault(_listing_of(path), {})[path] = files[path]
-    packed = {folder: msgpack.packb(entries) for folder, entries in folders.items()}
-    root = msgpack.packb({folder: Blob.of(data) for folder, data in packed.items()})
-    return Blob.of(root), {Blob.of(data): data for data in (root, *packed.values())}
+    return Listings().update(files)
 
 
 def _listing_of(path: str) -> str:

@@ -114,7 +114,9 @@ class KeepingDriver:
         self._send = send
         self._report = report
         self._now = asyncio.get_running_loop().time
-        self._folder = KeptFolder(self._rules.url or self._rules.resume, int(spec.limits.disk_gb * 1e9))
+        self._folder = KeptFolder(
+            self._rules.url or self._rules.resume, int(spec.limits.disk_gb * 1e9), self._rules.pinned
+        )
         self._keeper = Keeper(context.me.peer_id, person, self._rules, self._now())
         self._arrived: list[StoreFile] = []
         self._needed: list[tuple[CheckpointId, int]] = []
@@ -244,7 +246,8 @@ class KeepingDriver:
                 self._lacked = len(one.data)
         try:
             folder.scan(named)
-            folders = {path.partition("/")[0] for path in folder.files}
+            own = self._disks()[0]
+            folders = set().union(*own.checkpoints.values())
             self._count_copies(run)
             self._drop_past_mail()
             if self._tidied != (state := (run.newest, self._whole, folders, self._lacked)):
@@ -263,7 +266,7 @@ class KeepingDriver:
         if self._now() < self._mail_at:
             return
         self._mail_at = self._now() + MAIL_S
-        past = set(past_mail(Disk("", dict(self._folder.files)), self._disks()))
+        past = set(past_mail((disks := self._disks())[0], disks))
         self._folder.drop(past & self._past_mail)
         self._past_mail = past
 
@@ -279,12 +282,13 @@ class KeepingDriver:
         folder.add(one.path, one.data, within_quota=not (is_small or (place.checkpoint, place.stage) in run.needed))
 
     def _disks(self) -> list[Disk]:
-        """Return those of the members that are present. This member's is as new as its last scan."""
-        disks = dict(self._keeper.disks)
+        """Return those of the members that are present. This member's comes first, and is as new as its last scan."""
         me = self._context.me.peer_id
-        if disks[me].files != self._folder.files:
-            disks[me] = replace(disks[me], files=dict(self._folder.files))
-        return list(disks.values())
+        disks = dict(self._keeper.disks)
+        own = disks.pop(me)
+        if own.files != self._folder.files:
+            own = replace(own, files=dict(self._folder.files)).following(own)
+        return [own, *disks.values()]
 
     def _count_copies(self, run: RunState) -> None:
         disks = self._disks()

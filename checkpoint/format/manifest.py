@@ -8,6 +8,7 @@ So the decisions of a sealed run name the hash of the whole file.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import cached_property
 
 from checkpoint.format.best_step import BEST, BestStep
 from checkpoint.format.hashing import DIGEST_BYTES, digest
@@ -51,7 +52,7 @@ class Manifest:
     seal: SealTerms | None = None
     """Only in version 3, whose tensors are encrypted."""
 
-    @property
+    @cached_property
     def digest(self) -> str:
         """Hash of the file."""
         return digest(self.to_bytes())

@@ -27,6 +27,10 @@ class PublicKey:
     raw: bytes
 
     def __str__(self) -> str:
+        return self._text
+
+    @cached_property
+    def _text(self) -> str:
         checksum = blake3(self.name.encode() + self.raw).digest(4)
         return f"{self.name}.tk1{base64.b32encode(self.raw + checksum).decode().rstrip('=').lower()}"
 

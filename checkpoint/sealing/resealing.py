@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
@@ -106,9 +106,15 @@ def stored_dealings(store: Store, sealed: KeySet) -> Iterator[Dealing]:
     """Yield all dealings of a checkpoint, whether or not they were opened. Raises StoreError."""
     for data in mailbox.contents(store, sealed.id.folder, DEALING):
         with contextlib.suppress(ValueError):
-            fields = mailbox.open_document("dealing", data)
-            keys = fields.items("keys", MAX_LAYERS, SealedKey.from_json)
-            yield Dealing(fields.text("charter", 64), fields.text("dealer", 64), keys)
+            yield _parsed(data)
+
+
+@lru_cache(maxsize=128)
+def _parsed(data: bytes) -> Dealing:
+    """The same object keeps its hash."""
+    fields = mailbox.open_document("dealing", data)
+    keys = fields.items("keys", MAX_LAYERS, SealedKey.from_json)
+    return Dealing(fields.text("charter", 64), fields.text("dealer", 64), keys)
 
 
 def _opened_text(dealing: str) -> bytes:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import lru_cache
 from typing import Any
 
 from omegaconf import OmegaConf
@@ -82,10 +84,7 @@ OPTIMIZER_MEANING = "the optimizer uses it from now on"
 
 def saved_settings(manifest: Manifest) -> Settings:
     """Return the settings of the run that wrote a checkpoint, by today's names, if they can be read."""
-    try:
-        found = OmegaConf.to_container(OmegaConf.create(manifest.config))
-    except Exception:  # neither yaml nor omegaconf has a common exception
-        return {}
+    found = copy.deepcopy(_parsed(manifest.config))
     sections = found if isinstance(found, dict) else {}
     stored = {str(name): values for name, values in sections.items() if isinstance(values, dict)}
     if manifest.version == 1 and stored:
@@ -93,6 +92,14 @@ def saved_settings(manifest: Manifest) -> Settings:
         if stored.get("data", {}).get("tokenizer") == "bytes":
             stored["data"]["tokenizer_hash"] = "bytes"
     return with_defaults(stored) if stored else {}
+
+
+@lru_cache(maxsize=16)
+def _parsed(config: str) -> object:
+    try:
+        return OmegaConf.to_container(OmegaConf.create(config))
+    except Exception:  # neither yaml nor omegaconf has a common exception
+        return None
 
 
 def samples_per_step(train: dict[str, Any]) -> int:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection, Iterator
-from functools import cached_property
+from functools import cached_property, lru_cache
 
 from pydantic import TypeAdapter
 
@@ -34,6 +34,8 @@ from sharding.plan.layer_shares import LayerShares
 
 GENESIS = "genesis-"
 UNPROVEN = "is named by no decision of its run and signed by no member, or the folder trust/ is missing beside it"
+SMALL_PROOF_BYTES = 16 << 10
+"""Proofs up to this size stay in memory, since a club's trustees follow the same ones for each request."""
 _CHECKPOINT = TypeAdapter(CheckpointConfig)
 _MODEL = TypeAdapter(ModelConfig)
 _LAYOUT = TypeAdapter(LayoutConfig)
@@ -109,10 +111,13 @@ class StoredRun:
             self._views.append(change.decision.view)
 
 
+_parse_small_proof = lru_cache(maxsize=1024)(StoredProof.parse)
+
+
 def _parsed(files: Iterator[bytes]) -> Iterator[StoredProof]:
     for data in files:
         with contextlib.suppress(MalformedError):  # anybody may have put it there
-            yield StoredProof.parse(data)
+            yield _parse_small_proof(data) if len(data) <= SMALL_PROOF_BYTES else StoredProof.parse(data)
 
 
 class StoredRuns:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import os
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from actors.keeping.folder_tree import FolderTree
 from actors.keeping.listing import HANDED_OVER, MAX_FILE_BYTES, Blob, Kind, Place, place_of
 from checkpoint.catalog import CheckpointState, catalog, checkpoint_ids
 from checkpoint.compat.moved import deprecated
@@ -19,6 +19,7 @@ from checkpoint.format.manifest import Manifest, parse_manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.part_index import PartIndex, parse_index
 from checkpoint.retention import RetentionPolicy, clean_up
+from checkpoint.storage.bundles import TEXTS
 from checkpoint.storage.store import Store
 
 SCAN_BYTES = 512 << 20
@@ -54,12 +55,17 @@ class KeptFolder:
     Args:
         url: of the folder.
         quota: the bytes that it may take; 0 for half of the room that the disk has for it.
+        pinned: the folders of the club's finished versions. Like the members' files, they seldom change.
     """
 
-    def __init__(self, url: str, quota: int) -> None:
+    def __init__(self, url: str, quota: int, pinned: Collection[str] = ()) -> None:
         self.store = Store.open(url)
         self.path = Path(url)
         self._quota = quota
+        finished = {f"{one}/" for one in pinned}
+        self._tree = FolderTree(
+            self.path, lambda one: one in finished or (one.count("/") == 2 and one.startswith(f"{TEXTS}/"))
+        )
         self.files: dict[str, Blob] = {}
         """Those that this process has verified."""
         self.damaged: list[str] = []
@@ -84,12 +90,16 @@ class KeptFolder:
     def scan(self, named: Mapping[CheckpointId, str]) -> None:
         """Verify new files and doubted ones. `named` has the hashes of the run's manifests, which overrule the disk."""
         budget = self._verify_again(SCAN_BYTES)
-        state = set(self._paths()), dict(named)
+        self._tree.scan()
+        state = self._tree.changes, dict(named)
         if state == self._scanned:
             return
-        found = {path: place for path in state[0] if (place := place_of(path)) is not None}
-        self.files = {path: blob for path, blob in self.files.items() if path in found}
-        new = sorted(sorted(found.keys() - self.files.keys(), reverse=True), key=lambda one: found[one].kind)
+        paths = self._tree.paths
+        for path in self.files.keys() - paths:
+            del self.files[path]
+        listed = len(self.files)
+        found = {path: place for path in paths.difference(self.files) if (place := place_of(path)) is not None}
+        new = sorted(sorted(found, reverse=True), key=lambda one: found[one].kind)
         budget = self._verify_new({path: found[path] for path in new if found[path].kind is not Kind.DATA}, budget)
         self._manifests = {id: one for id, one in self._manifests.items() if id.manifest in self.files}
         for id, (manifest, digest) in self._manifests.items():
@@ -97,7 +107,7 @@ class KeptFolder:
                 self._follow(manifest, digest, named.get(id, digest))
         data = [path for path in new if found[path].kind is Kind.DATA]
         self._verify_new({path: found[path] for path in data if f"{found[path].part}.index.json" in self.files}, budget)
-        self._scanned = state if found.keys() == self.files.keys() else None
+        self._scanned = state if len(self.files) == listed + len(found) else None
 
     def _verify_new(self, places: Mapping[str, Place], budget: int) -> int:
         """Verify files until they exceed a budget of bytes, and return what is left of it."""
@@ -136,19 +146,6 @@ class KeptFolder:
                 raise
             self._discard(path)
             return None
-
-    def _paths(self) -> Iterator[str]:
-        """Yield what `os.walk` would find, without its further system call for each folder."""
-        root = str(self.path)
-        folders = [""]
-        while folders:
-            below = folders.pop()
-            with contextlib.suppress(OSError), os.scandir(f"{root}/{below}") as entries:  # it may have been deleted
-                for entry in entries:
-                    if not entry.is_dir():
-                        yield below + entry.name
-                    elif not entry.is_symlink():
-                        folders.append(f"{below}{entry.name}/")
 
     def _note(self, path: str, place: Place, data: bytes) -> None:
         try:
@@ -197,6 +194,7 @@ class KeptFolder:
         return [path for path, one in named.items() if path in self.files and self.files[path].digest.hex() != one]
 
     def _discard(self, path: str) -> None:
+        self._tree.expect(path)
         self.store.delete([path])
         self.files.pop(path, None)
         self.damaged.append(path)
@@ -214,6 +212,7 @@ class KeptFolder:
             limit = "what limits.disk_gb allows" if self._quota else "half of its free disk"
             raise StoreError(f"checkpoints would take more than {limit}")
         self._scanned = None
+        self._tree.expect(path)
         self.store.create(path, data)
 
     def drop(self, paths: Collection[str]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Annotated, Literal
 
 from blake3 import blake3
@@ -38,6 +38,11 @@ class Model:
         return LayerShares(self.shares, tuple(range(*one) for one in self.stages), self.limit)
 
 
+@lru_cache(maxsize=1 << 13)
+def _file_code(person: str, bundle: str) -> str:
+    return short_code(f"{person}\n{bundle}".encode(), 2)
+
+
 @dataclass(frozen=True)
 class ClubFile:
     """A file that a member has offered, and what has become of it."""
@@ -62,7 +67,7 @@ class ClubFile:
     @cached_property
     def code(self) -> str:
         """By which people name it."""
-        return short_code(f"{self.person}\n{self.bundle.digest}".encode(), 2)
+        return _file_code(self.person, self.bundle.digest)
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,103 @@
+"""Follows which files a folder has, at a cost that hardly grows with the parts of it that no longer change."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+QUIET_AT_ONCE = 16
+"""So many quiet folders are listed in one scan."""
+BUSY_SCANS = 8
+"""After a change, a quiet folder is listed in so many scans in a row."""
+
+
+@dataclass
+class _Folder:
+    names: list[str] = field(default_factory=list)
+    files: set[str] = field(default_factory=set)
+    folders: set[str] = field(default_factory=set)
+    """All paths of folders end with a slash."""
+    watched: list[str] = field(default_factory=list)
+    """Those of `folders` that are not quiet."""
+
+
+class FolderTree:
+    """It blocks, and is not thread-safe. A folder that cannot be read counts as empty.
+
+    Args:
+        root: the folder.
+        is_quiet: whether a folder, given as `a/b/`, seldom changes. Such ones are listed when they appear, and then in
+            turn, so another process's change in them shows some scans later.
+    """
+
+    def __init__(self, root: Path, is_quiet: Callable[[str], bool] = lambda folder: False) -> None:
+        self._root = f"{root}/"
+        self._is_quiet = is_quiet
+        self.paths: set[str] = set()
+        """The files that the scans have found."""
+        self.changes = 0
+        """Grows whenever `paths` changes."""
+        self._folders: dict[str, _Folder] = {}
+        self._turns: deque[str] = deque()
+        """The quiet folders."""
+        self._busy: dict[str, int] = {}
+        """How many further scans list a quiet folder out of its turn."""
+
+    def scan(self) -> None:
+        """Bring `paths` up to date."""
+        is_first = not self._folders
+        self._list("")
+        if is_first:
+            self._busy.clear()
+            return
+        due = [self._turns[place] for place in range(min(QUIET_AT_ONCE, len(self._turns)))]
+        self._turns.rotate(-len(due))
+        for folder in dict.fromkeys([*due, *self._busy]):
+            before = self.changes
+            self._list(folder)
+            left = self._busy.pop(folder, 0) - 1
+            if left := BUSY_SCANS if self.changes != before else max(0, left):
+                self._busy[folder] = left
+
+    def expect(self, path: str) -> None:
+        """Let the next scans see a change of this file, also in a quiet folder."""
+        for folder in (path[: at + 1] for at, letter in enumerate(path) if letter == "/"):
+            if folder in self._folders and self._is_quiet(folder):
+                self._busy[folder] = BUSY_SCANS
+
+    def _list(self, folder: str) -> None:
+        known = self._folders.get(folder)
+        try:
+            if known is None or os.listdir(self._root + folder) != known.names:
+                with os.scandir(self._root + folder) as entries:
+                    self._update(folder, list(entries))
+        except OSError:  # it may have been deleted
+            self._update(folder, [])
+        for below in self._folders[folder].watched:
+            self._list(below)
+
+    def _update(self, folder: str, entries: list[os.DirEntry[str]]) -> None:
+        before = self._folders.get(folder) or _Folder()
+        files = {folder + one.name for one in entries if not one.is_dir()}
+        folders = {f"{folder}{one.name}/" for one in entries if one.is_dir(follow_symlinks=False)}
+        watched = sorted(one for one in folders if not self._is_quiet(one))
+        self._folders[folder] = _Folder([one.name for one in entries], files, folders, watched)
+        self.changes += files != before.files
+        self.paths -= before.files - files
+        self.paths |= files
+        for gone in before.folders - folders:
+            self._forget(gone)
+        for new in sorted(folders - before.folders - {*watched}):
+            self._turns.append(new)
+            self._busy[new] = BUSY_SCANS
+            self._list(new)
+
+    def _forget(self, folder: str) -> None:
+        self._update(folder, [])
+        del self._folders[folder]
+        if self._is_quiet(folder):
+            self._turns.remove(folder)
+            self._busy.pop(folder, None)
