@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from functools import partial
 
-from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.sealing.requests import KeyAnswer
 from checkpoint.storage.store import Store
@@ -42,10 +41,8 @@ def open_questions(club: ClubFolder) -> list[Question]:
 
 
 def _approve(request: ExportRequest, key: PrivateKey) -> None:
-    approval = request.approval(key).to_bytes()
-    mailbox.post(request.store, mailbox.answers_folder(request.request.code), [("", approval)])
+    request.answer(request.approval(key))
 
 
 def _refuse(request: ExportRequest, key: PrivateKey) -> None:
-    refusal = KeyAnswer.refusing(request.request, key, "its person has refused").to_bytes()
-    mailbox.post(request.store, mailbox.answers_folder(request.request.code), [("", refusal)])
+    request.answer(KeyAnswer.refusing(request.request, key, "its person has refused"))
