@@ -156,6 +156,7 @@ NAMES = {
     "orchestrator.data.corpus.rows.read_csv": "orchestrator.data.corpus.tables.read_csv",
     "orchestrator.data.corpus.rows.read_json": "orchestrator.data.corpus.json_rows.read_json",
     "orchestrator.data.corpus.rows.read_parquet": "orchestrator.data.corpus.parquet.read_parquet",
+    "orchestrator.hosting.duties.log": "orchestrator.hosting.life.driver.log",
     "orchestrator.hosting.goals.Wish": "orchestrator.hosting.life.goals.HostRequest",
     "orchestrator.hosting.membership.Membership": "orchestrator.hosting.folder.club_folder.ClubFolder",
     "orchestrator.hosting.standing.Standing": "orchestrator.hosting.folder.stored_state.StoredState",
@@ -172,6 +173,17 @@ NAMES |= {
     f"actors.steps.durability.checkpoint_saver.{name}": f"actors.steps.durability.{new}.{name}"
     for new, names in SAVER_PARTS.items()
     for name in names.split()
+}
+LIFE = {
+    "driver.SimulatedDriver": "retired",
+    "driver.Watcher": "retired",
+    **{f"seams.{name}": "retired" for name in ("GUEST", "HOST", "HOSTING")},
+    **{f"seams.{name}": "system" for name in ("MemoryLobby", "StartsAgain")},
+}
+"""A name below `orchestrator.simulation.life` -> the module there that has it now."""
+NAMES |= {
+    f"orchestrator.simulation.life.{old}": f"orchestrator.simulation.life.{new}.{old.partition('.')[2]}"
+    for old, new in LIFE.items()
 }
 RETIRED = {
     "actors.accounting.messages": "VocabularyPart",

@@ -9,13 +9,14 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 
 from actors.limits.config import LimitsConfig
 from actors.participant.storage.state_dir import NOTICE
 from actors.transport.security.identity import Identity
 from checkpoint.admissions import APPLICANT, stored_applicants
-from checkpoint.compat.moved import deprecated
+from checkpoint.compat.moved import deprecated, moved_name
 from checkpoint.format.names import CheckpointId
 from checkpoint.sealing import mailbox
 from checkpoint.storage.bundles import Bundle, keep_only
@@ -28,6 +29,7 @@ from orchestrator.hosting.folder.host_record import REVOKED
 from orchestrator.hosting.folder.settings import kept_url
 from orchestrator.hosting.folder.start import printable
 from orchestrator.hosting.folder.stored_state import newest_timeline, standing_of
+from orchestrator.hosting.folder.version_results import delete_rival_manifests
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import pinned_checkpoints
 from orchestrator.hosting.life.driver import repeating
@@ -246,6 +248,7 @@ class Duties:
         room = DISK_SHARE * min(store.free_bytes() or 0, self._quota_gb * 1e9 or math.inf)
         keep_only(store, [*Contributions(club, club_log).kept(room), *filter(None, [tokens, *self.offered])])
         delete_forgotten(store, club.notice)
+        delete_rival_manifests(store, club_log.state.versions if club_log.state.entry else ())
 
     def _keep_and_deal(self, club: ClubFolder, state: ClubState, store: Store, *, has_run: bool) -> None:
         notice = club.notice
@@ -290,3 +293,6 @@ def doing_duties(folder: Path, notice: Notice, say: Callable[[str], None], limit
     duties = Duties(folder, say, limits)
     with repeating(lambda: duties.look(has_run=True), LOOK_S, "duties"):
         yield
+
+
+__getattr__ = partial(moved_name, __name__)

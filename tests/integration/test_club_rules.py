@@ -6,6 +6,7 @@ import argparse
 import math
 import shutil
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -334,7 +335,7 @@ def test_a_careless_life_holds(seed):
     with LifeWorld(seed) as world:
         player = CarelessPlayer(world, careless_life(seed))
         play(player)
-        assert player.met >= {"answers", "newcomer", "next version", "power cut", "export"}
+        assert player.met >= {"answers", "newcomer", "next version", "power cut", "completed export"}
 
 
 def test_a_successor_without_a_config_trains_on_the_accepted_files_and_a_refused_command_ends_nothing(tmp_path):
@@ -412,3 +413,29 @@ def test_members_without_an_open_port_serve_a_training_that_has_ended_without_th
         assert [one.runtime for one in guests] == begun
         on(player, olga)
         player.until(player._serves, "all four serve")
+
+
+def test_a_member_who_has_another_manifest_of_an_old_version_takes_the_one_that_the_log_names():
+    with club(Plan.TRAIN_ON) as player:
+        ada = player.members[1]
+        version = player.finished[1]
+        id = checkpoint_of(version)
+        off(player, ada)
+        ada.store.put(id.manifest, replace(load_manifest(ada.store, id), created=1).to_bytes())
+        on(player, ada)
+        player.until(
+            lambda: ada.store.exists(id.manifest) and load_manifest(ada.store, id).digest == version.manifest,
+            "Ada has the club's manifest",
+        )
+
+
+def test_a_power_cut_loses_what_was_not_synced_and_nothing_that_the_club_needs():
+    with club() as player:
+        world = player.world
+        (player.host.disk / "unsynced").write_text("soon gone")
+        for machine in player.members:
+            world.cut_power(machine, 5.0)
+        lost = {text.rpartition("/")[2] for _, _, text in world.trace._lines if str(text).startswith("loses ")}
+        assert lost == {"loses unsynced", "join.lock"}
+        player._answered.clear()
+        player.until(player._serves, "version 1 answers")

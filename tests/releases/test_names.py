@@ -20,18 +20,6 @@ from tests.releases.names import why_broken
 lines = sorted({line.strip() for path in sys.argv[1:] for line in lzma.open(path, "rt")})
 print("".join(f"{line}: {why}\\n" for line in lines if (why := why_broken(line))), end="")
 """
-LOST = (
-    "orchestrator.hosting.duties:log:",
-    "orchestrator.simulation.life.driver:SimulatedDriver",
-    "orchestrator.simulation.life.driver:Watcher",
-    "orchestrator.simulation.life.machine:Machine(",
-    "orchestrator.simulation.life.seams:GUEST:",
-    "orchestrator.simulation.life.seams:HOST:",
-    "orchestrator.simulation.life.seams:HOSTING:",
-    "orchestrator.simulation.life.seams:MemoryLobby",
-    "orchestrator.simulation.life.seams:StartsAgain:",
-)
-"""The names of 0.6.0 that docs/api.md admits to be lost: a logger, and parts of the simulation of a club. Add none."""
 
 
 @pytest.mark.slow
@@ -41,7 +29,7 @@ def test_no_released_name_is_lost_or_takes_other_arguments() -> None:
     command = [sys.executable, "-W", "ignore", "-c", CHECK, *lists]
     done = subprocess.run(command, cwd=FOLDER.parents[1], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    assert [line for line in done.stdout.splitlines() if not line.startswith(LOST)] == []
+    assert done.stdout.splitlines() == []
 
 
 @pytest.mark.parametrize("name", [name for name in RELEASES if name != "0275dc1"])

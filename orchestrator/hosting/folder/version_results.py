@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 
 from actors.participant.decision_archive import pages_of
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog
-from checkpoint.format.errors import DamagedError
+from checkpoint.format.errors import DamagedError, NoCheckpointError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
+from checkpoint.load import load_manifest
 from checkpoint.sealing.charter import followed, signed_charters
+from checkpoint.storage.store import Store
 from orchestrator.hosting.folder.stored_state import StoredState
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import Phase, Version, VersionState
@@ -109,6 +111,18 @@ def with_losses(version: Version, manifest: Manifest, runs: StoredRuns) -> Versi
                 losses[record.step] = record.validation_loss
     first = min(losses, default=None) if any(page.first == 1 for page in pages) else None
     return replace(version, loss=losses.get(manifest.id.commit), first_loss=None if first is None else losses[first])
+
+
+def delete_rival_manifests(store: Store, versions: Iterable[Version]) -> None:
+    """Delete each manifest of a member that is not the one which the log names, so that she fetches that one.
+
+    She has such a one if she has completed a checkpoint just before she went off, and another member did so again.
+    Raises StoreError.
+    """
+    for id, named in {checkpoint_of(one): one.manifest for one in versions if one.is_usable}.items():
+        with contextlib.suppress(NoCheckpointError, DamagedError):  # keepers fetch what is missing or damaged
+            if load_manifest(store, id).digest != named:
+                store.delete([id.manifest])
 
 
 def checkpoint_of(version: Version) -> CheckpointId:

@@ -10,6 +10,9 @@ world.py           what people type at the machines
 story.py           what a seed draws
 mishaps.py         what goes wrong
 player.py          takes a club through the chapters of a story
+exports.py         a member's export, with the consent that it needs
+page_cache.py      what a power cut leaves of unsynced files
+retired.py         names of version 0.6.0
 careless.py        people who type commands at random, without waiting for each other
 rule_watch.py      checks the club's rules meanwhile
 audit.py           opens the model as the members could, and checks their shares and their credit

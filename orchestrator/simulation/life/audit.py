@@ -6,11 +6,7 @@ It uses only the keys and the files that are on their disks. Backups and the dis
 from __future__ import annotations
 
 from collections import Counter
-from typing import Any
 
-from actors.interface.spec import ParticipantSpec
-from actors.participant.storage.state_dir import KEPT
-from actors.shards.storage.part_saver import load_checkpoint
 from checkpoint.load import load_keys, load_named_manifest
 from checkpoint.sealing.keys import PrivateKey, PublicKey
 from orchestrator.hosting.folder.club_folder import club_named
@@ -20,11 +16,11 @@ from orchestrator.ledger.shares_config import SharesConfig
 from orchestrator.shares import stored_runs
 from orchestrator.shares.division import shares_of
 from orchestrator.shares.lineage import lineage_of
+from orchestrator.simulation.life.exports import opened_hash
 from orchestrator.simulation.life.machine import CLUB, Machine
 from orchestrator.simulation.life.player import Player
 from orchestrator.simulation.life.world import LifeWorld
 from orchestrator.simulation.months.world import ModelLost
-from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
 from orchestrator.simulation.trace import Trace, Violation
 from orchestrator.trustee.key_folder import local_keys
 from orchestrator.trustee.stored_runs import StoredRuns
@@ -68,10 +64,6 @@ def check_versions(player: Player) -> None:
             raise ModelLost(world.seed, f"version {version.number} is lost: {problem}", world.trace or Trace())
 
 
-def _first_spec(world: LifeWorld) -> ParticipantSpec:
-    return next(iter(world.runs.values()))[0]
-
-
 def _why_closed(world: LifeWorld, version: Version, stage: int, keys: list[PrivateKey]) -> str:
     """Return why no member's folder gives a stage of a version, or an empty text."""
     problems = []
@@ -98,11 +90,7 @@ def _opened(world: LifeWorld, machine: Machine, version: Version, stage: int, ke
     shares = {sealed.number_of(key.public): sealed.shares_of(key) for key in keys if key.public in trustees}
     if len(shares) < sealed.terms.threshold:
         raise ValueError(f"only {len(shares)} of its trustees have their keys.")
-    engine: Any = NumpyEngine(_first_spec(world).serving(stage), 0)
-    place = str(machine.folder / KEPT), id.timeline, id.commit
-    opened = sealed.combine(shares)
-    load_checkpoint(engine, place, stage, len(manifest.stages), reads=True, named=manifest.digest, keys=opened)
-    return str(engine.parameter_hash())
+    return opened_hash(world, machine, version, stage, sealed.combine(shares))
 
 
 def credit(machine: Machine, version: Version) -> Counter[str]:

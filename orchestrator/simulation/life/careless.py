@@ -20,20 +20,18 @@ from orchestrator.cli.club_rules import club_rules_command
 from orchestrator.cli.joining.owner import revoke
 from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.hosting.folder.host_record import FILE
-from orchestrator.hosting.folder.version_results import checkpoint_of
 from orchestrator.hosting.formats.versions import Phase
 from orchestrator.hosting.log.state import ClubState
 from orchestrator.hosting.people.consents import open_questions
-from orchestrator.hosting.people.governance import RESTORED
+from orchestrator.hosting.people.governance import RESTORED, Question
 from orchestrator.hosting.people.leaving import leave_for_good
 from orchestrator.hosting.versions.contributions import Contributions
+from orchestrator.simulation.life.exports import Export
 from orchestrator.simulation.life.machine import CLUB, Machine
 from orchestrator.simulation.life.player import DAY_S, Player
 from orchestrator.simulation.life.program import sleep
 from orchestrator.simulation.life.story import Chapter, Life, Plan
 from orchestrator.simulation.life.world import LifeWorld
-from orchestrator.trustee.consent import PendingExport
-from orchestrator.trustee.key_folder import local_keys
 
 ACTS = 24
 """What people do in one life."""
@@ -59,6 +57,10 @@ class CarelessPlayer(Player):
         self._first_commands: dict[str, Callable[[], object]] = {}
         self._filled: set[int] = set()
         """The stages for which somebody was invited at the end."""
+        self._export: Export | None = None
+        """The last one that somebody has asked for."""
+        self._consents: dict[str, set[str]] = {}
+        """Who has approved each request, by its code."""
 
     def play(self) -> None:
         """Found the club, let people do as they like, and then see that it goes on."""
@@ -66,6 +68,7 @@ class CarelessPlayer(Player):
         self._first_commands = {one.name: one.command for one in self.members}
         for machine in self.members:
             machine.has_open_port = machine is self.host or self._rng.random() < 0.3
+            machine.has_symmetric_router = self._rng.random() < 0.3
         acts = self._acts()
         for _ in range(ACTS):
             (name,) = self._rng.choices(list(acts), [weight for weight, _ in acts.values()])
@@ -127,11 +130,15 @@ class CarelessPlayer(Player):
                         question = self._rng.choice(questions)
                         refuses = question.refuse is not None and self._rng.random() < 0.15
                         self.world.tell(one, f"{'refuses' if refuses else 'approves'}: {question.lines[0]}")
-                        (question.refuse if refuses and question.refuse else question.agree)()
+                        (question.refuse if refuses and question.refuse else partial(self._agree, one, question))()
                         return
 
+    def _agree(self, machine: Machine, question: Question) -> None:
+        question.agree()
+        self._consents.setdefault(question.code, set()).add(machine.name)
+
     def _cut_power(self, machine: Machine) -> None:
-        self.world.switch_off(machine, self._rng.choice([2.0, 10.0, 40.0]))
+        self.world.cut_power(machine, self._rng.choice([2.0, 10.0, 40.0]))
         machine.clock_off_s = self._rng.uniform(-CLOCK_OFF_S, CLOCK_OFF_S)
 
     def _go_away(self, machine: Machine) -> None:
@@ -195,6 +202,7 @@ class CarelessPlayer(Player):
             raise ValueError("the host has yet to take over")
         newcomer = self.invite(f"mesh.stage={self._rng.randrange(self.life.stages) if stage is None else stage}")
         newcomer.has_open_port = False
+        newcomer.has_symmetric_router = self._rng.random() < 0.3
         self._first_commands[newcomer.name] = newcomer.command
 
     def _contribute(self, machine: Machine) -> None:
@@ -213,8 +221,10 @@ class CarelessPlayer(Player):
 
     def _ask_for_export(self, machine: Machine) -> None:
         club = club_named(CLUB)
-        manifest = load_manifest(machine.store, checkpoint_of(club.version(club.notice.answering or 1)))
-        PendingExport(machine.store, manifest, next(local_keys(), None)).post()
+        if not (version := club.version(club.notice.answering or 1)).is_usable:
+            raise ValueError("she knows of no finished version")
+        self._export = Export(self.world, machine, version, self._consents)
+        self._export.repeat()
 
     def _restore(self, machine: Machine) -> None:
         if not machine.backups or self._has_departure or not self._is_safe():
@@ -248,6 +258,17 @@ class CarelessPlayer(Player):
         self._train_once_more()
         self.until(self._is_kept, "every version has two copies")
         self.until(self._is_resealed, "the named trustees are those who open every version")
+        if (export := self._export) is not None and export.machine in self.members:
+            if export.version.number not in {one.number for one in self.kept_versions}:
+                export.version = self.kept_versions[-1]
+            self.until(partial(self._is_exported, export), f"{export.machine.name} has her export")
+            self.met.add("completed export")
+
+    def _is_exported(self, export: Export) -> bool:
+        self._answer_all()
+        with self._typing(export.machine):
+            return export.repeat()
+        return False
 
     def _train_once_more(self) -> None:
         last = self._state.versions[-1].number
@@ -257,12 +278,7 @@ class CarelessPlayer(Player):
 
     def _is_settled(self) -> bool:
         """Do what careful people would, and return whether that is all done."""
-        has_answered = False
-        for machine in (one for one in self.members if self.world.is_on(one) and one.notice is not None):
-            with self._typing(machine):
-                for question in open_questions(club_named(CLUB)):
-                    if question.code != RESTORED and self._is_possible(machine, question.agree, question.refuse):
-                        has_answered = True
+        has_answered = self._answer_all()
         state = self._state
         host = self._host_now()
         if not self._can_host(host) and len(host.programs) < 2:  # her backup is from before she has taken over
@@ -273,13 +289,22 @@ class CarelessPlayer(Player):
         self._note_versions(state.notice)
         return not has_answered and self._can_host(host) and self._answers(state)
 
-    def _is_possible(self, machine: Machine, agree: Callable[[], None], refuse: Callable[[], None] | None) -> bool:
+    def _answer_all(self) -> bool:
+        """Let everybody approve what she can, and refuse the rest. Return whether anybody has approved."""
+        has_approved = False
+        for machine in (one for one in self.members if self.world.is_on(one) and one.notice is not None):
+            with self._typing(machine):
+                for question in open_questions(club_named(CLUB)):
+                    has_approved |= question.code != RESTORED and self._is_approved(machine, question)
+        return has_approved
+
+    def _is_approved(self, machine: Machine, question: Question) -> bool:
         try:
-            agree()
+            self._agree(machine, question)
         except ValueError as error:
             self.world.tell(machine, f"cannot approve: {error}")
-            if refuse is not None:
-                refuse()
+            if question.refuse is not None:
+                question.refuse()
             return False
         return True
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 from actors.interface.spec import ParticipantSpec
 from actors.interface.status import RunPhase
 from actors.limits.allowance import LEAVE
+from checkpoint.compat.moved import moved_name
 from checkpoint.format.names import CheckpointId
 from orchestrator.config.run_config import RunConfig
 from orchestrator.hosting.life.events import RunEnded
@@ -113,3 +115,6 @@ class SimulatedRun:
             self._machine.refusal = runtime.failure
             self._end = replace(self._end, failure=runtime.failure)
         return outcome
+
+
+__getattr__ = partial(moved_name, __name__)

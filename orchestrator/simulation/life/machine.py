@@ -38,9 +38,11 @@ class Machine:
     lobby: LobbyPort | None = None
     peer: str = ""
     """The id of its key, once it has one."""
-    has_open_port: bool = True
-    """Whether other commands can call it. Participants always reach each other."""
-    clock_off_s: float = 0.0
+    has_open_port: bool = field(default=True, kw_only=True)
+    """Whether other commands can call it. Participants reach it nevertheless, by hole punching."""
+    has_symmetric_router: bool = field(default=False, kw_only=True)
+    """Then no hole can be punched, and without an open port its participant needs a relay to the others without one."""
+    clock_off_s: float = field(default=0.0, kw_only=True)
     """How far its clocks are ahead of the world's."""
     off_until: float = 0.0
     sleeps_until: float = 0.0

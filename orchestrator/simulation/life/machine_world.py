@@ -54,6 +54,9 @@ class MachineWorld(RuntimeWorld):
         self.full_disks: set[str] = set()
         self.rested_s = 0.0
         """How much longer the calendar has run than the world, whose machines were all off."""
+        self._unrelayed: tuple[list[str], list[str]] = [], []
+        """The peers that need a relay while there is none, and those whom they cannot reach then."""
+        self._partition = 0
 
     @property
     def current(self) -> Machine:
@@ -101,6 +104,18 @@ class MachineWorld(RuntimeWorld):
         if max(len(request), len(answer)) > MAX_FRAME:
             raise ConnectionResetError(f"a frame of {max(len(request), len(answer)):,} bytes is too large")
         return peer, answer
+
+    def follow_relays(self) -> None:
+        """Cut off those who need a relay for as long as no participant with an open port runs."""
+        machines = [one for one in self.machines.values() if one.peer]
+        has_relay = any(one.has_open_port and one.runtime is not None for one in machines)
+        closed = [one for one in machines if not (one.has_open_port or has_relay)]
+        needy = [one.peer for one in closed if one.has_symmetric_router]
+        if (unrelayed := (needy, [one.peer for one in closed if needy])) != self._unrelayed:
+            self._unrelayed = unrelayed
+            self.network.heal(self._partition)
+            self._partition = self.network.partition(*unrelayed) if needy else 0
+            self.changed()
 
     def launch(self, machine: Machine, spec: ParticipantSpec, contacts: tuple[str, ...]) -> Home:
         """Start a machine's participant."""

@@ -20,6 +20,7 @@ from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.simulation.life.machine import CLUB, Machine
 from orchestrator.simulation.life.machine_world import MachineWorld
+from orchestrator.simulation.life.page_cache import PageCache
 from orchestrator.simulation.life.program import Program
 from orchestrator.simulation.life.rule_watch import RuleWatch
 from orchestrator.simulation.life.seams import simulated_commands
@@ -54,9 +55,10 @@ class LifeWorld(MachineWorld):
         super().__init__(seed)
         self.rules = RuleWatch(self)
         self.system = SimulatedSystem(self)
+        self.page_cache = PageCache()
         self._replaced = ExitStack()
         self._replaced.enter_context(simulated_commands(self))
-        self._replaced.enter_context(failing_disks(self.full_disks, set()))
+        self._replaced.enter_context(failing_disks(self.full_disks, set(), self.page_cache.synced))
 
     def close(self) -> None:
         """Also end the commands, and restore what was replaced."""
@@ -141,13 +143,19 @@ class LifeWorld(MachineWorld):
         return self.now >= max(machine.off_until, machine.sleeps_until)
 
     def switch_off(self, machine: Machine, seconds: float) -> None:
-        """Cut a machine's power. Its person repeats her command after this time."""
+        """End a machine's programs at once. Its person repeats her command after this time."""
         if machine.home is not None:
             self.end_participant(machine.home, Condition.MACHINE_CRASHED)
         while machine.programs:
             machine.programs.pop().kill()
         machine.sleeps_until = 0.0
         machine.off_until = self.now + seconds
+
+    def cut_power(self, machine: Machine, seconds: float) -> None:
+        """Like `switch_off`, but the machine also loses what it has not synced."""
+        self.switch_off(machine, seconds)
+        for path in self.page_cache.lose(machine.disk, self.kernel.rng):
+            self.tell(machine, f"loses {path.relative_to(machine.disk)}")
 
     # What has to hold
 
@@ -162,6 +170,7 @@ class LifeWorld(MachineWorld):
             if decision is not None and (decision.convicted or decision.liars_removed):
                 raise Convicted(self.seed, "an honest member was removed for good", self.trace or Trace())
         self.rules.check()
+        self.follow_relays()
         if self.problems:
             raise self.violation(self.problems[0])
 

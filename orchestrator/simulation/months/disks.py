@@ -22,10 +22,13 @@ def caller() -> str:
 
 
 @contextmanager
-def failing_disks(full: set[str], cut_off: set[str]) -> Iterator[None]:
+def failing_disks(
+    full: set[str], cut_off: set[str], synced: Callable[[int], None] = lambda handle: None
+) -> Iterator[None]:
     """Fail all durable writes of the homes named in `full`, and all calls to the store of those in `cut_off`.
 
     The caller changes both sets while the block lasts. Participants use real files, so the calls are replaced.
+    `synced` is called with the handle of each durable write.
     """
     repeat = Store._repeat
     free_bytes = Store.free_bytes
@@ -33,6 +36,7 @@ def failing_disks(full: set[str], cut_off: set[str]) -> Iterator[None]:
     def fsync(handle: int) -> None:
         if caller() in full and stat.S_ISREG(os.fstat(handle).st_mode):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        synced(handle)
 
     def attempt(store: Store, doing: str, operation: Callable[[], Any]) -> Any:
         if caller() in cut_off and store._root.endswith(".checkpoints"):  # snapshots are read through a Store, too

@@ -17,10 +17,6 @@ from orchestrator.hosting.log.messages import Ballot
 from orchestrator.hosting.log.state import ClubState, signed_notice
 
 
-def _name(function: Callable[..., object]) -> str:
-    return f"{function.__module__}.{function.__qualname__}"
-
-
 def _only_after_an_own_state(
     store: Store, paths: Sequence[str], known: ClubState | None, authorities: Sequence[str]
 ) -> Head | None:
@@ -43,7 +39,8 @@ def _signed_by_the_present_host(text: str, charters: Sequence[Charter]) -> Notic
     return Notice.parse(text.encode(), charters[-1].authority.encode())
 
 
-FAULTS: dict[str, tuple[str, Callable[..., object]]] = {
+Function = Callable[..., object]
+FAULTS: dict[str, tuple[str | tuple[object, Function], Function]] = {
     # A member that was away cannot fetch the decisions, or the changes of view, that it has missed.
     "lost-decisions": ("actors.participant.decision_archive.DecisionArchive.decided", lambda *given: None),
     "lost-views": ("actors.participant.sealed_store.post_views", lambda *given: None),
@@ -60,7 +57,7 @@ FAULTS: dict[str, tuple[str, Callable[..., object]]] = {
         lambda self: len(self._context.plan.losses) + 2,
     ),
     # A host whose backup is from before the founding gathers people for another training, and never catches up.
-    "early-copy": (f"{ordering.__name__}.{later_head.__name__}", _only_after_an_own_state),
+    "early-copy": ((ordering, later_head), _only_after_an_own_state),
     # A manifest alone lets keepers delete the checkpoints before it, also if its data are lost.
     "restored-copies": (
         "actors.participant.storage.kept_folder.KeptFolder.replaced",
@@ -69,15 +66,19 @@ FAULTS: dict[str, tuple[str, Callable[..., object]]] = {
     # A checkpoint of which nobody has a good copy is never given up for an older one.
     "last-copy": ("actors.participant.keeping_driver.KeepingDriver.is_given_up", lambda *given: False),
     # Trustees sign rival changes, so members disagree on which one counts.
-    "rival-changes": (_name(Voter.handle), _votes_for_whatever_is_ready),
+    "rival-changes": ((Voter, Voter.handle), _votes_for_whatever_is_ready),
     # Nothing records a removal, so the machine is a founder of the next run.
-    "forgotten-removal": (_name(rules._without), _only_loses_the_seat),
+    "forgotten-removal": ((rules, rules._without), _only_loses_the_seat),
     # A successor cannot go on from the last run that the former host has signed.
-    "former-host": (f"{rules.__name__}.{signed_notice.__name__}", _signed_by_the_present_host),
+    "former-host": ((rules, signed_notice), _signed_by_the_present_host),
 }
-"""For each fault's name, the function that is replaced and its replacement."""
+"""For each fault's name, the function that is replaced, by its path or with its owner, and its replacement."""
 
 
 def planted(name: str) -> AbstractContextManager[object]:
     """Give all participants of this process one of `FAULTS` while the block lasts."""
-    return patch(*FAULTS[name])
+    target, replacement = FAULTS[name]
+    if isinstance(target, str):
+        return patch(target, replacement)
+    owner, function = target
+    return patch.object(owner, function.__name__, replacement)
