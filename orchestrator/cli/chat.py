@@ -6,27 +6,32 @@ import argparse
 import asyncio
 import contextlib
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
 from rich.console import Console
 
 from actors.serving.requests import RefusedError
+from orchestrator.cli.chat_input import questions
 from orchestrator.cli.sampling_flags import given_sampling
 from orchestrator.config.run_config import ConfigError
 from orchestrator.export.text_stream import text_pieces, without_control_codes
 from orchestrator.gateway.answers import pieces_of, requests_of
 from orchestrator.gateway.bodies import ChatBody, Turn
 from orchestrator.gateway.choices import Choice
+from orchestrator.gateway.long_chats import left_out_note, newest_turns, prompt_room, shortened
 from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.run.run_connection import connect
 
-HELP = "/again asks once more, /new begins another conversation, and Ctrl+D ends. Ctrl+C stops an answer."
+HELP = (
+    "/again asks once more, /new begins another conversation, and Ctrl+D ends. Ctrl+C stops an answer, and Alt+Enter "
+    "begins a new line."
+)
 Turns = Sequence[dict[str, str]]
 Write = Callable[[str], None]
-Answer = Callable[[Turns, Write], None]
-"""Writes the answer to a conversation, piece by piece. It raises ValueError."""
+Answer = Callable[[Turns, Write], str | None]
+"""Writes the answer to a conversation, piece by piece, and may return a remark about it. It raises ValueError."""
 
 
 def chat_command(options: argparse.Namespace, console: Console) -> int:
@@ -44,29 +49,26 @@ def chat_command(options: argparse.Namespace, console: Console) -> int:
 
 
 def converse(answer: Answer, system: str, console: Console) -> int:
-    """Answer each line of the input. Return 1 if an answer has failed, and else 0."""
+    """Answer each question of the input. Return 1 if an answer has failed, and else 0."""
     first = [{"role": "system", "content": system}] if system else []
-    turns = list(first)
+    turns = first
     code = 0
-    if is_person := sys.stdin.isatty():
-        import readline  # noqa: F401 - it gives `input` its editing keys
-
+    if sys.stdin.isatty():
         console.print(HELP, style="dim", highlight=False)
-    while True:
-        try:
-            line = input("\n> " if is_person else "").strip()
-        except EOFError:
-            return code
+    for line in questions():
         if line == "/new":
-            turns = list(first)
-        elif line == "/again" and len(turns) > len(first):
-            code |= _reply(answer, turns := turns[:-1], console)
-        elif line and line != "/again":
-            code |= _reply(answer, turns := [*turns, {"role": "user", "content": line}], console)
+            turns = first
+        elif line and (line != "/again" or len(turns) > len(first)):
+            asked = turns[:-1] if line == "/again" else [*turns, {"role": "user", "content": line}]
+            text, has_failed = _reply(answer, asked, console)
+            code |= has_failed
+            if not has_failed or (text and line != "/again"):  # a failure leaves the earlier answer in its place
+                turns = [*asked, {"role": "assistant", "content": text}]
+    return code
 
 
-def _reply(answer: Answer, turns: list[dict[str, str]], console: Console) -> int:
-    """Add the answer to the turns. If there is none, take the question back."""
+def _reply(answer: Answer, turns: Turns, console: Console) -> tuple[str, bool]:
+    """Print an answer. Return its text, and whether it has failed."""
     pieces: list[str] = []
 
     def write(piece: str) -> None:
@@ -74,33 +76,50 @@ def _reply(answer: Answer, turns: list[dict[str, str]], console: Console) -> int
         console.file.write(without_control_codes(piece))
         console.file.flush()
 
-    problem = ""
+    remark = None
+    has_failed = False
     try:
         with contextlib.suppress(KeyboardInterrupt):
-            answer(turns, write)
+            remark = answer(turns, write)
     except ValueError as error:
-        problem = without_control_codes(str(error))
-    console.file.write("\n" * (bool(pieces) or not problem))
-    sys.stderr.write(f"{problem}\n" * bool(problem))
-    if pieces or not problem:
-        turns.append({"role": "assistant", "content": "".join(pieces)})
-    else:
-        turns.pop()
-    return int(bool(problem))
+        remark = str(error)
+        has_failed = True
+    if pieces or not has_failed:
+        console.file.write("\n")
+        console.file.flush()
+    if remark:
+        sys.stderr.write(f"{without_control_codes(remark)}\n")
+    return "".join(pieces), has_failed
 
 
 def _local(options: argparse.Namespace) -> Answer:
-    from orchestrator.cli.generate import chosen_model
+    from orchestrator.cli.generate import chosen_model, ending_note
+    from orchestrator.export.generation import DEFAULT_TOKENS
     from sharding.model.sampling import Sampling
 
     model = chosen_model(options)
     sampling = Sampling(**given_sampling(options))
+    context = min(model.context, model.config.sliding_window or model.context)
+    room = prompt_room(context, options.max_tokens or DEFAULT_TOKENS)
 
-    def answer(turns: Turns, write: Write) -> None:
-        ids = model.encode_turns(turns)
-        tokens = model.tokens(ids, options.max_tokens or model.default_tokens(ids), sampling)
-        for piece in text_pieces(tokens, model.tokenizer.decode, ()):
+    def answer(turns: Turns, write: Write) -> str:
+        def encoded(places: list[int]) -> list[int]:
+            return model.encode_turns([turns[place] for place in places])
+
+        places, left_out = newest_turns([one["role"] for one in turns], lambda kept: len(encoded(kept)) <= room)
+        ids = encoded(places)
+        most = options.max_tokens or model.default_tokens(ids)
+        written: list[int] = []
+
+        def tokens() -> Iterator[int]:
+            for token in model.tokens(ids, most, sampling):
+                written.append(token)
+                yield token
+
+        for piece in text_pieces(tokens(), model.tokenizer.decode, ()):
             write(piece)
+        ending = ending_note(model, len(ids), len(written), None if options.max_tokens else most)
+        return f"{left_out_note(left_out)} {ending}".strip()
 
     return answer
 
@@ -121,16 +140,19 @@ def _by_stages(actors: Sequence[Any], choice: Choice, options: argparse.Namespac
     from orchestrator.run.answering.asking import ready_vocabulary  # Ray is imported after its token is set
     from orchestrator.serving.client import MeshModel
 
-    async def ask(turns: Turns, write: Write) -> None:
+    async def ask(turns: Turns, write: Write) -> str:
         model = MeshModel(lambda: actors)
         try:
             vocabulary = replace(await ready_vocabulary(model, actors), is_chat=True)
             messages = [Turn.model_construct(role=one["role"], content=one["content"]) for one in turns]
             body = ChatBody.model_construct(messages=messages, max_tokens=options.max_tokens, **given_sampling(options))
-            requests = map(choice.applied, requests_of(body, vocabulary, (await model.state()).max_context, ""))
+            context = (await model.state()).max_context
+            body, left_out = shortened(body, vocabulary, context)
+            requests = map(choice.applied, requests_of(body, vocabulary, context, ""))
             async with contextlib.aclosing(pieces_of(model, vocabulary, body, list(requests))) as pieces:
                 async for piece in pieces:
                     write(piece.text)
+            return left_out_note(left_out)
         except RefusedError as refusal:
             raise ConfigError(refusal.text) from None
         finally:

@@ -52,12 +52,12 @@ def generate_command(options: argparse.Namespace, console: Console) -> int:
     finally:
         if written and not last.endswith("\n"):
             console.file.write("\n")
-    if note := _note(model, len(ids), written, None if options.max_tokens else most):
+    if note := ending_note(model, len(ids), written, None if options.max_tokens else most):
         _say(note)
     return 0
 
 
-def _note(model: TextModel, prompt: int, written: int, default: int | None) -> str:
+def ending_note(model: TextModel, prompt: int, written: int, default: int | None) -> str:
     """Return why the text has ended, unless the user knows, or why it may be bad."""
     if 0 < model.config.sliding_window < prompt + written:
         return f"Stopped at the model's sliding window of {model.config.sliding_window:,} tokens."

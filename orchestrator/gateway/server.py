@@ -20,6 +20,7 @@ from orchestrator.gateway.bodies import Body, ChatBody, CompletionBody, read_bod
 from orchestrator.gateway.choices import Choice
 from orchestrator.gateway.errors import ApiError
 from orchestrator.gateway.guard import Caller, Guard
+from orchestrator.gateway.long_chats import LEFT_OUT_HEADER, SHORTEN_HEADER, shortened
 from orchestrator.gateway.replies import Json, Reply, as_json
 from orchestrator.gateway.responses import ResponsesBody, ResponsesReply
 from orchestrator.gateway.vocabulary import Vocabulary
@@ -37,6 +38,7 @@ CLOSE_S = 0.5
 STATE_S = 10.0
 GRANT_HEADER = "X-Tessera-Grant"
 CALLER = web.RequestKey("caller", Caller)
+LEFT_OUT = web.RequestKey("left_out", int)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
@@ -91,6 +93,7 @@ class Gateway:
         app.router.add_post("/v1/chat/completions", partial(self._answer, ChatBody))
         app.router.add_post("/v1/responses", partial(self._answer, ResponsesBody))
         app.on_response_prepare.append(self._allow_page)
+        app.on_response_prepare.append(_tell_left_out)
         self._runner = web.AppRunner(
             app,
             handler_cancellation=True,
@@ -200,6 +203,8 @@ class Gateway:
                 await self._offer.until_started()
             vocabulary = self._offer.vocabulary()
             state = await self._recent_state()
+            if SHORTEN_HEADER in request.headers and isinstance(body, ChatBody):
+                body, request[LEFT_OUT] = await asyncio.to_thread(shortened, body, vocabulary, state.max_context)
             encode = partial(requests_of, body, vocabulary, state.max_context, caller.account, state, caller.key_hash)
             has_schema = body.structured_outputs.model_fields_set or (isinstance(body, ChatBody) and body.tools)
             requests = encode() if is_small and not has_schema else await asyncio.to_thread(encode)
@@ -261,6 +266,11 @@ class Gateway:
         except (TimeoutError, ConnectionError):
             _hang_up(request)
         return response
+
+
+async def _tell_left_out(request: web.Request, response: web.StreamResponse) -> None:
+    if LEFT_OUT in request:
+        response.headers[LEFT_OUT_HEADER] = str(request[LEFT_OUT])
 
 
 def _as_api_error(error: Exception, request: web.Request) -> ApiError:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import io
+from types import SimpleNamespace
 
 import pytest
+from prompt_toolkit.application import create_app_session
+from prompt_toolkit.input import create_pipe_input
 from rich.console import Console
 
 from orchestrator.cli.chat import converse
@@ -54,3 +57,35 @@ def test_the_first_answer_of_a_model_on_this_machine_is_that_of_generate(tmp_pat
     monkeypatch.setattr("sys.stdin", io.StringIO("Cook 3?\n"))
     assert main(["chat", *options]) == 0
     assert generated.strip() and capsys.readouterr().out.strip() == generated.strip()
+
+
+def test_a_failed_again_leaves_the_earlier_answer(monkeypatch):
+    asked = []
+
+    def answer(turns, write):
+        asked.append([one["content"] for one in turns[1:]])
+        if len(asked) == 2:
+            raise ValueError("A stage is missing.")
+        write("Good")
+
+    conversation(monkeypatch, ["a", "/again", "b"], answer)
+    assert asked[-1] == ["a", "Good", "b"]
+
+
+@pytest.mark.parametrize("typed", ["\x1b[200~one\rtwo\r\rthree\x1b[201~\r", "one\rtwo\r\rthree\r"])
+def test_a_text_that_is_pasted_into_a_terminal_is_one_question(monkeypatch, typed):
+    asked = []
+    monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
+    with create_pipe_input() as keyboard, create_app_session(input=keyboard):
+        keyboard.send_text(f"{typed}\x04")
+        converse(lambda turns, write: asked.append(turns[-1]["content"]), "", Console(file=io.StringIO()))
+    assert asked == ["one\ntwo\n\nthree"]
+
+
+@pytest.mark.slow
+def test_a_chat_on_this_machine_says_when_it_passes_the_context(tmp_path, monkeypatch, capsys):
+    model = str(unpack_club("finished", tmp_path)["Olga"] / "model")
+    monkeypatch.setattr("sys.stdin", io.StringIO(f"{'word ' * 400}\nCook 3?\n"))
+    assert main(["chat", model, "--temperature", "0", "--max-tokens", "2"]) == 0
+    first, second = capsys.readouterr().err.splitlines()[-2:]
+    assert "longer than the" in first and "did not see the first question" in second
