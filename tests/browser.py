@@ -3,34 +3,103 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 
 import pytest
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import Error, expect, sync_playwright
+
+from tests.tabs import HANGS_S, NavigatingError, Tab
 
 needs_chromium = pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium")
 WIDE, NARROW = {"width": 1280, "height": 860}, {"width": 390, "height": 800}
-HANGS_MS = 600_000
+AT_HOME = "member.test"
+"""Leads to loopback, but both the page and the browser take it for another machine of the home network."""
+ARGUMENTS = [
+    "--no-proxy-server",
+    "--disable-background-networking",
+    f"--host-resolver-rules=MAP {AT_HOME} 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+]
+
+
+class Chromium:
+    def __init__(self, browser):
+        self._browser = browser
+
+    @contextlib.contextmanager
+    def page(self, url, viewport=WIDE):
+        """Yield Playwright's tab. It must have no error of a script, no dialog and no request to another host."""
+        origin = "/".join(url.split("/")[:3])
+        wrong = []
+
+        def watch(tab):
+            tab.on("pageerror", wrong.append)
+            tab.on("dialog", lambda dialog: (wrong.append(dialog.message), dialog.dismiss()))
+            tab.on("request", lambda request: request.url.startswith((origin, "data:")) or wrong.append(request.url))
+
+        with contextlib.closing(self._browser.new_context(viewport=viewport)) as context:
+            context.set_default_timeout(HANGS_S * 1000)
+            context.on("page", watch)
+            tab = context.new_page()
+            tab.goto(url)
+            yield tab
+        assert not wrong
+
+    @contextlib.contextmanager
+    def tab(self, url, viewport):
+        with self.page(url, viewport) as page:
+            yield ChromiumTab(page)
+
+
+class ChromiumTab(Tab):
+    browser_name = "chromium"
+
+    def __init__(self, page):
+        self._page = page
+
+    def run(self, function, *arguments):
+        try:
+            return self._page.evaluate(f"values => ({function})(...values)", list(arguments))
+        except Error as error:
+            if "context was destroyed" in error.message:
+                raise NavigatingError(error.message) from None
+            raise
+
+    def press(self, *keys):
+        self._page.keyboard.press("+".join(keys))
+
+    def goto(self, url):
+        self._page.goto(url)
+
+    def reload(self):
+        self._page.reload()
+
+    def resize(self, viewport):
+        self._page.set_viewport_size(viewport)
+
+    def save_picture(self, path):
+        self._page.screenshot(path=path)
+
+    @contextlib.contextmanager
+    def another(self):
+        with contextlib.closing(self._page.context.new_page()) as page:
+            yield ChromiumTab(page)
+
+
+@contextlib.contextmanager
+def chromium():
+    """Yield one that can look up no name."""
+    expect.set_options(timeout=HANGS_S * 1000)
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=ARGUMENTS)
+        with contextlib.closing(browser):
+            yield Chromium(browser)
 
 
 @contextlib.contextmanager
 def browser_at(url):
-    """Yield a tab. At the end, it must have had no error of a script, no dialog and no request to another host."""
-    expect.set_options(timeout=HANGS_MS)
-    with sync_playwright() as playwright:
-        arguments = ["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
-        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=arguments)
-        tab = browser.new_page(viewport=WIDE)
-        tab.set_default_timeout(HANGS_MS)
-        wrong = []
-        tab.on("pageerror", wrong.append)
-        tab.on("dialog", lambda dialog: (wrong.append(dialog.message), dialog.dismiss()))
-        tab.on("request", lambda request: request.url.startswith((url, "data:")) or wrong.append(request.url))
-        tab.goto(url)
+    """Yield Playwright's tab in a new Chromium."""
+    with chromium() as browser, browser.page(url) as tab:
         yield tab
-        browser.close()
-    assert not wrong
 
 
 def send(tab, text):
@@ -48,7 +117,4 @@ def ask(tab, text):
 
 
 def screenshot(tab, name):
-    """Keep a picture in the folder that TESSERA_SCREENSHOTS names, and check that nothing is wider than the screen."""
-    assert tab.evaluate("document.documentElement.scrollWidth <= innerWidth")
-    if folder := os.environ.get("TESSERA_SCREENSHOTS"):
-        tab.screenshot(path=f"{folder}/{name}.png")
+    ChromiumTab(tab).screenshot(name)

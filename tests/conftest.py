@@ -16,7 +16,7 @@ from tests.durations import Recorder, file_of, recorded
 from tests.effort import SERIES, VARIABLE, by_effort, is_selected, series_of
 
 pytest_plugins = ["tests.checkpoint.support.store_urls", "tests.checkpoint.support.seaweed"]
-TOOLS = re.compile("netlab:|chromium|promtool|seaweed|strace|miniupnpd", re.IGNORECASE)
+TOOLS = re.compile("netlab:|chromium|firefox|promtool|seaweed|strace|miniupnpd", re.IGNORECASE)
 
 settings.register_profile(
     "tests",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import shlex
 from pathlib import Path
 
 from rich.console import Console
@@ -12,8 +13,8 @@ from rich.text import Text
 from orchestrator.hosting.folder.club_folder import ClubFolder, club_named
 from orchestrator.hosting.folder.start import printable
 from orchestrator.hosting.versions.contributions import Contribution, Contributions, State
-from orchestrator.hosting.versions.feedback import Feedback
 from orchestrator.hosting.versions.file_check import check_file, offer_file, show_contribution
+from orchestrator.member_page.corrections import Corrections
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.telemetry.format.text import size
 
@@ -58,6 +59,7 @@ def _offer(club: ClubFolder, known: Contributions, path: Path, options: argparse
         _say(console, "Nothing was sent.")
         return
     one = offer_file(club, path, field, 0, Console(quiet=True))
+    Corrections(club.folder).mark_sent(path, one.code)
     if known.is_host:
         _say(console, f"{_next_version(one)} learns it. Its code is {one.code}.")
     else:
@@ -71,10 +73,9 @@ def _next_version(one: Contribution) -> str:
 
 def _list(club: ClubFolder, known: Contributions, samples: int, console: Console) -> None:
     found = known.all()
-    for path in Feedback(club.folder).files():
-        _say(
-            console, f"What you have marked in the chat is not sent yet. Review it, and run: tessera contribute {path}"
-        )
+    for path in Corrections(club.folder).files():
+        command = shlex.join(["tessera", "contribute", str(path)])
+        _say(console, f"What you have marked in the chat is not sent yet. Review it, and run: {command}")
     if not found:
         _say(console, f"Nobody has offered a file to {club.notice.run_id} yet. `tessera contribute FILE` does.")
         return

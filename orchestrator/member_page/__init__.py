@@ -1,11 +1,17 @@
 """A member's one address: her club, a chat with its model, and the OpenAI API, on every day and in every phase.
 
 page.py             opens it for as long as `tessera host` or `tessera join` runs
-server.py           its routes
+server.py           its server, and the routes about the club
 access.py           who may use which of them
 club_view.py        the club as a member thinks of it
-answering.py        asks this machine's gateway, and streams the answer as HTML
+chat_routes.py      the routes of the chat
+chats.py            changes conversations, and writes answers into them whether a browser watches or not
+conversations.py    their files. They stay on this machine
+corrections.py      what the member and each of her devices has corrected
+answering.py        asks this machine's gateway, and waits while a part of the model is off
+streaming.py        sends a browser what is new in an answer
 rendering.py        Markdown to HTML that is safe to show
-conversations.py    those that she has had. They stay on this machine
+markdown_rules.py   keeps operators from becoming markup
+formulas.py         LaTeX to MathML
 static/             the page itself. It loads nothing from other hosts
 """

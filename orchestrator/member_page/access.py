@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
 
+from aiohttp import web
+
 from actors.transport.connections.address import is_loopback
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.gateway.errors import ApiError
@@ -19,7 +21,7 @@ from orchestrator.output.own_requests import is_own_request
 HOME_KEY = "home"
 HOME_KEY_FILE = "home.key"
 
-NEEDS_KEY = "This device needs a key. On the member's machine, `tessera keys new NAME` makes one."
+NEEDS_KEY = "This device needs a key. On the member's machine, `tessera keys new phone` makes one."
 
 
 @dataclass(frozen=True)
@@ -31,6 +33,14 @@ class Visitor:
     key: str
     is_at_machine: bool
     """Only then may she consent, and send data to the club. A key on a phone is easily lost."""
+
+    @property
+    def owner(self) -> str:
+        """Whose conversations and corrections she has: the hash of her key, since a name may be given again."""
+        return key_hash(self.key) if self.key else ""
+
+
+VISITOR = web.RequestKey("visitor", Visitor)
 
 
 def admit(headers: Mapping[str, str], remote: str, keys: KeyFile, *, needs_key: bool) -> Visitor:
@@ -52,6 +62,11 @@ def admit(headers: Mapping[str, str], remote: str, keys: KeyFile, *, needs_key: 
     if needs_key or not is_at_machine:
         raise ApiError(NEEDS_KEY, "invalid_api_key", status=HTTPStatus.UNAUTHORIZED)
     return Visitor("", "", is_at_machine=True)
+
+
+def link_with_key(address: str, key: str) -> str:
+    """Return what the QR code has. A browser sends the part after # to nobody."""
+    return f"{address}/#key={key}"
 
 
 def home_key(folder: Path, keys: KeyFile) -> str:

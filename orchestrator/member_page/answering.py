@@ -1,39 +1,50 @@
-"""Asks this machine's gateway for an answer, and passes it on as it grows."""
+"""Asks this machine's gateway for an answer, and waits for it while a part of the model is off."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import Callable
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import Any, Literal
 
 import aiohttp
 from pydantic import BaseModel, Field
 
-from orchestrator.member_page.rendering import rendered
+from orchestrator.gateway.errors import ApiError
+from orchestrator.gateway.long_chats import LEFT_OUT_HEADER, SHORTEN_HEADER
+from orchestrator.gateway.server import MAX_BODY
+from orchestrator.member_page.conversations import Answer
 
-SHOW_S = 0.1
-"""The least time between two renderings of a growing answer. A long one is rendered more rarely."""
 PLAIN_TOKENS = 256
+RETRY_S = 3.0
+WAIT_S = 24 * 3600.0
+"""The longest time for which a question of the page waits for the machines that are off."""
+NO_CONNECTION = "The connection to the model has ended. The club may be starting again."
 
 
 class Turn(BaseModel):
     """One message of a chat."""
 
-    role: Literal["user", "assistant"]
+    role: Literal["system", "user", "assistant"]
     content: str
 
 
-class Question(BaseModel):
-    """What the page asks."""
+class Sampling(BaseModel):
+    """How the tokens of an answer are drawn."""
 
-    turns: list[Turn] = Field(min_length=1)
-    model: str = ""
     temperature: float = 0.7
     top_p: float = 0.9
     max_tokens: int | None = None
+
+
+class Question(Sampling):
+    """What the model is asked."""
+
+    turns: list[Turn] = Field(min_length=1)
+    model: str = ""
 
 
 @dataclass(frozen=True)
@@ -50,71 +61,95 @@ class GatewayAccess:
         return {"Authorization": f"Bearer {self.key}"}
 
 
-async def answer_states(gateway: GatewayAccess, question: Question) -> AsyncGenerator[dict[str, Any], None]:
-    """Yield the whole answer so far, again and again. The last state has `done`, and perhaps a `note`."""
-    state = {"text": "", "reasoning": "", "note": ""}
-    has_grown = asyncio.Event()
-    reading = asyncio.create_task(_read(gateway, question, state, has_grown))
-    try:
-        while True:
-            await has_grown.wait()
-            has_grown.clear()
-            began = time.monotonic()
-            is_done = reading.done()
-            shown = {**state, "html": rendered(state["text"]), "done": is_done}
-            pause_s = max(SHOW_S, 20 * (time.monotonic() - began))
-            yield shown
-            if is_done:
-                await reading  # raises what it has not expected
-                return
-            await asyncio.wait([reading], timeout=pause_s)
-    finally:
-        reading.cancel()
-        await asyncio.wait([reading])
+@dataclass(frozen=True)
+class ClubModel:
+    """The model as one visitor reaches it. Its gateway changes with each run of the club."""
+
+    gateway: Callable[[], GatewayAccess]
+    """Raises ApiError while there is none."""
+    awaited: Callable[[], str]
+    """Returns a sentence about who has to be on, or an empty text if that is not known."""
 
 
-async def _read(gateway: GatewayAccess, question: Question, state: dict[str, str], has_grown: asyncio.Event) -> None:
-    try:
-        async for choice in _choices(gateway, question):
-            delta = choice.get("delta") or {}
-            state["text"] += choice.get("text") or delta.get("content") or ""
-            state["reasoning"] += delta.get("reasoning_content") or delta.get("reasoning") or ""
-            if choice.get("finish_reason") == "length":
-                state["note"] = "The answer was cut off at its limit."
-            has_grown.set()
-    except ValueError as error:
-        state["note"] = str(error)
-    except (aiohttp.ClientError, TimeoutError):
-        state["note"] = "The connection to the model has ended. The club may be starting again."
-    finally:
-        has_grown.set()
+async def write_answer(model: ClubModel, question: Question, answer: Answer, *, wait_s: float) -> None:
+    """Fill in an answer as it comes, until it is whole or has a note that says why not.
+
+    While the model is away and has written nothing, it is asked again for up to `wait_s`.
+    """
+    deadline = time.monotonic() + wait_s
+    while True:
+        try:
+            await _read(model.gateway(), question, answer)
+            return
+        except ApiError as error:
+            problem = str(error)
+            may_pass = error.status in (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.TOO_MANY_REQUESTS)
+        except (aiohttp.ClientError, TimeoutError):
+            problem = NO_CONNECTION
+            may_pass = True
+        if may_pass:
+            problem = await asyncio.to_thread(model.awaited) or problem
+        if not may_pass or answer.text or answer.reasoning or time.monotonic() >= deadline:
+            answer.state = "partial"
+            answer.note = f"The answer has not come to its end. {problem}" if may_pass and wait_s else problem
+            return
+        answer.state = "waiting"
+        answer.note = f"{problem} Your question is kept, and will be answered."
+        await asyncio.sleep(RETRY_S)
 
 
-async def _choices(gateway: GatewayAccess, question: Question) -> AsyncIterator[dict[str, Any]]:
-    """Raises ValueError with the gateway's sentence."""
+async def _read(gateway: GatewayAccess, question: Question, answer: Answer) -> None:
+    """Raises ApiError with the gateway's sentence, aiohttp.ClientError and TimeoutError."""
     body = question.model_dump(exclude={"turns"}, exclude_none=True) | {"stream": True}
     async with gateway.session.get(f"{gateway.url}/v1/models", headers=gateway.headers) as reply:
-        model = _checked(await reply.json())["data"][0]
+        model = _checked(await reply.json(), reply.status)["data"][0]
+    unsent = 0
     if model.get("chat", True):
         path = "chat/completions"
-        body["messages"] = [one.model_dump() for one in question.turns]
+        body["messages"], unsent = _within_body(question.turns)
     else:  # a new model only continues a text
         path = "completions"
         body["prompt"] = question.turns[-1].content
         body.setdefault("max_tokens", PLAIN_TOKENS)
-    async with gateway.session.post(f"{gateway.url}/v1/{path}", json=body, headers=gateway.headers) as reply:
+    headers = gateway.headers | {SHORTEN_HEADER: "1"}
+    async with gateway.session.post(f"{gateway.url}/v1/{path}", json=body, headers=headers) as reply:
         if not reply.ok:
-            _checked(await reply.json())
+            _checked(await reply.json(), reply.status)
+        answer.state = "writing"
+        answer.note = ""
+        answer.left_out = unsent + int(reply.headers.get(LEFT_OUT_HEADER, 0))
         async for line in reply.content:
             if line.strip() == b"data: [DONE]":
+                answer.state = "partial" if answer.note else "whole"
                 return
             if line.startswith(b"data: "):
-                for choice in _checked(json.loads(line.removeprefix(b"data: ")))["choices"]:
-                    yield choice
+                for choice in _checked(json.loads(line.removeprefix(b"data: ")), reply.status)["choices"]:
+                    _add(choice, answer)
     raise aiohttp.ClientPayloadError
 
 
-def _checked(values: dict[str, Any]) -> dict[str, Any]:
-    if "error" in values:
-        raise ValueError(values["error"]["message"])
-    return values
+def _within_body(turns: list[Turn]) -> tuple[list[dict[str, str]], int]:
+    """Return the newest messages that a request can carry, and how many questions are not among them."""
+    messages = [one.model_dump() for one in turns]
+    first = int(turns[0].role == "system")
+    size = len(json.dumps(messages))
+    end = first
+    while size > MAX_BODY // 2 and end + 2 < len(messages):
+        size -= len(json.dumps(messages[end : end + 2]))
+        end += 2
+    return messages[:first] + messages[end:], (end - first) // 2
+
+
+def _add(choice: dict[str, Any], answer: Answer) -> None:
+    delta = choice.get("delta") or {}
+    answer.text += choice.get("text") or delta.get("content") or ""
+    answer.reasoning += delta.get("reasoning_content") or delta.get("reasoning") or ""
+    if choice.get("finish_reason") == "length":
+        answer.note = "The answer was cut off at its limit."
+
+
+def _checked(values: dict[str, Any], status: int) -> dict[str, Any]:
+    if (error := values.get("error")) is None:
+        return values
+    is_away = error["code"] in ("stage_missing", "model_unavailable")  # within a stream, the status is that of success
+    raise ApiError(error["message"], error["code"], status=HTTPStatus.SERVICE_UNAVAILABLE if is_away else status)

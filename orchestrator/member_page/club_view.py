@@ -14,7 +14,7 @@ from orchestrator.hosting.formats.versions import Phase, Version, is_worse, vers
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.versions.contributions import Contributions, State
 from orchestrator.telemetry.incidents.incident import names
-from orchestrator.telemetry.incidents.waiting import only_way, waiting_for
+from orchestrator.telemetry.incidents.waiting import needed_people, only_way, waiting_for
 from orchestrator.trustee.members import FURTHER_MACHINE
 
 Json = dict[str, Any]
@@ -35,6 +35,7 @@ def club_view(club: ClubFolder, status: MeshStatus | None, waiting: str) -> Json
     view: Json = {
         "doing": _doing(club, status),
         "waiting": needed[:1].upper() + needed[1:],
+        "needed": who_has_to_be_on(status),
         "progress": _progress(notice.in_training, status),
         "people": _people(club, rules, status),
         "versions": [_version(one, versions, notice.answering) for one in reversed(versions)],
@@ -46,6 +47,12 @@ def club_view(club: ClubFolder, status: MeshStatus | None, waiting: str) -> Json
     with contextlib.suppress(ValueError):  # a club with a bucket, or one that has not begun, takes no files
         view |= _files(club, Contributions(club))
     return view
+
+
+def who_has_to_be_on(status: MeshStatus | None) -> str:
+    """Return one short sentence about the people without whom the model cannot answer, or an empty text."""
+    people = [] if status is None else needed_people(status)
+    return f"Waiting for {names(people)} to be on." if people else ""
 
 
 def _doing(club: ClubFolder, status: MeshStatus | None) -> str:

@@ -1,13 +1,16 @@
-"""The conversations that a member has had on her page. Each API key has its own."""
+"""The conversations that a member has had on her page. Each API key has its own.
+
+A conversation only grows. A question that is edited or asked again becomes a branch beside the earlier one.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import re
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, model_validator
 
 from checkpoint.format.hashing import digest
 from checkpoint.storage.atomic_file import atomic_write
@@ -15,16 +18,34 @@ from checkpoint.storage.atomic_file import atomic_write
 FOLDER = "chat.conversations"
 """In a member's folder."""
 MAX_CONVERSATIONS = 2000
+MAX_EXCHANGES = 2000
+START = -1
+"""The parent of a conversation's first question."""
 
 
 class Answer(BaseModel):
     """What one version has written."""
 
     model: str = ""
+    """A name that says which version that was."""
+    asked: str = ""
+    """The name in the request. It is empty for the version that answers by default."""
     text: str = ""
     reasoning: str = ""
     note: str = ""
-    """Why it has ended early, or what the member has done with it."""
+    """What it waits for, why it has ended early, or what the member has done with it."""
+    state: Literal["waiting", "writing", "whole", "partial"] = "whole"
+    left_out: int = 0
+    """The oldest questions that the model did not get."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _with_state(cls, values: Any) -> Any:
+        """In format 1, only the note tells a judged answer and one that has ended early from the others."""
+        if isinstance(values, dict) and "state" not in values:
+            note = str(values.get("note", ""))
+            return values | {"state": "partial" if note and not note.startswith("Your c") else "whole"}
+        return values
 
 
 class Exchange(BaseModel):
@@ -34,24 +55,105 @@ class Exchange(BaseModel):
     answers: Annotated[list[Answer], Field(max_length=2)]
     chosen: Annotated[int, Field(ge=0, le=1)] = 0
     """The answer with which the conversation goes on."""
+    is_judged: bool = False
+    system: str = ""
+    """The system prompt with which it was asked."""
+    parent: int | None = None
+    """The place of the exchange that it follows. None means the one before it, as in format 1."""
+
+    @property
+    def text(self) -> str:
+        """That of the chosen answer, or else of any that has one."""
+        return next((one.text for one in (*self.answers[self.chosen :], *self.answers) if one.text), "")
 
 
 class Conversation(BaseModel):
-    """All turns of one chat."""
+    """All turns of one chat, in the order in which they were asked. Methods raise ValueError for an unknown place."""
 
+    format: Literal["tessera.conversation/2"] = "tessera.conversation/2"
+    """Files of format 1 do not name theirs."""
     exchanges: Annotated[list[Exchange], Field(min_length=1)]
+    shown: int | None = None
+    """The place of the exchange with which the visible branch ends. None means the last one."""
+
+    @model_validator(mode="after")
+    def _is_tree(self) -> Self:
+        if not all(START <= self.parent_of(place) < place for place in range(len(self.exchanges))):
+            raise ValueError("An exchange follows a later one.")
+        self.at(self.shown or 0)
+        return self
+
+    def at(self, place: int) -> Exchange:
+        """Return an exchange."""
+        if not 0 <= place < len(self.exchanges):
+            raise ValueError("This message is not in the conversation. Reload the page.")
+        return self.exchanges[place]
+
+    def parent_of(self, place: int) -> int:
+        """Return the place of the exchange that one follows, or START."""
+        parent = self.at(place).parent
+        return place - 1 if parent is None else parent
+
+    def branch(self, end: int | None = None) -> list[int]:
+        """Return the places of the exchanges that lead to one, with its own. By default, that is the visible branch."""
+        if end is None:
+            end = len(self.exchanges) - 1 if self.shown is None else self.shown
+        places = [end]
+        while (parent := self.parent_of(places[-1])) != START:
+            places.append(parent)
+        return places[::-1]
+
+    def following(self) -> dict[int, list[int]]:
+        """Return for each place, and for START, those of the exchanges that follow it."""
+        found: dict[int, list[int]] = {place: [] for place in range(START, len(self.exchanges))}
+        for place in range(len(self.exchanges)):
+            found[self.parent_of(place)].append(place)
+        return found
+
+    def end_after(self, place: int) -> int:
+        """Return where the conversation ends if it passes an exchange: as it is shown, or else at its newest turn."""
+        if place == START or place in self.branch():
+            return self.branch()[-1]
+        self.at(place)
+        later = {place}
+        for other in range(place, len(self.exchanges)):
+            if self.parent_of(other) in later:
+                later.add(other)
+        return max(later)
+
+    def turns(self, place: int) -> list[dict[str, str]]:
+        """Return the messages up to the question of an exchange, as the model gets them."""
+        *earlier, last = map(self.at, self.branch(place))
+        turns = [{"role": "system", "content": last.system}] if last.system.strip() else []
+        for one in earlier:
+            if one.text:
+                turns += [{"role": "user", "content": one.question}, {"role": "assistant", "content": one.text}]
+        return [*turns, {"role": "user", "content": last.question}]
 
 
 class Conversations:
-    """Its methods raise ValueError and OSError."""
+    """Its methods raise ValueError and OSError.
+
+    Args:
+        folder: the member's.
+        account: the hash of an API key, or an empty text for the member's own.
+    """
 
     def __init__(self, folder: Path, account: str) -> None:
-        self._folder = folder / FOLDER / (digest(account.encode())[:16] if account else "own")
+        self._folder = _folder_of(folder / FOLDER, account)
 
-    def _path(self, name: str) -> Path:
+    def path(self, name: str) -> Path:
+        """Return the file of one."""
         if not re.fullmatch("[0-9a-z]{1,32}", name):
             raise ValueError("This is not the name of a conversation.")
         return self._folder / f"{name}.json"
+
+    def take_over(self, key_name: str, since: float) -> None:
+        """Move here what 0.6.0 has stored under a key's name from this time on. Older files are an earlier key's."""
+        for path in _folder_of(self._folder.parent, key_name).glob("*.json"):
+            if path.stat().st_mtime >= since and not (self._folder / path.name).exists():
+                self._folder.mkdir(mode=0o700, exist_ok=True)
+                path.rename(self._folder / path.name)
 
     def titles(self) -> dict[str, str]:
         """Return the first question of each one by its name, the newest first."""
@@ -59,16 +161,21 @@ class Conversations:
         for path in sorted(self._folder.glob("*.json"), key=lambda one: -one.stat().st_mtime):
             with contextlib.suppress(ValueError):  # `load` says so for a damaged one
                 titles[path.stem] = "(damaged)"
-                titles[path.stem] = self.load(path.stem).exchanges[0].question[:80]
+                conversation = self.load(path.stem)
+                titles[path.stem] = conversation.at(conversation.branch()[0]).question[:80]
         return titles
 
     def load(self, name: str) -> Conversation:
         """Return one."""
-        return Conversation.model_validate_json(self._path(name).read_bytes())
+        path = self.path(name)
+        try:
+            return Conversation.model_validate_json(path.read_bytes())
+        except ValueError:
+            raise ValueError("This conversation is damaged, or a newer Tessera has stored it.") from None
 
     def save(self, name: str, conversation: Conversation) -> None:
         """Store one."""
-        path = self._path(name)
+        path = self.path(name)
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if not path.exists() and len(list(self._folder.iterdir())) >= MAX_CONVERSATIONS:
             raise ValueError(f"There are {MAX_CONVERSATIONS:,} conversations, so this one is not kept. Delete some.")
@@ -77,4 +184,8 @@ class Conversations:
 
     def delete(self, name: str) -> None:
         """Delete one, if it exists."""
-        self._path(name).unlink(missing_ok=True)
+        self.path(name).unlink(missing_ok=True)
+
+
+def _folder_of(root: Path, account: str) -> Path:
+    return root / (digest(account.encode())[:16] if account else "own")

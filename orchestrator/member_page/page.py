@@ -18,7 +18,7 @@ from actors.transport.connections.sockets import lan_host
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import RunConfig
 from orchestrator.gateway.keys import KeyFile
-from orchestrator.member_page.access import home_key
+from orchestrator.member_page.access import home_key, link_with_key
 from orchestrator.member_page.server import PageServer, RunNow
 
 # The first port that a new member tries, and how many.
@@ -115,11 +115,11 @@ class MemberPage:
         key = home_key(self._folder, self._keys)
         if self._console.is_terminal:
             code = io.StringIO()
-            segno.make(f"{address}/#key={key}", error="l").terminal(code, compact=True, border=2)
+            segno.make(link_with_key(address, key), error="l").terminal(code, compact=True, border=2)
             self._console.print(code.getvalue(), style="bright_white on black", end="", highlight=False)
             self._say("The code has a key, so show it only to people who may chat. `tessera keys list` names it.")
         else:  # a log is passed around
-            self._say("`tessera keys new NAME` makes a key. In a terminal, this command shows one as a QR code.")
+            self._say("`tessera keys new phone` makes a key. In a terminal, this command shows one as a QR code.")
 
 
 def _stored_port(folder: Path) -> int:

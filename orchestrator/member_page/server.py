@@ -32,23 +32,25 @@ from orchestrator.gateway.server import MAX_BODY, preflight, refusal
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.people.consents import open_questions
 from orchestrator.hosting.versions.contributions import Contributions
-from orchestrator.hosting.versions.feedback import Feedback
-from orchestrator.hosting.versions.file_check import offer_file, show_contribution
-from orchestrator.member_page.access import Visitor, admit
-from orchestrator.member_page.answering import GatewayAccess, Question, Turn, answer_states
-from orchestrator.member_page.club_view import club_view
-from orchestrator.member_page.conversations import Conversation, Conversations
-from orchestrator.member_page.rendering import rendered
+from orchestrator.hosting.versions.file_check import show_contribution
+from orchestrator.member_page.access import VISITOR, Visitor, admit
+from orchestrator.member_page.answering import ClubModel, GatewayAccess
+from orchestrator.member_page.chat_routes import ChatRoutes
+from orchestrator.member_page.club_view import club_view, who_has_to_be_on
+from orchestrator.member_page.corrections import Corrections
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.telemetry.sinks.page_proxy import ANSWER_S, PageProxy
 from orchestrator.telemetry.telemetry import Telemetry
 from orchestrator.trustee.members import FURTHER_MACHINE
 
 log = logging.getLogger("tessera.page")
-STATIC = {"/": "index.html", "/page.css": "page.css", "/page.js": "page.js", "/chat.js": "chat.js", "/dom.js": "dom.js"}
+SCRIPTS = ("page.js", "chat.js", "exchange.js", "history.js", "models.js", "dom.js")
+STATIC = {"/": "index.html", **{f"/{name}": name for name in ("page.css", *SCRIPTS)}}
 TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
 HEADERS = {
-    "Content-Security-Policy": "default-src 'self'; img-src data:; frame-ancestors 'none'; form-action 'none'",
+    "Content-Security-Policy": (  # formulas and tables are aligned by attributes, which the sanitiser has checked
+        "default-src 'self'; style-src-attr 'unsafe-inline'; img-src data:; frame-ancestors 'none'; form-action 'none'"
+    ),
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-store",
@@ -58,7 +60,6 @@ HEADERS = {
 VIEW_S = 2.0
 CREDIT_S = 300.0
 
-VISITOR = web.RequestKey("visitor", Visitor)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
@@ -75,13 +76,6 @@ class RunNow:
     def of(telemetry: Telemetry | None) -> RunNow:
         """Return what the telemetry of a run knows."""
         return RunNow() if telemetry is None else RunNow(telemetry.newest_status, telemetry.gateway, telemetry.page_url)
-
-
-class _Judgement(BaseModel):
-    turns: list[Turn]
-    better: str
-    worse: str | None = None
-    """None for a correction."""
 
 
 class _Decision(BaseModel):
@@ -123,11 +117,8 @@ class PageServer:
         app.router.add_route("*", "/v1/{rest:.*}", self._forward)
         app.router.add_get("/api/club", self._club)
         app.router.add_get("/api/credit", self._own_credit)
-        app.router.add_post("/api/answer", self._answer)
-        app.router.add_get("/api/conversations", self._titles)
-        app.router.add_route("*", "/api/conversations/{name}", self._conversation)
-        app.router.add_post("/api/feedback", self._add_feedback)
-        app.router.add_delete("/api/feedback/{name}", self._drop_feedback)
+        chat = ChatRoutes(self._folder, self._keys, self._model_for, self._change)
+        chat.add_to(app.router)
         app.router.add_post("/api/contribute", self._contribute)
         app.router.add_post("/api/files", self._decide)
         app.router.add_post("/api/approve", partial(self._answer_question, agrees=True))
@@ -137,6 +128,7 @@ class PageServer:
         runner = web.AppRunner(app, handler_cancellation=True, access_log=None, logger=silent, shutdown_timeout=0.5)
         await runner.setup()
         self._stack.push_async_callback(runner.cleanup)
+        self._stack.push_async_callback(chat.close)
         await web.SockSite(runner, listener).start()
 
     async def close(self) -> None:
@@ -164,15 +156,28 @@ class PageServer:
 
     # The model
 
-    def _gateway(self, request: web.Request) -> GatewayAccess:
+    def _model_for(self, visitor: Visitor) -> ClubModel:
+        return ClubModel(partial(self._gateway, visitor), self._awaited)
+
+    def _awaited(self) -> str:
+        now = self._run_now()
+        if now.gateway is None and self._trains_first_version():
+            return "The model answers once its training has ended."
+        return who_has_to_be_on(now.status)
+
+    def _gateway(self, visitor: Visitor) -> GatewayAccess:
         if (proxy := self._run_now().gateway) is None:
             raise ApiError.because(Reason.UNAVAILABLE, self._why_no_answers())
         url = f"http://{join_address(proxy.host, proxy.port)}"
-        return GatewayAccess(self._session, url, request[VISITOR].key or proxy.key)
+        return GatewayAccess(self._session, url, visitor.key or proxy.key)
+
+    def _trains_first_version(self) -> bool:
+        if (club := self._membership()) is None:
+            return False
+        return club.notice.in_training is not None and not club.notice.settings.get("serve.published")
 
     def _why_no_answers(self) -> str:
-        club = self._membership()
-        if club is not None and club.notice.in_training is not None and not club.notice.settings.get("serve.published"):
+        if self._trains_first_version():
             return (
                 "The model answers once its training has ended. With serve.while_training=true, the host's next "
                 "training would answer meanwhile, for two more copies of each stage's weights."
@@ -181,7 +186,7 @@ class PageServer:
         return f"This machine waits: {waiting}." if waiting else "The club is starting on this machine. Try again soon."
 
     async def _forward(self, request: web.Request) -> web.StreamResponse:
-        gateway = self._gateway(request)
+        gateway = self._gateway(request[VISITOR])
         headers = {name: value for name, value in request.headers.items() if name.lower().startswith("x-tessera-")}
         url = gateway.url + request.rel_url.raw_path
         response = web.StreamResponse()
@@ -205,45 +210,6 @@ class PageServer:
             if request.transport is not None:  # so that the client does not take a part for the whole
                 request.transport.abort()
         return response
-
-    async def _answer(self, request: web.Request) -> web.StreamResponse:
-        question = Question.model_validate_json(await request.read())
-        states = answer_states(self._gateway(request), question)
-        response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
-        with contextlib.suppress(ConnectionError):  # the member has pressed Stop
-            await response.prepare(request)
-            async with contextlib.aclosing(states):
-                async for state in states:
-                    await response.write(json.dumps(state).encode() + b"\n")
-        return response
-
-    # What stays at home
-
-    async def _titles(self, request: web.Request) -> web.Response:
-        titles = await asyncio.to_thread(Conversations(self._folder, request[VISITOR].account).titles)
-        return web.json_response(list(titles.items()))
-
-    async def _conversation(self, request: web.Request) -> web.Response:
-        own = Conversations(self._folder, request[VISITOR].account)
-        name = request.match_info["name"]
-        if request.method == "PUT":
-            await asyncio.to_thread(own.save, name, Conversation.model_validate_json(await request.read()))
-        elif request.method == "DELETE":
-            await asyncio.to_thread(own.delete, name)
-        else:
-            return web.json_response(await asyncio.to_thread(_with_html, await asyncio.to_thread(own.load, name)))
-        return web.json_response({})
-
-    async def _add_feedback(self, request: web.Request) -> web.Response:
-        said = _Judgement.model_validate_json(await request.read())
-        turns = [one.model_dump() for one in said.turns]
-        await self._change(lambda: Feedback(self._folder).add(turns, said.better, said.worse))
-        return web.json_response({"html": rendered(said.better)})
-
-    async def _drop_feedback(self, request: web.Request) -> web.Response:
-        _at_machine(request)
-        await self._change(lambda: Feedback(self._folder).drop(request.match_info["name"]))
-        return web.json_response({})
 
     # The club
 
@@ -270,9 +236,10 @@ class PageServer:
                 view = await asyncio.to_thread(self._read_view)
                 self._view = time.monotonic() + VIEW_S, view
             view = self._view[1]
-        if request[VISITOR].is_at_machine:
+        if (visitor := request[VISITOR]).is_at_machine:
             return web.json_response(view | {"is_at_machine": True})
-        return web.json_response(view | {"feedback": [], "details": "", "is_at_machine": False})
+        own = [one for one in view.get("feedback", ()) if one["owner"] and visitor.owner.startswith(one["owner"])]
+        return web.json_response(view | {"feedback": own, "details": "", "is_at_machine": False})
 
     def _read_view(self) -> dict[str, Any]:
         now = self._run_now()
@@ -282,7 +249,7 @@ class PageServer:
         questions = [
             {"code": one.code, "lines": one.lines, "can_refuse": bool(one.refuse)} for one in open_questions(club)
         ]
-        own = {"questions": questions, "feedback": Feedback(self._folder).items()}
+        own = {"questions": questions, "feedback": Corrections(self._folder).items(self._keys)}
         return view | club_view(club, now.status, self._waiting()) | own
 
     async def _own_credit(self, request: web.Request) -> web.Response:
@@ -292,12 +259,7 @@ class PageServer:
 
     async def _contribute(self, request: web.Request) -> web.Response:
         _at_machine(request)
-
-        def send() -> None:
-            for path in Feedback(self._folder).files():
-                offer_file(self._begun(), path, "text", 0, Console(file=io.StringIO()))
-
-        await self._change(send)
+        await self._change(lambda: Corrections(self._folder).contribute(self._begun()))
         return web.json_response({})
 
     async def _decide(self, request: web.Request) -> web.Response:
@@ -349,13 +311,6 @@ async def _static(name: str, request: web.Request) -> web.Response:
 
 async def _add_headers(request: web.Request, response: web.StreamResponse) -> None:
     response.headers.update(HEADERS)
-
-
-def _with_html(conversation: Conversation) -> dict[str, Any]:
-    values = conversation.model_dump()
-    for answer in (one for exchange in values["exchanges"] for one in exchange["answers"]):
-        answer["html"] = rendered(answer["text"])
-    return values
 
 
 async def _credit_of(folder: Path) -> dict[str, Any]:

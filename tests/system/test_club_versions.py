@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from operator import sub
 
@@ -27,15 +28,6 @@ from tests.releases.conftest import FOLDER
 pytestmark = pytest.mark.system
 QUESTION = {"messages": [{"role": "user", "content": "Cook 3?"}], "temperature": 0, "max_tokens": 4, "logprobs": True}
 MORE = ["data.source=more.jsonl", "optimizer.lr=0.005", "optimizer.warmup_steps=2"]
-# A random model may write only bytes that are no text, so this does not wait for a word.
-STOP_AT_ONCE = """() => {
-    const watcher = new MutationObserver(() => {
-        if (!document.querySelector('.writing')) return;
-        watcher.disconnect();
-        document.getElementById('send').click();
-    });
-    watcher.observe(document.getElementById('exchanges'), {subtree: true, childList: true});
-}"""
 
 
 def answer(friend, model="club"):
@@ -44,9 +36,9 @@ def answer(friend, model="club"):
     return [one["logprob"] for one in reply["choices"][0]["logprobs"]["content"]], reply["tessera"]["commit"]
 
 
-def greedily(route):
-    """A random model may end at once when its tokens are drawn."""
-    route.continue_(post_data=json.dumps(route.request.post_data_json | {"temperature": 0}))
+def shortly(route):
+    """A random model may end at once when its tokens are drawn, and never when they are not."""
+    route.continue_(post_data=json.dumps(route.request.post_data_json | {"temperature": 0, "max_tokens": 8}))
 
 
 def use_the_page(club, first):
@@ -55,17 +47,17 @@ def use_the_page(club, first):
     assert answer(ada, model="club:v1") == first
     with browser_at(ada.page) as tab:
         expect(tab.locator("#people .dot.good")).to_have_count(3)
-        tab.route("**/api/answer", greedily)
-        tab.evaluate(STOP_AT_ONCE)
-        expect(ask(tab, "Cook 3?").locator(".note")).to_have_text("You have stopped this answer.")
-        tab.get_by_role("button", name="Correct").click()
+        tab.get_by_role("button", name="Club").click()
+        tab.route("**/api/conversations/*/ask", shortly)
+        expect(ask(tab, "Cook 3?").locator(".note")).to_have_text(re.compile("^(The answer was cut off.*)?$"))
+        tab.get_by_role("button", name="Edit answer").click()
         tab.get_by_label("The right answer").fill("The cook 3 has a ladle.")
         tab.get_by_role("button", name="Keep correction").click()
         expect(tab.locator("#feedback")).to_contain_text("ladle")
         tab.get_by_label("Compare with").select_option(label="beside: Version 1")
         answers = ask(tab, "And cook 4?")
         expect(answers.locator("> h3")).to_have_text(["Version 2", "Version 1"])
-        expect(answers.get_by_role("button", name="Correct")).to_have_count(2)
+        expect(answers.get_by_role("button", name="Edit answer")).to_have_count(2)
         tab.get_by_role("button", name="Contribute them").click()
         club.wait(lambda: olga.has_said("Ada offers corrections.jsonl"), "the correction at the host")
         export = olga.spawn(["export", "club", "my-model"], "export.txt")

@@ -1,204 +1,237 @@
-// The chat. Only the server's rendering of an answer is set as HTML.
-import {button, byId, call, json, make, reasonOf} from '/dom.js';
+// The open conversation. The member's machine keeps it and writes its answers; a tab shows it, and says what to add.
+import {byId, call, drafts, isSending, json, reasonOf, withCode} from '/dom.js';
+import {draftNames, exchangeView, fill} from '/exchange.js';
+import {listConversations, showHistory} from '/history.js';
+import {chosenModels} from '/models.js';
 
-let name = newName();
-let exchanges = [];
-let writing = null;
-let answering = 0;
+const EMPTY = {exchanges: [], under_way: null, revision: '', problem: ''};
+const AGAIN_MS = 200;
 
-function newName() {
-  return Date.now().toString(36) + Math.random().toString(36).slice(2, 8);
+const chat = {name: '', draw, change, ask, judge};
+let shown = EMPTY;
+let views = new Map();
+let following = null;
+let changes = 0;
+let turn = 0;  // a reply to an earlier request is not shown over that to a later one
+
+const pathOf = name => `/api/conversations/${name}`;
+const list = () => listConversations(() => chat.name, {open, remove});
+
+// The name of the tab's next conversation. It stays until that is stored, so that its drafts do, too.
+function unusedName() {
+  if (!drafts.get('unused')) drafts.set('unused', Date.now().toString(36) + Math.random().toString(36).slice(2, 8));
+  return drafts.get('unused');
 }
 
-function labelOf(model) {
-  const choice = model.match(/:(base|v(\d+))$/);
-  return !choice ? 'The model' : choice[2] ? `Version ${choice[2]}` : 'Base model';
+function tell(problem) {
+  byId('problem').replaceChildren(...withCode(problem));
+  byId('problem').hidden = !problem;
 }
 
-// The conversation up to the question of an exchange, as the model gets it.
-function turnsUntil(exchange) {
-  const earlier = exchanges.slice(0, exchanges.indexOf(exchange)).filter(one => one.answers[one.chosen].text);
-  const turns = earlier.flatMap(one => [
-    {role: 'user', content: one.question},
-    {role: 'assistant', content: one.answers[one.chosen].text},
-  ]);
-  return [...turns, {role: 'user', content: exchange.question}];
+function keepingEnd(work) {
+  const scroller = byId('scroller');
+  const isAtEnd = scroller.scrollHeight - scroller.scrollTop - scroller.clientHeight < 60;
+  work();
+  if (isAtEnd) scroller.scrollTop = scroller.scrollHeight;
 }
 
-function fill(view, answer) {
-  const list = byId('exchanges');
-  const isAtEnd = list.scrollHeight - list.scrollTop - list.clientHeight < 60;
-  view.querySelector('.text').innerHTML = answer.html ?? '';
-  view.querySelector('details').hidden = !answer.reasoning;
-  view.querySelector('details p').textContent = answer.reasoning ?? '';
-  view.querySelector('.note').textContent = answer.note ?? '';
-  if (isAtEnd) list.scrollTop = list.scrollHeight;
-}
-
-function answerView(exchange, answer, place) {
-  const isPair = exchange.answers.length > 1;
-  const actions = make('div', 'actions');
-  const reasoning = make('details', '', make('summary', '', 'Reasoning'), make('p', ''));
-  const isChosen = isPair && exchange.isJudged && exchange.chosen === place;
-  const view = make('article', `answer${isChosen ? ' chosen' : ''}`, make('h3', '', labelOf(answer.model)), reasoning);
-  view.append(make('div', 'text'), make('p', 'note'), actions);
-  if (!writing) {
-    const other = exchange.answers[1 - place];
-    if (isPair && answer.text && other.text && answer.text !== other.text) {
-      actions.append(button('This one is better', () => judge(exchange, place, answer.text, other.text)));
-    }
-    actions.append(button('Correct', () => edit(view, exchange, place)));
-    if (exchange === exchanges.at(-1) && place === exchange.answers.length - 1) {
-      actions.append(button('Try again', () => ask(exchanges.pop().question)));
-    }
-  }
-  fill(view, answer);
-  return view;
-}
-
+// An exchange that has not changed keeps its element, and with it a selection or the cursor of an editor.
 function draw() {
-  const views = exchanges.map(exchange => {
-    exchange.views = exchange.answers.map((answer, place) => answerView(exchange, answer, place));
-    const isWriting = writing && exchange === exchanges.at(-1);
-    const answers = make('div', `answers${isWriting ? ' writing' : ''}`, ...exchange.views);
-    return make('div', 'exchange', make('p', 'question', exchange.question), answers);
+  const before = views;
+  views = new Map(shown.exchanges.map(exchange => {
+    const names = draftNames(chat, exchange);
+    const editors = [names.question, ...names.answers].map(name => drafts.get(name) !== null);
+    const isFollowed = exchange.place === shown.under_way;
+    const signature = JSON.stringify([chat.name, editors, isFollowed ? [exchange.place, exchange.beside] : exchange]);
+    return [signature, before.get(signature) ?? exchangeView(chat, exchange)];
+  }));
+  keepingEnd(() => {
+    const parent = byId('exchanges');
+    for (const [signature, view] of before) if (!views.has(signature)) view.remove();
+    [...views.values()].forEach((view, at) => parent.children[at] === view || parent.insertBefore(view, parent.children[at] ?? null));
   });
-  byId('exchanges').replaceChildren(...views);
-  byId('send').textContent = writing ? 'Stop' : 'Send';
-  byId('delete').hidden = !exchanges.length;
-  for (const id of ['history', 'delete']) byId(id).disabled = Boolean(writing);
+  byId('send').textContent = shown.under_way === null ? 'Send' : 'Stop';
 }
 
-function edit(view, exchange, place) {
-  const field = Object.assign(make('textarea', 'correction'), {value: exchange.answers[place].text, rows: 4});
-  field.ariaLabel = 'The right answer';
-  view.querySelector('.text').replaceChildren(field);
-  const keep = button('Keep correction', () => judge(exchange, place, field.value, null), 'main');
-  view.querySelector('.actions').replaceChildren(keep, button('Cancel', draw));
-  field.focus();
+function showSystem(isShown) {
+  byId('system').hidden = !isShown;
+  byId('show-system').setAttribute('aria-expanded', isShown);
+  byId('show-system').classList.toggle('set', Boolean(byId('system').value.trim()));
 }
 
-async function judge(exchange, place, better, worse) {
-  const answer = exchange.answers[place];
-  try {
-    const {html} = await json('/api/feedback', {body: {turns: turnsUntil(exchange), better, worse}});
-    const what = worse === null ? 'Your correction' : 'Your choice';
-    Object.assign(answer, {text: better, html, note: `${what} stays at home until you contribute it, under Club.`});
-    Object.assign(exchange, {chosen: place, isJudged: true});
-    document.dispatchEvent(new Event('club-changed'));
-  } catch (error) {
-    exchange.views[place].querySelector('.note').textContent = reasonOf(error);
-    return;
-  }
-  await save();
+function show(view) {
+  const isOther = view.under_way !== shown.under_way;
+  if (view.problem || shown.problem) tell(view.problem);
+  shown = view;
+  if (view.exchanges.length && drafts.get('unused') === chat.name) drafts.drop('unused');
+  const system = drafts.get(`${chat.name}/system`) ?? view.exchanges.at(-1)?.system ?? '';
+  if (byId('system').value !== system) byId('system').value = system;
+  showSystem(!byId('system').hidden);
   draw();
+  if (isOther) stopFollowing();
+  if (view.under_way !== null && !following) follow(view.under_way);
 }
 
-async function* statesOf(reply) {
+async function* linesOf(reply) {
   const reader = reply.body.pipeThrough(new TextDecoderStream()).getReader();
   for (let rest = ''; ;) {
     const {value, done} = await reader.read();
     if (done) return;
     const lines = (rest + value).split('\n');
     rest = lines.pop();
-    if (lines.length) yield JSON.parse(lines.at(-1));
+    yield lines.map(line => JSON.parse(line));
   }
 }
 
-async function write(exchange, place) {
-  const answer = exchange.answers[place];
-  const body = {turns: turnsUntil(exchange), model: answer.asked};
-  try {
-    for await (const state of statesOf(await call('/api/answer', {body, signal: writing.signal}))) {
-      fill(exchange.views[place], Object.assign(answer, state));
+async function followAnswer(exchange, place, signal) {
+  const reply = await call(`${pathOf(chat.name)}/answers/${place}?exchange=${exchange}`, {signal});
+  if (reply.status === 204) return;
+  const answer = {html: '', reasoning: ''};
+  for await (const lines of linesOf(reply)) {
+    for (const {more_html, kept_html, more_reasoning, more_text, ...replaced} of lines) {
+      if (more_html !== undefined) answer.html = answer.html.slice(0, kept_html) + more_html;
+      answer.reasoning += more_reasoning ?? '';
+      Object.assign(answer, replaced);
     }
-  } catch (error) {
-    answer.note = error.name === 'AbortError' ? 'You have stopped this answer.' : reasonOf(error);
+    const view = byId('exchanges').querySelectorAll(`[data-place="${exchange}"] .answer`)[place];
+    if (view && answer.state && !signal.aborted) keepingEnd(() => fill(view, answer));
   }
 }
 
-async function ask(question) {
-  const models = [byId('model').value, ...byId('second').selectedIndex > 0 ? [byId('second').value] : []];
-  const answers = models.map(asked => ({asked, model: asked || (answering ? `:v${answering}` : ''), text: ''}));
-  const exchange = {question, answers, chosen: 0};
-  exchanges.push(exchange);
-  writing = new AbortController();
-  draw();
-  byId('exchanges').scrollTop = byId('exchanges').scrollHeight;
-  await Promise.all(answers.map((_, place) => write(exchange, place)));
-  await save();
-  writing = null;
-  draw();
+function stopFollowing() {
+  following?.abort();
+  following = null;
 }
 
-async function save() {
-  const kept = exchanges.map(({question, chosen, answers}) => ({
-    question,
-    chosen,
-    answers: answers.map(({model, text, reasoning, note}) => ({model, text, reasoning, note})),
-  }));
+// Browsers allow six connections to a host, so a hidden tab holds none.
+async function follow(exchange) {
+  if (document.hidden) return;
+  const own = following = new AbortController();
+  const answers = shown.exchanges.find(one => one.place === exchange)?.answers ?? [null];
+  await Promise.allSettled(answers.map((_, place) => followAnswer(exchange, place, own.signal)));
+  await new Promise(resolve => setTimeout(resolve, AGAIN_MS));
+  if (following !== own) return;
+  following = null;
+  await refreshChat();
+}
+
+export async function refreshChat() {
+  if (changes || chat.name === drafts.get('unused') && !drafts.get(`${chat.name}/sent`)) return;
+  const own = ++turn;
   try {
-    await call(`/api/conversations/${name}`, {method: 'PUT', body: {exchanges: kept}});
-    sessionStorage.conversation = name;
-    await listConversations();
+    const view = await json(`${pathOf(chat.name)}?known=${shown.revision}`);
+    if (own === turn) show(view ?? shown);
   } catch (error) {
-    const last = exchanges.at(-1).answers[0];
-    last.note ||= `This conversation is not saved. ${reasonOf(error)}`;
+    if (own !== turn) return;
+    if (error.status === 404) show(EMPTY);
+    if (error.status === 400) tell(error.message);
   }
 }
 
-async function listConversations() {
-  const titles = await json('/api/conversations');
-  const options = titles.map(([stored, title]) => new Option(title, stored, false, stored === name));
-  byId('history').replaceChildren(new Option('New conversation', ''), ...options);
+// Returns whether the machine has taken it.
+async function change(verb, body) {
+  const {name} = chat;
+  const own = ++turn;
+  changes++;
+  tell('');
+  try {
+    const view = await json(`${pathOf(name)}/${verb}`, {body});
+    if (own === turn && name === chat.name) show(view);
+    return true;
+  } catch (error) {
+    tell(reasonOf(error));
+    return false;
+  } finally {
+    changes--;
+  }
 }
 
-async function open(stored) {
-  const found = stored && await json(`/api/conversations/${stored}`).catch(() => null);
-  name = found ? stored : newName();
-  exchanges = found ? found.exchanges : [];
-  sessionStorage.conversation = found ? stored : '';
-  draw();
-  await listConversations().catch(() => {});
+async function ask(question, where) {
+  const {name} = chat;
+  const system = byId('system').value;
+  drafts.set(`${name}/sent`, 'yes');  // after a reload, the tab then looks whether it has arrived
+  if (!await change('ask', {question, system, models: chosenModels(), ...where})) return false;
+  drafts.drop(`${name}/sent`);
+  if (drafts.get(`${name}/system`) === system) drafts.drop(`${name}/system`);
+  if (drafts.get('unused') === name) drafts.drop('unused');
+  byId('scroller').scrollTop = byId('scroller').scrollHeight;
+  list();
+  return true;
 }
 
-// Offers the versions that can answer now, and keeps the member's choice.
-export async function offerModels(number) {
-  const listed = await json('/v1/models').catch(() => null);
-  const others = (listed?.data ?? []).slice(1).map(one => one.id).filter(id => !id.endsWith(`:v${number}`));
-  const models = [['', number ? `Version ${number}` : 'The model'], ...others.map(id => [id, labelOf(id)])];
-  const signature = JSON.stringify(models);
-  if (byId('model').dataset.models === signature || (!listed && byId('model').length)) return;
-  answering = number;
-  byId('model').dataset.models = signature;
-  const [first, second] = [byId('model').value, byId('second').value];
-  byId('model').replaceChildren(...models.map(([id, label]) => new Option(label, id, false, id === first)));
-  const beside = models.map(([id, label]) => new Option(`beside: ${label}`, id, false, id === second));
-  byId('second').replaceChildren(new Option('Compare with …', 'none'), ...beside);
-  if (!second || second === 'none') byId('second').selectedIndex = 0;
+async function judge(verdict) {
+  const isKept = await change('judge', verdict);
+  if (isKept) document.dispatchEvent(new Event('club-changed'));
+  return isKept;
+}
+
+// The text leaves its field only once the machine has stored it.
+async function send() {
+  const draft = `${chat.name}/prompt`;
+  const question = byId('prompt').value;
+  if (changes || !question.trim() || !await ask(question, {after: shown.exchanges.at(-1)?.place ?? -1})) return;
+  const typed = drafts.get(draft) ?? '';
+  const rest = typed.startsWith(question) ? typed.slice(question.length) : typed;
+  rest ? drafts.set(draft, rest) : drafts.drop(draft);
+  byId('prompt').value = drafts.get(`${chat.name}/prompt`) ?? '';
+  fitPrompt();
+}
+
+function fitPrompt() {
+  const field = byId('prompt');
+  field.style.height = 'auto';
+  field.style.height = `${field.scrollHeight}px`;
+}
+
+async function open(name) {
+  stopFollowing();
+  turn++;
+  chat.name = name;
+  drafts.set('conversation', name);
+  byId('prompt').value = drafts.get(`${name}/prompt`) ?? '';
+  fitPrompt();
+  tell('');
+  showHistory(false);
+  show(EMPTY);
+  await Promise.all([refreshChat(), list()]);
+}
+
+async function remove(name) {
+  try {
+    await call(pathOf(name), {method: 'DELETE'});
+    await (name === chat.name ? open(unusedName()) : list());
+  } catch (error) {
+    tell(reasonOf(error));
+  }
 }
 
 export function startChat() {
   byId('ask').onsubmit = event => {
     event.preventDefault();
-    const question = byId('prompt').value;
-    if (writing) {
-      writing.abort();
-    } else if (question.trim()) {
-      byId('prompt').value = '';
-      ask(question);
-    }
+    shown.under_way === null ? send() : change('stop', {});
   };
   byId('prompt').onkeydown = event => {
-    if (event.key !== 'Enter' || event.shiftKey || event.isComposing) return;
+    if (!isSending(event)) return;
     event.preventDefault();
-    if (!writing) byId('ask').requestSubmit();
+    if (shown.under_way === null) send();
   };
-  byId('history').onchange = () => open(byId('history').value);
-  byId('delete').onclick = async () => {
-    if (!confirm('Delete this conversation?')) return;
-    await call(`/api/conversations/${name}`, {method: 'DELETE'});
-    await open('');
+  byId('prompt').oninput = () => {
+    drafts.set(`${chat.name}/prompt`, byId('prompt').value);
+    fitPrompt();
   };
-  open(sessionStorage.conversation);
+  byId('system').oninput = () => {
+    drafts.set(`${chat.name}/system`, byId('system').value);
+    showSystem(true);
+  };
+  byId('show-system').onclick = () => {
+    showSystem(byId('system').hidden);
+    byId('system').focus();
+  };
+  byId('new').onclick = () => {
+    open(unusedName());
+    byId('prompt').focus();
+  };
+  document.addEventListener('visibilitychange', () => document.hidden ? stopFollowing() : Promise.all([refreshChat(), list()]));
+  addEventListener('focus', list);
+  open(drafts.get('conversation') || unusedName());
 }

@@ -1,6 +1,7 @@
 // The club as a member thinks of it. A card is drawn again only when its content has changed.
-import {offerModels, startChat} from '/chat.js';
-import {button, byId, call, json, keepKey, make, reasonOf} from '/dom.js';
+import {refreshChat, startChat} from '/chat.js';
+import {button, byId, call, json, keepKey, make, reasonOf, withCode, written} from '/dom.js';
+import {offerModels} from '/models.js';
 
 const REFRESH_MS = 3000;
 const CREDIT_MS = 60000;
@@ -21,17 +22,21 @@ function action(label, work, className) {
       await work(element);
       await refresh();
     } catch (error) {
-      card.append(make('p', 'problem', reasonOf(error)));
+      card.append(make('p', 'problem', ...withCode(reasonOf(error))));
     }
     element.disabled = false;
   }, className);
   return element;
 }
 
+function state({doing, waiting}) {
+  return [make('p', '', doing), ...waiting ? [make('p', 'waiting', ...withCode(`${waiting}.`))] : []];
+}
+
 function questions({questions, is_at_machine}) {
   return questions?.map(({code, lines, can_refuse}) => make(
     'div', 'item',
-    ...lines.map(line => make('p', '', line)),
+    ...lines.map(line => make('p', '', ...withCode(line))),
     make('p', 'code', code),
     is_at_machine
       ? action('The code is the same: approve', () => call('/api/approve', {body: {code}}), 'main')
@@ -52,12 +57,10 @@ function people({people, me}) {
 
 function versions({versions}) {
   if (!versions?.length) return [];
-  const most = Math.max(...versions.flatMap(one => [one.loss ?? 0, one.first_loss ?? 0]));
   const rows = versions.map(one => make(
     'div', 'item',
     make('div', 'row', make('b', '', `Version ${one.number}`), make('span', `tag ${one.state}`, STATES[one.state] ?? one.state),
       one.loss !== null && make('span', 'end', `loss ${one.loss.toFixed(3)}`)),
-    one.loss !== null && Object.assign(make('meter', ''), {max: most, value: one.loss}),
     make('p', 'hint', [
       one.first_loss !== null && `It began at ${one.first_loss.toFixed(3)}.`,
       one.data && `Data: ${one.data}${one.people.length ? `, from ${one.people.join(', ')}` : ''}.`,
@@ -67,19 +70,21 @@ function versions({versions}) {
 }
 
 function safety({safety}) {
-  return safety?.map(({is_good, text}) => make('div', 'row', make('span', `dot ${is_good ? 'good' : 'bad'}`), make('span', '', text)));
+  return safety?.map(({is_good, text}) => make('div', 'row', make('span', `dot ${is_good ? 'good' : 'bad'}`), make('span', '', ...withCode(text))));
 }
 
-function feedback({feedback}) {
+function feedback({feedback, is_at_machine}) {
   if (!feedback?.length) return [];
   const items = feedback.map(one => make(
     'div', 'item',
+    one.device && make('p', 'hint', 'From the device ', make('bdi', '', one.device)),
     one.context?.length > 1 && make('details', 'soft', make('summary', '', 'Earlier turns'), one.context.slice(0, -1).join('\n')),
-    make('p', 'soft', one.question),
-    make('p', '', one.better),
-    one.worse && make('p', 'worse', one.worse),
+    written('p', 'soft', one.question),
+    written('p', '', one.better),
+    one.worse && written('p', 'worse', one.worse),
     action('Remove', () => call(`/api/feedback/${one.name}`, {method: 'DELETE'})),
   ));
+  if (!is_at_machine) return [...items, make('p', 'hint', 'The member can contribute these at her own machine.')];
   const readers = 'Every member will be able to read these, with the earlier turns of their conversations.';
   const send = action('Contribute them', () => call('/api/contribute', {method: 'POST'}), 'main');
   return [...items, make('p', 'hint', readers), send];
@@ -119,6 +124,7 @@ function progress({progress}) {
 }
 
 const CARDS = [
+  ['state', '', state],
   ['questions', 'Waiting for your consent', questions],
   ['feedback', 'Your corrections and choices', feedback],
   ['progress', 'Training', progress],
@@ -130,9 +136,15 @@ const CARDS = [
   ['details', '', details],
 ];
 
+// Screen readers repeat a status whenever it is set.
+function showLine(text, isWaiting) {
+  if (byId('doing').textContent !== text) byId('doing').textContent = text;
+  byId('doing').className = isWaiting ? 'waiting' : 'ready';
+}
+
 function draw(view) {
   document.title = byId('title').textContent = view.club;
-  byId('doing').replaceChildren(view.doing, ' ', make('span', 'waiting', view.waiting && `${view.waiting}.`));
+  showLine(view.needed || `${view.doing} ${view.waiting && `${view.waiting.replaceAll('`', '')}.`}`.trim(), Boolean(view.needed || view.waiting));
   const open = (view.questions?.length ?? 0) + (view.feedback?.length ?? 0);
   Object.assign(byId('badge'), {textContent: open, hidden: !open});
   for (const [id, title, content] of CARDS) {
@@ -151,7 +163,7 @@ async function refresh() {
     draw(view);
     await offerModels(view.versions?.find(one => one.state === 'answers')?.number ?? 0);
   } catch (error) {
-    byId('doing').replaceChildren(make('span', 'waiting', reasonOf(error)));
+    showLine(error.status === 401 ? 'This device needs a key.' : reasonOf(error), true);
     return;
   }
   if (Date.now() > creditAt) {
@@ -161,16 +173,22 @@ async function refresh() {
 }
 
 async function keepFresh() {
-  if (!document.hidden) await refresh();
+  if (!document.hidden) await Promise.all([refresh(), refreshChat()]);
   setTimeout(keepFresh, REFRESH_MS);
 }
 
-for (const tab of document.querySelectorAll('nav button')) {
-  tab.onclick = () => { document.body.dataset.tab = tab.dataset.tab; };
-}
+byId('show-club').onclick = byId('doing').onclick = () => {
+  byId('club').hidden = !byId('club').hidden;
+  byId('show-club').setAttribute('aria-expanded', !byId('club').hidden);
+};
 byId('key').onsubmit = event => {
   event.preventDefault();
-  keepKey(byId('key-text').value.trim());
+  const key = byId('key-text').value.trim();
+  if (!/^tsk-\w+$/.test(key)) {  // a browser refuses to send a header with other characters
+    byId('key-why').textContent = 'This is no key. A key begins with tsk- and has only letters and digits.';
+    return;
+  }
+  keepKey(key);
   location.reload();
 };
 document.addEventListener('club-changed', refresh);

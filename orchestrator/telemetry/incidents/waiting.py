@@ -22,6 +22,7 @@ OF_ABSENCE = GOES | {
     )
 }  # fmt: skip
 """The events that a machine causes by being switched off and on."""
+_OVER = (RunPhase.FINISHED, RunPhase.STOPPED, RunPhase.LEFT, RunPhase.FAILED)
 CUT_OFF = "; they may be on, but no machine with an open port is there to connect them: see `tessera relay`"
 
 
@@ -42,24 +43,36 @@ def only_way(status: MeshStatus) -> str:
     )
 
 
-def waiting_for(status: MeshStatus) -> str:
-    """Return what has to happen before the next step, with the names of those who are needed; empty if nothing."""
-    if status.phase in (RunPhase.FINISHED, RunPhase.STOPPED, RunPhase.LEFT, RunPhase.FAILED):
-        return ""
+def _needs(status: MeshStatus) -> list[tuple[str, str]]:
+    """Return who is needed, and what for. The first is empty for a stage that nobody is known to hold."""
     if status.phase == RunPhase.STARTING and status.away:  # the first decision needs all first members
-        return f"waiting for {names([f'{name} (stage {stage})' for name, stage in sorted(status.away.items())])}"
+        return [(name, f"stage {stage}") for name, stage in sorted(status.away.items())]
     needs = []
     named = set[str]()
     for stage in empty_stages(status):
         holders = sorted(name for name, held in status.away.items() if held == stage)[:MAX_NAMES]
-        needs.append(f"{' or '.join(holders)} (stage {stage})" if holders else f"a machine for stage {stage}")
+        needs.append((" or ".join(holders), f"stage {stage}"))
         named.update(holders if len(holders) == 1 else ())
     lost = sorted(vote.name for vote in status.votes if vote.lost and vote.name in status.away.keys() - named)
     lacking = status.quorum - (len(status.votes) - len(lost))
     if lost and lacking > 0:
-        needs.append(f"{f'{lacking} of ' * (lacking < len(lost))}{names(lost)} (to vote)")
-    if needs:
-        return f"waiting for {names(needs)}{CUT_OFF * (status.hosted and not _ways(status))}"
+        needs.append((f"{f'{lacking} of ' * (lacking < len(lost))}{names(lost)}", "to vote"))
+    return needs
+
+
+def needed_people(status: MeshStatus) -> list[str]:
+    """Return those for whom `waiting_for` waits, without the reasons: `Ada`, `Bo or Cy`."""
+    needs = [] if status.phase in _OVER else _needs(status)
+    return list(dict.fromkeys(who or "another member" for who, _ in needs))
+
+
+def waiting_for(status: MeshStatus) -> str:
+    """Return what has to happen before the next step, with the names of those who are needed; empty if nothing."""
+    if status.phase in _OVER:
+        return ""
+    if needs := [f"{who} ({why})" if who else f"a machine for {why}" for who, why in _needs(status)]:
+        is_first = status.phase == RunPhase.STARTING and status.away
+        return f"waiting for {names(needs)}{CUT_OFF * (status.hosted and not is_first and not _ways(status))}"
     return status.paused and f"waiting: {status.paused}"
 
 

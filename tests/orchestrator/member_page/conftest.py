@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 
+from actors.serving.requests import Reason, RefusedError
 from orchestrator.config.run_config import RunConfig
 from orchestrator.gateway.choices import Choice
 from orchestrator.member_page.page import PORT_FILE, MemberPage
@@ -15,6 +16,7 @@ from orchestrator.member_page.server import RunNow
 from orchestrator.telemetry.sinks.page_proxy import PageProxy
 from tests.orchestrator.gateway.support import marked_vocabulary, serving
 from tests.orchestrator.hosting.conftest import finished  # noqa: F401
+from tests.orchestrator.telemetry import runs
 from tests.ports import free_ports
 from tests.releases.clubs import site_folder
 
@@ -30,6 +32,28 @@ class Page:
         self.keys = served.keys
         self.page = page
         self.url = f"http://127.0.0.1:{port}"
+        self.folder = site_folder(homes.folders["Ada"])
+
+    def _report(self, off):
+        members = zip(runs.participants(3, 3), ("Ada", "Olga", "Bo"), strict=True)
+        named = [replace(one, name=name, state="dead" if name == off else "active") for one, name in members]
+        away = {one.name: one.stage for one in named if one.name == off}
+        now = replace(self.page.run_now(), status=replace(runs.status(named, 40, 40), stages=3, away=away))
+        self.page.run_now = lambda: now
+
+    def switch_off(self, name):
+        self._report(off=name)
+        self.stages.refusal = 0, RefusedError(Reason.STAGE_MISSING, "No replica of stage 2 can be reached.")
+
+    def switch_on(self):
+        self._report(off="")
+        self.stages.refusal = None
+
+    def fail(self, at=0):
+        self.stages.refusal = at, RefusedError(Reason.FAILED, "It has broken.")
+
+    def last_prompt(self):
+        return marked_vocabulary().tokenizer.decode(self.stages.asked[-1].prompt)
 
     def call(self, path, body=None, method=None, **headers):
         """Return the status and the last line of the reply."""
@@ -55,6 +79,11 @@ def opened(homes, tmp_path, **serve):
         with MemberPage(folder, config, homes.console) as page:
             page.run_now = lambda: RunNow(gateway=PageProxy("127.0.0.1", served.port, served.guard.own_key))
             yield Page(homes, served, page, port)
+
+
+@pytest.fixture(autouse=True)
+def _short_pauses(monkeypatch):
+    monkeypatch.setattr("orchestrator.member_page.answering.RETRY_S", 0.05)
 
 
 @pytest.fixture

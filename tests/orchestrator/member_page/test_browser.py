@@ -1,74 +1,172 @@
-"""The page in Chromium, before stages that write what an attacker would. A real club is in the system tests."""
+"""The page in Chromium and Firefox, before stages that write a given text. A real club is in the system tests."""
 
 from __future__ import annotations
 
 import pytest
-from playwright.sync_api import expect
 
-from tests.browser import NARROW, ask, browser_at, needs_chromium, screenshot, send
+from orchestrator.member_page.access import home_key, link_with_key
+from tests.browser import AT_HOME, NARROW, WIDE, chromium, needs_chromium
+from tests.firefox import firefox, needs_firefox
 from tests.orchestrator.gateway.support import until
 from tests.orchestrator.hosting.homes import write_chats
-from tests.orchestrator.member_page.conftest import opened
 
-pytestmark = [pytest.mark.connected, pytest.mark.slow, needs_chromium]
+pytestmark = [pytest.mark.connected, pytest.mark.slow]
 MARKUP = "<img src=x onerror=alert(1)>"
+LESSON = r"""A round bed with the radius $r$ has the area
+
+$$
+A
+= \pi r^2 = \pi \left(\frac{d}{2}\right)^2
+$$
+
+| bed | diameter | area |
+|---|--:|--:|
+| herbs | 2 m | 3.14 m² |
+| roses | 3 m | 7.07 m² |
+
+```python
+def area(diameter):
+    return math.pi * (diameter / 2) ** 2
+```
+
+A **square** bed of 2*3*4 bricks is easier to build."""
+IS_LEFT_TO_INPUT_METHOD = """() => document.activeElement.dispatchEvent(
+    new KeyboardEvent('keydown', {key: 'Enter', keyCode: 229, cancelable: true}))"""
+FRACTION = "() => [...document.querySelectorAll('mfrac > *')].map(one => one.getBoundingClientRect().y)"
+BROWSERS = [pytest.param(chromium, marks=needs_chromium), pytest.param(firefox, marks=needs_firefox)]
 
 
-def test_markup_of_the_model_a_question_and_a_file_stays_text_on_wide_and_narrow_screens(page, capsys):
+@pytest.fixture(scope="module", params=BROWSERS)
+def browser(request):
+    with request.param() as found:
+        yield found
+
+
+def test_markup_of_the_model_a_question_and_a_file_stays_text_on_wide_and_narrow_screens(browser, page, capsys):
     write_chats(page.homes.at("Ada") / f"{MARKUP}.jsonl", range(9))
     page.homes.run(capsys, "contribute", f"{MARKUP}.jsonl")
     page.stages.text = (
         f"{MARKUP} is **text**.\n\n```python\nprint('{'long ' * 40}')\n```\n![a](http://elsewhere.example/a)"
     )
-    with browser_at(page.url) as tab:
-        expect(tab.locator("#files")).to_contain_text(MARKUP)
-        answer = ask(tab, MARKUP)
-        expect(answer).to_contain_text(f"{MARKUP} is text.")
-        expect(answer.locator("strong")).to_have_count(1)
-        expect(answer.locator("pre code")).to_have_count(1)
-
-        page.stages.pause_at = 5
-        send(tab, "And then?")
-        expect(tab.locator(".writing .text")).not_to_be_empty()
-        tab.get_by_role("button", name="Stop").click()
-        expect(tab.locator(".note").last).to_have_text("You have stopped this answer.")
-        page.stages.go_on = True
+    page.stages.pause_at = 5
+    with browser.tab(page.url, WIDE) as tab:
+        tab.contains("#files", MARKUP)
+        assert tab.style("#club", "display") == "none"
+        tab.contains("#second", "Base model")
+        tab.fill("#second", "our/model:base")
+        tab.send(MARKUP)
+        tab.shows(".writing .text", "<img", "<img")
+        tab.click("Stop")
+        tab.shows(".note", *["You have stopped this answer."] * 2)
         until(lambda: not page.stages.caches)
 
-        tab.get_by_label("Compare with").select_option(label="beside: Base model")
-        tab.get_by_role("button", name="Try again").click()
-        expect(tab.locator(".exchange").last.locator("strong")).to_have_count(2)
-        tab.get_by_role("button", name="Correct").last.click()
-        tab.get_by_label("The right answer").fill(MARKUP)
-        tab.get_by_role("button", name="Keep correction").click()
-        expect(tab.locator("#feedback")).to_contain_text(MARKUP)
-        expect(tab.locator(".chosen .text")).to_have_text(MARKUP)
-        screenshot(tab, "markup-wide")
-
+        page.stages.go_on = True
+        tab.click("Try again")
+        tab.shows(".text strong", "text", "text")
+        tab.contains(".text", f"{MARKUP} is text.")
+        tab.click("Edit answer")
+        tab.fill(".editor textarea", MARKUP)
         tab.reload()
-        expect(tab.locator(".exchange")).to_have_count(2)
-        expect(tab.locator("#history")).to_contain_text(MARKUP)  # the list comes after the conversation
-        expect(tab.locator("img")).to_have_count(0)
-        tab.set_viewport_size(NARROW)
-        screenshot(tab, "markup-narrow")
-        tab.get_by_role("button", name="Club").click()
-        expect(tab.locator("#people")).to_be_visible()
-        screenshot(tab, "markup-narrow-club")
+        tab.click("Keep correction")
+        for selector in ("#feedback", ".chosen .text", ".question", "#history"):
+            tab.contains(selector, MARKUP)
+        tab.shows("img")
+
+        tab.click(selector="#show-club")
+        tab.screenshot("markup-wide")
+        tab.resize(NARROW)
+        tab.screenshot("markup-narrow-club")
+        tab.click("Remove")
+        tab.shows("#feedback .item")
 
 
-def test_a_typed_key_and_the_key_of_the_qr_code_outlast_a_reload(finished, tmp_path):
-    with opened(finished, tmp_path, require_keys=True) as page, browser_at(page.url) as tab:
-        sent = set()
-        tab.on("request", lambda request: sent.add(request.headers.get("authorization")))
-        typed, scanned = page.keys.create("laptop"), page.keys.create("phone")
-        tab.locator("#key-text").fill(typed)
-        tab.get_by_role("button", name="Use this key").click()
-        expect(tab.locator("#people")).to_contain_text("Olga")
-
-        page.keys.revoke("laptop")
-        tab.goto(f"{page.url}/?again#key={scanned}")
-        expect(tab.locator("#people")).to_contain_text("Olga")
+def test_nothing_is_lost_by_a_reload_a_second_tab_an_edit_or_a_failed_try(browser, page):
+    whole = "😀 One two three"
+    page.stages.text = "😀 One **two** three"
+    page.stages.pause_at = 13
+    with browser.tab(page.url, WIDE) as tab:
+        tab.click("System prompt")
+        tab.fill("#system", "Be brief.")
+        tab.send("First?")
+        tab.fill("#prompt", "Half a th")
         tab.reload()
-        expect(tab.locator("#people")).to_contain_text("Olga")
-        expect(tab.locator("#key")).to_be_hidden()
-        assert sent - {None} == {f"Bearer {typed}", f"Bearer {scanned}"}
+        tab.shows(".writing .text", "😀 One **tw")
+        tab.has_typed("Half a th")
+        page.stages.pause_at = 17
+        tab.shows(".writing .text", "😀 One two")
+        page.stages.go_on = True
+        tab.shows("#send", "Send")
+
+        with tab.another() as other:
+            other.goto(page.url)
+            other.click("First?")
+            other.shows(".text", whole)
+            other.ask("Second?")
+        tab.shows(".question", "First?", "Second?")
+        tab.shows("#send", "Send")
+        tab.ask("Third?")
+        assert page.last_prompt().count("Be brief.") == 1 and "Second?" in page.last_prompt()
+
+        page.fail()
+        tab.click("Try again")
+        tab.contains(".failed", "It has broken.")
+        tab.shows(".text", whole, whole, whole)
+
+        page.stages.refusal = None
+        tab.click("Edit", ".exchange:nth-child(2) button")
+        tab.fill(".editor textarea", "Other?")
+        tab.click("Send again")
+        tab.shows(".question", "First?", "Other?")
+        tab.click("‹")
+        tab.shows(".question", "First?", "Second?", "Third?")
+
+        tab.click("✕")
+        tab.click("Delete")
+        tab.shows("#history li, .exchange")
+
+
+def test_a_phone_comes_by_the_qr_code_waits_for_a_friend_and_later_gets_a_typed_key(browser, page):
+    address = page.url.replace("127.0.0.1", AT_HOME)
+    page.switch_off("Bo")
+    page.stages.text = "שלום, עולם!"
+    with browser.tab(link_with_key(address, home_key(page.folder, page.keys)), NARROW) as tab:
+        tab.shows("#doing", "Waiting for Bo to be on.")
+        assert tab.run("() => [location.hash, isSecureContext]") == ["", False]
+        tab.fill("#prompt", "מה")
+        assert tab.run(IS_LEFT_TO_INPUT_METHOD)
+        tab.send("מה נשמע?")
+        tab.contains(".note", "Waiting for Bo to be on.")
+        tab.screenshot("waiting-narrow")
+        tab.reload()
+        tab.shows("#send", "Stop")
+        page.switch_on()
+        tab.click(selector="[aria-label='Copy the answer']")
+        assert [tab.style(name, "direction") for name in (".question", ".text")] == ["rtl", "rtl"]
+        tab.fill("#prompt", "")
+        tab.press("Control", "v")
+        tab.has_typed(page.stages.text)
+
+        page.keys.revoke("home")
+        tab.reload()
+        tab.fill("#key-text", page.keys.create("home"))
+        tab.click("Use this key")
+        tab.contains("#people", "Olga")
+        assert tab.style("#key", "display") == "none"
+        tab.has_typed(page.stages.text)
+        tab.shows("#history li, .exchange")
+
+
+def test_formulas_are_typeset_and_fit_a_narrow_screen(browser, page):
+    for name, title in enumerate(["When does our garden club meet?", "Which roses like shade?"]):
+        page.call(f"/api/conversations/{name}", {"exchanges": [{"question": title, "answers": []}]}, "PUT")
+    page.stages.text = LESSON
+    page.switch_on()
+    with browser.tab(page.url, WIDE) as tab:
+        tab.contains("#model", "Version 1")
+        tab.ask("How large is a round flower bed?")
+        numerator, denominator = tab.run(FRACTION)
+        assert numerator + 10 < denominator and tab.style("td:last-child", "textAlign") == "right"
+        tab.contains(".text", "2*3*4")
+        tab.screenshot("lesson-wide")
+        tab.resize(NARROW)
+        tab.screenshot("lesson-narrow")

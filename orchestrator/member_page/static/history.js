@@ -1,0 +1,39 @@
+// The list of conversations.
+import {button, byId, json, make, written} from '/dom.js';
+
+let drawn = '';
+
+function entry(name, title, isOpen, {open, remove}) {
+  const link = button(written('span', '', title), () => open(name), 'title');
+  if (isOpen) link.setAttribute('aria-current', 'true');
+  const ask = button('✕', () => {
+    const sure = button('Delete', () => remove(name), 'danger');
+    item.replaceChildren(link, sure, button('Keep', () => item.replaceChildren(link, ask)));
+    sure.focus();
+  }, 'remove', 'Delete this conversation');
+  const item = make('li', isOpen ? 'open' : '', link, ask);
+  return item;
+}
+
+function filter() {
+  const wanted = byId('search').value.toLowerCase();
+  for (const item of byId('history').children) item.hidden = !item.firstChild.textContent.toLowerCase().includes(wanted);
+}
+
+export async function listConversations(openName, actions) {
+  const titles = await json('/api/conversations').catch(() => null);
+  const signature = JSON.stringify([titles, openName()]);
+  if (!titles || signature === drawn) return;
+  drawn = signature;
+  byId('history').replaceChildren(...titles.map(([name, title]) => entry(name, title, name === openName(), actions)));
+  filter();
+}
+
+export function showHistory(isShown) {
+  document.body.classList.toggle('with-history', isShown);
+  byId('show-history').setAttribute('aria-expanded', isShown);
+}
+
+byId('search').oninput = filter;
+byId('show-history').onclick = () => showHistory(!document.body.classList.contains('with-history'));
+byId('chat').addEventListener('pointerdown', () => showHistory(false));
