@@ -48,6 +48,7 @@ def _add_contribute(commands: Subcommands) -> None:
     contribute.add_argument(
         "--field", default="text", help="as data.field (default: text); from:NAME for the chat of a messenger"
     )
+    contribute.add_argument("--encoding", default="", metavar="NAME", help="as data.encoding, such as cp1252")
     contribute.add_argument("--samples", type=above_zero(int), default=3, metavar="N", help="how many to show")
     contribute.add_argument("--dry-run", action="store_true", help="only check the file")
     contribute.add_argument("--club", default="", metavar="RUN", help="its run id, if this machine is in several")

@@ -3,20 +3,28 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
+import re
 import shlex
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.club_folder import ClubFolder, club_named
 from orchestrator.hosting.folder.start import printable
-from orchestrator.hosting.versions.contributions import Contribution, Contributions, State
+from orchestrator.hosting.versions.contributions import MAX_BYTES, Contribution, Contributions, State
 from orchestrator.hosting.versions.file_check import check_file, offer_file, show_contribution
 from orchestrator.member_page.corrections import Corrections
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.telemetry.format.text import size
+
+_AS_FLAG = re.compile(r"(?<![\w/.-])data\.(field|encoding)\b(?![./]\w)")
+"""The readers advise settings, which this command has as flags."""
 
 
 def contribute_command(options: argparse.Namespace, console: Console) -> int:
@@ -51,14 +59,36 @@ def _say(console: Console, line: str) -> None:
     console.print(printable(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
 
 
-def _offer(club: ClubFolder, known: Contributions, path: Path, options: argparse.Namespace, console: Console) -> None:
-    field = check_file(club, path, options.field, options.samples, console)
-    _say(console, f"\nEvery member of {club.notice.run_id} will be able to read this file, also those who join later.")
-    _say(console, "The model may repeat parts of it to anybody who asks.")
-    if options.dry_run:
-        _say(console, "Nothing was sent.")
+@contextlib.contextmanager
+def _in_utf8(path: Path, encoding: str) -> Iterator[Path]:
+    """Yield the file, or a copy in UTF-8, since the club stores no encoding with a contribution."""
+    if not encoding or not path.is_file() or path.stat().st_size > MAX_BYTES:  # the check refuses the last two
+        yield path
         return
-    one = offer_file(club, path, field, 0, Console(quiet=True))
+    try:
+        content = path.read_bytes().decode(encoding).encode()
+    except LookupError:
+        raise ConfigError(f"{encoding!r} is no encoding. Use a name of Python's, such as cp1252 or gbk.") from None
+    except UnicodeError:
+        raise ConfigError(f"{path} is not text in {encoding}. Unpack it, or name the encoding that it has.") from None
+    with tempfile.TemporaryDirectory() as folder:
+        (copy := Path(folder, path.name)).write_bytes(content)
+        yield copy
+
+
+def _offer(club: ClubFolder, known: Contributions, path: Path, options: argparse.Namespace, console: Console) -> None:
+    with _in_utf8(path, options.encoding) as readable:
+        try:
+            field = check_file(club, readable, options.field, options.samples, console)
+        except ValueError as error:
+            raise ConfigError(_AS_FLAG.sub(r"--\1", str(error)).replace(str(readable), str(path))) from None
+        readers = f"Every member of {club.notice.run_id} will be able to read this file, also those who join later."
+        _say(console, f"\n{readers}")
+        _say(console, "The model may repeat parts of it to anybody who asks.")
+        if options.dry_run:
+            _say(console, "Nothing was sent.")
+            return
+        one = offer_file(club, readable, field, 0, Console(quiet=True))
     Corrections(club.folder).mark_sent(path, one.code)
     if known.is_host:
         _say(console, f"{_next_version(one)} learns it. Its code is {one.code}.")
@@ -77,7 +107,7 @@ def _list(club: ClubFolder, known: Contributions, samples: int, console: Console
         command = shlex.join(["tessera", "contribute", str(path)])
         _say(console, f"What you have marked in the chat is not sent yet. Review it, and run: {command}")
     if not found:
-        _say(console, f"Nobody has offered a file to {club.notice.run_id} yet. `tessera contribute FILE` does.")
+        _say(console, f"Nobody has offered a file to {club.notice.run_id} yet. This command offers one that you name.")
         return
     for one in found if known.is_host else ():
         if one.state is State.WAITING:
@@ -93,5 +123,7 @@ def _list(club: ClubFolder, known: Contributions, samples: int, console: Console
         cells = one.code, one.person, one.file, size(one.bundle.size), one.state.value, numbers
         table.add_row(*(Text(printable(cell)) for cell in cells))
     console.print(table)
-    if known.is_host and any(one.state is State.WAITING for one in found):
-        _say(console, "Decide with `tessera contribute --accept CODE` or `--decline CODE`.")
+    for one in found if known.is_host else ():
+        if one.state is State.WAITING:
+            choices = f"`tessera contribute --accept {one.code}` or `tessera contribute --decline {one.code}`"
+            _say(console, f"Decide on {one.file} with {choices}.")

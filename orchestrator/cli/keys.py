@@ -49,7 +49,7 @@ def _list(file: KeyFile, console: Console, *, as_json: bool) -> None:
         listed = [{"name": key.name, "created": key.created, "revoked": key.revoked or None} for key in keys]
         sys.stdout.write(json.dumps(listed, indent=1) + "\n")
     elif not keys:
-        console.print("There are no API keys. `tessera keys new NAME` makes one.", highlight=False)
+        console.print("There are no API keys. `tessera keys new laptop` makes one.", highlight=False)
     else:
         table = Table("name", "created", "revoked", box=None, pad_edge=False)
         for key in keys:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import secrets
+import shlex
 from dataclasses import replace
 from pathlib import Path
 
@@ -74,7 +75,8 @@ def grant_command(options: argparse.Namespace, console: Console) -> int:
     if (missing := seal.threshold - grant.signers(seal.trustees)) > 0:
         lines.append(f"It needs {missing} more of the trustees: send them the file, and they run the same command.")
     else:
-        lines.append(f"It is complete. Whoever has the file can use it: tessera eval --run --grant {path} ...")
+        flag = f"--grant {shlex.quote(str(path))}"
+        lines.append(f"It is complete. Whoever has the file can evaluate the run with `{flag}`.")
     console.print("\n".join(lines), markup=False, highlight=False, emoji=False, soft_wrap=True)
     return 0
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import shlex
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -136,8 +137,8 @@ class Consent:
         if self.request is not None:
             pending.write(self.request)
             self.say(
-                f"Send them {self.request}. Each runs `tessera trustee approve KEY {self.request.name}`. Then repeat "
-                "this command with --approval FILE for each answer, and without --request."
+                f"Send them {self.request}. Each runs `tessera trustee approve KEY {shlex.quote(self.request.name)}`. "
+                "Then repeat this command with --approval FILE for each answer, and without --request."
             )
             raise RequestWritten
         if self._kept is not None and not self._is_connected:

@@ -60,7 +60,7 @@ class Guard:
             return caller
         if self.needs_key:
             raise _unauthorized(
-                "This gateway needs an API key. The run's owner makes one with `tessera keys new NAME`."
+                "This gateway needs an API key. The run's owner makes one with `tessera keys new laptop`."
             )
         if not is_own_request(headers) or any(name in headers for name in PROXY_HEADERS):
             text = "A request from a web page, through a proxy or to another host name needs an API key."

@@ -69,9 +69,10 @@ class Corrections:
         self._of(owner).drop(name[-NAME_LENGTH:])
 
     def mark_sent(self, path: Path, code: str) -> None:
-        """Put a device's file aside once it is contributed. `offer_file` does that for the member's own."""
-        for owner in self._owners()[1:]:
-            self._of(owner).mark_sent(path, code)
+        """Put a file aside once it is contributed, if it is one of these and `offer_file` has not done so."""
+        for owner in self._owners():
+            if path.exists():
+                self._of(owner).mark_sent(path, code)
 
     def contribute(self, club: ClubFolder) -> None:
         """Offer all files to the club."""

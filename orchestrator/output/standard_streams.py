@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, cast
+from typing import IO, Literal, cast
 
 from rich.console import Console, ConsoleDimensions
 
@@ -57,13 +57,17 @@ def _open_missing_handles() -> None:
 
 
 def _console(output: OutputStream) -> Console:
-    """Return a console that draws in place only on terminals. FORCE_COLOR adds nothing but colours elsewhere."""
+    """Return a console that draws in place only on terminals. FORCE_COLOR adds nothing but colours elsewhere.
+
+    It replaces no names of emoji, which occur in addresses such as `[2a02:100:1::5]`.
+    """
     file = cast(IO[str], output)
     if output.isatty():
-        return TerminalConsole(file=file, force_terminal=True)
+        return TerminalConsole(file=file, force_terminal=True, emoji=False)
     coloured = os.environ.get("FORCE_COLOR") and not os.environ.get("NO_COLOR")
     width = None if os.environ.get("COLUMNS", "").isdigit() else FILE_WIDTH
-    return Console(file=file, force_terminal=False, color_system="standard" if coloured else None, width=width)
+    colours: Literal["standard"] | None = "standard" if coloured else None
+    return Console(file=file, force_terminal=False, color_system=colours, width=width, emoji=False)
 
 
 def write_in_background(console: Console) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import shlex
 import signal
 import sys
 import threading
@@ -66,8 +67,9 @@ def _ask(options: argparse.Namespace, say: Say) -> int:
     if not options.answers:
         write_requests(store, path := Path(options.out).expanduser())
         say(
-            f"Send {path} to the trustees. Each runs `tessera trustee run KEY {path.name} --owner OWNER`, with what "
-            "`tessera trustee key owner` prints at the run's owner. Then repeat this command with --answers FILE ..."
+            f"Send {path} to the trustees. Each runs `tessera trustee run KEY {shlex.quote(path.name)} --owner OWNER`, "
+            "with what `tessera trustee key owner` prints at the run's owner. "
+            "Then repeat this command with --answers FILE ..."
         )
     return 0
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shlex
 import time
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
@@ -52,7 +53,8 @@ class KeyFolder:
         """Return the key of this name or folder. Raises TrusteeError, OSError."""
         path = folder_of(key) / KEY_FILE
         if not path.is_file():
-            raise TrusteeError(f"There is no key in {path.parent}. `tessera trustee key {key}` makes one.")
+            command = f"tessera trustee key {shlex.quote(key)}"
+            raise TrusteeError(f"There is no key in {path.parent}. `{command}` makes one.")
         try:
             check_private(path)
             with path.open("rb") as file:

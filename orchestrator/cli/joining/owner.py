@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shlex
 import time
 from collections.abc import Sequence
 
@@ -36,7 +37,7 @@ def delegate(run_id: str, name: str, out: str, owner: str, console: Console, *, 
         gets = f"With enough of them, {name} can get the whole model."
     console.print(
         f"Send the folder {folder} like a password. On a machine that takes part in the run, `tessera ticket "
-        f"--delegate {folder.name}` then prints tickets. {gets} "
+        f"--delegate {shlex.quote(folder.name)}` then prints tickets. {gets} "
         f"`tessera revoke {run_id} {name}` takes back all of them.",
         highlight=False,
         markup=False,

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import shlex
 import socket
 import threading
 from collections.abc import Callable, Coroutine, Sequence
@@ -142,8 +143,8 @@ class RunGateway:
         on_page = ". The address of your page with /v1 leads there, too, and never changes." * self._config.mesh.hosted
         self._say(f"API: {url}{where} (model {names[0]}{'; it needs a key' * guard.needs_key}){on_page}")
         if guard.needs_key and isinstance(self._keys, OwnKeys) and not self._keys.valid():
-            option = f" --file {self._keys.file.path}" if serve.keys_file else ""
-            self._say(f"There is no API key yet. Make one with `tessera keys new NAME{option}`.")
+            option = f" --file {shlex.quote(str(self._keys.file.path))}" if serve.keys_file else ""
+            self._say(f"There is no API key yet. Make one with `tessera keys new laptop{option}`.")
 
     async def _say_when_ready(self, model: ServedModel) -> None:
         while True:

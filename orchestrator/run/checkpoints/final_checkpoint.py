@@ -77,7 +77,7 @@ def show_checkpoint(
         say_model(console, line)
     model = _best_of(url, last) if last is not None else None
     if model is not None and config.checkpoint.keepers:
-        export = f"`tessera export {config.run_id} FOLDER` asks its trustees for it"
+        export = f"`tessera export {config.run_id} my-model` asks its trustees for it"
         say_model(console, f"The model of step {model.id.commit} is sealed on the members' disks. {export}.")
     elif model is not None:
         say_model(console, f"Model{' so far' if continues else ''}: {_described(url, model)}")

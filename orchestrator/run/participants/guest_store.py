@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import shlex
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -49,7 +50,7 @@ def store_settings(settings: CheckpointConfig, say: Callable[[str], object]) -> 
 def rights_advice(url: str) -> str:
     """Return what the owner should know when a ticket leads to this store."""
     advice = f"Its guest writes sealed checkpoints to {url} if it can. Let it read and add files there, but not delete."
-    return f"{advice} Try its key with `tessera checkpoints {url} --rights`." if "://" in url else advice
+    return f"{advice} Try its key with `tessera checkpoints {shlex.quote(url)} --rights`." if "://" in url else advice
 
 
 def names_s3(settings: Mapping[str, Any]) -> bool:
