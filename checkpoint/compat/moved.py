@@ -160,6 +160,8 @@ NAMES = {
     "orchestrator.hosting.goals.Wish": "orchestrator.hosting.life.goals.HostRequest",
     "orchestrator.hosting.membership.Membership": "orchestrator.hosting.folder.club_folder.ClubFolder",
     "orchestrator.hosting.standing.Standing": "orchestrator.hosting.folder.stored_state.StoredState",
+    "orchestrator.member_page.answering.SHOW_S": "orchestrator.member_page.streaming.SHOW_S",
+    "orchestrator.member_page.answering.answer_states": "orchestrator.member_page.streaming.answer_states",
     "orchestrator.telemetry.report.report.validates_only": "orchestrator.telemetry.report.totals.validates_only",
 }
 """Old name -> new name, where `MODULES` does not say it."""

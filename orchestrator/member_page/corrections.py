@@ -35,7 +35,7 @@ class Corrections:
         return Feedback(self._folder / DEVICES / owner[:NAME_LENGTH] if owner else self._folder)
 
     def _owners(self) -> list[str]:
-        return ["", *sorted(path.name for path in (self._folder / DEVICES).glob("*"))]
+        return ["", *sorted(path.name for path in (self._folder / DEVICES).glob("*") if path.is_dir())]
 
     def files(self) -> list[Path]:
         """Return those of all owners that are not sent yet."""
