@@ -18,7 +18,7 @@ MAX_SOURCE = 2000
 """The characters of a formula. With macros turned off, this also bounds the recursion of the native converter."""
 MAX_LINES = 100
 
-_BODY = rf"(?:\\[^`]|[^\\`$]){{1,{MAX_SOURCE}}}?"
+_BODY = rf"(?:\\[^`(\[]|[^\\`$]){{1,{MAX_SOURCE}}}?"
 FORMULA = re.compile(
     rf"""
     \$\$(?P<display>{_BODY})\$\$

@@ -7,8 +7,9 @@ from collections.abc import Callable
 from functools import partial
 
 from markdown_it import MarkdownIt, rules_block
+from markdown_it.helpers import parseLinkLabel
 from markdown_it.rules_block import StateBlock
-from markdown_it.rules_inline import StateInline, emphasis, strikethrough
+from markdown_it.rules_inline import StateInline, emphasis, link, strikethrough
 
 from orchestrator.member_page.formulas import FORMULA
 
@@ -18,6 +19,10 @@ _OPENING = "([{\"'“‘„«»—–*_~"
 _DELIMITER_ROW = re.compile(r"[-:|][-:| \t]+")
 _CODE_OR_FORMULA = re.compile(rf"(?P<ticks>`+).+?(?<!`)(?P=ticks)(?!`) | {FORMULA.pattern}", re.VERBOSE)
 _BAR = re.compile(r"(?<!\\)\|")
+_NO_ADDRESS = re.compile(r"\]\(\s*\)")
+_ARGUMENTS = re.compile(r"(?:args|kwargs)\b(?!\*)")
+_FACTOR = re.compile(r"\d ?\*(?:\d|[\d.]+\*.?)\Z", re.DOTALL)
+"""Either star of `5 *3* 2`, in a text that ends one character after it."""
 _HIDDEN_BAR = "\0"
 """The parser has replaced this character in the text before any rule runs."""
 
@@ -27,6 +32,8 @@ def keep_characters(parser: MarkdownIt) -> None:
     parser.disable(["image", "entity", "reference", "lheading"])
     parser.inline.ruler.at("emphasis", partial(_delimiters, emphasis.tokenize))
     parser.inline.ruler.at("strikethrough", partial(_delimiters, strikethrough.tokenize))
+    parser.inline.ruler2.after("balance_pairs", "equal_pairs", _equal_pairs)
+    parser.inline.ruler.at("link", _link)
     parser.inline.ruler.before("escape", "backslash", _backslash)
     parser.block.ruler.at("table", _table, {"alt": ["paragraph"]})
     parser.block.ruler.at("list", _list, {"alt": ["paragraph", "blockquote"]})
@@ -44,6 +51,13 @@ def _backslash(state: StateInline, silent: bool) -> bool:
     return True
 
 
+def _link(state: StateInline, silent: bool) -> bool:
+    """`handlers[name]()` is a call."""
+    if state.src[state.pos] != "[" or (end := parseLinkLabel(state, state.pos, True)) < 0:
+        return False
+    return not _NO_ADDRESS.match(state.src, end) and link(state, silent)
+
+
 def _delimiters(tokenize: Callable[[StateInline, bool], bool], state: StateInline, silent: bool) -> bool:
     """Let stars open and close only at the edges of words, so that `2*3*4` and `x**2 + y**2` stay as they are."""
     start = state.pos
@@ -53,15 +67,23 @@ def _delimiters(tokenize: Callable[[StateInline, bool], bool], state: StateInlin
     run = state.src[start : state.pos]
     before = state.src[start - 1] if start else " "
     after = state.src[state.pos : state.pos + 1] or " "
-    is_name = run.startswith("__")
-    is_factor = run == "*" and after.isdigit() and state.src[max(0, start - 2) : start].strip()[-1:].isdigit()
+    is_name = run.startswith("__") or _ARGUMENTS.match(state.src, state.pos) is not None
+    is_factor = run == "*" and _FACTOR.search(state.src[max(0, start - 24) : start + 2]) is not None
     may_open = before.isspace() or before in _OPENING or (len(run) > 1 and not _is_operand(before, ")]}"))
     may_close = not (_is_operand(after, "([{") if len(run) > 1 else after.isalnum() or after in "([{")
     for delimiter in state.delimiters[known:]:
         delimiter.open = may_open and not (after.isspace() or after in ",/)" or is_name or is_factor)
         delimiter.open &= after != "." or state.src.startswith("...", state.pos)
-        delimiter.close = may_close and not (before.isspace() or before in "/(" or is_name)
+        delimiter.close = may_close and not (before.isspace() or before in "/(" or is_name or is_factor)
     return True
+
+
+def _equal_pairs(state: StateInline) -> None:
+    """One star does not close two, which leaves `**options` and a later `x*` alone."""
+    for delimiters in (state.delimiters, *(meta["delimiters"] for meta in state.tokens_meta if meta)):
+        for opener in delimiters:
+            if opener.end >= 0 and {opener.length, delimiters[opener.end].length} == {1, 2}:
+                opener.end = -1
 
 
 def _is_operand(character: str, brackets: str) -> bool:
@@ -90,7 +112,9 @@ def _quote(state: StateBlock, start: int, end: int, silent: bool) -> bool:
 
 def _table(state: StateBlock, start: int, end: int, silent: bool) -> bool:
     """Hide from the parser the bars that do not divide cells. It would drop whatever follows the last column."""
-    if start + 2 > end or not _DELIMITER_ROW.fullmatch(delimiters := _line(state, start + 1)[1]):
+    if start + 2 > end or "|" not in _line(state, start)[1]:
+        return False
+    if not _DELIMITER_ROW.fullmatch(delimiters := _line(state, start + 1)[1]):
         return False
     columns = len(re.findall("-+", delimiters))
     source = state.src

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from functools import lru_cache
 from html import escape
@@ -54,8 +53,8 @@ _CLEANER = nh3.Cleaner(
 
 class _Parser(MarkdownIt):
     def validateLink(self, url: str) -> bool:  # noqa: N802
-        """Anything else, such as `handlers[name](event)`, stays text."""
-        return re.match(r"https?://\w|mailto:", url) is not None
+        """A link that the sanitiser would empty, such as `handlers[name](event)`, stays text."""
+        return "href" in _CLEANER.clean(f'<a href="{escape(url)}"></a>')
 
     def normalizeLinkText(self, link: str) -> str:  # noqa: N802
         """Leave an address as it was written."""

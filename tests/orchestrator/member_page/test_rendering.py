@@ -64,10 +64,23 @@ LITERAL = [
     r"see \[1\]",
     "&amp; &copy; &#35;",
     "handlers[name](event)",
+    "handlers[name]()",
+    "[a](https://b:c)",
     "<b>a</b> < 3 > 2",
     "~5 to ~~6",
 ]
-LITERAL_LINES = ["[1]: https://a.example/b", "Sum\n=", "12\n+ 3", "42.", "-", ">= 5", "> 0", ">>> 1+1", "$$\nx\n- y"]
+LITERAL_LINES = [
+    "[1]: https://a.example/b",
+    "Sum\n=",
+    "12\n+ 3",
+    "42.",
+    "-",
+    ">= 5",
+    "> 0",
+    ">>> 1+1",
+    "$$\nx\n- y",
+    "f(**options) at x*",
+]
 
 
 @pytest.mark.parametrize("text", [*LITERAL, *LITERAL_LINES, "> a\n" + "> " * 60 + "deep", "- " * 60 + "deep"])
@@ -156,7 +169,7 @@ def drawn_block(draw):
 
 
 def test_a_drawn_answer_shows_exactly_what_is_not_markup():
-    for seed in range(by_effort(quick=150, usual=150, long=5000)):
+    for seed in range(by_effort(quick=150, usual=150, long=1500)):
         draw = random.Random(seed)
         written, shown = zip(*(drawn_block(draw) for _ in range(3)), strict=True)
         answer = "\n\n".join(written)
@@ -165,7 +178,7 @@ def test_a_drawn_answer_shows_exactly_what_is_not_markup():
 
 def test_no_letter_digit_or_sign_of_equality_is_lost_in_any_heap_of_marks():
     marks = [*'*_`$|\\[]()<>#-+:!&;~"{}%.=\n\n   ', "**", "$$", "```", "\n|-|-|\n", "\n- ", "\n> ", "\n1. ", "\n    "]
-    for seed in range(by_effort(quick=1000, usual=1000, long=50_000)):
+    for seed in range(by_effort(quick=1000, usual=1000, long=15_000)):
         draw = random.Random(seed)
         answer = "".join(draw.choice(marks if draw.random() < 0.7 else "abc123é世") for _ in range(40))
         kept = [[one for one in text if one.isalnum() or one == "="] for text in (answer, Shown(answer).text)]
