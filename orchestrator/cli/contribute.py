@@ -18,7 +18,7 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.club_folder import ClubFolder, club_named
 from orchestrator.hosting.folder.start import printable
 from orchestrator.hosting.versions.contributions import MAX_BYTES, Contribution, Contributions, State
-from orchestrator.hosting.versions.file_check import check_file, offer_file, show_contribution
+from orchestrator.hosting.versions.file_check import check_file, show_contribution
 from orchestrator.member_page.corrections import Corrections
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.telemetry.format.text import size
@@ -88,8 +88,7 @@ def _offer(club: ClubFolder, known: Contributions, path: Path, options: argparse
         if options.dry_run:
             _say(console, "Nothing was sent.")
             return
-        one = offer_file(club, readable, field, 0, Console(quiet=True))
-    Corrections(club.folder).mark_sent(path, one.code)
+        one = Corrections(club.folder).offer(club, readable, field)
     if known.is_host:
         _say(console, f"{_next_version(one)} learns it. Its code is {one.code}.")
     else:

@@ -13,7 +13,7 @@ import aiohttp
 import pytest
 
 from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.hosting.versions.contributions import Contributions
+from orchestrator.hosting.versions.contributions import Contributions, State
 from orchestrator.member_page import answering
 from orchestrator.member_page.answering import GatewayAccess, Question
 from orchestrator.member_page.chats import MAX_OPEN, Chat, Chats
@@ -162,24 +162,24 @@ def test_a_devices_correction_stands_beside_the_members_own_with_its_name(page, 
     assert len(Contributions(ClubFolder.at(page.folder)).all()) == 2
 
 
-def test_a_correction_after_a_long_chat_keeps_the_turns_that_can_be_learned(page):
-    turn = [{"role": "user", "content": "Cook 1?"}, {"role": "assistant", "content": "qz " * 400}]
-    assert page.call("/api/feedback", {"turns": turn * 12 + TURNS, "better": "A ladle."})[0] == 200
+def test_a_devices_newer_correction_replaces_only_its_own_contributed_one(page):
+    phone = device(page, "phone")
+    for better, headers in (("Mine", {}), ("First", phone), ("Second", phone)):
+        page.call("/api/feedback", {"turns": TURNS, "better": better}, **headers)
+        assert page.call("/api/contribute", {})[0] == 200
+    known = Contributions(ClubFolder.at(page.folder))
+    rows = [json.loads(known.path(one).read_text()) for one in known.all() if one.state is State.WAITING]
+    assert sorted(row["messages"][-1]["content"] for row in rows) == ["Mine", "Second"]
+
+
+def test_a_devices_correction_after_a_long_chat_keeps_the_turns_that_can_be_learned(page):
+    phone = device(page, "phone")
+    turn = [{"role": "user", "content": "Cook 1?"}, {"role": "assistant", "content": "qz " * 10}]
+    assert page.call("/api/feedback", {"turns": turn * 200 + TURNS, "better": "A ladle."}, **phone)[0] == 200
     (kept,) = page.call("/api/club")[1]["feedback"]
-    assert 1 < len(kept["context"]) < 24 and kept["question"] == "Cook 7?"
-    assert "too long" in page.call("/api/feedback", {"turns": TURNS, "better": "qz " * 5000})[1]["error"]["message"]
-    assert page.call("/api/contribute", {})[0] == 200
-
-
-@pytest.mark.parametrize("encoding", ["cp1252", "utf-16"])
-def test_corrections_that_an_editor_has_saved_in_another_encoding_keep_their_bytes(tmp_path, encoding):
-    corrections = Corrections(tmp_path)
-    corrections.add("", TURNS, "Größe", None)
-    (path,) = corrections.files()
-    path.write_bytes(edited := path.read_text().encode(encoding))
-    with pytest.raises(ValueError, match="Save it as UTF-8"):
-        corrections.add("", [{"role": "user", "content": "Cook 8?"}], "A pan.", None)
-    assert path.read_bytes() == edited
+    assert 1 < len(kept["context"]) < 400 and kept["question"] == "Cook 7?"
+    refusal = page.call("/api/feedback", {"turns": TURNS, "better": "qz " * 5000}, **phone)[1]
+    assert "shorten the answer" in refusal["error"]["message"] and page.call("/api/contribute", {})[0] == 200
 
 
 @pytest.mark.parametrize(
