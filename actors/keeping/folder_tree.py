@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 import os
+import time
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 QUIET_AT_ONCE = 16
 """So many quiet folders are listed in one scan."""
 BUSY_SCANS = 8
 """After a change, a quiet folder is listed in so many scans in a row."""
+TICK_S = 2.5
+"""The coarsest file systems give all changes within two seconds the same time."""
 
 
 @dataclass
 class _Folder:
+    modified: int = 0
+    modified_seen: float = 0.0
+    """When that time was first seen, by the monotonic clock."""
+    is_settled: bool = False
+    """Whether it was listed so long after that, that any further change has another time."""
     names: list[str] = field(default_factory=list)
     files: set[str] = field(default_factory=set)
     folders: set[str] = field(default_factory=set)
@@ -69,22 +77,31 @@ class FolderTree:
                 self._busy[folder] = BUSY_SCANS
 
     def _list(self, folder: str) -> None:
-        known = self._folders.get(folder)
+        known = self._folders.setdefault(folder, _Folder())
+        path = self._root + folder
         try:
-            if known is None or os.listdir(self._root + folder) != known.names:
-                with os.scandir(self._root + folder) as entries:
-                    self._update(folder, list(entries))
+            if (modified := os.stat(path).st_mtime_ns) != known.modified:
+                known.modified = modified
+                known.modified_seen = time.monotonic()
+                known.is_settled = False
+            if not known.is_settled:
+                known.is_settled = time.monotonic() > known.modified_seen + TICK_S
+                if not known.names or os.listdir(path) != known.names:
+                    with os.scandir(path) as entries:
+                        self._update(folder, list(entries))
         except OSError:  # it may have been deleted
+            known.is_settled = False
             self._update(folder, [])
-        for below in self._folders[folder].watched:
+        for below in known.watched:
             self._list(below)
 
     def _update(self, folder: str, entries: list[os.DirEntry[str]]) -> None:
-        before = self._folders.get(folder) or _Folder()
-        files = {folder + one.name for one in entries if not one.is_dir()}
-        folders = {f"{folder}{one.name}/" for one in entries if one.is_dir(follow_symlinks=False)}
-        watched = sorted(one for one in folders if not self._is_quiet(one))
-        self._folders[folder] = _Folder([one.name for one in entries], files, folders, watched)
+        known = self._folders[folder]
+        before = replace(known)
+        known.names = [one.name for one in entries]
+        files = known.files = {folder + one.name for one in entries if not one.is_dir()}
+        folders = known.folders = {f"{folder}{one.name}/" for one in entries if one.is_dir(follow_symlinks=False)}
+        watched = known.watched = sorted(one for one in folders if not self._is_quiet(one))
         self.changes += files != before.files
         self.paths -= before.files - files
         self.paths |= files

@@ -3,6 +3,7 @@
 import os
 import random
 import shutil
+from types import SimpleNamespace
 
 import pytest
 
@@ -50,8 +51,8 @@ def test_each_scan_of_a_young_club_finds_what_a_walk_does(tmp_path, seed):
 def test_an_old_club_lists_few_folders_and_misses_nothing(tmp_path, monkeypatch):
     tree = settled(tmp_path, 10 * QUIET_AT_ONCE)
     listed = []
-    listdir = os.listdir
-    monkeypatch.setattr(os, "listdir", lambda path: listed.append(path) or listdir(path))
+    stat = os.stat
+    monkeypatch.setattr(os, "stat", lambda path, **options: listed.append(path) or stat(path, **options))
     tree.scan()
     assert len(listed) == 2 + QUIET_AT_ONCE
 
@@ -69,3 +70,16 @@ def test_an_old_club_lists_few_folders_and_misses_nothing(tmp_path, monkeypatch)
         listed.clear()
         tree.scan()
     assert len(listed) == 3 + QUIET_AT_ONCE
+
+
+def test_a_change_within_the_tick_of_a_coarse_file_system_is_seen(tmp_path, monkeypatch):
+    now = 0.0
+    monkeypatch.setattr("actors.keeping.folder_tree.time", SimpleNamespace(monotonic=lambda: now))
+    os.utime(tmp_path, (1, 1))
+    tree = settled(tmp_path, 0)
+    for name, modified in (("same-tick", 1), ("later", 3)):
+        write(tmp_path, name)
+        os.utime(tmp_path, (1, modified))
+        now += 10.0
+        tree.scan()
+        assert name in tree.paths
