@@ -51,6 +51,7 @@ def end_command(folder: Path, clock: Clock = CLOCK) -> None:
     while (other := running_join(folder)) is not None:
         if clock.monotonic() > deadline:
             raise ConfigError(f"{other.sentence} It has not ended within {TAKE_OVER_S:.0f} s: end it yourself.")
+        (folder / LEAVE).touch()  # a third command may have taken the first one's place meanwhile
         clock.sleep(0.2)
 
 

@@ -35,14 +35,14 @@ from orchestrator.simulation.life.world import LifeWorld
 
 ACTS = 24
 """What people do in one life."""
-MAX_MACHINES = 6
+MAX_MACHINES = 5
 CLOCK_OFF_S = 240.0
 
 
 def careless_life(seed: int) -> Life:
     """Draw the shape of a club for `CarelessPlayer`."""
     rng = random.Random(f"careless life {seed}")
-    return Life(seed, (Chapter(Plan.FOUND),), founders=rng.choice([3, 3, 4, 5]))
+    return Life(seed, (Chapter(Plan.FOUND),), founders=rng.choice([3, 3, 3, 4]))
 
 
 class CarelessPlayer(Player):
@@ -266,9 +266,10 @@ class CarelessPlayer(Player):
 
     def _is_exported(self, export: Export) -> bool:
         self._answer_all()
+        is_done = False
         with self._typing(export.machine):
-            return export.repeat()
-        return False
+            is_done = export.repeat()
+        return is_done
 
     def _train_once_more(self) -> None:
         last = self._state.versions[-1].number
