@@ -25,7 +25,7 @@ from actors.keeping.folder_tree import FolderTree
 from actors.keeping.listing import MAX_FILE_BYTES, Kind, place_of
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import WISHES
-from checkpoint.sealing.mailbox import LOG, is_past, reached_entry
+from checkpoint.sealing.mailbox import LOG, REACHED, is_past, reached_entry
 from checkpoint.storage.bundles import WISH
 from checkpoint.storage.store import Store
 
@@ -158,7 +158,10 @@ class PostOffice:
     def entry(self) -> int:
         """Return how far this member's log has come."""
         with contextlib.suppress(FileNotFoundError):
-            return reached_entry(f"{WISHES}/{name}" for name in os.listdir(self._folder / WISHES))
+            prefix = REACHED.removeprefix(f"{WISHES}/")
+            return reached_entry(
+                f"{WISHES}/{one}" for one in os.listdir(self._folder / WISHES) if one.startswith(prefix)
+            )
         return 0
 
     def wishes(self) -> list[str]:

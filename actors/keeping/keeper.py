@@ -260,7 +260,7 @@ class Keeper:
             self._unread.discard(peer)
             self.progress_at = now
         roots = [Blob(one.digest, one.size) for one in self._announced.values()]
-        if all(one in self._listings for one in roots) or len(self._listings) > 1 << 12:
+        if (peer not in self._unread and all(one in self._listings for one in roots)) or len(self._listings) > 1 << 12:
             used = {*roots, *(blob for one in roots for blob in self._listings.get(one, {}).values())}
             self._listings = {blob: one for blob, one in self._listings.items() if blob in used}
 

@@ -266,10 +266,11 @@ class CarelessPlayer(Player):
 
     def _is_exported(self, export: Export) -> bool:
         self._answer_all()
-        is_done = False
-        with self._typing(export.machine):
-            is_done = export.repeat()
-        return is_done
+        try:
+            return export.repeat()
+        except ValueError as error:  # a restored machine has yet to fetch the manifest
+            self.world.tell(export.machine, f"is told: {error}")
+            return False
 
     def _train_once_more(self) -> None:
         last = self._state.versions[-1].number
