@@ -37,7 +37,8 @@ def _add_host(commands: Subcommands) -> None:
         _host,
         "Train a model with friends, and then serve it. This machine holds one part; the others come with tickets.",
         "tessera host --config my-runs/club.yaml --name Olga --expect 3 --address olga.example.org",
-        "tessera host --config my-runs/club.yaml --continue data.source=more.jsonl train.steps=60",
+        "tessera host",
+        "tessera host --continue data.source=more.jsonl train.steps=60",
         "tessera host --config my-runs/club.yaml --config mine.yaml --service",
     )
     add_config_arguments(host)
@@ -63,7 +64,7 @@ def _add_host(commands: Subcommands) -> None:
         "--continue",
         dest="continues",
         action="store_true",
-        help="train the next version with these settings and data, unless the newest one has them",
+        help="train the next version, unless nothing is new; settings that you do not name stay as they were",
     )
     host.add_argument(
         "--from",
@@ -144,10 +145,13 @@ def _add_join(commands: Subcommands) -> None:
         _join,
         "Join a run, with a ticket from the run's owner.",
         "tessera join tessera1-...",
+        "tessera join",
         "tessera join tessera1-... --background --hours 22-7 --up 10mbit",
         "tessera join tessera1-... local.device=cuda mesh.listen=0.0.0.0:7000 mesh.advertise=203.0.113.5:7000",
     )
-    join.add_argument("ticket", metavar="TICKET", help="what `tessera ticket` has printed")
+    join.add_argument(
+        "ticket", nargs="?", default="", metavar="TICKET", help="what `tessera ticket` has printed; a club remembers it"
+    )
     settings = join.add_argument("set", nargs="*", metavar="section.key=value", help="settings of this machine")
     complete_with(settings, complete_assignment)
     join.add_argument("--address", default="", metavar="HOST:PORT", help="where the run is, if it has moved")

@@ -46,6 +46,8 @@ INDEX = "tessera-backup.json"
 # In a member's folder: the arguments with which she takes part, and the settings that a host has given.
 COMMAND = "command.json"
 HOST_CONFIG = "host.yaml"
+HOST_FILES = "host-files.json"
+"""What her config files said then."""
 
 OTHER_STATE = ("trustees", "grants", "api-keys.json")
 LEFT_OUT = (
@@ -74,7 +76,7 @@ Progress = Callable[[int, int], None]
 
 
 def remember_command(folder: Path, arguments: Sequence[str], settings: Mapping[str, Any] | None = None) -> None:
-    """Store how a member takes part, so that a restored machine can be told. `settings`: a host's, by their keys."""
+    """Store how a member takes part, for her next command. `settings`: a host's, by their keys."""
     contents = {COMMAND: json.dumps(list(arguments))}
     if settings is not None:
         nested: dict[str, Any] = {}
@@ -296,7 +298,7 @@ def restore_backup(path: Path, progress: Progress = lambda done, total: None) ->
                 restored.added[here] = sum(_move_missing(saved / part, here / part) for part in ADDED)
                 keys = (one.relative_to(saved) for pattern in ("*/*.key", "*/*.pem") for one in saved.glob(pattern))
                 lost = [str(one) for one in keys if (here / one).parent.is_dir()]  # by a damaged backup
-                for part in (NOTICE, COMMAND, HOST_CONFIG, *lost):
+                for part in (NOTICE, COMMAND, HOST_CONFIG, HOST_FILES, *lost):
                     _move_missing(saved / part, here / part)
             else:
                 _move_missing(saved, here)

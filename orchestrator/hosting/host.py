@@ -23,10 +23,11 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.digest import digest
 from orchestrator.export.base_model import base_name
-from orchestrator.hosting.backup import remember_command
+from orchestrator.hosting.backup import HOST_CONFIG, remember_command
 from orchestrator.hosting.duties import TICK_S, Duties
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import DEFAULT_NAME, FILE, Training, checked_person, person_group
+from orchestrator.hosting.folder.remembered import remember_files
 from orchestrator.hosting.folder.settings import (
     DEFAULTS,
     as_noticed,
@@ -113,6 +114,8 @@ class HostOptions:
     start: int = 0
     serves: int = 0
     abandons: bool = False
+    from_files: Mapping[str, Any] | None = None
+    """The settings in the command's config files; None if it names none."""
 
     @property
     def changes_version(self) -> bool:
@@ -262,6 +265,7 @@ class HostCommand:
         self._folder = training.folder
         self._owner = training.owner()
         self._expect = options.expect
+        self._from_files = options.from_files
         self._console = console
         self._say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
         self._note = note
@@ -310,12 +314,17 @@ class HostCommand:
                     self._wait_in_lobby()
             if not self._wish.is_restarted and self._is_config_of(self._started):
                 remember_command(self._folder, ["host"], self._own_settings)
+                if self._from_files is not None:
+                    remember_files(self._folder, self._from_files)
             yield self._site_config(self._started)
 
     def _is_config_of(self, notice: Notice) -> bool:
-        """Whether a command without options would accept this config."""
+        """Whether this config is the one to remember: that of the newest version, or else any that goes on."""
+        if notice.versions[-1:] and self._wish.settings == notice.versions[-1].settings:
+            return True
         is_known = self._wish.settings in {one.settings for one in notice.versions}
-        return is_known or not changed_settings(self._training, self._asked)
+        is_first = not (self._folder / HOST_CONFIG).exists() or len(notice.versions) <= 1
+        return is_first and (is_known or not changed_settings(self._training, self._asked))
 
     @contextlib.contextmanager
     def watching(self, stop: Callable[[], None], steps: Callable[[], int] = int) -> Iterator[None]:

@@ -1,4 +1,4 @@
-"""Loads the config of `tessera host`. A successor's begins with the settings of her club."""
+"""Loads the config of `tessera host`. It begins with what the club remembers, where the command relies on that."""
 
 from __future__ import annotations
 
@@ -8,9 +8,30 @@ from typing import Any
 from orchestrator.config.given import config_files, from_argument, from_file, from_mapping, verbatim
 from orchestrator.config.loading import given_keys, load
 from orchestrator.config.run_config import RunConfig
+from orchestrator.hosting.folder.remembered import RememberedHost
 from orchestrator.hosting.folder.settings import DEFAULTS
 from orchestrator.hosting.host import loaded_for_host
 from orchestrator.hosting.succession import inherited_club, inherited_settings
+from orchestrator.run.participants.run_settings import is_decided
+
+
+def settings_in(path: str | Sequence[str] | None) -> dict[str, Any] | None:
+    """Return the settings in a command's config files; None if it has none. Raises ConfigError."""
+    return {key: value for one in config_files(path) for key, value in from_file(one).items()} if path else None
+
+
+def remembered_for(
+    path: str | Sequence[str] | None, arguments: Sequence[str], name: str = "", *, continues: bool = False
+) -> RememberedHost | None:
+    """Return the settings that a command goes on from. Raises ConfigError.
+
+    A command with a config file or a shared setting stands alone, unless it `continues`.
+    """
+    named = {key: value for one in arguments for key, value in from_argument(one).items()}
+    if not continues and (path or any(is_decided(key) for key in named.keys() - {"run_id"})):
+        return None
+    default = DEFAULTS["run_id"] if path else ""
+    return RememberedHost.find(str(named.get("run_id") or (settings_in(path) or {}).get("run_id") or default), name)
 
 
 def host_config(
@@ -21,6 +42,7 @@ def host_config(
     takes_over: bool = False,
     layers: Sequence[Mapping[str, Any]] = (),
     warn: Callable[[str], object] | None = None,
+    remembered: RememberedHost | None = None,
 ) -> tuple[RunConfig, frozenset[str]]:
     """Return the config, and the keys of the settings that people have chosen. Raises ValueError, OSError.
 
@@ -34,18 +56,34 @@ def host_config(
         takes_over: whether the command asks to become the host.
         layers: see `path`.
         warn: see `path`.
+        remembered: from `remembered_for`. These settings stay, unless a file or an argument names them anew.
     """
-    sources = (*map(from_file, config_files(path)), *map(from_mapping, layers), *map(from_argument, arguments))
+    earlier: list[dict[str, Any]] = []
+    if remembered is not None:
+        named = {key: value for one in arguments for key, value in from_argument(one).items()}
+        earlier = remembered.layers(settings_in(path), named)
+        earlier.insert(0, {"run_id": remembered.folder.parent.name})
+        path = None
+    sources = (
+        *map(from_file, config_files(path)),
+        *earlier,
+        *map(from_mapping, layers),
+        *map(from_argument, arguments),
+    )
     run_id = next((str(one["run_id"]) for one in reversed(sources) if one.get("run_id")), str(DEFAULTS["run_id"]))
     club = inherited_club(run_id, name, takes_over=takes_over)
     recipe, fixed = ({}, {}) if club is None else inherited_settings(club)
-    given = given_keys(path, arguments, layers)
+    given = given_keys(path, arguments, [*earlier, *layers])
     if "train.steps" in given:
         recipe.pop("train.epochs", None)
 
     def loaded(defaults: Mapping[str, Any]) -> RunConfig:
         return load(
-            path, arguments, layers=[verbatim(fixed), *layers], warn=warn, defaults={**defaults, **verbatim(recipe)}
+            path,
+            arguments,
+            layers=[*earlier, verbatim(fixed), *layers],
+            warn=warn,
+            defaults={**defaults, **verbatim(recipe)},
         )
 
     return loaded_for_host(loaded, name), given | recipe.keys()

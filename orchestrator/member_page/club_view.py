@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import shlex
 from collections.abc import Iterator
 from dataclasses import asdict
 from typing import Any
 
 from actors.interface.status import MeshStatus
 from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.folder.remembered import RememberedHost
 from orchestrator.hosting.formats.charters import trustee_name
 from orchestrator.hosting.formats.versions import Phase, Version, is_worse, version_of
 from orchestrator.hosting.people.governance import Governance
@@ -130,11 +132,20 @@ def _files(club: ClubFolder, known: Contributions) -> Json:
     files = [one for one in known.all() if one.state is not State.WITHDRAWN]
     learned = {one.code for one in files if usable.intersection(one.versions)}
     new = [one for one in files if one.state is State.ACCEPTED and one.code not in learned]
-    command = "tessera host --config YOUR-CONFIG --continue"
     return {
         "files": [
             asdict(one) | {"state": "learned" if one.code in learned and one.state is State.ACCEPTED else one.state}
             for one in files
         ],
-        "next": command + " train.objective=dpo" * all(one.has_pairs for one in new) if new and known.is_host else "",
+        "next": _next_command(club, all(one.has_pairs for one in new)) if new and known.is_host else "",
     }
+
+
+def _next_command(club: ClubFolder, has_pairs: bool) -> str:
+    words = ["tessera", "host", "--continue"]
+    if len(ClubFolder.all()) > 1:
+        words += ["--name", club.folder.name, f"run_id={club.notice.run_id}"]
+    remembered = RememberedHost.find(club.notice.run_id, club.folder.name)
+    if has_pairs != (remembered is not None and remembered.settings.get("train.objective") == "dpo"):
+        words.append(f"train.objective={'dpo' if has_pairs else 'next-token'}")
+    return shlex.join(words)

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import argparse
 import json
+import re
 from functools import partial
 
 from rich.console import Console
 
+from actors.participant.storage.state_dir import joined_folders
 from checkpoint.compat.moved import moved_name
 from orchestrator.cli.joining.join import How, is_renewed, join_run
 from orchestrator.run.participants.tickets import Ticket
+
+_SETTING = re.compile(r"[a-z_]+\.[a-z_.]+=")
 
 
 def join_command(options: argparse.Namespace, console: Console) -> int:
@@ -22,12 +26,21 @@ def join_command(options: argparse.Namespace, console: Console) -> int:
     flags = {"lan": "serve.lan=true", "verbose": "telemetry.verbose=true"}
     given += [setting for flag, setting in flags.items() if getattr(options, flag, False)]
     how = How.SERVICE if options.service else How.BACKGROUND if options.background else How.HERE
-    public = options.command_line.replace(options.ticket, "TICKET")  # users share their reports
-    if (ticket := Ticket.decode(options.ticket, is_renewed)).is_hosted:
+    text = options.ticket
+    settings = [*given, *options.set]
+    if _SETTING.match(text):
+        settings.insert(len(given), text)
+        text = ""
+    if not text or joined_folders(text):
+        from orchestrator.hosting.folder.remembered import remembered_join
+
+        text, settings = remembered_join(text, settings)
+    public = options.command_line.replace(text, "TICKET")  # users share their reports
+    if (ticket := Ticket.decode(text, is_renewed)).is_hosted:
         from orchestrator.cli.joining.hosted_join import join_hosted
 
-        return join_hosted(ticket, [*given, *options.set], how, public, console, options.allow_block)
-    return join_run(options.ticket, [*given, *options.set], how, public, console, options.allow_block)
+        return join_hosted(ticket, settings, how, public, console, options.allow_block)
+    return join_run(text, settings, how, public, console, options.allow_block)
 
 
 __getattr__ = partial(moved_name, __name__)

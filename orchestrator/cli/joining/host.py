@@ -12,7 +12,7 @@ from rich.console import Console
 from orchestrator.config.loading import as_settings, as_yaml
 from orchestrator.hosting import runner
 from orchestrator.hosting.host import HostOptions, training_of
-from orchestrator.hosting.host_config import host_config
+from orchestrator.hosting.host_config import host_config, remembered_for, settings_in
 from orchestrator.hosting.runner import OF_A_MACHINE as OF_A_MACHINE
 from orchestrator.hosting.succession import inherited_club, take_over
 from orchestrator.hosting.system import CommandSystem
@@ -30,7 +30,10 @@ def host_command(
     names = {one.name for one in dataclasses.fields(HostOptions)}
     asked = HostOptions(**{name: value for name, value in vars(options).items() if name in names})
     takes_over = getattr(options, "take_over", False) and not system.is_restarted
-    config, given = host_config(options.config, options.set, asked.name, takes_over=takes_over)
+    continues = asked.continues or bool(asked.start)
+    remembered = None if takes_over else remembered_for(options.config, options.set, asked.name, continues=continues)
+    asked = dataclasses.replace(asked, from_files=settings_in(options.config))
+    config, given = host_config(options.config, options.set, asked.name, takes_over=takes_over, remembered=remembered)
     if options.verbose:
         config = dataclasses.replace(config, telemetry=dataclasses.replace(config.telemetry, verbose=True))
     if getattr(options, "lan", False):

@@ -1,0 +1,96 @@
+"""How a member has last taken part, so that her next command needs no arguments."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from pydantic import TypeAdapter
+
+from actors.participant.storage.state_dir import joined_folders
+from checkpoint.storage.atomic_file import atomic_write
+from orchestrator.config.given import from_file
+from orchestrator.config.run_config import ConfigError
+from orchestrator.hosting.backup import COMMAND, HOST_CONFIG, HOST_FILES
+from orchestrator.hosting.folder.host_record import FILE
+
+SOURCES = {"data.source", "data.mix"}
+_SETTINGS = TypeAdapter(dict[str, Any])
+
+
+def remember_files(folder: Path, from_files: Mapping[str, Any]) -> None:
+    """Store what a host's config files say now, so that a later command can tell what she has changed in them."""
+    with contextlib.suppress(OSError), atomic_write(folder / HOST_FILES) as file:  # a full disk must not stop the run
+        file.write(json.dumps(from_files).encode())
+
+
+@dataclass(frozen=True)
+class RememberedHost:
+    """The settings with which a host has begun her club's newest version."""
+
+    folder: Path
+    settings: dict[str, Any]
+
+    @staticmethod
+    def find(run_id: str, name: str = "") -> RememberedHost | None:
+        """Return those of a club that this machine hosts; of the only one for an empty id. Raises ConfigError."""
+        hosted = [one for one in joined_folders(run_id) if (one / FILE).exists() and name in ("", one.name)]
+        found = [one for one in hosted if (one / HOST_CONFIG).exists()]
+        if found[1:] and not run_id:
+            commands = (
+                shlex.join(["tessera", "host", "--name", one.name, f"run_id={one.parent.name}"]) for one in found
+            )
+            raise ConfigError(f"This machine hosts several clubs. Choose one: `{'` or `'.join(commands)}`.")
+        if len(found) != 1 or hosted[1:]:
+            return None
+        return RememberedHost(found[0], dict(from_file(str(found[0] / HOST_CONFIG))))
+
+    def layers(self, from_files: Mapping[str, Any] | None, arguments: Mapping[str, Any]) -> list[dict[str, Any]]:
+        """Return the settings that stay, and then those that her files name anew.
+
+        A file's setting that has not changed since does not undo what she has written on a command line.
+
+        Args:
+            from_files: of the present command; None if it names no config file.
+            arguments: its other settings, which override both layers.
+        """
+        before: dict[str, Any] = {}
+        with contextlib.suppress(OSError, ValueError):  # version 0.6.0 has stored none
+            before = _SETTINGS.validate_json((self.folder / HOST_FILES).read_bytes())
+        now = before if from_files is None else json.loads(json.dumps(from_files))
+        anew = {key: value for key, value in now.items() if key not in before or before[key] != value}
+        dropped = (before.keys() - now.keys()) | (SOURCES if SOURCES & {*anew, *arguments} else set())
+        kept = {key: value for key, value in self.settings.items() if key not in dropped}
+        return [kept, anew]
+
+
+def remembered_join(run_id: str, settings: Sequence[str]) -> tuple[str, list[str]]:
+    """Return the ticket with which this machine takes part in a club, and its settings. Raises ConfigError.
+
+    Args:
+        run_id: of the club, or `club/Ada`. It may be empty if this machine is a guest of only one.
+        settings: as `key=value`. They replace the remembered ones with the same keys.
+    """
+    commands = {one: _arguments(one) for one in joined_folders(run_id)}
+    guests = {one: words for one, words in commands.items() if words[:1] == ["join"] and words[1:]}
+    if len(guests) > 1:
+        choices = (shlex.join(["tessera", "join", f"{one.parent.name}/{one.name}"]) for one in guests)
+        raise ConfigError(f"This machine is in several clubs. Choose one: `{'` or `'.join(choices)}`.")
+    if not guests and ["host"] in commands.values():
+        raise ConfigError("This machine is the club's host, and `tessera host` starts it.")
+    if not guests:
+        raise ConfigError("This machine has not joined a club yet. Paste the whole command that you were sent.")
+    _, ticket, *earlier = next(iter(guests.values()))
+    keys = {one.partition("=")[0] for one in settings}
+    return ticket, [*(one for one in earlier if one.partition("=")[0] not in keys), *settings]
+
+
+def _arguments(folder: Path) -> list[str]:
+    with contextlib.suppress(OSError, ValueError):
+        return TypeAdapter(list[str]).validate_json((folder / COMMAND).read_bytes())
+    return []

@@ -1,0 +1,74 @@
+"""After the first day, a club's commands need no arguments. They run in virtual time."""
+
+import argparse
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from orchestrator.cli.arguments import parse_arguments
+from orchestrator.cli.joining.command import join_command
+from orchestrator.cli.joining.host import host_command
+from orchestrator.cli.main import main
+from orchestrator.config.run_config import ConfigError
+from orchestrator.hosting.host_config import host_config, remembered_for
+from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.simulation.life.machine import CLUB
+from tests.integration.test_club_rules import club, off, on
+
+pytestmark = pytest.mark.slow
+
+
+def hosts(player, *words):
+    options = parse_arguments(["host", *words])
+    return partial(host_command, options, "", player.world.console(player.host), player.world.system)
+
+
+def next_config(machine, path, *arguments):
+    with machine.in_use():
+        return host_config(path, arguments, remembered=remembered_for(path, arguments, continues=True))[0]
+
+
+def test_one_word_starts_everybody_and_the_next_version_keeps_what_is_not_named_anew(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("garden.txt").write_text("".join(f"The garden has {n} rakes.\n\n" for n in range(200)))
+    with club() as player:
+        world = player.world
+        olga, ada, bo = player.members
+        monkeypatch.setattr("orchestrator.cli.joining.hosted_join.ThisMachine", lambda line: world.system)
+        first = olga.command
+        world.type(olga, hosts(player, "--continue", "data.source=garden.txt", "optimizer.lr=0.002"))
+        player.answering = 2
+        player.until(player._serves, "version 2 answers")
+        assert (olga.notice.versions[1].data, olga.notice.versions[1].steps) == ("garden.txt", 6)
+
+        for command in (first, hosts(player)):  # the command of version 1 does not bring its settings back
+            off(player, olga, ada, bo)
+            monkeypatch.chdir(world.folder)
+            olga.command = command
+            for guest, words in ((ada, []), (bo, [CLUB, "limits.disk_gb=3"])):
+                options = argparse.Namespace(**vars(parse_arguments(["join", *words])), command_line="")
+                guest.command = partial(join_command, options, world.console(guest))
+            on(player, olga, ada, bo)
+            player._answered.clear()
+            player.until(player._serves, "version 2 answers again")
+        assert len(olga.notice.versions) == 2
+        assert (ada.runtime.spec.limits.disk_gb, bo.runtime.spec.limits.disk_gb) == (0, 3)
+
+        shipped = (RUN_CONFIGS / "club.yaml").read_text()
+        Path("edited.yaml").write_text(shipped.replace("interval: 20", "interval: 5"))
+        config = next_config(olga, "edited.yaml", "train.steps=9")
+        assert (config.data.source, config.optimizer.lr) == (str(tmp_path / "garden.txt"), 0.002)
+        assert (config.checkpoint.interval, config.train.steps) == (5, 9)
+        assert (
+            next_config(olga, None, "data.mix=[{source: example:facts}]").data.sources()[0][0].source == "example:facts"
+        )
+        with olga.in_use(), pytest.raises(ConfigError, match="`tessera host` starts it"):
+            join_command(argparse.Namespace(**vars(parse_arguments(["join"])), command_line=""), world.console(olga))
+
+
+@pytest.mark.parametrize("words", [[], ["local.device=cpu"], ["--lan"]])
+def test_a_machine_without_a_club_is_asked_for_its_ticket(words, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    assert main(["join", *words]) == 2
+    assert "has not joined a club yet" in capsys.readouterr().err
