@@ -86,15 +86,15 @@ def replace_lost_key(club, friend, versions):
 
 
 def reference_losses(home, scratch, steps):
-    """Train both versions in this process, as one model with one optimizer. Return the second one's losses."""
+    """Train both versions in this process, as one model with an optimizer for each. Return the second one's losses."""
     first = resolve_data(load("club.yaml", [], defaults=DEFAULTS))
     second = load("club.yaml", [*MORE, f"train.steps={40 + steps}", "optimizer.schedule_start=40"], defaults=DEFAULTS)
     second = resolve_data(with_club_validation(second, site_folder(home), empty_data_folder(scratch, 2)))
     whole = whole_model(first.model, first.train.seed)
     trained = {name: one for name, one in whole.named_parameters() if one.requires_grad}
-    optimizer = build_whole_optimizer(trained, first.optimizer)
     done = []
     for config, begin in ((first, 0), (second, 40)):
+        optimizer = build_whole_optimizer(trained, config.optimizer)
         tokens = OpenTokens(config.data, config.train, FirstSample(begin))()
         train_whole_model(whole, config.optimizer, config.train, tokens, done.append, resumed=(begin, optimizer))
     return [one.loss for one in done if one.step >= 40 and one.loss is not None], done[-1].validation_loss
@@ -177,7 +177,12 @@ def test_a_club_with_versions_comes_back_changes_a_trustee_and_trains_on(tmp_pat
             one.command = command_of(one.folder, port)
             one.switch_on()
         club.await_version(2)
-        club.wait(lambda: bo.has_said("The trustees have agreed"), "the request that the release has left open")
+        club.wait(
+            lambda: all(
+                "This machine serves" in one.said().partition("The trustees have agreed")[2] for one in club.friends
+            ),
+            "a run under the rule that the release has left open",
+        )
         replace_lost_key(club, ada, versions=2)
         club.train_on("--continue", *MORE, "train.steps=4")
         club.await_trained(3)
