@@ -33,8 +33,9 @@ from orchestrator.simulation.life.program import sleep
 from orchestrator.simulation.life.story import Chapter, Life, Plan
 from orchestrator.simulation.life.world import LifeWorld
 
-ACTS = 24
-"""What people do in one life."""
+ACTS = 20
+"""What people do in one life. A command that is refused does not count."""
+MAX_TRIES = 200
 MAX_MACHINES = 5
 CLOCK_OFF_S = 240.0
 
@@ -70,22 +71,35 @@ class CarelessPlayer(Player):
             machine.has_open_port = machine is self.host or self._rng.random() < 0.3
             machine.has_symmetric_router = self._rng.random() < 0.3
         acts = self._acts()
-        for _ in range(ACTS):
+        done = 0
+        for _ in range(MAX_TRIES):
             (name,) = self._rng.choices(list(acts), [weight for weight, _ in acts.values()])
             if on := [one for one in self.members if self.world.is_on(one) and one.notice is not None]:
-                machine = self._rng.choice(on)
-                self.world.tell(machine, f"ACT: {name}")
-                with self._typing(machine):
-                    acts[name][1](machine)
-                    self.met.add(name)
-            self.wait(self._rng.choice([0.0, 0.0, 1.0, 3.0, 8.0, 15.0]))
+                done += (is_done := self._act(self._rng.choice(on), name, acts[name][1]))
+            if not on or is_done:
+                self.wait(self._rng.choice([0.0, 0.0, 1.0, 3.0, 8.0, 15.0]))
+            if done == ACTS:
+                break
         self._calm_down()
+
+    def _act(self, machine: Machine, name: str, act: Callable[[Machine], object]) -> bool:
+        """Return whether it was possible."""
+        self.world.tell(machine, f"ACT: {name}")
+        try:
+            with machine.in_use():
+                act(machine)
+        except (ValueError, OSError) as error:  # the command prints it, and the person does something else
+            self.world.tell(machine, f"is told: {error}")
+            return False
+        self.met.add(name)
+        return True
 
     def _acts(self) -> dict[str, tuple[int, Callable[[Machine], object]]]:
         """Return how often each comes, and what the person of a machine does."""
         return {
-            "answers": (14, self._answer_one),
-            "power cut": (4, self._cut_power),
+            "answers": (16, self._answer_some),
+            "no connection": (2, lambda one: self.mishaps.cut_off(one, self._rng.choice([10.0, 40.0]))),
+            "power cut": (3, self._cut_power),
             "weeks away": (1, self._go_away),
             "trustee join": (2, partial(self._trustee, "join")),
             "trustee rule": (2, lambda one: self._trustee("rule", one, rule=self._rng.choice(["host", "trustees"]))),
@@ -121,17 +135,21 @@ class CarelessPlayer(Player):
     def _trustee(self, action: str, machine: Machine, **options: object) -> None:
         club_rules_command(argparse.Namespace(action=action, club="", **options), self.world.console(machine))
 
-    def _answer_one(self, machine: Machine) -> None:
-        """Whoever has a question answers one. She agrees more often than not."""
+    def _answer_some(self, machine: Machine) -> None:
+        """One or two who have questions answer one each, at the same moment. They agree more often than not."""
+        asked = []
         for one in self._rng.sample(self.members, len(self.members)):
             if self.world.is_on(one) and one.notice is not None:
                 with self._typing(one):
                     if questions := [x for x in open_questions(club_named(CLUB)) if x.code != RESTORED]:
-                        question = self._rng.choice(questions)
-                        refuses = question.refuse is not None and self._rng.random() < 0.15
-                        self.world.tell(one, f"{'refuses' if refuses else 'approves'}: {question.lines[0]}")
-                        (question.refuse if refuses and question.refuse else partial(self._agree, one, question))()
-                        return
+                        asked.append((one, self._rng.choice(questions)))
+        if not asked:
+            raise ValueError("nobody has a question")
+        for one, question in asked[: self._rng.randint(1, 2)]:
+            refusal = question.refuse if self._rng.random() < 0.15 else None
+            self.world.tell(one, f"{'refuses' if refusal else 'approves'}: {question.lines[0]}")
+            with self._typing(one):
+                (refusal or partial(self._agree, one, question))()
 
     def _agree(self, machine: Machine, question: Question) -> None:
         question.agree()

@@ -57,7 +57,7 @@ class Mishaps:
                 if machine.home is not None:
                     world.pause(machine.home, fault.seconds)
             case Mishap.PARTITION if machine.peer:
-                self._cut_off(machine, fault.seconds)
+                self.cut_off(machine, fault.seconds)
             case Mishap.FULL_DISK:
                 world.full_disks.add(machine.name)
                 world.kernel.after(fault.seconds, world.full_disks.discard, machine.name)
@@ -107,7 +107,8 @@ class Mishaps:
         shutil.copytree(old, machine.disk)
         shutil.rmtree(old)
 
-    def _cut_off(self, machine: Machine, seconds: float) -> None:
+    def cut_off(self, machine: Machine, seconds: float) -> None:
+        """Take a machine's connection away for some time."""
         world = self._world
         others = [one.peer for one in world.machines.values() if one is not machine]
         number = world.network.partition([machine.peer], others, both=True)

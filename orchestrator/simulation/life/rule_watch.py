@@ -23,6 +23,8 @@ class RuleWatch:
         self._seated: set[str] = set()
         self.removed: dict[str, int] = {}
         """Those who have lost their seats, each with the first timeline of the run that was then under way."""
+        self._removed_by: dict[str, int] = {}
+        """The first entry that was seen without her seat."""
         self._model: LayerShares | None = None
 
     def check(self) -> None:
@@ -36,10 +38,20 @@ class RuleWatch:
             if is_newest:
                 seated = {one.name for one in state.charter.seats}
                 self.removed |= dict.fromkeys(self._seated - seated, state.notice.first_timeline)
+                self._removed_by |= dict.fromkeys(self._seated - seated, state.entry)
                 self._seated = seated
         for name, timeline in self.removed.items():
             if world.held_in.get(name, 0) > timeline:
                 raise self._broken(f"{name} was removed, and has got trained weights in a later run")
+        for state, name in states:
+            runtime = world.machines[name].runtime
+            knows_it = name in self.removed and state.entry >= self._removed_by[name]
+            if (
+                knows_it
+                and runtime
+                and self.removed[name] < runtime.spec.checkpoint.first_timeline == state.notice.first_timeline
+            ):
+                raise self._broken(f"{name} was removed, and takes part in a later run")
         self._check_shares()
 
     def _check_shares(self) -> None:

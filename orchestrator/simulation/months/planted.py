@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from typing import cast
 from unittest.mock import patch
 
 from checkpoint.sealing.charter import Charter, Seat
 from checkpoint.storage.store import Store
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.log import ordering, rules
-from orchestrator.hosting.log.ballots import Effect, Look, Voter, VoterRecord
 from orchestrator.hosting.log.head import Head, later_head
-from orchestrator.hosting.log.messages import Ballot
 from orchestrator.hosting.log.state import ClubState, signed_notice
 
 
@@ -21,14 +20,6 @@ def _only_after_an_own_state(
     store: Store, paths: Sequence[str], known: ClubState | None, authorities: Sequence[str]
 ) -> Head | None:
     return None if known is None else later_head(store, paths, known, authorities)
-
-
-def _votes_for_whatever_is_ready(voter: Voter, now: float, look: Look) -> list[Effect]:
-    """Sign each proposal that has its approvals, as people once signed charters: without ballots."""
-    entries = [*filter(None, [look.wanted]), *(one.entry for one in look.votes)]
-    records = (VoterRecord(look.state.entry + 1, Ballot(0), Ballot(0), one) for one in entries)
-    votes = [vote for record in records for vote in voter._messages(replace(look, votes=()), record)]
-    return [one for one in votes if one not in look.votes]
 
 
 def _only_loses_the_seat(charter: Charter, gone: Sequence[Seat]) -> Charter:
@@ -65,8 +56,8 @@ FAULTS: dict[str, tuple[str | tuple[object, Function], Function]] = {
     ),
     # A checkpoint of which nobody has a good copy is never given up for an older one.
     "last-copy": ("actors.participant.keeping_driver.KeepingDriver.is_given_up", lambda *given: False),
-    # Trustees sign rival changes, so members disagree on which one counts.
-    "rival-changes": ((Voter, Voter.handle), _votes_for_whatever_is_ready),
+    # A change counts once one member has its approvals, so members who do not meet can complete rival ones.
+    "rival-changes": ("checkpoint.sealing.charter.Charter.quorum", cast(Function, property(lambda charter: 1))),
     # Nothing records a removal, so the machine is a founder of the next run.
     "forgotten-removal": ((rules, rules._without), _only_loses_the_seat),
     # A successor cannot go on from the last run that the former host has signed.
