@@ -18,6 +18,7 @@ from orchestrator.simulation.months.seeds import play
 from orchestrator.simulation.months.story import Feature, Incident, Story, Trouble, story_of
 from orchestrator.simulation.months.world import MonthsWorld, Stalled
 from orchestrator.simulation.trace import Violation
+from tests.effort import by_effort
 
 pytestmark = pytest.mark.slow
 KEEPERS, BUCKET, LIARS = (frozenset({one}) for one in (Feature.KEEPERS, Feature.BUCKET, Feature.LIARS))
@@ -43,8 +44,11 @@ def finish(world: MonthsWorld) -> None:
     audit(world)
 
 
+FRESH_SEEDS = range(480_180, by_effort(quick=480_184, usual=480_184, long=480_198))
+
+
 @pytest.mark.parametrize(
-    "seed", [13, 38, 771_043, 771_017, 480_051, 910_005, 950_107, 960_123, 970_041, 970_170, *range(480_180, 480_198)]
+    "seed", [13, 38, 771_043, 771_017, 480_051, 910_005, 950_107, 960_123, 970_041, 970_170, *FRESH_SEEDS]
 )
 def test_a_drawn_world_holds(seed):
     """In seeds 13 and 38, members once differed about whose store still fails, and nobody completed a checkpoint.

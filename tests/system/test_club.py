@@ -110,6 +110,7 @@ def test_friends_train_through_a_power_cut_and_then_serve_and_export_by_consent(
         assert not torch.equal(trained.state_dict()[name], base[name])
 
 
+@pytest.mark.large
 def test_friends_tune_on_pairs_stop_early_and_serve_and_export_their_best_step(tmp_path):
     """Their model is a mixture of experts in 4 bits, in stages of transformers' modules."""
     source = model_folder(save_tiny_model("qwen3_moe", tmp_path / "model", vocab_size=320))

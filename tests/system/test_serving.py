@@ -24,6 +24,7 @@ pytestmark = pytest.mark.system
 TOKENS = 24
 
 
+@pytest.mark.large
 def test_smollm2_in_four_stages_answers_as_transformers_alone_among_eight_and_after_a_kill(cluster):
     source = real_model(MODEL)
     prompts, theirs = chat_prompts(), Transformers()
