@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from actors.participant.storage.state_dir import joined_folders
 from orchestrator.config.given import config_files, from_argument, from_file, from_mapping, verbatim
 from orchestrator.config.loading import given_keys, load
 from orchestrator.config.run_config import RunConfig
+from orchestrator.hosting.folder.host_record import FILE
 from orchestrator.hosting.folder.remembered import RememberedHost
 from orchestrator.hosting.folder.settings import DEFAULTS
 from orchestrator.hosting.host import loaded_for_host
@@ -30,7 +32,9 @@ def remembered_for(
     named = {key: value for one in arguments for key, value in from_argument(one).items()}
     if not continues and (path or any(is_decided(key) for key in named.keys() - {"run_id"})):
         return None
-    default = DEFAULTS["run_id"] if path else ""
+    default = str(DEFAULTS["run_id"])
+    if not path and not any((one / FILE).exists() for one in joined_folders(default)):
+        default = ""  # the only club of another name
     return RememberedHost.find(str(named.get("run_id") or (settings_in(path) or {}).get("run_id") or default), name)
 
 
