@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import random
 import socket
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
@@ -45,6 +46,8 @@ from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.resolve import resolve_data
 from orchestrator.telemetry.report_folders import JOINED_REPORTS
 
+QUIET_PORTS = range(61_000, 65_536)
+"""Linux gives none of these to other programs by itself, so one that is free now stays so while Ray starts."""
 REPORTS = JOINED_REPORTS
 WHAT_IS_SENT = "Other participants get what this machine computes, and its address, speed and memory size."
 
@@ -172,6 +175,9 @@ def _own_host(ticket: Ticket) -> str:
 def _own_address(ticket: Ticket) -> str:
     """Return where this participant will listen: a port that is free now."""
     host = _own_host(ticket)
+    for port in random.SystemRandom().sample(QUIET_PORTS, 8):
+        with contextlib.suppress(OSError), socket.create_server(("", port)):
+            return join_address(host, port)
     with socket.create_server(("", 0)) as probe:
         return join_address(host, probe.getsockname()[1])
 
