@@ -16,6 +16,7 @@ starts nothing again. While the host gathers people, her port is the *lobby*, to
     host.py, guest.py    carry out the effects of the two state machines
     duties.py            what every command does beside that: mail, log, keys and files
     succession.py        a member becomes the host; `host_config.py` gives her the club's settings
+    remembered.py        the settings and the ticket of the last command
     backup.py            `tessera backup` and `tessera restore`
 
     life/        the state machines, as `handle(now, event) -> effects`, and what the next run is to be

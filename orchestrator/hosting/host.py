@@ -27,7 +27,6 @@ from orchestrator.hosting.backup import HOST_CONFIG, remember_command
 from orchestrator.hosting.duties import TICK_S, Duties
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import DEFAULT_NAME, FILE, Training, checked_person, person_group
-from orchestrator.hosting.folder.remembered import remember_files
 from orchestrator.hosting.folder.settings import (
     DEFAULTS,
     as_noticed,
@@ -68,6 +67,7 @@ from orchestrator.hosting.log.head import current_notice
 from orchestrator.hosting.network.lobby import LOOK_S, LobbyPort, heard_members, left_corrections
 from orchestrator.hosting.network.port import SilentPort, bound_host, with_port
 from orchestrator.hosting.people.governance import Governance
+from orchestrator.hosting.remembered import remember_files
 from orchestrator.hosting.system import SYSTEM, System
 from orchestrator.hosting.versions.contributions import accepted_codes, accepted_files
 from orchestrator.hosting.versions.next_version import NextVersion, check_continuable

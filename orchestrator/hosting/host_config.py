@@ -10,9 +10,9 @@ from orchestrator.config.given import config_files, from_argument, from_file, fr
 from orchestrator.config.loading import given_keys, load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.hosting.folder.host_record import FILE
-from orchestrator.hosting.folder.remembered import RememberedHost
 from orchestrator.hosting.folder.settings import DEFAULTS
 from orchestrator.hosting.host import loaded_for_host
+from orchestrator.hosting.remembered import RememberedHost
 from orchestrator.hosting.succession import inherited_club, inherited_settings
 from orchestrator.run.participants.run_settings import is_decided
 

@@ -10,10 +10,10 @@ from typing import Any
 
 from actors.interface.status import MeshStatus
 from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.hosting.folder.remembered import RememberedHost
 from orchestrator.hosting.formats.charters import trustee_name
 from orchestrator.hosting.formats.versions import Phase, Version, is_worse, version_of
 from orchestrator.hosting.people.governance import Governance
+from orchestrator.hosting.remembered import RememberedHost
 from orchestrator.hosting.versions.contributions import Contributions, State
 from orchestrator.telemetry.incidents.incident import names
 from orchestrator.telemetry.incidents.waiting import needed_people, only_way, waiting_for

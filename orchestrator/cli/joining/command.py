@@ -32,7 +32,7 @@ def join_command(options: argparse.Namespace, console: Console) -> int:
         settings.insert(len(given), text)
         text = ""
     if not text or joined_folders(text):
-        from orchestrator.hosting.folder.remembered import remembered_join
+        from orchestrator.hosting.remembered import remembered_join
 
         text, settings = remembered_join(text, settings)
     public = options.command_line.replace(text, "TICKET")  # users share their reports
