@@ -52,7 +52,10 @@ def inherited_club(run_id: str, name: str = "", *, takes_over: bool = False) -> 
     """Return the club that this machine takes over or has taken over, if any. Raises ValueError."""
     clubs = [one for one in ClubFolder.all(run_id) if name in ("", one.folder.name) and one.notice.charters]
     hosted = [one for one in clubs if (one.folder / FILE).exists()]
-    inherited = [one for one in hosted if one.notice.charters[0].host != one.folder.name]
+    # A founder who has taken her club back has the model's file, as any successor.
+    inherited = [
+        one for one in hosted if one.notice.charters[0].host != one.folder.name or (one.folder / MODEL).exists()
+    ]
     if not takes_over:
         return inherited[0] if len(hosted) == len(inherited) == 1 else None
     found = inherited or [one for one in clubs if one not in hosted] or hosted

@@ -338,6 +338,23 @@ def test_a_careless_life_holds(seed):
         assert player.met >= {"answers", "newcomer", "next version", "power cut", "completed export"}
 
 
+def test_a_founder_who_has_taken_her_club_back_trains_on():
+    with club(Plan.SUCCEED) as player:
+        olga, ada, bo = player.members
+        player.host = olga
+        player.world.type_beside(olga, player._hosts(take_over=True))
+        player.until(lambda: player._approve_amendments() or ada.notice.host == "Olga", "Olga hosts again")
+        train(player, 2, olga, ada, bo)
+
+
+def test_a_newcomer_who_is_not_admitted_cannot_become_a_trustee():
+    with club() as player:
+        cy = player.invite()
+        player.until(lambda: cy.state is not None, "Cy knows the club")
+        with pytest.raises(ConfigError, match="once this machine has been admitted"):
+            propose(cy, Governance.with_own_trustee)
+
+
 def test_a_successor_without_a_config_trains_on_the_accepted_files_and_a_refused_command_ends_nothing(tmp_path):
     with club(founders=4) as player:
         world = player.world

@@ -111,7 +111,7 @@ class NextVersion:
         parent = self._manifest(version.parent)
         say = partial(console.print, markup=False, highlight=False, emoji=False, soft_wrap=True)
         # A successor may have no config at all, and must not teach the club's model the default text.
-        is_successor = any(one.host != self.folder.name for one in self.notice.charters[:1])
+        is_successor = any(one.host != self.folder.name for one in self.notice.charters)
         has_own = not is_successor or any(key.startswith(("data.source", "data.mix")) for key in self.given)
         config, sources = with_contributions(self._settings(), self.folder.name, self.accepted, say, has_own=has_own)
         version = replace(version, sources=sources, data=", ".join(one.name for one in sources)[:200])

@@ -337,8 +337,9 @@ class CarelessPlayer(Player):
                 and self._can_host(host)
                 and not any(one.layers >= set(layers) for one in seats)
             ):
-                self._filled.add(stage)
-                self._invite(host, stage)
+                with self._typing(host):  # her machine may not know yet that she is the host
+                    self._invite(host, stage)
+                    self._filled.add(stage)
 
     def _answers(self, state: ClubState) -> bool:
         """Whether all seated members are in the log's run, which the host has begun, and a request was answered."""

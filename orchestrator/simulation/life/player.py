@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 
 from actors.serving.events import Answered, Requested
@@ -78,7 +79,7 @@ class Player:
         """The versions that the club has served, by their numbers."""
         self.answering = 1
         self.mishaps = Mishaps(world, self._restored)
-        self._names = iter(NAMES)
+        self._names: Iterator[str] = iter(NAMES)
         self.host = world.add(next(self._names))
         self._text = world.folder / "text.txt"
         self._text.write_text("".join(f"The cook {number} has a spoon.\n\n" for number in range(200)))
@@ -187,7 +188,13 @@ class Player:
     def invite(self, *settings: str) -> Machine:
         """Give the next person a ticket, with which she joins."""
         machine = self.world.add(next(self._names))
-        self.world.type(machine, self.world.joins(machine, self.host, settings))
+        try:
+            self.world.type(machine, self.world.joins(machine, self.host, settings))
+        except ValueError:  # without a ticket, she does not come
+            del self.world.machines[machine.name]
+            machine.disk.rmdir()
+            self._names = itertools.chain([machine.name], self._names)
+            raise
         return machine
 
     def _add_trustee(self) -> None:
