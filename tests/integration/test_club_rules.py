@@ -330,7 +330,7 @@ def test_a_restored_trustee_votes_once_she_has_heard_from_all_or_has_given_one_u
         player.until(lambda: olga.state.charter.admission == "host", "the two agree")
 
 
-@pytest.mark.parametrize("seed", [1])
+@pytest.mark.parametrize("seed", [5])
 def test_a_careless_life_holds(seed):
     with LifeWorld(seed) as world:
         player = CarelessPlayer(world, careless_life(seed))
