@@ -147,6 +147,7 @@ def test_a_removed_newcomer_is_put_out_of_the_run_also_if_her_program_ignores_th
     has_removed = Charter.has_removed
     monkeypatch.setattr(Charter, "has_removed", lambda *given: caller() != "Cy" and has_removed(*given))
     with club(Plan.ADMIT) as player:
+        player.world.rules.disobedient.add("Cy")
         olga, ada, bo, cy = player.world.machines.values()
         off(player, olga)
         approve(player, propose(ada, lambda one: one.without("Cy")), bo)
@@ -162,6 +163,7 @@ def test_a_removed_newcomer_is_put_out_of_the_run_also_if_her_program_ignores_th
 
         player.until(is_out, "the run goes on without Cy")
         train(player, 2, ada)
+        player.until(lambda: all(one.runtime for one in (olga, ada, bo)) and is_out(), "so does the next run")
         assert player.world.held_in["Cy"] < ada.notice.versions[1].first_timeline
 
 
@@ -351,7 +353,7 @@ def test_a_newcomer_who_is_not_admitted_cannot_become_a_trustee():
     with club() as player:
         cy = player.invite()
         player.until(lambda: cy.state is not None, "Cy knows the club")
-        with pytest.raises(ConfigError, match="once this machine has been admitted"):
+        with pytest.raises(ConfigError, match="once her machine has been admitted"):
             propose(cy, Governance.with_own_trustee)
 
 

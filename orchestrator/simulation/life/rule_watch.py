@@ -25,6 +25,8 @@ class RuleWatch:
         """Those who have lost their seats, each with the first timeline of the run that was then under way."""
         self._removed_by: dict[str, int] = {}
         """The first entry that was seen without her seat."""
+        self.disobedient: set[str] = set()
+        """Those whose programs ignore a removal. They may start a later run, but must get no weights in it."""
         self._model: LayerShares | None = None
 
     def check(self) -> None:
@@ -48,6 +50,7 @@ class RuleWatch:
             knows_it = name in self.removed and state.entry >= self._removed_by[name]
             if (
                 knows_it
+                and name not in self.disobedient
                 and runtime
                 and self.removed[name] < runtime.spec.checkpoint.first_timeline == state.notice.first_timeline
             ):
