@@ -241,8 +241,12 @@ def _amended(state: ClubState, change: log.PeopleChange, machine: str) -> Charte
         case log.AddTrustee(key):
             if _public_key(key) in charter.trustee_keys:
                 raise RuleError(f"{trustee_name(state.charters, key)} is a trustee of {charter.training} already.")
+            name = trustee_name(state.charters, key)
+            # Without a seat she has only her ticket, and a new host would void that, and her key with it.
+            if all(FURTHER_MACHINE.sub("", one.name).lower() != name.lower() for one in charter.seats):
+                raise RuleError(f"{name} can become a trustee once her machine has been admitted to a stage.")
             # One person with two keys could open the model with fewer others, so a new key replaces her lost one.
-            return _with_trustees(charter, (*_trustees_but(state, trustee_name(state.charters, key)), key))
+            return _with_trustees(charter, (*_trustees_but(state, name), key))
         case log.SetAdmission(admission):
             if admission == charter.admission:
                 raise RuleError(f"{charter.training} has this rule already.")

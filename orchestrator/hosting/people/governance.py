@@ -262,8 +262,6 @@ class Governance:
         """Return the proposal that makes this machine's person a trustee."""
         if self.own_key is not None:
             raise ConfigError(f"{self._name} is a trustee of {self._run_id} already.")
-        if all(one.name != self._name for one in self.seats()):  # a new host would void her ticket, and her key with it
-            raise ConfigError(f"{self._name} can become a trustee once this machine has been admitted to a stage.")
         key = KeyFolder.load_or_create(FURTHER_MACHINE.sub("", self._name))
         return self._proposal(log.AddTrustee(str(key.key.public)))
 

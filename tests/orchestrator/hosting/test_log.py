@@ -69,6 +69,9 @@ def admit(stage, key=CY, name="Cy"):
 )
 def test_each_change_needs_its_own_signatures(change, enough, too_few):
     state = club()
+    if isinstance(change, log.AddTrustee):
+        assert "once her machine has been admitted" in fold(state, signed(state, change, enough)).settled[-1].problem
+        state = fold(state, signed(state, admit(0), "Bo", machine=CY))
     after = fold(state, signed(state, change, enough, machine=CY))
     assert not after.settled[-1].problem and replace(after, entry=1, settled=()) != state
     with pytest.raises(NotReadyError):
