@@ -1,7 +1,10 @@
-"""How a row says where its texts begin, if it has several. No torch.
+"""What the labels say besides the next tokens: where a row's texts begin, and whether it is distilled. No torch.
 
 A token that does not count in the loss is stored as `~id`. The first token of every text but the row's first is stored
 as `~(id | TEXT_START)`. Labels travel to all stages anyway, so packing needs no further tensor.
+
+A *distilled* microbatch has each row twice. The even rows pass through the stages with the adapters off, and the loss
+of the odd ones is their KL divergence from those. The first label of each of its rows is `~(id | DISTILLED)`.
 """
 
 from __future__ import annotations
@@ -12,7 +15,8 @@ import numpy as np
 import numpy.typing as npt
 
 TEXT_START = 1 << 30
-ID_BITS = TEXT_START - 1
+DISTILLED = 1 << 29
+ID_BITS = DISTILLED - 1
 TextLengths = tuple[tuple[int, ...], ...]
 """For each row of a microbatch, the tokens of each of its texts. Padding belongs to the last one."""
 
@@ -27,3 +31,9 @@ def text_lengths(labels_BT: npt.NDArray[Any]) -> TextLengths:
 def text_positions(lengths: TextLengths) -> npt.NDArray[np.int64]:
     """Return the position of each token in its own text, [B, T]."""
     return np.stack([np.concatenate([np.arange(length) for length in row]) for row in lengths])
+
+
+def is_distilled(labels_BT: npt.NDArray[Any]) -> bool:
+    """Whether these are the labels of a distilled microbatch, or of a data parallel rank's rows of one."""
+    first = int(labels_BT[0, 0]) if labels_BT.size else 0
+    return first < 0 and bool(~first & DISTILLED) and len(labels_BT) % 2 == 0

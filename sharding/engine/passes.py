@@ -134,7 +134,7 @@ class StagePasses:
     ) -> Tensor:
         labels = None if labels_BT is None else self._tokens(labels_BT)
         forward = partial(self._module, given.x, None, labels, given.context, objective)
-        id = given.id if given.id is not None and given.id.trains else None
+        id = given.id if given.id is not None and given.id.trains and not given.context.is_distilled else None
         return self._dropout.run(forward, id, range(self.first_row, self.first_row + len(given.x)), given.x.shape[1])
 
     def input_gradient(self, product: Tensor, x_BTD: Tensor) -> Tensor:

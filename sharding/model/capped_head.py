@@ -24,11 +24,20 @@ class CappedHead(Head):
         if bias:
             self.bias = nn.Parameter(torch.empty(model.vocab_size))
 
-    def forward(self, x: Tensor, labels_BT: Tensor | None = None, objective: Objective | None = None) -> Tensor:
+    def forward(
+        self,
+        x: Tensor,
+        labels_BT: Tensor | None = None,
+        objective: Objective | None = None,
+        *,
+        is_distilled: bool = False,
+    ) -> Tensor:
         """See `Head.forward`."""
         if labels_BT is None:
             logits = super().forward(x)
             return self._cap * torch.tanh(logits / self._cap) if self._cap else logits
+        if is_distilled:
+            return super().forward(x, labels_BT, is_distilled=True)
         size = loss_chunks.chunk_tokens(labels_BT.numel(), self.out_features, self.in_features)
         chunks = zip(torch.split(x.flatten(0, -2), size), torch.split(labels_BT.flatten(), size), strict=True)
         losses = [checkpoint(self._losses, *one, use_reentrant=False, preserve_rng_state=False) for one in chunks]

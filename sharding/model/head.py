@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 
 from sharding.config import ModelConfig
+from sharding.model.distillation import mean_divergence
 from sharding.model.loss import mean_cross_entropy
 from sharding.parallel.cross_entropy import parallel_softmax
 from sharding.parallel.group import TensorParallelGroup
@@ -38,14 +39,25 @@ class Head(ColumnParallelLinear):
         super().__init__(model.hidden_size, model.vocab_size, self._ids)
         self.train_rows(model.trained_tokens)
 
-    def forward(self, x: Tensor, labels_BT: Tensor | None = None, objective: Objective | None = None) -> Tensor:
+    def forward(
+        self,
+        x: Tensor,
+        labels_BT: Tensor | None = None,
+        objective: Objective | None = None,
+        *,
+        is_distilled: bool = False,
+    ) -> Tensor:
         """Return logits [B, T, V]; with labels, what `mean_cross_entropy` would make of them.
 
         The loss is computed in this method because ZeRO 3 gathers the weight for it. It allows one backward pass.
         With an `objective`, the result is what that makes of the sum of each sequence's log-probabilities.
+        With `is_distilled`, it is the mean KL divergence of the odd rows from the even ones.
         """
         if labels_BT is None:
             return self._with_rows(super().forward(x), x)
+        if is_distilled:
+            size = loss_chunks.chunk_tokens(labels_BT.numel(), self._vocab_size, self.in_features)
+            return mean_divergence(self.forward, x[0::2], x[1::2], labels_BT[1::2] >= 0, self._group, size)
         return self._mean_loss(x, labels_BT) if objective is None else self._of_scores(x, labels_BT, objective)
 
     def _with_rows(self, logits: Tensor, x: Tensor) -> Tensor:

@@ -16,8 +16,8 @@ from torch import Tensor, nn
 
 from sharding.model.head import Head
 from sharding.model.kv_cache import KVCache
-from sharding.packed_rows import TextLengths, text_lengths, text_positions
-from sharding.parallel.layers import VocabParallelEmbedding
+from sharding.packed_rows import TextLengths, is_distilled, text_lengths, text_positions
+from sharding.parallel.layers import VocabParallelEmbedding, without_adapters
 
 
 @dataclass(frozen=True)
@@ -30,12 +30,22 @@ class PassContext:
     """The position of each token in its own text, [B, T]. None means that each row is a single text."""
     lengths: TextLengths = ()
     """The same as the lengths of each row's texts, which attention needs without waiting for the device."""
+    is_distilled: bool = False
+    """Whether the even rows are the base model's copies of the odd ones; see `sharding.packed_rows`."""
 
     @classmethod
     def of(cls, labels_BT: npt.NDArray[Any] | None, device: str = "cpu") -> PassContext:
         """Return what a microbatch's labels say about its texts."""
-        lengths = () if labels_BT is None else text_lengths(labels_BT)
-        return cls(positions=torch.from_numpy(text_positions(lengths)).to(device) if lengths else None, lengths=lengths)
+        if labels_BT is None:
+            return cls()
+        lengths = text_lengths(labels_BT)
+        positions = torch.from_numpy(text_positions(lengths)).to(device) if lengths else None
+        return cls(positions=positions, lengths=lengths, is_distilled=is_distilled(labels_BT))
+
+    def of_odd_rows(self) -> PassContext:
+        """Return the context of either half of a distilled microbatch."""
+        ids, positions = (None if one is None else one[1::2] for one in (self.ids, self.positions))
+        return PassContext(ids, positions, self.lengths[1::2])
 
 
 NO_CONTEXT = PassContext()
@@ -75,9 +85,19 @@ class StageModule(nn.Module, ABC):
         With a `cache`, the tokens follow those of the earlier calls; that is for generation, without gradients.
         With labels, the last stage returns the `mean_loss` of its logits, which it never has all at once.
         An `objective` gives another loss, from the sum of each sequence's log-probabilities [B].
+        The loss of a distilled microbatch is the mean KL divergence of its odd rows from the base model.
         """
+        if context.is_distilled:
+            return self._beside_base(x, labels_BT, context.of_odd_rows())
         y = self.hidden(x, cache, context)
         return y if self.head is None else self.head(y, labels_BT, objective)
+
+    def _beside_base(self, x: Tensor, labels_BT: Tensor | None, half: PassContext) -> Tensor:
+        with torch.no_grad(), without_adapters(self):
+            base = self.hidden(x[0::2].contiguous(), None, half)
+        tuned = self.hidden(x[1::2].contiguous(), None, half)
+        y = torch.stack((base, tuned), 1).flatten(0, 1)
+        return y if self.head is None else self.head(y, labels_BT, is_distilled=True)
 
     @abstractmethod
     def mean_loss(self, logits_BTV: Tensor, labels_BT: Tensor) -> Tensor:

@@ -5,6 +5,9 @@ They are torch's modules with a slice of the weight. With one rank they do exact
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from torch import Tensor, nn
 
 from sharding.parallel.frozen import DenseMatrix, FrozenMatrix
@@ -48,6 +51,19 @@ class SlicedLinear(SlicedWeight, RecordingLinear):
         """Return this rank's outputs, from this rank's inputs."""
         y = super().forward(x)
         return y + self.lora_B(self.lora_A(x) * self.lora_scale) if self.lora_scale else y
+
+
+@contextmanager
+def without_adapters(module: nn.Module) -> Iterator[None]:
+    """Let a module compute as the pretrained model does while the block lasts."""
+    scales = {one: one.lora_scale for one in module.modules() if isinstance(one, SlicedLinear)}
+    try:
+        for layer in scales:
+            layer.lora_scale = 0.0
+        yield
+    finally:
+        for layer, scale in scales.items():
+            layer.lora_scale = scale
 
 
 class ColumnParallelLinear(SlicedLinear):
