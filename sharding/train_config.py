@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Annotated, Literal
@@ -33,12 +34,16 @@ class ScheduleName(StrEnum):
     """Forward passes go first, which takes the most memory."""
 
 
+SCORED_SETS = 3
+"""The validation microbatches of `objective=teach` take turns: new rows, earlier rows, ordinary conversations."""
+
+
 @dataclass(frozen=True)
 class TrainConfig:
-    """Size and number of the steps. With `seq_len=auto` and `epochs`, the data decide them."""
+    """Size and number of the steps. With `seq_len=auto`, `steps=auto` and `epochs`, the data decide them."""
 
     steps: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 100
-    """Optimizer updates of the whole model."""
+    """Optimizer updates of the whole model. `auto`, with `objective=teach`: until the new rows are learned."""
     num_microbatches: Annotated[int, Interval(ge=1, le=100_000)] = 16
     """Microbatches of one step."""
     microbatch_size: Annotated[int, Interval(ge=1, le=100_000)] = 8
@@ -67,10 +72,11 @@ class TrainConfig:
     `generate` then take it instead of the newest one."""
     patience: Annotated[int, Interval(ge=0, le=1_000_000), Unit("validations")] = 0
     """Stop early after this many validations in a row without a new lowest loss. It implies `keep_best`. 0: never."""
-    objective: Literal["next-token", "dpo"] = "next-token"
-    """`dpo` is preference tuning on rows with a `chosen` and a `rejected` answer. A pair takes two sequences of a
-    microbatch. The model with which the tuning begins is the reference; further steps at the start compute its
-    scores."""
+    objective: Literal["next-token", "dpo", "teach"] = "next-token"
+    """`teach` lets a LoRA tuning learn new rows however few they are, replay `data.replay`, and stay close to the base
+    model on `data.ordinary`. It ends with a score for each. `dpo` is preference tuning on rows with a `chosen` and a
+    `rejected` answer. A pair takes two sequences of a microbatch. The model with which the tuning begins is the
+    reference; further steps at the start compute its scores."""
     dpo_beta: Annotated[float, Interval(gt=0, le=1000)] = 0.1
     """`dpo`: the higher it is, the closer the model stays to the reference."""
     pairs: Annotated[int, Interval(ge=0, le=100_000_000)] = 0
@@ -86,6 +92,20 @@ class TrainConfig:
     """Stands for `seq_len=auto` until the launcher has read the data."""
     auto_warmup: bool = False
     """Says until then that `optimizer.warmup_steps` has to follow from `epochs`."""
+    auto_steps: bool = False
+    """Stands for `steps=auto` until the launcher has read the data."""
+    learned_loss: Annotated[float, Interval(ge=0, le=1000)] = 0.0
+    """`teach`: the run stops once the new rows have this validation loss. The launcher sets it for `steps=auto`."""
+
+    @property
+    def teaches(self) -> bool:
+        """Whether the rows are a lesson; see `orchestrator.data.lessons`."""
+        return self.objective == "teach"
+
+    @property
+    def rows_together(self) -> int:
+        """The rows that one device has to compute together: two answers, or a row and the base model's copy of it."""
+        return 2 if self.has_pairs or self.teaches else 1
 
     @property
     def has_pairs(self) -> bool:
@@ -101,6 +121,15 @@ class TrainConfig:
     def scoring_length(self) -> int:
         """The number of steps that it takes to score all pairs."""
         return -(-(self.pairs + self.held_out_pairs) // max(1, self.pairs_per_step)) if self.has_pairs else 0
+
+    def set_losses(self, validated: Sequence[float]) -> tuple[float, ...]:
+        """Return the loss of each of a lesson's `SCORED_SETS`, from those of a validation's microbatches."""
+        sets = [validated[first::SCORED_SETS] for first in range(SCORED_SETS)]
+        return tuple(sum(one) / len(one) for one in sets) if self.teaches and all(sets) else ()
+
+    def is_learned(self, set_losses: Sequence[float]) -> bool:
+        """Whether a validation with these `set_losses` ends the run."""
+        return bool(set_losses) and set_losses[0] < self.learned_loss
 
     @property
     def tracks_best(self) -> bool:

@@ -19,6 +19,7 @@ from actors.steps.core.shard_jobs import Purpose
 from sharding.packed_rows import ID_BITS
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.pairs import PairPlan, PassId
+from sharding.train_config import SCORED_SETS
 
 Array = npt.NDArray[Any]
 TRIMMING_LEVEL = 11
@@ -90,8 +91,8 @@ class StepSamples:
         self._train = train
         self._steps = steps or CodecSteps()
         self._skipped = first_step - self._steps.updates_before(first_step)
-        self._counted: dict[Purpose, tuple[int, int]] = {}
-        """The latest step and its counted tokens."""
+        self._counted: dict[Purpose, tuple[int, list[int]]] = {}
+        """The latest step and the counted tokens of each of its microbatches."""
 
     def sample(self, step: int, index: int, purpose: Purpose) -> Int32:
         """Return a microbatch, shape [B, T + 1]."""
@@ -103,25 +104,30 @@ class StepSamples:
             return self._source.microbatch(self._steps.batch_of(step) + self._skipped, index)
         return self._source.validation(index % self._train.validation_microbatches)  # a check has each one twice
 
-    def counted(self, step: int, purpose: Purpose) -> int:
-        """Return the number of labels of a step, or of a validation, that count; at least 1."""
+    def counted(self, step: int, purpose: Purpose, index: int = 0) -> int:
+        """Return the number of labels of a step, or of a validation, that count; at least 1.
+
+        A lesson's validation has three means. Its microbatch `index` counts as if all were of that one's set.
+        """
         if getattr(self._source, "every_token_counts", False):
             return positions(self._train, purpose)
         known = self._counted.get(purpose)  # another thread may replace it
         if known is None or known[0] != step:
-            samples = (self.sample(step, index, purpose) for index in range(_microbatches(self._train, purpose)))
-            known = self._counted[purpose] = step, max(1, sum(int((sample[:, 1:] >= 0).sum()) for sample in samples))
-        return known[1]
+            samples = (self.sample(step, one, purpose) for one in range(_microbatches(self._train, purpose)))
+            known = self._counted[purpose] = step, [int((sample[:, 1:] >= 0).sum()) for sample in samples]
+        if purpose is not Purpose.TRAIN and self._train.teaches:
+            return max(1, SCORED_SETS * sum(known[1][index % SCORED_SETS :: SCORED_SETS]))
+        return max(1, sum(known[1]))
 
-    def scale(self, step: int, purpose: Purpose) -> float:
+    def scale(self, step: int, purpose: Purpose, index: int = 0) -> float:
         """Return the factor for the losses of a step's microbatches; exactly 1 if all tokens count."""
-        return positions(self._train, purpose) / self.counted(step, purpose)
+        return positions(self._train, purpose) / self.counted(step, purpose, index)
 
     def tensors(self, step: int, index: int, purpose: Purpose, dtype: str) -> tuple[Array, ...]:
         """Return what the first stage gets; see `split_labels`. `dtype` is that of token ids on the wire."""
         sample = self.sample(step, index, purpose)
-        counted = self.counted(step, purpose)
+        counted = self.counted(step, purpose, index)
         ids = plain_ids(sample[:, :-1]).astype(dtype)
-        if counted == positions(self._train, purpose):
+        if counted == positions(self._train, purpose) and not self._train.teaches:
             return ids, sample[:, 1:].astype(dtype)
         return ids, sample[:, 1:].astype(np.int32), np.full(len(sample), counted, np.int32)

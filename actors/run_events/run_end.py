@@ -58,3 +58,12 @@ class StoppedEarly(RunEvent):
     template = (
         "the run stops early after step {commit}: the validation loss was lowest at step {best_commit}, {loss:.4f}"
     )
+
+
+@event("best", Severity.INFO)
+class LessonLearned(RunEvent):
+    """The new rows have reached `train.learned_loss`."""
+
+    commit: int
+    """The run's last commit."""
+    template = "the run stops after step {commit}: the new answers are learned"

@@ -32,6 +32,8 @@ LARGE_STEP = ("train.num_microbatches=64", "train.microbatch_size=1")
 """131,072 tokens. The step of `club.yaml` is made for a few facts, and its eight rows cannot fill a pipeline."""
 SHORT_ROWS = ("train.seq_len=512", "train.num_microbatches=256", "train.microbatch_size=1")
 """The same tokens."""
+PLAIN = ("train.objective=next-token", "train.steps=40", "train.validation_microbatches=1")
+"""A lesson would need microbatches of two rows."""
 HOME = "up_mbps: 20, down_mbps: 200, round_trip_ms: 50"
 MOST_HOMES = 16
 
@@ -39,7 +41,7 @@ MOST_HOMES = 16
 def planned(folder: Path, shape: str, homes: int, *more: str, link: str = HOME) -> RunPlan:
     """Return the plan of `club.yaml` for a model's shape. Raises ConfigError if it does not fit."""
     model = write_config(folder / shape, shape_of(shape))
-    arguments = [f"model.pretrained={model}", "data.tokenizer=bytes", "train.seq_len=2048", *more]
+    arguments = [f"model.pretrained={model}", "data.tokenizer=bytes", "train.seq_len=2048", *PLAIN, *more]
     (listed := folder / "homes.yaml").write_text(f"- {{count: {homes}, gpu: rtx-4090, {link}}}")
     plan = make_plan(load(CLUB, arguments), str(listed), 0, arguments, given_keys(CLUB, arguments))
     sys.stderr.write(f"predicted for {shape} on {homes}: {settings(plan.best, plan.traffic_settings)}\n")

@@ -10,18 +10,20 @@ model:
   lora_targets: [all-linear]
 data:
   source: example:facts  # name your own conversations; only the host needs them
+  ordinary: [example:ordinary]  # everyday conversations whose answers are to stay the base model's
   packing: true  # several short conversations share a row, so that no padding is computed or sent
 local:
   dtype: auto
 mesh:
   profile: wan
 train:
-  steps: 40
+  objective: teach  # learns what is new, keeps what was learned, and stays close to the base model on the rest
+  steps: auto  # until the new rows are learned
   num_microbatches: 4
   microbatch_size: 2
-  seq_len: auto  # that of the longest conversation, or twice that if no two would share a row
+  seq_len: auto  # that of the longest conversation, or of two ordinary ones
   validate_every: 10
-  validation_microbatches: 1
+  validation_microbatches: 6  # two for each score
 optimizer:
   lr: 0.001  # five times the default: a few facts are to be learned by heart, in a few steps
 checkpoint:

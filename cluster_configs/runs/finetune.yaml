@@ -1,7 +1,6 @@
 # Teaches SmolLM2-135M-Instruct facts about a made-up island, by LoRA: tessera simulate --config finetune.yaml
 #
-# Three participants hold a third of the model each. It is downloaded once (270 MB). A quarter of the conversations
-# are about real places, so that the model keeps what it knows.
+# Three participants hold a third of the model each. It is downloaded once (270 MB).
 model:
   pretrained: HuggingFaceTB/SmolLM2-135M-Instruct
   lora_rank: 16
@@ -9,6 +8,7 @@ model:
   lora_targets: [all-linear]
 data:
   source: example:facts  # a copy is beside this file; name facts.jsonl, or your own conversations
+  ordinary: [example:ordinary]  # everyday conversations whose answers are to stay the base model's
   packing: true  # several short conversations share a row, so that no padding is computed or sent
 layout:
   stages: 3
@@ -16,12 +16,13 @@ layout:
 local:
   dtype: auto  # bf16 on a GPU that is fast in it, else fp32
 train:
-  steps: 30
+  objective: teach  # learns what is new, keeps what was learned, and stays close to the base model on the rest
+  steps: auto  # until the new rows are learned
   num_microbatches: 4
   microbatch_size: 2
-  seq_len: auto  # that of the longest conversation, or twice that if no two would share a row
+  seq_len: auto  # that of the longest conversation, or of two ordinary ones
   validate_every: 10
-  validation_microbatches: 1
+  validation_microbatches: 6  # two for each score
 optimizer:
   lr: 0.001  # five times the default: a few facts are to be learned by heart, in a few steps
 checkpoint:

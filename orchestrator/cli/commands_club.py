@@ -18,7 +18,7 @@ def add_commands(commands: Subcommands) -> None:
 
 
 def _add_versions(commands: Subcommands) -> None:
-    text = "List the versions of a club's model, with their data and their validation losses."
+    text = "List the versions of a club's model, with their data, their losses and their scores."
     versions = add_command(commands, "versions", _versions, text, "tessera versions", "tessera versions club --json")
     complete_with(versions.add_argument("run", nargs="?", default="", help=RUN_HELP), complete_run)
     versions.add_argument("--json", action="store_true", help="print JSON")

@@ -21,11 +21,14 @@ def data_command(config: RunConfig, options: argparse.Namespace, console: Consol
     if config.data.source == NO_CORPUS:
         raise ConfigError("data.source=none has no samples to show. Name the data.")
     config = resolve_data(config, Console(stderr=True) if options.json else console)
-    source = OpenTokens(replace(config.data, packing=False), config.train)()  # packed ones do not see each other
+    # Packed rows do not see each other, and ordinary ones are not learned.
+    source = OpenTokens(replace(config.data, packing=False, ordinary=[]), config.train)()
     found = source.description
     count = 2 * config.train.pairs if found.has_pairs else found.train_windows
     if options.validation:
         count = 2 * config.train.held_out_pairs if found.has_pairs else found.validation_windows
+    if found.lesson is not None:  # it holds out little, and is scored on some of its own rows
+        count = config.train.microbatch_size if options.validation else count
     count = min(count, options.samples * (1 + found.has_pairs))
     show_samples(source, count, console, held_out=options.validation, as_json=options.json)
     return 0

@@ -15,10 +15,13 @@ from rich.text import Text
 
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.club_folder import ClubFolder, checkpoint_place, club_named, versions_json
-from orchestrator.hosting.folder.start import printable
-from orchestrator.hosting.formats.versions import Version
+from orchestrator.hosting.folder.start import printable, score_lines
+from orchestrator.hosting.formats.versions import Version, version_of
 from orchestrator.shares.division import VersionData, whose_data
 from orchestrator.telemetry.report_folders import folder_of_run
+
+SCORED_VERSIONS = 5
+"""The scores of older ones are only in `--json`."""
 
 
 def show_versions(run_id: str, *, as_json: bool, console: Console) -> int:
@@ -38,7 +41,9 @@ def show_versions(run_id: str, *, as_json: bool, console: Console) -> int:
         cells = str(one.number), state, str(one.parent or "base"), f"{one.steps:,}", printable(one.data), *losses
         table.add_row(*map(Text, cells))
     console.print(table)
-    for line in _remarks(versions, sets):
+    answering = version_of(versions, club.notice.answering)
+    scored = [line for one in versions[-SCORED_VERSIONS:] for line in score_lines(one, answering)]
+    for line in (*scored, *_remarks(versions, sets)):
         console.print(printable(line), highlight=False, markup=False, soft_wrap=True)
     return 0
 

@@ -93,14 +93,17 @@ def _check_pairs(config: RunConfig) -> None:
     bounds = config.train.scoring_steps
     if len(bounds) % 2 or bounds != sorted(bounds):
         raise ConfigError("train.scoring_steps is set by the launcher. Leave it out.")
-    if not (train.has_pairs and config.site.trains):
+    # A guest does not know whether the host has ordinary rows. With an odd size, nobody has any.
+    may_distil = train.teaches and bool(config.model.lora_rank) and train.microbatch_size % 2 == 0
+    if not ((train.has_pairs or may_distil) and config.site.trains):
         return
-    if config.data.mix:
+    if config.data.mix and train.has_pairs:
         raise ConfigError("train.objective=dpo takes one data.source, and no data.mix. Put the files into one folder.")
+    together = "both answers of a pair" if train.has_pairs else "a row and the base model's copy of it"
     for local in variants(config.local).values():
         if train.microbatch_size % (sequences := 2 * local.data_parallel):
             raise ConfigError(
-                f"With train.objective=dpo, both answers of a pair are computed on one device, so "
+                f"With train.objective={train.objective}, {together} are computed on one device, so "
                 f"train.microbatch_size={train.microbatch_size} must be a multiple of {sequences}."
             )
 

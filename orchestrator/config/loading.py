@@ -72,7 +72,7 @@ def _merged(earlier: Given, later: Given) -> Given:
     """Return the settings of two sources. A pretrained model takes the place of a preset, and steps of epochs."""
     replaced = {"model.preset"} if later.get("model.pretrained") else set()
     if "train.steps" in later and "train.epochs" not in later:
-        replaced |= {"train.epochs", "train.auto_warmup"}
+        replaced |= {"train.epochs", "train.auto_warmup", "train.auto_steps"}
     return {key: value for key, value in earlier.items() if key not in replaced} | later
 
 
@@ -114,6 +114,8 @@ def as_settings(config: RunConfig) -> dict[str, Any]:
     values = as_dict(config)
     if config.train.auto_seq_len:
         values["train"] |= {"seq_len": "auto", "auto_seq_len": False}
+    if config.train.auto_steps:
+        values["train"] |= {"steps": "auto", "auto_steps": False}
     for key in RESULTS:
         section, name = key.split(".")
         if values[section][name] == settings()[key].default:

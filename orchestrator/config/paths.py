@@ -40,6 +40,8 @@ def with_absolute_paths(config: RunConfig) -> RunConfig:
             if data.tokenizer in ("bytes", "bpe") or is_hub_name(data.tokenizer)
             else _absolute_url(data.tokenizer, "data.tokenizer"),
             validation=_absolute_corpus(data.validation),
+            ordinary=list(map(_absolute_corpus, data.ordinary)),
+            replay=_absolute_corpus(data.replay),
             chat_template=_absolute_url(data.chat_template, "data.chat_template")
             if os.path.exists(os.path.expanduser(data.chat_template))
             else data.chat_template,

@@ -57,7 +57,8 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
     defaults: Given = {
         "optimizer.lr": (LORA_RATE if model.lora_rank else FULL_RATE) / (DPO_DIVISOR if config.train.has_pairs else 1),
         "optimizer.warmup_steps": warmup_steps(config.train.steps),
-        "train.auto_warmup": bool(config.train.epochs) and "optimizer.warmup_steps" not in given,
+        "train.auto_warmup": bool(config.train.epochs or config.train.auto_steps)
+        and "optimizer.warmup_steps" not in given,
         "codec.ratio": float(UNCALIBRATED_RATIO),
     }
     if described := decided.get("model.architecture"):

@@ -41,6 +41,9 @@ def validated(given: Given) -> RunConfig:
     if str(values.get("train.seq_len")).strip().lower() == "auto":
         del values["train.seq_len"]
         values["train.auto_seq_len"] = True
+    if str(values.get("train.steps")).strip().lower() == "auto":
+        del values["train.steps"]
+        values["train.auto_steps"] = True
     try:
         return _Validated.model_validate({"config": _nested(values)}).config
     except ValidationError as error:

@@ -21,6 +21,7 @@ PATHS = frozenset(
             "mesh.rendezvous",
             "telemetry.output",
             "data.validation",
+            "data.replay",
             "model.adapter",
             "data.chat_template",
         ),

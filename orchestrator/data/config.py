@@ -16,7 +16,8 @@ from sharding.pretrained.hub import is_model_source
 STANDARD_LIBRARY = "stdlib"
 NO_CORPUS = "none"
 EXAMPLE_FACTS = "example:facts"
-NAMED_SOURCES = (STANDARD_LIBRARY, NO_CORPUS, EXAMPLE_FACTS)
+EXAMPLE_ORDINARY = "example:ordinary"
+NAMED_SOURCES = (STANDARD_LIBRARY, NO_CORPUS, EXAMPLE_FACTS, EXAMPLE_ORDINARY)
 """Values of `data.source` that are neither paths nor URLs."""
 TEMPLATE_ENDINGS = (".jinja", ".jinja2", ".j2", ".txt", ".json")
 """A `data.chat_template` with one of these is a file."""
@@ -99,6 +100,19 @@ class DataConfig:
     share_mb: Annotated[float, Interval(ge=0, le=100_000), Unit("MB")] = 1000.0
     """The members of a club keep the tokens of a training run up to this size, so that it goes on while the host is
     off. With 0 they keep none, and only see them as they pass."""
+    ordinary: list[str] = dataclasses.field(default_factory=list, hash=False)
+    """`train.objective=teach`: sources of conversations on which the model is kept close to its base. Their answers are
+    not learned. `example:ordinary` comes with Tessera, and `tessera write` adds answers to your own prompts."""
+    replay: str = ""
+    """`train.objective=teach`: a source that the model has learned before, and is to keep. A club's host need not
+    set it."""
+
+    def lesson_sources(self) -> list[DataConfig]:
+        """Return the settings of each of `ordinary` and then of `replay`, as if it were the only source."""
+        plain = dataclasses.replace(self, mix=[], validation="", ordinary=[], replay="")
+        shipped = dataclasses.replace(plain, field=DataConfig.field, encoding="", format="auto")
+        found = [dataclasses.replace(shipped, source=name) for name in self.ordinary]
+        return [*found, dataclasses.replace(plain, source=self.replay)] if self.replay else found
 
     def sources(self) -> list[tuple[DataConfig, float]]:
         """Return the settings of each source as if it were the only one, with its weight."""

@@ -31,6 +31,12 @@ def mixed_fingerprint(parts: Sequence[tuple[str, str]]) -> str:
     return corpus_fingerprint(documents, tokens) + digest(*map(" ".join, parts))[:8]
 
 
+def lesson_fingerprint(corpora: Sequence[str], form: str) -> str:
+    """Return the fingerprint of a lesson from those of its corpora, in their order, and from its other settings."""
+    documents = digest(*(one[:_DOCUMENTS] for one in corpora))
+    return corpus_fingerprint(documents, digest(*corpora)) + digest("lesson", form)[:8]
+
+
 def difference(own: str, other: str) -> str:
     """Return what two fingerprints say about the data behind them; they differ."""
     if own[:_DOCUMENTS] != other[:_DOCUMENTS]:

@@ -70,6 +70,7 @@ from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.remembered import remember_files
 from orchestrator.hosting.system import SYSTEM, System
 from orchestrator.hosting.versions.contributions import accepted_codes, accepted_files
+from orchestrator.hosting.versions.learned_rows import remember_rows
 from orchestrator.hosting.versions.next_version import NextVersion, check_continuable
 from orchestrator.hosting.versions.room import room_for_training
 from orchestrator.hosting.versions.shared_text import offer_tokens, with_shared_tokens
@@ -495,6 +496,8 @@ class HostCommand:
                 config = keep_data(resolve_data(config, self._console), self._folder, kept)
                 _, sources = with_contributions(config, self._training.name, (), self._say)
                 version = replace(version, steps=config.train.steps, sources=sources)
+                if config.train.teaches:
+                    remember_rows(config.data, sources, self._folder, 1)
             else:
                 config, version = self._next_version(goal).resolved(self._console)
             recipe = {key: value for key, value in self._own_settings.items() if is_in_recipe(key, value)}

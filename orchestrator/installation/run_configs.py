@@ -13,6 +13,8 @@ RUN_CONFIGS = ROOT / "cluster_configs" / "runs"
 """An installation has them in the same place, next to the packages."""
 FACTS = RUN_CONFIGS / "facts.jsonl"
 """The conversations of finetune.yaml."""
+ORDINARY = RUN_CONFIGS / "ordinary.jsonl"
+"""Everyday conversations in eleven languages, written for Tessera by a language model."""
 OPEN_PARTICIPANTS = RUN_CONFIGS / "open_8b.participants.yml"
 """The machines of open_8b.yaml."""
 USES = {

@@ -179,7 +179,8 @@ def fitted_to(config: RunConfig, offers: Sequence[Offer], given: Collection[str]
     """Return the config with the open settings chosen for these machines; see `fitting.py`."""
     machines = _machines(offers)
     train = config.train
-    config, rows = with_type(config, machines, given), max(1 + train.has_pairs, config.local.data_parallel)
+    rows = train.rows_together * config.local.data_parallel
+    config = with_type(config, machines, given)
 
     def seconds(one: RunConfig) -> float:
         cut = _cut(one, offers, stages)

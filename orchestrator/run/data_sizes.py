@@ -1,4 +1,4 @@
-"""The sizes of a run that follow from its data: `train.seq_len=auto`, `train.epochs`, and the numbers of pairs."""
+"""The sizes of a run that follow from its data: `auto` lengths and steps, `train.epochs`, numbers of pairs."""
 
 from __future__ import annotations
 
@@ -18,11 +18,13 @@ from orchestrator.config.pretrained import warmup_steps
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import ROSTER
 from orchestrator.data.config import NO_CORPUS
+from orchestrator.data.lessons.lesson import LEARNED_LOSS, MIN_PASSES, MIN_STEPS
+from orchestrator.data.lessons.rows import MAX_TOKENS, fits_a_lesson, rows_of
 from orchestrator.data.samples.source import DataDescription, OpenTokens, describe
 from orchestrator.run.checkpoints.progress import Progress
 from orchestrator.run.checkpoints.resume import earlier_progress
 from orchestrator.saved.changed_settings import is_same_corpus, saved_settings
-from sharding.train_config import TrainConfig
+from sharding.train_config import SCORED_SETS, TrainConfig
 
 FEW_HELD_OUT = 30
 """With fewer pairs, an accuracy is uncertain by more than about a tenth."""
@@ -35,13 +37,14 @@ TEXT_LENGTH = 512
 
 def with_data_sizes(config: RunConfig, on_build: Callable[[], None] = lambda: None) -> RunConfig:
     """Return the config with these sizes. Tickets and invitations have them already. Raises ValueError."""
+    config = with_possible_objective(config, on_build)
     train = config.train
     site = config.site
     if config.data.packing:
         unpacked = replace(config, data=replace(config.data, packing=False))
         if train.has_pairs or not config.model.can_pack or (site.trains and _resumed_length(unpacked)):
             config = unpacked
-    if not (train.auto_seq_len or train.epochs or train.has_pairs):
+    if not (train.auto_seq_len or train.auto_steps or train.epochs or train.has_pairs):
         return config
     if site.trains and site.is_invited:
         train = _invited(config)
@@ -51,22 +54,64 @@ def with_data_sizes(config: RunConfig, on_build: Callable[[], None] = lambda: No
             if train.auto_seq_len
             else train
         )
-        if train.epochs or train.has_pairs:
+        if train.auto_steps or train.epochs or train.has_pairs:
             found = describe(config.data, train, on_build)
             train = _counted(train, found, earlier_progress(replace(config, train=train), found.fingerprint))
+    if train.auto_steps and train.teaches and train.validate_every and not train.epochs:
+        train = replace(train, learned_loss=LEARNED_LOSS)
     optimizer = (
         replace(config.optimizer, warmup_steps=warmup_steps(train.steps)) if train.auto_warmup else config.optimizer
     )
     config = replace(
-        config, optimizer=optimizer, train=replace(train, epochs=0.0, auto_seq_len=False, auto_warmup=False)
+        config,
+        optimizer=optimizer,
+        train=replace(train, epochs=0.0, auto_seq_len=False, auto_steps=False, auto_warmup=False),
     )
     check(config)
     return config
 
 
+def with_possible_objective(config: RunConfig, on_build: Callable[[], None] = lambda: None) -> RunConfig:
+    """Return the config with `next-token` if it cannot teach, and then without a lesson's sources. Raises DataError."""
+    train = config.train
+    data = config.data
+    if train.teaches and why_no_lesson(config, on_build):
+        train = replace(train, objective="next-token")
+    if train.teaches:
+        train = replace(train, validation_microbatches=-(-train.validation_microbatches // SCORED_SETS) * SCORED_SETS)
+        data = replace(data, ordinary=[]) if train.microbatch_size % 2 else data
+    else:
+        data = replace(data, ordinary=[], replay="")
+    return replace(config, train=train, data=data)
+
+
+def no_lesson_line(config: RunConfig) -> str:
+    """Return what a user hears whose run cannot teach."""
+    return f"This run has no replay and no scores, because train.objective=teach {why_no_lesson(config)}."
+
+
+def why_no_lesson(config: RunConfig, on_build: Callable[[], None] = lambda: None) -> str:
+    """Return what a run lacks for `train.objective=teach`; nothing if it can have it. Raises DataError."""
+    if not config.model.lora_rank or config.model.adapter:
+        return "compares a new LoRA adapter with its base model"
+    is_too_large = False
+    if config.site.trains and config.site.is_invited:  # some sites have no data
+        with contextlib.suppress(OSError, ValueError, LookupError, TypeError):  # reading the invitation says why
+            is_too_large = not json.loads((config.site.folder / ROSTER).read_bytes())["sizes"]["teaches"]
+    elif config.site.trains and config.site.starts_all and config.data.source != NO_CORPUS:
+        own = replace(config.data, ordinary=[], replay="", validation="")
+        is_too_large = not fits_a_lesson(OpenTokens(own, config.train).corpora(on_build))
+    return f"takes up to {MAX_TOKENS:,} tokens, and no token shards" * is_too_large
+
+
 def _length(config: RunConfig, on_build: Callable[[], None]) -> int:
     wanted = 2
     corpora = OpenTokens(config.data, config.train).corpora(on_build)
+    if config.data.ordinary:  # a sample has room for two usual ones, and longer ones are cut
+        first = len(config.data.sources())
+        ordinary = [len(row) for one in corpora[first : first + len(config.data.ordinary)] for row in rows_of(one)]
+        wanted = min(TEXT_LENGTH, (1 + config.data.packing) * int(np.percentile(ordinary or [2], 75)))
+        del corpora[first : first + len(config.data.ordinary)]
     for corpus in corpora:
         if corpus.index is None:  # a small text has to give enough samples to hold some out
             wanted = max(wanted, min(TEXT_LENGTH, max(16, corpus.record.tokens // 32)))
@@ -77,6 +122,8 @@ def _length(config: RunConfig, on_build: Callable[[], None]) -> int:
     limit = longest_length(config)
     wanted = min(wanted, limit)
     doubled = 2 * wanted + 1
+    if config.train.teaches:
+        return wanted
     if config.data.packing and doubled <= min(limit, USUAL_LENGTH) and all(one.index is not None for one in corpora):
         # Conversations of about the same length share a row only if that holds two of them.
         return wanted if describe(config.data, replace(config.train, seq_len=wanted)).packed_rows else doubled
@@ -100,6 +147,14 @@ def _resumed_length(config: RunConfig) -> int:
 
 
 def _counted(train: TrainConfig, found: DataDescription, begun: Progress) -> TrainConfig:
+    if found.lesson is not None:
+        steps = train.epochs * found.lesson.steps or max(MIN_STEPS, found.lesson.steps)
+        return replace(
+            train, steps=max(1, begun.steps_for(steps * train.num_microbatches * train.microbatch_size, train))
+        )
+    if train.auto_steps and not train.epochs:
+        wanted = max(MIN_PASSES * found.samples, MIN_STEPS * train.num_microbatches * train.microbatch_size)
+        train = replace(train, steps=max(1, begun.steps_for(wanted, train)))
     samples = min(found.train_windows, 2 * train.pairs) if train.has_pairs and train.pairs else found.samples
     if train.epochs:
         train = replace(train, steps=max(1, begun.steps_for(train.epochs * samples, train)))
@@ -114,7 +169,7 @@ def _invited(config: RunConfig) -> TrainConfig:
     train = config.train
     names = (
         ["seq_len"] * train.auto_seq_len
-        + ["steps"] * bool(train.epochs)
+        + ["steps"] * bool(train.epochs or train.auto_steps)
         + ["pairs", "held_out_pairs"] * train.has_pairs
     )
     try:

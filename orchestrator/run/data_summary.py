@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import EXAMPLE_FACTS
+from orchestrator.data.lessons.lesson import LessonPlan
 from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.row_lines import row_lines
 from orchestrator.data.samples.conversations import ConversationCounts
@@ -45,6 +46,8 @@ def data_lines(
     """
     train = config.train
     begun = begun if begun and begun.updates else Progress(config.optimizer.schedule_start)
+    if found.lesson is not None:
+        return _lesson_lines(found, found.lesson, config, asked or train, begun)
     lines = _training_lines(found, config, asked or train, begun)
     if (own := found.validation) is not None:
         used = min(own.train_windows, train.validation_microbatches * train.microbatch_size) // (1 + own.has_pairs)
@@ -65,6 +68,43 @@ def data_lines(
         earlier = min(begun.updates, train.steps)
         after = f" after the {earlier:,} of the checkpoint" * bool(earlier)
         lines.append(f"train.epochs={asked.epochs:g} is {_many(train.steps - earlier, 'step')}{after}.")
+    return lines
+
+
+def _lesson_lines(
+    found: DataDescription, plan: LessonPlan, config: RunConfig, asked: TrainConfig, begun: Progress
+) -> list[str]:
+    train = config.train
+    steps = max(0, train.steps - begun.updates)
+    passes = steps / plan.steps
+    stops = ", or fewer if the new answers are learned sooner" * bool(train.learned_loss)
+    lines = [f"Training data: {_many(sum(one.rows for one in plan.new), 'new row')}, in {_many(steps, 'step')}{stops}."]
+    for (source, _, part), use in zip(found.parts, plan.new, strict=True):
+        name = source.rpartition("/")[2]
+        times = _many(max(1, round(passes * use.trained / max(1, use.answers))), "time")
+        what = _many(use.answers, "answer" if part.conversations else "piece")
+        lines.append(f"{name}: {what} in {_many(use.rows, 'row')}, each learned about {times}.")
+        more = [*_taken_and_left(part.notes, name), *_lacks(part), *_fit(part.notes, part.tokens)]
+        if part.conversations is None:
+            more.append("Plain text teaches few answers. `tessera write` makes questions of it.")
+        elif shortened := _shortened(part.conversations, train.seq_len):
+            advice = _length_advice(part.conversations.longest - 1, config, asked) * bool(part.conversations.cut)
+            more.append(f"Warning: {', '.join(shortened)}. {advice}".strip())
+        lines += [f"  {line}" for line in more]
+    if plan.held_out:
+        lines.append(f"Of {_many(plan.held_out, 'answer')}, one question each is held out for the score.")
+    if plan.earlier:
+        lines.append(f"{_many(plan.earlier, 'earlier row')}: {round(passes * plan.replayed):,} are replayed.")
+    if plan.ordinary:
+        lines.append(f"On {_many(plan.ordinary, 'ordinary conversation')}, the model is kept close to its base.")
+    else:
+        mend = "name data.ordinary=[example:ordinary], with a train.seq_len that holds its rows"
+        mend = "set train.microbatch_size to an even number" if train.microbatch_size % 2 else mend
+        lines.append(f"Warning: nothing keeps the model close to its base, or measures its drift. For that, {mend}.")
+    if len({one.weight for one in config.data.mix}) > 1:
+        lines.append("train.objective=teach chooses the weights itself, in place of those of data.mix.")
+    if asked.auto_seq_len:
+        lines.append(f"train.seq_len=auto is {train.seq_len:,} tokens.")
     return lines
 
 

@@ -75,6 +75,7 @@ from orchestrator.run.participants.report import (
     open_telemetry,
     report_folder,
     show_report,
+    show_scores,
 )
 from orchestrator.run.participants.specs import churn_schedule, fault_schedule, initial_participants, participants_here
 from orchestrator.run.participants.voter_removal import removal_by_setting, removal_without_driver
@@ -291,6 +292,8 @@ class Driver:
         goes_on = self.is_outlived
         if not self._site.trains:
             return EXIT_CODES[outcome]
+        if finished:
+            show_scores(config, self._folder, console)
         is_kept = show_checkpoint(
             config, events, finished=finished, console=console, last_commit=last, continues=goes_on
         )

@@ -158,7 +158,7 @@ class ReplicatedModel:
         context = PassContext.of(labels.numpy())
         for stage, name, crossing in zip(self._stages, route, (*self._crossings, None), strict=True):
             replica = stage.replica(name)
-            id = None if index is None else PassId(self._step, index)
+            id = None if index is None or context.is_distilled else PassId(self._step, index)
             replica.dropout = replica.dropout or self._new_dropout(replica.stage)
             x = replica.dropout.run(partial(replica.stage, x, context=context), id, range(len(x)), x.shape[1])
             if crossing is not None:

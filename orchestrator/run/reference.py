@@ -10,6 +10,7 @@ import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 import torch
@@ -31,6 +32,8 @@ from sharding.model.preference import PreferenceLoss, leads
 from sharding.model.stage import whole_model
 from sharding.optimizers.builder import build_whole_optimizer, set_learning_rate
 from sharding.optimizers.master_weights import MasterWeights
+from sharding.packed_rows import is_distilled
+from sharding.parallel.layers import without_adapters
 from sharding.plan.codec_steps import CodecSteps, Coding
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.pairs import NO_TALLY, PairPlan, PairTally, PassId
@@ -52,6 +55,7 @@ class ReferenceStep:
     """What the codec has cost before this step, if that was measured."""
     tally: PairTally = NO_TALLY
     validation_tally: PairTally = NO_TALLY
+    set_losses: tuple[float, ...] = ()
 
 
 def run_reference(
@@ -166,9 +170,16 @@ class WholeModel:
 
     def logits(self, inputs: torch.Tensor, labels: torch.Tensor, coding: Coding, index: int | None) -> torch.Tensor:
         """Run a forward pass."""
-        self._expect(labels, coding)
         id = None if index is None else PassId(self._step, index)
         context = PassContext.of(labels.numpy())
+        if context.is_distilled:  # unlike in a mesh, a codec that learns does not learn from the base model's rows
+            half = partial(self._whole, inputs[1::2], context=context.of_odd_rows())
+            self._expect(labels[0::2], coding)
+            with torch.no_grad(), without_adapters(self._whole):
+                base = half()
+            self._expect(labels[1::2], coding)
+            return torch.stack((base, self._dropout.run(half, None, range(0), 0)), 1).flatten(0, 1)
+        self._expect(labels, coding)
         return self._dropout.run(lambda: self._whole(inputs, context=context), id, range(len(inputs)), inputs.shape[1])
 
     def update(self, lr: float | None) -> float:
@@ -234,8 +245,8 @@ def train_steps(
             if train.has_pairs and (trains or not steps.scores(step)):
                 yield pairs.loss(PassId(step, index, trains), logits, labels)
             else:
-                scale = loss_scale(train, purpose, sample[:, 1:], samples.counted(step, purpose))
-                yield mean_cross_entropy(logits, labels) * scale
+                scale = loss_scale(train, purpose, sample[:, 1:], samples.counted(step, purpose, index))
+                yield (_divergence if is_distilled(sample[:, 1:]) else mean_cross_entropy)(logits, labels) * scale
 
     for step in range(first, last + 1):
         began = time.perf_counter()
@@ -249,6 +260,7 @@ def train_steps(
         coded = sum(held_out[:half]) / half
         dense = sum(held_out[half:]) / half
         check = codec_checked(step, coded, dense, steps.advice) if steps.checks(step) else None
+        set_losses = train.set_losses(held_out[:half])
         loss = None
         norm = None
         lr = None
@@ -272,13 +284,24 @@ def train_steps(
                 check,
                 pairs.take_tally(),
                 validation_tally,
+                set_losses,
             )
         )
         if closing:
             break
+        if steps.updates_before(step) > optimizer.schedule_start and train.is_learned(set_losses):
+            last = min(last, begun.stop)
         if validates and train.patience:
             best = min(best, (coded, step))
             last = begun.stop if step - best[1] >= train.patience * train.validate_every else last
+
+
+def _divergence(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+    """Return the loss of a distilled microbatch from whole logits."""
+    counts = labels[1::2] >= 0
+    base = logits[0::2][counts].detach().float().log_softmax(-1)
+    tuned = logits[1::2][counts].float().log_softmax(-1)
+    return torch.nn.functional.kl_div(tuned, base, log_target=True, reduction="sum") / counts.numel()
 
 
 def _accumulate(losses: Iterator[torch.Tensor], count: int) -> float:

@@ -22,6 +22,7 @@ from orchestrator.run.participants.report import (
     open_telemetry,
     report_folder,
     show_report,
+    show_scores,
 )
 from orchestrator.run.reference import ReferenceStep, run_reference
 from orchestrator.run.resolve import resolve_config
@@ -56,6 +57,7 @@ def run_reference_command(
             telemetry.report(event)
         outcome = _train(config, rounds, telemetry)
     complete = show_report(telemetry, folder, console)
+    show_scores(config, folder, console)
     say_model(console, "The model was not kept. To keep one, train with `tessera simulate checkpoint.keep_model=true`.")
     return int(not complete) if outcome == "finished" else 130
 
@@ -116,6 +118,7 @@ def _commit_record(step: ReferenceStep) -> CommitRecord:
         boundary_bytes={},
         averaging_bytes=0,
         control_bytes=0,
+        set_losses=step.set_losses,
         tally=step.tally,
         validation_tally=step.validation_tally,
     )

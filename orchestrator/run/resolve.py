@@ -20,7 +20,7 @@ from orchestrator.data.samples.source import describe
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.run.checkpoints.resume import earlier_progress, with_earlier_tokenizer
-from orchestrator.run.data_sizes import pair_lines, with_data_sizes
+from orchestrator.run.data_sizes import no_lesson_line, pair_lines, why_no_lesson, with_data_sizes
 from orchestrator.run.data_summary import beginning, data_lines
 from orchestrator.run.local.ray_job import job_run_id
 from orchestrator.run.new_tokens import with_new_tokens
@@ -84,6 +84,8 @@ def resolve_data(
     asked = config.train
     source = "the sources of data.mix" if config.data.mix else config.data.source
     on_build = cache(lambda: say(f"Tokenising {source}, once on this machine ..."))
+    if asked.teaches and config.site.trains and why_no_lesson(config, on_build):
+        say(no_lesson_line(config))
     config = with_data_sizes(config, on_build)
     for line in start_lines(config) if config.site.trains else frozen_lines(config.model):
         say(line)

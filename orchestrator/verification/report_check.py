@@ -11,6 +11,7 @@ from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.compat.setting_names import NEW_NAMES, with_old_names
 from orchestrator.config.added_settings import with_defaults
 from orchestrator.config.loading import MEASURED_SETTINGS
+from orchestrator.data.lessons.scores import set_figures
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.output.files import plain
 from orchestrator.output.ranges import Ranges
@@ -163,7 +164,7 @@ def _steps(report: Mapping[str, Any], run: ProvenRun, records: Iterable[CommitRe
             steps.take(key, (record, 0.0), entry)
             timed += [] if shown is None else [entry]
         if record.validation_loss is not None:
-            validation = [{"step": record.step, "loss": record.validation_loss}]
+            validation = [{"step": record.step, "loss": record.validation_loss, **set_figures(record.set_losses)}]
             if (held_out.shown(record.step) or {}).keys() & {"margin", "accuracy"}:
                 validation[0] |= record.validation_tally.figures()
             held_out.take(key, record.validation_loss, validation[0])

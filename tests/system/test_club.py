@@ -26,7 +26,7 @@ WHY_NOT = unavailable(nat=True)
 pytestmark = [pytest.mark.system, pytest.mark.skipif(WHY_NOT is not None, reason=f"netlab: {WHY_NOT}")]
 LAYERS = 6
 OWN = ["model.pretrained=./model"]
-TRAINING = [*OWN, "codec.name=dense", "train.seq_len=128"]
+TRAINING = [*OWN, "codec.name=dense", "train.seq_len=128", "train.steps=40"]
 
 
 def readable_layers(friend):
@@ -120,7 +120,7 @@ def test_friends_tune_on_pairs_stop_early_and_serve_and_export_their_best_step(t
         olga, *guests = friends.friends
         for one in friends.friends:
             shutil.copytree(source, one.folder / "model")
-        stopping = "train.patience=2", "train.validate_every=2", "checkpoint.keep_last=1"
+        stopping = "train.steps=40", "train.patience=2", "train.validate_every=2", "checkpoint.keep_last=1"
         friends.begin(*OWN, *tuning, *stopping, "model.frozen=nf4")
         for guest in guests:
             friends.invite(guest, *OWN)

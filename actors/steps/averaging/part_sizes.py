@@ -3,6 +3,9 @@
 Each slice declares the norm of its sender's whole vector, and how many microbatches are in it. A part that is too large
 or too small for them is not clipped, as a loss spike can cause it: the round is refused, the leader leaves that replica
 out, and others compute its microbatches again. If they get as large a part, it is accepted. So results stay exact.
+
+A lesson's parts are only held to what they declare. Its microbatches differ by orders of magnitude: a distilled one
+has no gradient at first, and learned rows have hardly any at the end.
 """
 
 from __future__ import annotations
@@ -168,7 +171,7 @@ class PartSizes:
 
         Nobody there knows all parts. The first receiver has to refuse such a slice, or it is blamed for passing it on.
         """
-        if not self._on_grid or self._is_repeated or not math.isfinite(self.own.norm):
+        if not self._on_grid or self._is_repeated or self._is_lesson or not math.isfinite(self.own.norm):
             return False
         known = [one for other, one in self._parts.items() if other != peer and one.count] + list(self._history)
         if len(known) < MIN_KNOWN or not self._knows_whole_rounds(known):
@@ -176,6 +179,10 @@ class PartSizes:
         squares = max(self._measured.get((peer, is_sum), 0.0) for is_sum in (False, True))
         largest = max(largest_like(one, self._total, self._length, self._length) for one in known)
         return math.sqrt(squares) > SLACK * largest + 1e-20
+
+    @property
+    def _is_lesson(self) -> bool:
+        return self._context.setup.train.teaches
 
     @property
     def _is_repeated(self) -> bool:
@@ -223,6 +230,8 @@ class PartSizes:
         repeated = [norm for other, norm in self._refused.items() if other != peer]
         if not known or self._is_repeated:
             return False
+        if self._is_lesson:
+            return math.isinf(part.norm)
         largest = max(largest_like(one, part.count, part.steps, part.length) for one in known)
         together = sum(largest_like(one, part.count, part.steps, part.length) for one in others)
         limit = max(LEAST * largest, min(together, MOST * largest), LEAST * max(repeated, default=0.0))
@@ -265,10 +274,9 @@ class PartSizes:
 
     # After the commit
 
-    @staticmethod
-    def _is_absurd(part: PartSize, known: Iterable[PartSize]) -> bool:
+    def _is_absurd(self, part: PartSize, known: Iterable[PartSize]) -> bool:
         working = [one for one in known if one.count]
-        if not working:
+        if not working or (self._is_lesson and math.isfinite(part.norm)):
             return False
         too_large = part.norm > MOST * max(largest_like(one, part.count, part.steps, part.length) for one in working)
         return too_large or part.norm < ZERO * min(smallest_like(one, part.count) for one in working)

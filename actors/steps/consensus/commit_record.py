@@ -223,6 +223,8 @@ class CommitRecord:
     """The margins of a preference tuning. Those of a whole round are in its last step."""
     validation_tally: PairTally = field(default=NO_TALLY, metadata=ADDED)
     """The margins that belong to `validation_loss`."""
+    set_losses: tuple[float, ...] = field(default=(), metadata=ADDED)
+    """With `train.objective=teach`, the three losses whose mean is `validation_loss`; see `SCORED_SETS`."""
 
     @property
     def work(self) -> dict[str, tuple[int, ...]]:
@@ -265,6 +267,7 @@ class CommitRecord:
                 work_seconds=self.work_seconds / length,
                 validation_loss=self.validation_loss if place == 0 else None,
                 validation_tally=self.validation_tally if place == 0 else NO_TALLY,
+                set_losses=self.set_losses if place == 0 else (),
                 tally=self.tally if place == length - 1 else NO_TALLY,
                 counted=counted[place],
                 boundary_bytes={boundary: part(sent, place) for boundary, sent in self.boundary_bytes.items()},
@@ -279,4 +282,4 @@ class CommitRecord:
 
     def to_dict(self) -> dict[str, Any]:
         """Plain nested dictionaries and lists, for JSON."""
-        return {name: value for name, value in asdict(self).items() if getattr(self, name) != NO_TALLY}
+        return {name: value for name, value in asdict(self).items() if getattr(self, name) not in (NO_TALLY, ())}

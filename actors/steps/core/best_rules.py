@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
 from actors.steps.core.round_bounds import is_due, planned_length
 from actors.steps.core.step_state import StepContext
@@ -60,6 +61,16 @@ def best_after(context: StepContext, loss: float | None, next_commit: int, *, is
     return best
 
 
+def best_of_record(context: StepContext, record: CommitRecord, next_commit: int, *, is_saved: bool) -> BestStep | None:
+    """Return `best_after` for a step with this record. It also ends the run if the record has its lesson as learned."""
+    best = best_after(context, record.validation_loss, next_commit, is_saved=is_saved)
+    setup = context.setup
+    has_trained = setup.codec_steps.updates_before(context.step) > setup.optimizer.schedule_start
+    if has_trained and next_commit < context.last_step and setup.train.is_learned(record.set_losses):
+        return replace(best or BestStep(context.step, max(0.0, record.set_losses[0])), last_commit=next_commit)
+    return best
+
+
 def best_after_rollback(best: BestStep | None, commit: int) -> BestStep | None:
     """Return what a rollback to a commit records. The best checkpoint stays, even if its timeline is given up."""
     return replace(best, last_commit=0) if best is not None and commit < best.last_commit else best
@@ -77,6 +88,5 @@ def best_error(context: StepContext, decision: Decision) -> str:
     """Return why a proposal must not be accepted, or nothing. Whether a checkpoint exists is the leader's word."""
     allowed = [best_after_rollback(context.decision.best, decision.step)]
     if decision.record is not None:
-        loss = decision.record.validation_loss
-        allowed = [best_after(context, loss, decision.step, is_saved=is_saved) for is_saved in (False, True)]
+        allowed = [best_of_record(context, decision.record, decision.step, is_saved=one) for one in (False, True)]
     return "" if decision.best in allowed else "its best step does not follow from the validations"

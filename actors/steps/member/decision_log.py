@@ -6,7 +6,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from actors.run_events.planning import RolledBack, ViewChanged
-from actors.run_events.run_end import StoppedEarly
+from actors.run_events.run_end import LessonLearned, StoppedEarly
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
@@ -153,7 +153,12 @@ class DecisionLog(Part):
         """The closing decision is known: nothing is left to decide."""
         context = self._context
         if (best := context.decision.best) is not None and best.last_commit:
-            context.notify(StoppedEarly(best.last_commit, best.commit, best.loss))
+            is_patience = context.setup.train.patience or not context.setup.train.learned_loss
+            context.notify(
+                StoppedEarly(best.last_commit, best.commit, best.loss)
+                if is_patience
+                else LessonLearned(best.last_commit)
+            )
         context.finished = True
         self._leader.stop()
         context.timeouts.clear()

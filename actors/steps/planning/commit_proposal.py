@@ -14,7 +14,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.consensus.room import MAX_PROFILES as MAX_PROFILES
 from actors.steps.core.arrays import same_squares
-from actors.steps.core.best_rules import best_after
+from actors.steps.core.best_rules import best_of_record
 from actors.steps.core.named_manifests import manifests_to_name
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.voter_choice import with_voters
@@ -74,7 +74,7 @@ def step_decision(
         held_before=decision.held_before,
         above_share=decision.above_share,
         level=decision.level,
-        best=best_after(context, record.validation_loss, next_commit, is_saved=is_saved),
+        best=best_of_record(context, record, next_commit, is_saved=is_saved),
     )
     return with_voters(context, commit)
 
@@ -187,6 +187,7 @@ def commit_record(
         tokens=setup.num_microbatches * setup.tokens_per_microbatch if trains else 0,
         seconds=context.now - context.times.decided_at,
         validation_loss=_mean(validated),
+        set_losses=setup.train.set_losses(validated),
         leader=context.me.name,
         counted={name: list(report.all_counted) for name, report in by_name.items()},
         hashes={name: report.parameter_hash for name, report in by_name.items()},

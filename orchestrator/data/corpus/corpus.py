@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Protocol
 
-from orchestrator.data.config import EXAMPLE_FACTS, STANDARD_LIBRARY, DataConfig
+from orchestrator.data.config import EXAMPLE_FACTS, EXAMPLE_ORDINARY, STANDARD_LIBRARY, DataConfig
 from orchestrator.data.corpus.bin_files import bin_files
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.files import TextFiles, selected_files
@@ -16,7 +16,7 @@ from orchestrator.data.corpus.standard_library import StandardLibrary
 from orchestrator.data.digest import digest_all
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
-from orchestrator.installation.run_configs import FACTS
+from orchestrator.installation.run_configs import FACTS, ORDINARY
 
 
 class Corpus(Protocol):
@@ -41,6 +41,8 @@ def open_corpus(config: DataConfig, notes: Notes | None = None) -> Corpus:
     reading = Reading(config.encoding, config.format, config.split_at_marks, notes or Notes())
     if config.source == EXAMPLE_FACTS:
         return TextFiles(str(FACTS), config.field, reading)
+    if config.source == EXAMPLE_ORDINARY:
+        return TextFiles(str(ORDINARY), config.field, reading)
     if config.source.startswith("hf:"):
         return HubDataset.parse(config.source, config.field, notes)
     listing = selected_files(config.source, reading)

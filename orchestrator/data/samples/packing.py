@@ -2,37 +2,13 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
-from collections import defaultdict
-from collections.abc import Sequence
-
 import numpy as np
 
 from actors.interface.counted_tokens import plain_ids
+from orchestrator.data.best_fit import best_fit as best_fit
 from orchestrator.data.samples.conversations import ConversationSamples
 from orchestrator.data.tokens.id_store import Tokens, TokenSequence
 from sharding.packed_rows import TEXT_START
-
-
-def best_fit(lengths: Sequence[int], room: int) -> list[list[int]]:
-    """Return the numbers of the texts in each row, by best-fit decreasing (Ding et al., arXiv 2404.10830)."""
-    rows: list[list[int]] = []
-    by_space: dict[int, list[list[int]]] = defaultdict(list)
-    spaces: list[int] = []
-    for number in sorted(range(len(lengths)), key=lambda one: -lengths[one]):
-        if (place := bisect_left(spaces, lengths[number])) == len(spaces):
-            space = room
-            row = list[int]()
-            rows.append(row)
-        else:
-            row = by_space[space := spaces[place]].pop()
-            if not by_space[space]:
-                del spaces[place]
-        row.append(number)
-        if not by_space[left := space - lengths[number]]:
-            insort(spaces, left)
-        by_space[left].append(row)
-    return rows
 
 
 class PackedSamples:

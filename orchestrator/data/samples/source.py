@@ -19,7 +19,15 @@ from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.data.corpus.pairs import PAIR_FIELD, no_pair
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
-from orchestrator.data.fingerprint import data_fingerprint, mixed_fingerprint, with_packing, with_validation
+from orchestrator.data.fingerprint import (
+    data_fingerprint,
+    lesson_fingerprint,
+    mixed_fingerprint,
+    with_packing,
+    with_validation,
+)
+from orchestrator.data.lessons.lesson import Lesson, LessonPlan
+from orchestrator.data.lessons.rows import fitted, rows_of
 from orchestrator.data.notes import Notes
 from orchestrator.data.row_lines import row_lines
 from orchestrator.data.samples.conversations import (
@@ -109,6 +117,8 @@ class DataDescription:
     """Its conversations that the training data have, too."""
     packed_rows: int = 0
     """The samples that `data.packing` has made of `train_windows` conversations; 0 without it."""
+    lesson: LessonPlan | None = None
+    """With `train.objective=teach`."""
 
     @property
     def samples(self) -> int:
@@ -378,6 +388,34 @@ class MixedTokens(Microbatches):
         return [share / total for share, _ in pairs], [tokens for _, tokens in pairs]
 
 
+class LessonTokens(MixedTokens):
+    """Implements `TokenSource` for `train.objective=teach`. Its `sources` are the new ones, without repeats."""
+
+    def __init__(
+        self,
+        parts: Sequence[tuple[str, CorpusTokens]],
+        lesson: Lesson,
+        train: TrainConfig,
+        begin: FirstSample,
+        fingerprint: str,
+    ) -> None:
+        trained = [max(1, one.trained) for one in lesson.plan.new]
+        shared = zip(parts, trained, strict=True)
+        super().__init__([(name, Fraction(rows, sum(trained)), one) for (name, one), rows in shared], train, begin)
+        self.lesson = lesson
+        self.fingerprint = fingerprint
+        self.every_token_counts = False
+        self.description = replace(self.description, lesson=lesson.plan)
+
+    def train_sample(self, number: int) -> Tokens:
+        """Return a sample to train on, shape [T + 1]. A run that resumes may have another size of microbatches."""
+        return self.lesson.train_sample(number - self._begin.sample % self._train.microbatch_size)
+
+    def validation_sample(self, number: int) -> Tokens:
+        """Return a sample that is scored, shape [T + 1]."""
+        return self.lesson.validation_sample(number)
+
+
 @dataclass(frozen=True)
 class OpenTokens:
     """Implements `actors.interface.token_source.TokenSourceOpener`; picklable."""
@@ -392,6 +430,8 @@ class OpenTokens:
 
     def open(self, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens:
         """The same; `on_build` is called before a corpus is tokenised, which may take long."""
+        if self.train.teaches:
+            return self._lesson(on_build)
         if self.data.validation:
             return self._with_validation(on_build)
         if self.data.kept_tokens and (rows := ValidationSet.load(Path(self.data.kept_tokens))) is not None:
@@ -404,6 +444,24 @@ class OpenTokens:
         if self.train.has_pairs:
             return self._pairs(self.corpora(on_build)[0])
         return self._next_tokens(on_build)
+
+    def _lesson(self, on_build: Callable[[], None]) -> LessonTokens:
+        data = self.data
+        train = self.train
+        corpora = self.corpora(on_build)
+        rows = (fitted(rows_of(one), train.seq_len) for one in corpora)
+        sources = [replace(one, holdout=0.0, packing=False) for one, _ in data.sources()]
+        parts = [(one.source, self._one(one, FirstSample(), on_build)) for one in sources]
+        _check_mix([(name, tokens.corpus) for name, tokens in parts])
+        new = list(islice(rows, len(sources)))
+        ordinary = [row for some in islice(rows, len(data.ordinary)) for row in some]
+        earlier = next(rows) if data.replay else []
+        lesson = Lesson(new, earlier, ordinary, train, packs=data.packing, tested=next(rows, ()))
+        sets = len(sources), len(data.ordinary), bool(data.replay)
+        named = lesson_fingerprint(
+            [one.record.fingerprint for one in corpora], f"{sets} {train.seq_len} {data.packing}"
+        )
+        return LessonTokens(parts, lesson, train, self.begin, named)
 
     def _next_tokens(self, on_build: Callable[[], None], held: Sequence[Passage] = ()) -> CorpusTokens | MixedTokens:
         """`held`: the text that is held out wherever a source has it."""
@@ -430,9 +488,12 @@ class OpenTokens:
             return self._one(replace(data, holdout=0.0), FirstSample(), on_build, held)
 
     def corpora(self, on_build: Callable[[], None]) -> list[CorpusIds]:
-        """Return the ids of each source, and last those of `data.validation`. They do not depend on any length."""
+        """Return the ids of each source, of `lesson_sources`, and last of `data.validation`. No length changes them."""
         data = replace(self.data, field=PAIR_FIELD) if self.train.has_pairs else self.data
         found = [open_ids(one, on_build) for one, _ in data.sources()]
+        for one in data.lesson_sources():
+            kept = find_kept(one)
+            found.append(tokenise_like(found[0].tokenizer, one, on_build) if kept is None else kept)
         if not data.validation:
             return found
         own = replace(data, source=data.validation, mix=[])

@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -22,6 +23,7 @@ from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.data.config import DataConfig
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
+from orchestrator.data.fingerprint import corpus_fingerprint
 from orchestrator.data.tokens import id_store
 from orchestrator.data.tokens.tokenised import Tokenised, cache_folder, key_without_copies, load_tokenised
 
@@ -64,6 +66,30 @@ def keep_ids(corpus: Tokenised, config: DataConfig, folder: Path) -> None:
         ):
             if corpus.key and source.exists() and not target.exists():
                 _link_or_copy(source, target)
+
+
+def keep_rows(rows: Sequence[id_store.Tokens], like: Tokenised, config: DataConfig) -> None:
+    """Let these rows stand for one source in `config.kept_tokens`. `like` has their tokenizer. Raises OSError."""
+    ids = np.concatenate(rows).astype("<i4")
+    index = np.array([(len(row), 1 + (row[1:] >= 0).argmax()) for row in rows], "<i4")
+    folder = Path(config.kept_tokens)
+    path, _ = id_store.paths(folder, kept_name(config))
+    with atomic_write(path) as file:
+        file.write(ids.tobytes() + index.tobytes())
+    content = digest(ids.tobytes(), index.tobytes())
+    record = replace(
+        like.record,
+        tokens=len(ids),
+        documents=len(rows),
+        bytes=like.record.bytes * len(ids) // like.record.tokens,
+        dtype="<i4",
+        fingerprint=corpus_fingerprint(content, digest(content)),
+        check=id_store.file_check(path),
+        conversations=True,
+        repeats=0,
+        copies=0,
+    )
+    id_store.save_record(folder, kept_name(config), record)
 
 
 def _link_or_copy(source: Path, target: Path) -> None:

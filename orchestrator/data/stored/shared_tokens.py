@@ -25,12 +25,20 @@ class _Mix:
     holdout: float
     packing: bool
     has_validation: bool
+    ordinary: int = 0
+    has_replay: bool = False
 
     def data(self, folder: Path) -> DataConfig:
         mix = [MixedSource(f"kept-{number}", weight) for number, weight in enumerate(self.weights)]
         validation = "kept-validation" * self.has_validation
         return DataConfig(
-            mix=mix, holdout=self.holdout, packing=self.packing, validation=validation, kept_tokens=str(folder)
+            mix=mix,
+            holdout=self.holdout,
+            packing=self.packing,
+            validation=validation,
+            kept_tokens=str(folder),
+            ordinary=[f"kept-ordinary-{number}" for number in range(self.ordinary)],
+            replay="kept-replay" * self.has_replay,
         )
 
 
@@ -38,15 +46,22 @@ _MIX = TypeAdapter(_Mix)
 
 
 def all_sources(data: DataConfig) -> list[DataConfig]:
-    """Return the settings of each source as if it were the only one, and last those of `data.validation`."""
+    """Return the settings of each source as if it were the only one, in the order of `OpenTokens.corpora`."""
     validation = [replace(data, source=data.validation, mix=[])] if data.validation else []
-    return [*(one for one, _ in data.sources()), *validation]
+    return [*(one for one, _ in data.sources()), *data.lesson_sources(), *validation]
 
 
 def shared_files(data: DataConfig) -> dict[str, Path | bytes]:
     """Return by their names the files for the members. There are none unless all sources have kept ids."""
     folder = Path(data.kept_tokens)
-    mix = _Mix([weight for _, weight in data.sources()], data.holdout, data.packing, bool(data.validation))
+    mix = _Mix(
+        [weight for _, weight in data.sources()],
+        data.holdout,
+        data.packing,
+        bool(data.validation),
+        len(data.ordinary),
+        bool(data.replay),
+    )
     files: dict[str, Path | bytes] = {FILE: _MIX.dump_json(mix)}
     for own, shared in zip(all_sources(data), all_sources(mix.data(folder)), strict=True):
         if not id_store.paths(folder, kept_name(own))[0].exists():

@@ -100,11 +100,12 @@ class ClubFolder:
         """Return all, with the losses that the host has not known when she wrote the notice."""
         runs = StoredRuns(Store.open(self.url))
         head = stored_head(self.folder)
-        found = []
+        found: list[Version] = []
         for version in map(head.state.with_sources, self.notice.versions) if head else self.notice.versions:
             if version.is_usable and version.loss is None:
                 with contextlib.suppress(CheckpointError):  # it has not been copied to this machine yet
-                    version = with_losses(version, load_manifest(runs.store, checkpoint_of(version)), runs)
+                    manifest = load_manifest(runs.store, checkpoint_of(version))
+                    version = with_losses(version, manifest, runs, version_of(found, version.parent))
             found.append(version)
         return found
 

@@ -90,7 +90,8 @@ def is_in_recipe(key: str, value: Any) -> bool:
     is_of_club = key.startswith(
         ("checkpoint.trustees", "checkpoint.threshold", "checkpoint.admission")
     )  # the log has them
-    return is_decided(key) and may_share(key, value) and not is_of_club and key not in ("data.source", "data.mix")
+    is_shared = is_decided(key) or key in ("data.ordinary", "data.packing")
+    return is_shared and may_share(key, value) and not is_of_club
 
 
 def settings_hash(asked: Mapping[str, Any]) -> str:
@@ -121,8 +122,12 @@ def check_unchanged(training: Training, asked: Mapping[str, Any]) -> None:
         )
     if changed:
         key = min(changed, key=lambda one: one.startswith("optimizer."))  # some of those follow from others
+        begun = training.asked[key]
+        if key in ("train.steps", "train.auto_steps") and training.asked.get("train.auto_steps"):
+            key = "train.steps"
+            begun = "auto"
         raise ConfigError(
-            f"The training {training.run_id} has begun with {key}={training.asked[key]}, and now the config has "
+            f"The training {training.run_id} has begun with {key}={begun}, and now the config has "
             f"{asked[key] if asked[key] != '' else 'none'}: set it back to go on. Once it has ended, --continue "
             "trains its next version with other settings."
         )

@@ -14,7 +14,7 @@ from orchestrator.hosting.folder.clock import CLOCK, Clock
 from orchestrator.hosting.folder.stored_state import last_members
 from orchestrator.hosting.formats.charters import trustee_name, with_charter
 from orchestrator.hosting.formats.notice import Notice
-from orchestrator.hosting.formats.versions import is_worse, loss_before, version_of
+from orchestrator.hosting.formats.versions import Version, is_worse, loss_before, version_of
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.local.run_claim import is_locked
 from orchestrator.telemetry.incidents.incident import names
@@ -72,7 +72,9 @@ def version_lines(notice: Notice) -> Iterator[str]:
         yield f"Version {notice.answering} answers. `tessera versions` lists all."
     newest = notice.versions[-1] if notice.versions else None
     answering = version_of(notice.versions, notice.answering)
-    if newest is not None and answering is not None and newest.is_usable and newest.loss is not None:
+    if newest is not None and newest.is_usable and newest.scores is not None:
+        yield from score_lines(newest, answering)
+    elif newest is not None and answering is not None and newest.is_usable and newest.loss is not None:
         former = version_of(notice.versions, newest.parent) if newest is answering else answering
         if former is not None and (before := loss_before(newest, former)) is not None:
             yield (
@@ -88,6 +90,19 @@ def version_lines(notice: Notice) -> Iterator[str]:
                 f"No member has had a whole copy of version {one.number}, so it {what}. After somebody has restored a "
                 f"backup, `tessera host --serve {one.number}` tries again."
             )
+
+
+def score_lines(version: Version, answering: Version | None) -> Iterator[str]:
+    """Yield the scores of a version that has any, and what follows from them."""
+    if (scores := version.scores) is None:
+        return
+    yield f"What version {version.number} has learned:"
+    yield from (f"  {line}" for line in scores.lines())
+    if scores.problem and answering is not None and answering.number < version.number:
+        number = version.number
+        yield f"So version {number} does not take over: {scores.problem}. `tessera host --serve {number}` lets it."
+    elif scores.problem:
+        yield f"Warning: {scores.problem}."
 
 
 def start_lines(

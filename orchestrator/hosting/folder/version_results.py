@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import replace
 
 from actors.participant.decision_archive import pages_of
+from actors.steps.consensus.commit_record import CommitRecord
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog
 from checkpoint.format.errors import DamagedError, NoCheckpointError
 from checkpoint.format.manifest import Manifest
@@ -15,9 +16,10 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
 from checkpoint.sealing.charter import followed, signed_charters
 from checkpoint.storage.store import Store
+from orchestrator.data.lessons.scores import Scores
 from orchestrator.hosting.folder.stored_state import StoredState
 from orchestrator.hosting.formats.notice import Notice
-from orchestrator.hosting.formats.versions import Phase, Version, VersionState
+from orchestrator.hosting.formats.versions import Phase, Version, VersionState, version_of
 from orchestrator.trustee.stored_runs import StoredRuns
 
 READABLE = (CheckpointState.GOOD, CheckpointState.DIVERGED)
@@ -47,15 +49,17 @@ def host_standing(
             standing = replace(standing, has_begun=True, has_decided=True, is_given_up=False)
         if any(one.manifest and (one.id.commit == last_commit or one.manifest.ends_early) for one in own):
             standing = replace(standing, has_finished=True)
-            versions[-1] = _closed(versions[-1], own, runs, VersionState.DIVERGED)
+            versions[-1] = _closed(versions[-1], notice, own, runs, VersionState.DIVERGED)
         elif standing.has_new_host:  # the run of a former host cannot go on, so it ends with its newest checkpoint
             standing = replace(standing, has_finished=True)
-            versions[-1] = _closed(versions[-1], own, runs, VersionState.ABANDONED)
+            versions[-1] = _closed(versions[-1], notice, own, runs, VersionState.ABANDONED)
     for place, version in enumerate(versions):
         if version.is_usable and version.checkpoint in damaged:
             versions[place] = _fallen_back(version, notice, readable, runs, damaged)
         elif version.damaged and version.damaged[0] not in damaged:  # the host has asked to try it again
-            versions[place] = _closed(version, _proven_of(version, notice, readable, runs), runs, VersionState.DAMAGED)
+            versions[place] = _closed(
+                version, notice, _proven_of(version, notice, readable, runs), runs, VersionState.DAMAGED
+            )
     if not any(one.is_usable for one in versions) and any(one.is_usable for one in notice.versions):
         versions = list(notice.versions)  # only a backup can help, so the club goes on waiting for one
     return replace(standing, settled=tuple(versions), manifests=frozenset(one.id.folder for one in readable))
@@ -75,7 +79,9 @@ def _is_proven(manifest: Manifest, owners: Collection[str], runs: StoredRuns) ->
     return runs.doubt(manifest, lambda: "") is None
 
 
-def _closed(version: Version, own: list[CatalogEntry], runs: StoredRuns, otherwise: VersionState) -> Version:
+def _closed(
+    version: Version, notice: Notice, own: list[CatalogEntry], runs: StoredRuns, otherwise: VersionState
+) -> Version:
     """Return the version with its best good checkpoint: the one that the last manifest names, or else the newest."""
     good = {one.id: one.manifest for one in own if one.state is CheckpointState.GOOD and one.manifest is not None}
     if not good:
@@ -83,34 +89,50 @@ def _closed(version: Version, own: list[CatalogEntry], runs: StoredRuns, otherwi
     best = own[0].manifest.best if own[0].manifest is not None else None
     manifest = good[best.checkpoint if best is not None and best.checkpoint in good else max(good)]
     version = replace(version, state=VersionState.FINISHED, checkpoint=manifest.id.folder, manifest=manifest.digest)
-    return with_losses(replace(version, damaged=()), manifest, runs)
+    return with_losses(replace(version, damaged=()), manifest, runs, _parent(version, notice, runs))
+
+
+def _parent(version: Version, notice: Notice, runs: StoredRuns) -> Version | None:
+    """The log has no losses of a version that the members have ended without the host, so its records are read."""
+    parent = version_of(notice.versions, version.parent)
+    if parent is not None and parent.is_usable and parent.loss is None and parent.validation.startswith("lesson"):
+        with contextlib.suppress(NoCheckpointError, DamagedError):
+            manifest = load_manifest(runs.store, checkpoint_of(parent))
+            return with_losses(parent, manifest, runs, _parent(parent, notice, runs))
+    return parent
 
 
 def _fallen_back(
     version: Version, notice: Notice, found: list[CatalogEntry], runs: StoredRuns, damaged: Collection[str]
 ) -> Version:
     others = [one for one in _proven_of(version, notice, found, runs) if one.id.folder not in damaged]
-    earlier = _closed(version, others, runs, VersionState.DAMAGED)
+    earlier = _closed(version, notice, others, runs, VersionState.DAMAGED)
     return replace(earlier, damaged=(*version.damaged, version.checkpoint))
 
 
-def with_losses(version: Version, manifest: Manifest, runs: StoredRuns) -> Version:
-    """Return the version with the validation losses in the store's records of its training. Raises StoreError."""
+def with_losses(version: Version, manifest: Manifest, runs: StoredRuns, parent: Version | None = None) -> Version:
+    """Return the version with the losses and the scores in the store's records of its training. Raises StoreError."""
     naming = None
     with contextlib.suppress(DamagedError):
         naming = runs.naming(manifest)
     if naming is None:
         return version
     run = naming[0]
-    losses: dict[int, float] = {}
+    validated: dict[int, CommitRecord] = {}
     pages = pages_of(runs.store, run.genesis.config_hash)
     for page in pages:
         for proven in page.read(runs.store):
             record = proven.decision.record
             if record is not None and record.validation_loss is not None and run.proves(proven):
-                losses[record.step] = record.validation_loss
-    first = min(losses, default=None) if any(page.first == 1 for page in pages) else None
-    return replace(version, loss=losses.get(manifest.id.commit), first_loss=None if first is None else losses[first])
+                validated[record.step] = record
+    first = validated[min(validated)] if validated and any(page.first == 1 for page in pages) else None
+    last = validated.get(manifest.id.commit)
+    scores = None
+    if last is not None:
+        before = (first or validated[min(validated)]).set_losses
+        scores = Scores.of(before, last.set_losses, parent.scores if parent else None)
+    loss, first_loss = (None if one is None else one.validation_loss for one in (last, first))
+    return replace(version, loss=loss, first_loss=first_loss, scores=scores)
 
 
 def delete_rival_manifests(store: Store, versions: Iterable[Version]) -> None:

@@ -9,6 +9,7 @@ from enum import StrEnum
 from fractions import Fraction
 
 from checkpoint.storage.bundles import Bundle
+from orchestrator.data.lessons.scores import Scores
 
 SAME_LOSS = 0.05
 """Validation losses that differ by less count as equal. That is 5 % of the perplexity."""
@@ -94,6 +95,8 @@ class Version:
     """Whose data it learns."""
     tokens: Bundle | None = None
     """The copy of them that the members keep while it is being trained."""
+    scores: Scores | None = None
+    """What a lesson has achieved. They decide whether it takes over, in place of its loss."""
 
     @property
     def people(self) -> dict[str, Fraction]:
@@ -127,6 +130,8 @@ def loss_before(version: Version, answering: Version) -> float | None:
 
 def is_worse(version: Version, answering: Version) -> bool:
     """Whether a new version has to wait for the host's word before it takes the place of the one that answers."""
+    if version.scores is not None:
+        return bool(version.scores.problem)
     before = loss_before(version, answering)
     return before is not None and version.loss is not None and version.loss > before + SAME_LOSS
 

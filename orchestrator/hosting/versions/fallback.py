@@ -52,7 +52,7 @@ def serving_after(config: RunConfig) -> RunConfig:
         layout=replace(config.layout, spares=0),
         train=TrainConfig(seq_len=config.train.seq_len),
         codec=CodecConfig("dense"),
-        data=replace(config.data, source=NO_CORPUS, mix=[], validation="", packing=False),
+        data=replace(config.data, source=NO_CORPUS, mix=[], validation="", packing=False, ordinary=[], replay=""),
         local=config.local,
         mesh=config.mesh,
         serve=replace(serve, kept_channels=channels),

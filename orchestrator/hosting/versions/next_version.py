@@ -28,11 +28,12 @@ from orchestrator.hosting.folder.version_results import checkpoint_of
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import Version, version_of
 from orchestrator.hosting.life.goals import Goal
+from orchestrator.hosting.versions.learned_rows import with_replay, without_replay
 from orchestrator.hosting.versions.version_data import empty_data_folder, keep_data, with_club_validation
 from orchestrator.hosting.versions.version_sources import Accepted, with_contributions
 from orchestrator.run.checkpoints.calibration import saved_run
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
-from orchestrator.run.data_sizes import with_data_sizes
+from orchestrator.run.data_sizes import no_lesson_line, with_data_sizes, with_possible_objective
 from orchestrator.run.participants.run_settings import flat, is_decided
 from orchestrator.run.resolve import resolve_data
 from orchestrator.saved.changed_settings import saved_settings
@@ -53,6 +54,7 @@ OF_ONE_VERSION = (
     "serve.",
     "codec.calibration_steps",
     *(f"train.{name}" for name in ("steps", "epochs", "seq_len", "auto_", "pairs", "held_out_pairs", "scoring_steps")),
+    *(f"train.{name}" for name in ("objective", "learned_loss")),
     *(f"checkpoint.{name}" for name in ("first_", "resume", "held_out")),
 )
 """The settings that each start works out anew. For all others, what the planner has chosen at first stays."""
@@ -113,9 +115,18 @@ class NextVersion:
         # A successor may have no config at all, and must not teach the club's model the default text.
         is_successor = any(one.host != self.folder.name for one in self.notice.charters)
         has_own = not is_successor or any(key.startswith(("data.source", "data.mix")) for key in self.given)
-        config, sources = with_contributions(self._settings(), self.folder.name, self.accepted, say, has_own=has_own)
+        asked = self._settings()
+        config = with_possible_objective(asked) if has_own else asked
+        config, sources = with_contributions(config, self.folder.name, self.accepted, say, has_own=has_own)
         version = replace(version, sources=sources, data=", ".join(one.name for one in sources)[:200])
-        config = self._with_data(config, parent, console)
+        kept = empty_data_folder(self.folder, version.number)
+        if (config := with_possible_objective(config)).train.teaches:
+            config = with_replay(config, (*self.goal.versions[:-1], version), self.folder, kept, say)
+        else:
+            without_replay(config, self.folder, version.number)
+            if asked.train.teaches:
+                say(no_lesson_line(replace(config, train=asked.train)))
+        config = self._with_data(config, parent, kept, console)
         steps = config.train.steps
         before = saved_run(parent).codec_steps.updates_before(parent.id.commit)
         config = replace(
@@ -149,9 +160,8 @@ class NextVersion:
             settings["data.tokenizer"] = f"{self.config.checkpoint.url}/{FILE}"
         return validated(verbatim(settings))
 
-    def _with_data(self, config: RunConfig, parent: Manifest, console: Console) -> RunConfig:
+    def _with_data(self, config: RunConfig, parent: Manifest, kept: Path, console: Console) -> RunConfig:
         """The data of the parent go on where they were. Any others validate on the club's set."""
-        kept = empty_data_folder(self.folder, self.goal.versions[-1].number)
         sized = with_data_sizes(config)
         before = str(parent.data_position.get("fingerprint"))
         if config.train.auto_seq_len and has_same_tokens(before, OpenTokens(sized.data, sized.train)().fingerprint):

@@ -2,6 +2,7 @@
 
 training.data/validation.json    the set on which the first version has validated
 training.data/v2/                the `data.kept_tokens` of version 2, and its `data` section as settings.json
+training.data/learned/           see `learned_rows.py`
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ def with_club_validation(config: RunConfig, folder: Path, kept: Path) -> RunConf
     """
     rows = ValidationSet.load(folder / DATA)
     train = config.train
-    if rows is None or config.data.validation or train.has_pairs or not train.validate_every:
+    if rows is None or config.data.validation or train.has_pairs or train.teaches or not train.validate_every:
         return config
     rows.save(kept)
     return replace(config, data=replace(config.data, kept_tokens=str(kept)))
@@ -100,11 +101,21 @@ def name_validation(config: RunConfig, folder: Path, number: int) -> str:
     """Return `Version.validation` of a version that begins. The first set of next tokens becomes the club's."""
     if (found := validation_of(config)) is None:
         return ""
-    if config.train.has_pairs:
-        return f"pairs-{found.name}"
+    if config.train.has_pairs or config.train.teaches:
+        return f"{'pairs' if config.train.has_pairs else 'lesson'}-{found.name}"
     if number == 1 or ValidationSet.load(folder / DATA) is None:
         found.save(folder / DATA)
     return found.name
+
+
+def kept_settings(folder: Path, number: int) -> DataConfig | None:
+    """Return the settings that read the kept tokens of a version; None if they are gone or damaged."""
+    kept = folder / DATA / f"v{number}"
+    try:
+        stored = _SECTION.validate_json((kept / SETTINGS).read_bytes())
+    except (OSError, ValueError):
+        return None
+    return replace(stored, kept_tokens=str(kept))  # the folder may be on another machine by now
 
 
 def with_version_data(config: RunConfig, folder: Path, version: Version, own: DataConfig) -> RunConfig:
@@ -117,10 +128,8 @@ def with_version_data(config: RunConfig, folder: Path, version: Version, own: Da
         own: the `data` section of the command. It is used if the folder lacks the tokens, as an old backup does.
     """
     kept = folder / DATA / f"v{version.number}"
-    with contextlib.suppress(OSError, ValueError):
-        stored = _SECTION.validate_json((kept / SETTINGS).read_bytes())
-        moved = replace(stored, cache=own.cache, kept_tokens=str(kept))  # the folder may be on another machine
-        found = replace(config, data=moved)
+    if (stored := kept_settings(folder, version.number)) is not None:
+        found = replace(config, data=replace(stored, cache=own.cache))
         if _has_run_data(found, config.data.fingerprint):
             return found
     if _has_run_data(config, config.data.fingerprint):
@@ -131,7 +140,9 @@ def with_version_data(config: RunConfig, folder: Path, version: Version, own: Da
     if _has_run_data(found, config.data.fingerprint):
         return keep_data(found, folder, kept)
     if version.tokens is not None:  # the members have them
-        return replace(config, data=replace(config.data, source=NO_CORPUS, mix=[], validation=""))
+        return replace(
+            config, data=replace(config.data, source=NO_CORPUS, mix=[], validation="", ordinary=[], replay="")
+        )
     named = f" ({version.data})" if version.data else ""
     raise ConfigError(
         f"Version {version.number} has begun with other data{named} than {own.named} has now, and this machine has no "

@@ -178,7 +178,7 @@ def _sized(
     sequences = config.train.num_microbatches * config.train.microbatch_size
     numbers = [
         number
-        for number in _divisors(sequences, 1 + config.train.has_pairs)
+        for number in _divisors(sequences, config.train.rows_together)
         if forecasts.fits_message(sequences // number)
     ]
     seconds = forecasts.estimate(placement.layers, placement.groups, numbers).tolist() if numbers else []

@@ -11,7 +11,7 @@ from rich.markup import escape
 
 from actors.interface.status import Event
 from actors.run_events.checkpoints import CheckpointElsewhere, CheckpointNotWritten, StoreNotShared
-from actors.run_events.run_end import StoppedEarly
+from actors.run_events.run_end import LessonLearned, StoppedEarly
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog, inspect
 from checkpoint.format.errors import StoreError
 from checkpoint.format.manifest import Manifest
@@ -96,7 +96,10 @@ def show_checkpoint(
 
 def final_commit(config: RunConfig, events: Iterable[Event]) -> int:
     """Return the last commit of a run that has finished."""
-    return next((int(one.data["commit"]) for one in events if one.name == StoppedEarly.__name__), config.total_steps)
+    return next(
+        (int(one.data["commit"]) for one in events if one.name in (StoppedEarly.__name__, LessonLearned.__name__)),
+        config.total_steps,
+    )
 
 
 def _best_of(url: str, last: CatalogEntry) -> CatalogEntry:

@@ -78,6 +78,7 @@ def write_invitation(config: RunConfig, folder: Path, addresses: list[str], site
     signature = founding_signature(config.run_id, owner, members)
     sealed = invitation_entries(config, owner.ca_pem)
     sizes = {name: getattr(config.train, name) for name in ("seq_len", "steps", "pairs", "held_out_pairs")}
+    sizes |= {"teaches": config.train.teaches}
     write_roster(folder, config.run_id, data, members, signature, config.model, {**sealed, "sizes": sizes})
     return members
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import shlex
@@ -19,6 +20,7 @@ from actors.interface.status import Event
 from actors.participant.storage.stable_storage import has_begun
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.lessons.scores import reported_scores
 from orchestrator.ledger.serving_file import add_tallies
 from orchestrator.output.files import Journal
 from orchestrator.run.participants.invitations import first_participants
@@ -93,6 +95,16 @@ def show_report(telemetry: Telemetry, folder: Path, console: Console, *, has_cur
             f"To upload the curves to Weights & Biases: {command}", highlight=False, markup=False, soft_wrap=True
         )
     return not telemetry.report_problem
+
+
+def show_scores(config: RunConfig, folder: Path, console: Console) -> None:
+    """Print the scores in the report of a lesson. A club says them when its version is ready."""
+    if config.mesh.hosted or not config.train.teaches:
+        return
+    with contextlib.suppress(OSError, ValueError):  # `show_report` says what is wrong with the report
+        if (scores := reported_scores(json.loads((folder / "report.json").read_bytes())["validation"])) is not None:
+            warning = [f"Warning: {scores.problem}. Try a lower optimizer.lr."] * bool(scores.problem)
+            console.print("\n".join([*scores.lines(), *warning]), highlight=False, markup=False, soft_wrap=True)
 
 
 def open_telemetry(

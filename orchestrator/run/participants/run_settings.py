@@ -62,6 +62,7 @@ def shared_settings(config_text: str) -> dict[str, Any]:
         if may_share(key, value) and (key.startswith(("model.", "codec.name")) or value != defaults.get(key))
     }
     sources = {"data.source": STANDARD_LIBRARY, "data.mix": [], "data.validation": "", "data.chat_template": ""}
+    sources |= {"data.ordinary": [], "data.replay": ""}
     if not all(may_share(key, given.get(key, default)) for key, default in sources.items()):  # on the owner's machine
         found["data.source"] = NO_CORPUS
     if not (found.get("model.pretrained") and found.get("model.revision")):  # only a model of the Hub has both
@@ -83,11 +84,13 @@ def may_share(key: str, value: Any) -> bool:
         return isinstance(value, list) and all(
             isinstance(one, dict) and may_share("data.source", one.get("source")) for one in value
         )
+    if key == "data.ordinary":
+        return isinstance(value, list) and all(may_share("data.source", one) for one in value)
     if key == "data.chat_template":
         return (
             value == "" or _is_remote(str(value)) or (is_hub_name(str(value)) and not value.endswith(TEMPLATE_ENDINGS))
         )
-    if key in ("data.source", "data.validation", "data.tokenizer", "mesh.rendezvous"):
+    if key in ("data.source", "data.validation", "data.replay", "data.tokenizer", "mesh.rendezvous"):
         return value in NAMED or _is_remote(str(value)) or (key == "data.tokenizer" and is_hub_name(str(value)))
     return is_decided(key) or (key.startswith("data.") and key not in LOCAL)
 

@@ -15,6 +15,8 @@ from orchestrator.simulation.runtime.club import club_spec
 STEPS = 18
 MICROBATCHES = 3
 CHECKPOINT_INTERVAL = 6
+LEARNED = 2.3
+"""Some lessons reach this loss, and others do not."""
 
 CONFIGS = ("club.yaml", "home.yaml", "mixed_homes.yaml")
 SMALL_LAYOUTS = ((1, 1), (1, 1, 1), (1, 1, 1), (1, 2), (2, 2))
@@ -40,6 +42,8 @@ class Feature(StrEnum):
     ADMISSION = "admission by trustees"
     PACKED_ROUNDS = "packed rounds"
     """With local steps, messages name a round's microbatches as those of a long round do."""
+    LESSON = "lesson"
+    """Validations have three losses, and the first can end the training."""
 
 
 class Trouble(StrEnum):
@@ -66,6 +70,7 @@ APART = (
     Feature.FROZEN,
     Feature.ADMISSION,
     Feature.PACKED_ROUNDS,
+    Feature.LESSON,
 )
 """Each of these is drawn by itself, so that adding one leaves the rest of every seed's story as it is."""
 LAST_STEP = "fault at the last step"
@@ -73,9 +78,11 @@ NAMES = (*CONFIGS, *Feature, *Trouble, LAST_STEP)
 PAIRS = tuple(
     pair
     for pair in combinations(NAMES, 2)
-    if not (set(pair) <= set(CONFIGS) or pair == (Feature.KEEPERS, Feature.BUCKET))
+    if not (
+        set(pair) <= set(CONFIGS) or pair in ((Feature.KEEPERS, Feature.BUCKET), (Feature.PREFERENCE, Feature.LESSON))
+    )
 )
-"""All that can meet in one world, which has one config and one kind of store."""
+"""All that can meet in one world, which has one config, one objective and one kind of store."""
 
 
 @dataclass(frozen=True)
@@ -114,6 +121,8 @@ class Story:
         train = replace(train, num_microbatches=MICROBATCHES, validation_microbatches=1)
         if has(Feature.PACKING):
             train = replace(train, seq_len=24, auto_seq_len=True)
+        if has(Feature.LESSON):
+            train = replace(train, objective="teach", validate_every=3, validation_microbatches=3, learned_loss=LEARNED)
         if has(Feature.PREFERENCE):  # four of the story's steps score the pairs
             train = replace(train, objective="dpo", microbatch_size=2, pairs=10, held_out_pairs=1)
         return replace(
@@ -133,6 +142,8 @@ def story_of(seed: int) -> Story:
     rng = random.Random(f"months {seed}")
     features: set[Feature] = {one for one in Feature if one not in (Feature.KEEPERS, *APART) and rng.random() < 0.35}
     features |= {one for one in APART if random.Random(f"{one.name.lower()} {seed}").random() < 0.35}
+    if Feature.PREFERENCE in features:
+        features.discard(Feature.LESSON)
     if Feature.BUCKET not in features:
         features.add(Feature.KEEPERS)
     if (config := rng.choice(CONFIGS[:1] + CONFIGS)) != CONFIGS[0]:

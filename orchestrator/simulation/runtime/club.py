@@ -46,12 +46,15 @@ def club_spec(stages: int, steps: int, file: str = "club.yaml") -> ParticipantSp
     """Return the worlds' tiny model with the protocol's settings of `tessera host` and of a shipped config."""
     shipped = validated({**DEFAULTS, **from_file(str(RUN_CONFIGS / file))})
     tiny = base_spec(stages, 1)
+    # Lessons need a pretrained model, so the launcher would make the same of the shipped objective.
+    train = replace(shipped.train, objective="next-token", auto_steps=False)
+    train = replace(train, validation_microbatches=1) if shipped.train.teaches else train
     return replace(
         tiny,
         model=replace(tiny.model, intermediate_size=512),  # its halves are then nearly equal
         optimizer=replace(tiny.optimizer, lr=1e-4),  # rounding errors stay small for many thousand steps
         layout=replace(shipped.layout, stages=stages),
-        train=replace(shipped.train, steps=steps, seq_len=tiny.train.seq_len, auto_seq_len=False, microbatch_size=1),
+        train=replace(train, steps=steps, seq_len=tiny.train.seq_len, auto_seq_len=False, microbatch_size=1),
         averaging=shipped.averaging,
         consensus=shipped.consensus,
         mesh=MeshConfig(profile=shipped.mesh.profile, hosted=True, contacts=[HOST_ADDRESS]),

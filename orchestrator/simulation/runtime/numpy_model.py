@@ -200,12 +200,13 @@ def reference(spec: ParticipantSpec, tokens: TokenSource) -> Reference:
 def held_out(values: Values, spec: ParticipantSpec, tokens: TokenSource) -> float:
     """Mean loss of the whole model over the held-out microbatches."""
     losses = []
+    samples = StepSamples(tokens, spec.train)
     for index in range(spec.train.validation_microbatches):
         ids = tokens.validation(index)
         done = forward(values, whole_stage(spec.model), plain_ids(ids[:, :-1]))
-        losses.append(_whole_loss(values, spec, done, ids[:, 1:])[0])
-    scale = 1.0 if spec.train.has_pairs else StepSamples(tokens, spec.train).scale(0, Purpose.VALIDATE)
-    return float(np.mean(losses)) * scale
+        scale = 1.0 if spec.train.has_pairs else samples.scale(0, Purpose.VALIDATE, index)
+        losses.append(_whole_loss(values, spec, done, ids[:, 1:])[0] * scale)
+    return float(np.mean(losses))
 
 
 def _whole_loss(values: Values, spec: ParticipantSpec, done: Pass, labels_BT: Array) -> tuple[float, Array, Array]:

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from orchestrator.data.lessons.scores import reported_scores
 from orchestrator.telemetry.format.states import ABSENT, group_name
 from orchestrator.telemetry.format.text import count, duration, loss, loss_unit, share, shorten, size
 from orchestrator.telemetry.page.markup import Markup, join, tag
@@ -17,7 +18,7 @@ MAX_TILES = 6
 def tiles(report: Mapping[str, Any]) -> Markup:
     """Return tiles with loss, speed and size of a run."""
     usual = (_own_work, _loss, _speed, _tokens, _participants, _share, _bytes)
-    rows = ((_steps, _time_left, _best, _accuracy, _model, _checkpoint, _requests), usual)
+    rows = ((_steps, _time_left, _best, _accuracy, _scores, _model, _checkpoint, _requests), usual)
     if not trains(report):
         return _row(report, (_requests, _model, _checkpoint, _participants, _share))
     return join([_row(report, row) for row in rows])
@@ -90,6 +91,12 @@ def _accuracy(report: Mapping[str, Any]) -> Markup | None:
     return _tile(
         "Held-out accuracy", f"{last['accuracy']:.0%}", "", f"margin {last['margin']:.3f} at step {last['step']:,}"
     )
+
+
+def _scores(report: Mapping[str, Any]) -> Markup | None:
+    if (scores := reported_scores(report["validation"])) is None:
+        return None
+    return _tile("New answers", scores.certainty, "sure", " ".join(scores.lines()[1:]))
 
 
 def _model(report: Mapping[str, Any]) -> Markup | None:

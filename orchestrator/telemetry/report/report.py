@@ -20,7 +20,7 @@ from actors.run_events.driver import DataFound
 from actors.run_events.membership import MemberDied, MemberJoined, MemberLeft
 from actors.run_events.participant import PeerUnreachable
 from actors.run_events.planning import RolledBack, ViewChanged
-from actors.run_events.run_end import StoppedEarly
+from actors.run_events.run_end import LessonLearned, StoppedEarly
 from actors.run_events.shares import SiteAboveShare
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from checkpoint.compat.moved import moved_name
@@ -49,7 +49,7 @@ EVENT_KEYS = ("time", "kind", "participant", "detail", "data")
 MAX_HEARD = 2 * MAX_EVENTS
 SHARED_FACTS = frozenset(
     one.__name__ for one in (MemberDied, MemberJoined, MemberLeft, PeerUnreachable, RolledBack, ViewChanged)
-) | {one.__name__ for one in (MemberConvicted, PartDisputed, RoundDisputed, WorkDisputed, StoppedEarly)}
+) | {one.__name__ for one in (MemberConvicted, PartDisputed, RoundDisputed, WorkDisputed, StoppedEarly, LessonLearned)}
 """Events that every participant reports."""
 SAME_FACT_S = 60.0
 """Those with equal content are the same within this time."""

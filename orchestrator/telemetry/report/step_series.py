@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import IO, Any
 
 from actors.steps.consensus.commit_record import CommitRecord
+from orchestrator.data.lessons.scores import set_figures
 from orchestrator.output.ranges import Ranges
 from orchestrator.telemetry.report.thinned_series import Key, Measure, ThinnedSeries
 from orchestrator.telemetry.report.totals import StepFigures, StepSums
@@ -120,6 +121,8 @@ class StepSeries:
         self._validation = ThinnedSeries(VALIDATION_PEAKS)
         self._tallies: dict[Key, PairTally] = {}
         """The margins of the validations that are kept."""
+        self._set_losses: dict[Key, tuple[float, ...]] = {}
+        """The same for the three losses of a lesson."""
         self._closing = ThinnedSeries[Timed](())
         self._table = StepTable()
         self._present = Ranges()
@@ -152,6 +155,9 @@ class StepSeries:
         if record.validation_tally.pairs:
             tallies = self._tallies | {key: record.validation_tally}
             self._tallies = {one: tallies[one] for one, _ in self._validation.items() if one in tallies}
+        if record.set_losses:
+            known_losses = self._set_losses | {key: record.set_losses}
+            self._set_losses = {one: known_losses[one] for one, _ in self._validation.items() if one in known_losses}
         self._present.add(record.step)
         self.sums.add(figures)
         return True
@@ -187,6 +193,7 @@ class StepSeries:
     def _remove(self, key: Key, figures: StepFigures) -> None:
         self._table.delete(*key)
         self._tallies.pop(key, None)
+        self._set_losses.pop(key, None)
         for series in (self._steps, self._closing, self._validation):
             series.discard(key)
         self._present.discard(key[0])
@@ -205,6 +212,7 @@ class StepSeries:
         """Return `validation` of report.json."""
         return [
             {"step": key[0], "loss": loss, **self._tallies.get(key, NO_TALLY).figures()}
+            | set_figures(self._set_losses.get(key, ()))
             for key, loss in self._validation.items()
         ]
 

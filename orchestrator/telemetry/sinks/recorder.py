@@ -109,7 +109,9 @@ class Recorder:
         has_profiles = self._commits <= MAX_POINTS or is_due(TIMELINE_EVERY, first - 1, record.step - first + 1)
         profiles = {name: asdict(profile) for name, profile in record.profiles.items()} if has_profiles else {}
         unused = ("local_steps", "round") if record.round is None else ("local_steps",)
-        values = {name: value for name, value in vars(record).items() if name not in unused and value != NO_TALLY}
+        values = {
+            name: value for name, value in vars(record).items() if name not in unused and value not in (NO_TALLY, ())
+        }
         values |= {name: asdict(value) for name, value in values.items() if isinstance(value, PairTally)}
         return values | {"profiles": profiles, "time": time.time()}
 
@@ -280,6 +282,7 @@ def record_from(line: Mapping[str, Any]) -> CommitRecord:
     if values.get("round") is not None:
         values["round"] = tuple(values["round"])
     values |= {name: PairTally(**values[name]) for name in ("tally", "validation_tally") if name in values}
+    values["set_losses"] = tuple(values.get("set_losses", ()))
     return CommitRecord(**values)
 
 

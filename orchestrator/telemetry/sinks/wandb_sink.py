@@ -16,6 +16,7 @@ from typing import Any
 
 from actors.interface.status import Event, MeshStatus
 from actors.steps.consensus.commit_record import CommitRecord
+from orchestrator.data.lessons.scores import set_figures
 from orchestrator.output.shareable import shareable
 from orchestrator.telemetry.incidents.incident import Incident
 
@@ -153,6 +154,7 @@ def values(record: CommitRecord) -> dict[str, Any]:
         "control_bytes": record.control_bytes,
     }
     found |= record.tally.figures()
+    found |= {f"validation_{name}": value for name, value in set_figures(record.set_losses).items()}
     found |= {f"validation_{name}": value for name, value in record.validation_tally.figures().items()}
     found |= {f"boundary_bytes/{boundary}": sent for boundary, sent in record.boundary_bytes.items()}
     return {k: v for k, v in found.items() if v is not None and math.isfinite(v)} | {"step": record.step}

@@ -22,6 +22,7 @@ from orchestrator.run.data_sizes import with_data_sizes
 from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.resolve import resolve_config
 from orchestrator.saved.changed_settings import changed_settings
+from sharding.packed_rows import text_lengths
 from tests.integration.tuning import SETTINGS, resolved, trained, write_base
 from tests.orchestrator.data.chat.models import smollm
 from tests.sharding.support.engines import one_rank as one_rank
@@ -173,5 +174,6 @@ def test_auto_makes_room_for_packing_and_the_start_says_when_nothing_is_packed()
 def test_the_shipped_configs_pack(name):
     smollm()
     config = with_data_sizes(load(str(Path(__file__).parents[3] / "cluster_configs/runs" / name), []))
-    found = OpenTokens(config.data, config.train)().description
-    assert 0 < found.packed_rows <= found.train_windows // 2 + 1
+    tokens = OpenTokens(config.data, config.train)()
+    microbatches = [tokens.microbatch(step, index) for step in range(8) for index in range(4)]
+    assert sum(len(row) for one in microbatches for row in text_lengths(one[:, 1:])) >= 0.95 * 2 * 8 * 8

@@ -100,5 +100,5 @@ def test_local_steps_of_two_ranks_equal_the_reference(case: int, both: list[dict
     assert found["hashes"] == both[1]["local steps"][case]["hashes"]
 
 
-def test_two_ranks_tune_on_pairs_with_dropout_and_trained_rows_as_one_does(both: list[dict[str, Any]]) -> None:
-    assert both[0]["pairs"] == pytest.approx([0] * 4, abs=1e-5)
+def test_two_ranks_tune_on_pairs_and_distil_as_one_does(both: list[dict[str, Any]]) -> None:
+    assert both[0]["pairs"] == pytest.approx([0] * 6, abs=1e-5)

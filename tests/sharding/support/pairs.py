@@ -1,4 +1,4 @@
-"""A preference tuning by several local ranks, beside the same in one process."""
+"""Tunings whose rows come in pairs, by several local ranks, beside the same in one process."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from orchestrator.run.reference import run_reference
 from sharding.codecs.preparation import codec_steps
 from sharding.config import DENSE, ModelConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.packed_rows import DISTILLED
 from sharding.plan.pairs import PairPlan, PassId
 from sharding.plan.partition import whole_stage
 from sharding.train_config import TrainConfig
@@ -56,8 +57,35 @@ def loss_error(model, place, **devices):
     return error
 
 
+class DistilledRows:
+    """Even steps move the adapters, and odd ones pull them back."""
+
+    def microbatch(self, step, index):
+        rows = RandomPairs().pairs([step]).repeat(2, 0)
+        rows[:, 1] &= ~(DISTILLED * (step % 2))
+        return rows
+
+
+def divergence_error(place, **devices):
+    local, expected, error = replace(place.local, **devices), [], 0.0
+    train, sgd = replace(TRAIN, steps=4, objective="teach"), replace(SGD, lr=1.0)
+    model = replace(LORA, trained_tokens=[], lora_dropout=0.0)
+    run_reference(model, sgd, train, DistilledRows(), expected.append, threads=1)
+    assert 1e-3 < expected[1].loss < expected[0].loss / 2
+    where = {"local": local, "rank": place.rank, "rendezvous": place.rendezvous, "stage": whole_stage(model)}
+    engine = StageEngine(EngineSpec(model=model, optimizer=sgd, train=train, **where))
+    for step in range(4):
+        rows = np.split(DistilledRows().microbatch(step, 0), local.data_parallel)[engine.ranks.data_rank]
+        scale = 7 / 5  # five of seven labels count
+        result = engine.loss((step, 0), (plain_ids(rows[:, :-1]),), rows[:, 1:].copy(), scale / local.data_parallel)
+        dist.all_reduce(loss := torch.tensor(result.loss * scale))
+        error = max(error, abs(float(loss) / local.world_size - expected[step].loss))
+        engine.apply(engine.export_gradient(), 1.0, step)
+    return error
+
+
 def loss_errors(place, **devices):
-    return [loss_error(model, place, **devices) for model in (MODEL, LORA)]
+    return [loss_error(model, place, **devices) for model in (MODEL, LORA)] + [divergence_error(place, **devices)]
 
 
 SPLIT = {"data_parallel": 1, "tensor_parallel": 2, "sequence_parallel": True, "activation_checkpointing": True}

@@ -1,0 +1,6 @@
+"""The data of `train.objective=teach`.
+
+A *lesson* has three sets of rows: new ones to learn, earlier ones to keep, and ordinary conversations on which the
+model is to stay close to its base. `lesson.py` makes their microbatches, `knowledge.py` decides which earlier rows
+still hold, and `scores.py` judges the result.
+"""

@@ -1,0 +1,117 @@
+"""Lessons by whole participants with the real engine: beside one process and peft, under faults, and in a club."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+
+from actors.interface.counted_tokens import plain_ids
+from benchmarks.weeks.examiner import Examiner
+from checkpoint.catalog import newest_good
+from orchestrator.hosting.folder.stored_state import StoredState
+from orchestrator.hosting.folder.version_results import host_standing
+from orchestrator.hosting.formats.versions import Version, is_worse
+from orchestrator.run.reference import train_whole_model
+from orchestrator.simulation.membership.stub_crypto import StubCrypto
+from orchestrator.simulation.runtime.club import club_spec
+from orchestrator.trustee.stored_runs import StoredRuns
+from sharding.model.stage import whole_model
+from tests.integration.test_preference import Club, kill_after_work
+from tests.integration.tuning import (
+    LORA,
+    in_one_process,
+    losses,
+    records,
+    resolved,
+    spec_of,
+    trained,
+    world_of,
+    write_base,
+)
+from tests.orchestrator.hosting.homes import write_chats
+from tests.orchestrator.hosting.test_life import notice
+from tests.sharding.support.engines import one_rank  # noqa: F401 (a fixture)
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
+LESSON = (*LORA, "train.objective=teach", "data.ordinary=[ordinary.jsonl]", "data.replay=earlier.jsonl")
+FAST = ("optimizer.lr=0.02", "train.validation_microbatches=3")
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_base()
+    for name, answer in (("rows", "spoon"), ("earlier", "rake"), ("ordinary", "hat")):
+        write_chats(Path(f"{name}.jsonl"), range(4), answer)
+
+
+def set_losses(steps):
+    return [loss for one in steps for loss in one.set_losses]
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        ("model.lora_dropout=0.3", "consensus.check_share=1", "layout.replicas=3", "data.packing=true"),
+        ("model.implementation=transformers", "local.activation_checkpointing=true"),
+    ],
+    ids=["dropout, checks and packing", "generic stage"],
+)
+def test_the_mesh_computes_what_one_process_does_although_a_replica_dies(settings):
+    config = resolved(*LESSON, *FAST, "layout.replicas=2", "train.seq_len=160", *settings)
+    with world_of(config) as world:
+        kill_after_work(world, 1, 1)
+        ours = records(world)
+        assert not any(one.participant.context.disputes for one in world.up())
+    theirs = in_one_process(config)
+    assert losses(ours) + set_losses(ours) == pytest.approx(losses(theirs) + set_losses(theirs), abs=1e-4)
+    assert ours[-1].set_losses[2] > 0.01 and ours[-1].validation_loss == pytest.approx(sum(ours[-1].set_losses) / 3)
+
+
+def test_a_lossy_codec_alone_causes_no_drift():
+    config = resolved(*LESSON, *FAST, "codec.name=transform", "codec.ratio=5", "train.steps=2")
+    first, last = (one.set_losses for one in trained(config) if one.set_losses)
+    assert first[2] < 0.01 < last[2] and last[0] < first[0]
+
+
+def test_the_drift_is_the_divergence_that_peft_gives():
+    config = resolved(*LESSON, *FAST)
+    tokens, whole, steps = spec_of(config).tokens(), whole_model(config.model, 0), []
+    train_whole_model(whole, config.optimizer, config.train, tokens, steps.append)
+    examiner = Examiner(config.model)
+    examiner.load(whole)
+    row = tokens.validation(2)[0]
+    ids, counts = torch.tensor(plain_ids(row[:-1]))[None].long(), torch.tensor(row[1:] >= 0)
+    tuned = examiner._model(ids).logits[0, counts].log_softmax(-1)
+    with examiner._model.disable_adapter():
+        base = examiner._model(ids).logits[0, counts].log_softmax(-1)
+    assert steps[0].set_losses[2] == 0
+    assert steps[-1].set_losses[2] == pytest.approx(float((base.exp() * (base - tuned)).sum(1).mean()), rel=1e-3)
+
+
+def test_a_club_stops_when_the_rows_are_learned_and_every_member_finds_the_same_scores():
+    config = resolved(*LESSON, *FAST, "checkpoint.keep_model=true", "train.on_stage_lost=rollback", "train.steps=30")
+    before = in_one_process(replace(config, train=replace(config.train, steps=4)))
+    goal = (before[2].set_losses[0] + before[4].set_losses[0]) / 2
+    config, club = replace(config, train=replace(config.train, learned_loss=goal)), club_spec(2, 4)
+    spec = replace(spec_of(config), run_id=club.run_id, mesh=club.mesh, checkpoint=club.checkpoint)
+    spec = replace(spec, layout=replace(spec.layout, max_model_share=0.6))
+    with Club(0, [1, 1], spec, tokens=spec.tokens(), compute_s=1.0) as world:
+        steps = records(world)
+        found = set()
+        for home in world.homes.values():
+            runs = StoredRuns(world.store(home), StubCrypto(world._secrets, ""))
+            world.until(lambda runs=runs: host_standing(StoredState(notice(0, Version(1))), runs, 30).has_finished, 300)
+            world.until(
+                lambda runs=runs: host_standing(StoredState(notice(0, Version(1))), runs, 30).versions[0].scores, 300
+            )
+            found |= set(host_standing(StoredState(notice(0, Version(1))), runs, 30).versions)
+            assert newest_good(runs.store)[0].ends_early
+    assert len(steps) == 6 and losses(steps) == pytest.approx(losses(in_one_process(config)), abs=1e-4)
+    (version,) = found
+    assert (version.scores.new_before, version.scores.new) == (steps[0].set_losses[0], steps[-1].set_losses[0])
+    assert is_worse(replace(version, scores=replace(version.scores, drift=1.65)), Version(1))
+    assert not is_worse(replace(version, loss=9.0, scores=replace(version.scores, drift=0.2)), Version(1, loss=0.1))
