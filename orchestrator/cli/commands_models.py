@@ -27,6 +27,7 @@ def add_commands(commands: Subcommands) -> None:
     _add_generate(commands)
     _add_chat(commands)
     _add_eval(commands)
+    _add_write(commands)
     _add_serve(commands)
     _add_keys(commands)
 
@@ -205,6 +206,34 @@ def _eval(options: argparse.Namespace, console: Console) -> int:
     from orchestrator.evaluation.command import eval_command
 
     return eval_command(options, console)
+
+
+def _add_write(commands: Subcommands) -> None:
+    command = add_command(
+        commands,
+        "write",
+        _write,
+        "Let a model write questions on a document, or rewordings of corrections, from which a tuning learns them.",
+        "tessera write handbook.pdf",
+        "tessera write my-prompts.txt --prompts --model HuggingFaceTB/SmolLM2-135M-Instruct",
+    )
+    add = command.add_argument
+    add("file", metavar="FILE", help="a document or conversations, as data.source")
+    add("--output", default="", metavar="FILE", help="the new file (default: beside FILE, as *.model-written.jsonl)")
+    add("--field", default="text", metavar="NAME", help="the field or column that has the text (default: text)")
+    add("--prompts", action="store_true", help="each line is a prompt: write the answers, for data.ordinary")
+    writer = command.add_mutually_exclusive_group()
+    run = writer.add_argument("--run", default="", help="whose stages write, and see the text (default: the newest)")
+    complete_with(run, complete_run)
+    writer.add_argument("--model", default="", help="a folder or a name on the Hub, which writes in this process")
+    add("--address", default="", help=ADDRESS_HELP)
+    add("--device", default="cpu", help="for --model, such as cuda (default: cpu)")
+
+
+def _write(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.writing.command import write_command
+
+    return write_command(options, console)
 
 
 def _add_serve(commands: Subcommands) -> None:

@@ -19,6 +19,7 @@ GROUPS = {
         "leave",
         "trustee",
         "contribute",
+        "write",
         "backup",
         "restore",
         "completion",

@@ -1,0 +1,1 @@
+"""`tessera write`: a model writes the rows from which a tuning learns a document or a correction."""
