@@ -27,6 +27,7 @@ scripts/bench club [--only versions feedback] [--output FOLDER] [--json PATH]
 scripts/bench members [--output FOLDER] [--json PATH]
 scripts/bench months [--seeds N] [--first K] [--jobs J] [--plant FAULT] [--json PATH]
 scripts/bench years [--members N] [--versions N N] [--json PATH]
+scripts/bench weeks [--only versions documents] [--versions N] [--json PATH]
 scripts/bench soak [--steps N] [--output FOLDER] [--json PATH]
 scripts/bench local [--only FIGURE ...] [--json PATH]
 scripts/bench gpu [--preset PRESET ...] [--device cpu|pretended] [--json PATH]
@@ -65,6 +66,7 @@ from benchmarks.scale import command as scale
 from benchmarks.serve import command as serve
 from benchmarks.soak import command as soak
 from benchmarks.wan import command as wan
+from benchmarks.weeks import command as weeks
 from orchestrator.config.old_settings import renamed_arguments
 from orchestrator.run.local.local_cluster import worker_python_path
 
@@ -97,6 +99,7 @@ BENCHMARKS = {
     "members": members,
     "months": months,
     "years": years,
+    "weeks": weeks,
     "soak": soak,
 }
 """Modules with the functions `options` and `run`."""

@@ -1,0 +1,1 @@
+"""`scripts/bench weeks`: a club's model over six versions."""

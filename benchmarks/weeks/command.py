@@ -1,0 +1,29 @@
+"""scripts/bench weeks: what SmolLM2-135M-Instruct learns and keeps over a club's versions, with club.yaml."""
+
+from __future__ import annotations
+
+import argparse
+import tempfile
+import time
+from pathlib import Path
+
+from rich.console import Console
+
+
+def options(parser: argparse.ArgumentParser) -> None:
+    """Add the options of `bench weeks`."""
+    text = "six versions with a control (the default), or ten pages with and without model-written questions"
+    parser.add_argument("--only", nargs="+", default=["versions"], choices=("versions", "documents"), help=text)
+    parser.add_argument("--versions", type=int, choices=range(1, 7), default=6, help="stop after so many")
+
+
+def run(given: argparse.Namespace) -> dict[str, float]:
+    """Return the figures."""
+    from benchmarks.weeks import documents, six_versions
+
+    began = time.process_time()
+    with tempfile.TemporaryDirectory(prefix="tessera-bench-") as folder:
+        say = Console().out
+        figures = six_versions.measure(Path(folder), say, given.versions) if "versions" in given.only else {}
+        figures |= documents.measure(Path(folder), say) if "documents" in given.only else {}
+    return figures | {"core_minutes": (time.process_time() - began) / 60}
