@@ -15,6 +15,7 @@ from statistics import fmean
 
 import torch
 from torch import Tensor
+from torch.nn.functional import cross_entropy
 
 from benchmarks.finetune.peer import their_model
 from benchmarks.finetune.text import write_prose
@@ -124,10 +125,17 @@ def measure(cache: ResultCache, study: Study = Study()) -> dict[str, float]:
     return figures
 
 
-def untuned_loss(folder: Path, model: str, frozen: str, rows: int) -> float:
-    """Return a model's loss on the first of the held-out rows that `measure` has, with a value of `model.frozen`."""
+@torch.no_grad()
+def untuned_losses(folder: Path, model: str, frozen: str, rows: int) -> Tensor:
+    """Return a model's losses [rows, tokens] on the first held-out rows of `measure`, with this `model.frozen`."""
     given = [f"model.pretrained={model}", f"data.source={write_prose(folder)}", *COMMON, *Study().settings]
-    return _held_out_loss(resolve_data(load(None, [*given, f"model.frozen={frozen}"])), rows, {})
+    config = resolve_data(load(None, [*given, f"model.frozen={frozen}"]))
+    whole = whole_model(config.model, config.train.seed)
+    losses = []
+    for ids in torch.split(_held_out_rows(config, rows), ROWS_PER_PASS):
+        flat = cross_entropy(whole(ids[:, :-1]).flatten(0, 1), ids[:, 1:].flatten(), reduction="none")
+        losses.append(flat.view(len(ids), -1))
+    return torch.cat(losses)
 
 
 def _tuned_adapter(config: RunConfig, *, is_control: bool) -> dict[str, Tensor]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -14,7 +15,7 @@ from sharding.parallel.layers import SlicedLinear, VocabParallelEmbedding
 from sharding.parallel.slices import ParameterSlice, parameter_slices
 from sharding.pretrained.stage_tensors import quantized_type
 from sharding.pretrained.stored import MemoryTensor, TensorSource
-from sharding.pretrained.value_types import QUANTIZED, quantize
+from sharding.pretrained.value_types import QUANTIZED
 from sharding.pretrained.weights import TORCH_TYPES, in_memory, tensor_rows
 
 Values = Callable[[str, Sequence[int]], Tensor]
@@ -89,7 +90,7 @@ def load_frozen(name: str, layer: Freezable, model: ModelConfig, device: str, va
     if source is None:  # these may be trained weights, which must not stay behind in the cache
         source = in_memory(values(name, held.shape))
         if quantizes and (kind := quantized_type(model)):
-            source = MemoryTensor(kind, held.shape, quantize(source.floats(range(held.shape[0])).ravel(), kind))
+            source = MemoryTensor(kind, held.shape, np.concatenate([*source.rounded_pieces(kind)]))
     if is_linear and source.dtype in QUANTIZED and model.frozen != "bf16":
         return QuantizedMatrix(source.dtype, source.pieces(), held, device)
     dtype = torch.bfloat16 if rounded else TORCH_TYPES.get(source.dtype, torch.float32)

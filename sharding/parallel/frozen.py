@@ -164,7 +164,7 @@ class QuantizedMatrix(FrozenMatrix):
         none = np.empty(0, QUANTIZED[dtype])
         kinds = {name: torch.from_numpy(none[name].copy()) for name in none.dtype.names or ()}
         self._parts = [torch.empty(count, *one.shape[1:], dtype=one.dtype, device=device) for one in kinds.values()]
-        """The codes, the scales, and any zero points."""
+        """The codes, the scales, and any zero points or offsets."""
         self._codes, self._scales = self._parts[:2]
         self.nbytes = sum(one.nbytes for one in self._parts)
         for place, blocks in _kept_blocks(pieces, kept, range(first, first + count)):
@@ -195,11 +195,11 @@ class QuantizedMatrix(FrozenMatrix):
                 codes, scales, BLOCK, self._kind, shape, like.dtype
             )
             return values
+        if self._kind == "int6":
+            return _widened_int6(codes, scales, zeros[0], like)
         if not scales.is_floating_point():
             scales = (scales.int() << 23).view(torch.float32)
         scales = scales.view(-1, 1)
-        if self._kind == "int6":
-            return _widened_int6(codes, scales, like)
         levels = _levels(code_kind(self._kind.upper()), codes, like).view(len(scales), -1)
         # On a CPU the tile stays in the cache, and operands of mixed types would be converted apart anyway.
         if like.is_cpu or zeros or levels.is_floating_point():
@@ -223,16 +223,17 @@ class QuantizedMatrix(FrozenMatrix):
         return parts[0] if len(parts) == 1 else torch.cat(parts, -1)
 
 
-def _widened_int6(codes: Tensor, scales: Tensor, like: Tensor) -> Tensor:
+def _widened_int6(codes: Tensor, scales: Tensor, offsets: Tensor, like: Tensor) -> Tensor:
     """The levels stay in the upper six bits of a byte, and the scales make up for that."""
     low = codes & 3
     rest = torch.add(low[:, 32:], torch.add(low[:, 16:32], low[:, :16], alpha=4), alpha=4) << 2
-    quarters = scales / 4
+    quarters = scales.view(torch.bfloat16).view(-1, 1).float().div_(4)
+    offsets = offsets.view(torch.bfloat16).view(-1, 1)
     if like.is_cpu:
-        return torch.cat((codes & -4, rest), 1).to(like.dtype).mul_(quarters)
+        return torch.cat((codes & -4, rest), 1).to(like.dtype).mul_(quarters).add_(offsets.to(like.dtype))
     values = like.new_empty(len(codes), BLOCK)
-    torch.mul(codes & -4, quarters, out=values[:, :48])
-    torch.mul(rest, quarters, out=values[:, 48:])
+    torch.addcmul(offsets, codes & -4, quarters, out=values[:, :48])
+    torch.addcmul(offsets, rest, quarters, out=values[:, 48:])
     return values
 
 

@@ -17,7 +17,6 @@ from filelock import FileLock
 
 from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.stored import StoredTensor, TensorSource
-from sharding.pretrained.value_types import quantize, to_floats
 
 UNUSED_DAYS = 30
 LOCK_TIMEOUT_S = 900.0
@@ -108,8 +107,8 @@ def _is_whole(entry: StoredTensor) -> bool:
 def _write(original: TensorSource, entry: StoredTensor) -> None:
     digest = blake3()
     with entry.path.open("wb") as file:
-        for _, items in original.pieces():
-            data = quantize(to_floats(items, original.dtype), entry.dtype).view("u1").data
+        for blocks in original.rounded_pieces(entry.dtype):
+            data = blocks.view("u1").data
             digest.update(data)
             file.write(data)
         file.write(digest.digest())

@@ -19,7 +19,9 @@ from sharding.pretrained.value_types import (
     TRANSPOSED,
     Floats,
     Items,
+    column_sensitivities,
     item_count,
+    quantize,
     stored_bytes,
     to_floats,
 )
@@ -47,13 +49,25 @@ class TensorSource(ABC):
 
     def pieces(self) -> Iterator[tuple[range, Items]]:
         """Yield all rows in order, some at a time, with their items. Each piece begins where a block would begin."""
+        width = math.prod(self.shape[1:])
+        for rows in self._piece_rows():
+            yield rows, self.items(*(item_count(self.dtype, row * width) for row in (rows.start, rows.stop)))
+
+    def rounded_pieces(self, dtype: str) -> Iterator[Items]:
+        """Yield the blocks of a matrix in NF4, INT6 or INT8, some at a time. For INT6 it is read twice."""
+        sensitivities = None
+        if dtype == "INT6":
+            pieces = (self.floats(rows) for rows in self._piece_rows())
+            sensitivities = column_sensitivities(pieces, math.prod(self.shape[1:]))
+        for rows in self._piece_rows():
+            yield quantize(self.floats(rows).ravel(), dtype, sensitivities)
+
+    def _piece_rows(self) -> list[range]:
         rows = (self.shape or (1,))[0]
         width = math.prod(self.shape[1:])
         unit = BLOCK // math.gcd(BLOCK, width)
         step = unit * max(1, PIECE_VALUES // max(1, unit * width))
-        for first in range(0, rows, step):
-            stop = min(first + step, rows)
-            yield range(first, stop), self.items(*(item_count(self.dtype, row * width) for row in (first, stop)))
+        return [range(first, min(first + step, rows)) for first in range(0, rows, step)]
 
     def floats(self, rows: range) -> Floats:
         """Return some rows in fp32."""

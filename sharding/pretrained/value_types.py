@@ -5,6 +5,9 @@ NF4 (Dettmers et al., arXiv 2305.14314) has the codes and scales of bitsandbytes
 rounding is done here, with correctly rounded operations alone, because replicas need the same bytes whichever version
 of that library and whichever device they have.
 
+An INT6 block has a scale and an offset instead, both in bf16. The offset shifts the levels so that one of them meets
+the block's most sensitive value; `column_sensitivities` says which that is.
+
 Matrices that are published quantised are held in such blocks, too, with their own codes. Where the format needs it, a
 block has a scale for each half (G32), or zero points (Z).
 """
@@ -12,6 +15,7 @@ block has a scale for each half (G32), or zero points (Z).
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
@@ -40,7 +44,7 @@ SCALED: dict[str, np.dtype[Any]] = {"MXFP4": _MXFP4, TRANSPOSED: _MXFP4} | {
 QUANTIZED: dict[str, np.dtype[Any]] = {
     "NF4": _FOUR_BITS,
     "FP4": _FOUR_BITS,
-    "INT6": np.dtype([("codes", "i1", BLOCK * 3 // 4), ("scale", "<f4")]),
+    "INT6": np.dtype([("codes", "i1", BLOCK * 3 // 4), ("scale", "<i2"), ("offset", "<i2")]),
     **SCALED,
 }
 _PARTS = {"U8": "u1", "I8": "i1", "F8_E4M3": "u1", "F8_E8M0": "u1", "I32": "<i4", "I64": "<i8"}
@@ -112,9 +116,36 @@ def stored_bytes(dtype: str, values: int) -> int:
     return item_count(dtype, values) * ITEM_TYPES[dtype].itemsize
 
 
-def quantize(values: Floats, dtype: str) -> Items:
-    """Return the blocks of a flat array in NF4, INT6 or INT8. The last block is filled up with zeros."""
+def column_sensitivities(pieces: Iterable[Floats], width: int) -> Items:
+    """Return a number for each column of a matrix, whose rows are given some at a time. A higher one needs more bits.
+
+    A few inputs of a trained matrix are thousands of times as large as the others (massive activations; Sun et al.,
+    arXiv 2402.17762), and multiply their columns' rounding errors. Such a column has a few huge weights among tiny
+    ones, so the number grows with the ratio of its largest magnitude to their geometric mean. A float's bits stand in
+    for its logarithm, since sums of integers are the same in any order.
+    """
+    largest = np.zeros(width, np.int64)
+    total = np.zeros(width, np.int64)
+    rows = 0
+    for values in pieces:
+        logarithms = np.abs(values).view(np.int32).reshape(-1, width)
+        largest = np.maximum(largest, logarithms.max(0))
+        total += logarithms.sum(0, dtype=np.int64)
+        rows += len(logarithms)
+    return largest * rows - total
+
+
+def quantize(values: Floats, dtype: str, sensitivities: Items | None = None) -> Items:
+    """Return the blocks of a flat array in NF4, INT6 or INT8. The last block is filled up with zeros.
+
+    Args:
+        values: whole rows of a matrix, if `sensitivities` are given.
+        dtype: the type of the blocks.
+        sensitivities: of that matrix's columns. Only INT6 uses them.
+    """
     rows = (np.pad(values, (0, -len(values) % BLOCK)) if len(values) % BLOCK else values).reshape(-1, BLOCK)
+    if dtype == "INT6":
+        return _int6_blocks(rows, np.zeros(1) if sensitivities is None else sensitivities)
     blocks = np.empty(len(rows), QUANTIZED[dtype])
     for first in range(0, len(rows), ROUNDED_AT_ONCE):
         some = rows[first : first + ROUNDED_AT_ONCE]
@@ -125,12 +156,31 @@ def quantize(values: Floats, dtype: str) -> Items:
             if dtype == "INT8":
                 out["codes"] = np.rint(shares * np.float32(127))
                 out["scale"] = largest / np.float32(127)
-            elif dtype == "INT6":
-                out["codes"] = _int6_codes(np.rint(shares * np.float32(31)).astype(np.int8))
-                out["scale"] = largest / np.float32(31)
             else:
                 out["codes"] = _nf4_codes(shares)
                 out["scale"] = largest
+    return blocks
+
+
+def _int6_blocks(rows: Floats, sensitivities: Items) -> Items:
+    """Spread 64 levels over each block's range, and shift them by up to half a step onto its most sensitive value."""
+    period = np.resize(sensitivities, math.lcm(len(sensitivities), BLOCK)).reshape(-1, BLOCK)
+    sensitive = rows[np.arange(len(rows)), np.resize(period.argmax(1), len(rows))]
+    blocks = np.empty(len(rows), QUANTIZED["INT6"])
+    for first in range(0, len(rows), ROUNDED_AT_ONCE):
+        part = slice(first, first + ROUNDED_AT_ONCE)
+        out = blocks[part]
+        across = rows[part].T.copy()  # numpy is slow at reducing short rows
+        lowest = across.min(0)
+        with np.errstate(invalid="ignore"):  # a value that is not finite lives on in the scale
+            step = np.maximum((across.max(0) - lowest) / np.float32(63), np.float32(2.0**-100))
+            out["scale"] = (step.view(np.int32) + 0xFFFF) >> 16  # rounded up, so that the levels span the range
+            scale = to_floats(out["scale"].view(np.uint16), "BF16")
+            level = np.rint((sensitive[part] - lowest) / scale) - np.float32(32)
+            out["offset"] = ((sensitive[part] - level * scale).view(np.int32) + 0x8000) >> 16
+            offset = to_floats(out["offset"].view(np.uint16), "BF16")
+            levels = np.rint((rows[part] - offset[:, None]) / scale[:, None])
+            out["codes"] = _int6_codes(levels.clip(-32, 31, out=levels).astype(np.int8))
     return blocks
 
 
@@ -165,10 +215,12 @@ def to_floats(items: Items, dtype: str) -> Floats:
         return items.astype(np.float32, copy=False)
     codes = items["codes"]
     kind = code_kind(dtype)
+    if kind == "INT6":
+        scale, offset = (to_floats(items[name].view(np.uint16), "BF16")[:, None] for name in ("scale", "offset"))
+        shifted: Floats = (_int6_levels(codes) * scale + offset).ravel()
+        return shifted
     if kind in LEVELS:
         levels = LEVELS[kind][np.stack((codes >> 4, codes & 15), -1)]
-    elif kind == "INT6":
-        levels = _int6_levels(codes)
     else:
         levels = codes if kind == "INT8" else BYTE_VALUES[kind][codes]
     scales = (powers_of_two(items["scale"]) if kind == "MXFP4" else items["scale"]).reshape(-1, 1)

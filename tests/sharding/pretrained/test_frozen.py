@@ -22,7 +22,7 @@ from sharding.plan import frozen_sizes, loss_chunks
 from sharding.plan.partition import whole_stage
 from sharding.pretrained import quantized_cache, stored
 from sharding.pretrained.names import hub_name
-from sharding.pretrained.value_types import quantize
+from sharding.pretrained.value_types import quantize, to_floats
 from sharding.pretrained.weights import in_memory
 from tests.sharding.generation.pipeline import CPU, answers, plain_answers
 from tests.sharding.pretrained.models import model_config, save_model, their_model, trainable
@@ -65,6 +65,41 @@ def test_a_slice_for_tensor_parallelism_has_the_values_of_the_whole_matrix(dtype
     matrix = QuantizedMatrix(dtype, source.pieces(), held, "cpu")
     assert torch.equal(matrix.product(torch.eye(100)).T, held.of(whole))
     assert torch.equal(matrix.input_gradient(torch.eye(140)), held.of(whole))
+
+
+@pytest.mark.parametrize("width", [256, 203])
+def test_six_bits_keep_the_column_that_a_massive_activation_multiplies(width):
+    """As in SmolLM2-1.7B's layer 7, it has one huge weight, and others that are smaller than a step of the rounding."""
+    torch.manual_seed(0)
+    original = torch.randn(150, width) / 10
+    original[:, 70] /= 30
+    original[5, 70] = 7.5
+    errors = {}
+    for dtype in ("INT6", "INT8"):
+        source = quantized_cache.quantized(in_memory(original), dtype)
+        matrix = QuantizedMatrix(dtype, source.pieces(), ParameterSlice((150, width), (0, 0), (150, width)), "cpu")
+        errors[dtype] = (matrix.product(torch.eye(width)).T - original)[:, 70].abs()
+    assert errors["INT6"][5] < 0.02
+    assert errors["INT6"].median() < errors["INT8"].median() / 10
+
+
+@pytest.mark.parametrize("width", [128, 203])
+def test_the_bytes_of_six_bits_do_not_depend_on_how_a_matrix_is_read(monkeypatch, width):
+    source = in_memory(torch.randn(300, width, generator=torch.Generator().manual_seed(0)))
+    found = []
+    for values in (1, 1 << 20):
+        monkeypatch.setattr("sharding.pretrained.stored.PIECE_VALUES", values)
+        found.append([one.tobytes() for one in source.rounded_pieces("INT6")])
+    assert len(found[0]) > len(found[1]) and b"".join(found[0]) == b"".join(found[1])
+
+
+def test_six_bits_hold_blocks_without_a_range_and_do_not_hide_what_is_not_finite():
+    values = np.repeat(np.array([0, -3, 1, 1], np.float32), 64)
+    values[[130, 200]] = np.inf, np.nan
+    blocks = quantize(values, "INT6")
+    with np.errstate(invalid="ignore"):
+        found = to_floats(blocks, "INT6")
+    assert np.array_equal(found[:128], values[:128]) and not np.isfinite(found[[130, 200]]).any()
 
 
 @pytest.mark.parametrize(("frozen", "error"), [("bf16", 1e-5), ("int8", 0.05), ("int6", 0.2), ("nf4", 1e-5)])
