@@ -198,6 +198,8 @@ def _tokenizer_files(saved: SavedModel) -> dict[str, str]:
         del settings["chat_template"]
     if "eos_token" in settings:
         settings.setdefault("pad_token", settings["eos_token"])
+    # Unless it is told, Ollama begins each prompt of Qwen3 with a token that the model has never seen there.
+    settings["add_bos_token"] = saved.tokenizer.tokenizer.beginning is not None
     files[SETTINGS_FILE] = json.dumps(settings, indent=2) + "\n"
     files[DEFINITION_FILE] = _as_trained(files[DEFINITION_FILE], saved.tokenizer.tokenizer.beginning)
     return files

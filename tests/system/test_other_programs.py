@@ -1,4 +1,4 @@
-"""The real Codex and Ollama, if they are on the path. They need only loopback:
+"""The real Codex, Ollama and converter to GGUF, if they are on the path. They need only loopback:
 
 unshare --net sh -c 'ip link set lo up; HF_HUB_OFFLINE=1 scripts/test --long tests/system/test_other_programs.py'
 """
@@ -9,6 +9,7 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 import urllib.request
 from pathlib import Path
 
@@ -74,11 +75,11 @@ def ollama(tmp_path, monkeypatch):
     address = f"127.0.0.1:{free_ports(1)[0]}"
     own = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "OLLAMA_HOST": address, "OLLAMA_NO_CLOUD": "1"}
 
-    def chat(folder, messages, **more):
+    def chat(folder, messages, tokens=40, **more):
         made = subprocess.run(["ollama", "create", "mine", "-f", f"{folder}/Modelfile"], env=own, capture_output=True)
         if made.returncode:
             return made.stderr.decode()
-        options = {"temperature": 0, "num_predict": 40, "repeat_penalty": 1, "num_thread": 1}
+        options = {"temperature": 0, "num_predict": tokens, "repeat_penalty": 1, "num_thread": 1}
         body = json.dumps({"model": "mine", "messages": messages, "stream": False, "options": options, **more})
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with direct.open(f"http://{address}/api/chat", body.encode(), 300) as reply:
@@ -92,13 +93,25 @@ def ollama(tmp_path, monkeypatch):
             server.terminate()
 
 
-def test_ollama_answers_and_stops_as_transformers_does_with_an_export_of_smollm2(ollama):
+def through_gguf(folder):
+    """Convert an export as the guide does, and return the folder of the new Modelfile."""
+    if (converter := shutil.which("convert_hf_to_gguf.py")) is None:
+        pytest.skip("needs llama.cpp's converter")
+    command = [sys.executable, converter, folder, "--outfile", "my-model.gguf", "--outtype", "q8_0"]
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr[-2000:]
+    subprocess.run(f"sed 's|^FROM .*|FROM ./my-model.gguf|' {folder}/Modelfile > Modelfile", shell=True, check=True)
+    return "."
+
+
+@pytest.mark.parametrize("converts", [False, True])
+def test_ollama_answers_and_stops_as_transformers_does_with_an_export_of_smollm2(ollama, converts):
     train(f"model.pretrained={smollm()}", "model.lora_rank=1", steps=0)
     assert main(["export", "kept", "out", "--dtype", "original"]) == 0
     messages = [{"role": "user", "content": "What is the capital of France?"}]
     tokenizer = transformers.AutoTokenizer.from_pretrained("out")
     ids = tokenizer.apply_chat_template(messages, add_generation_prompt=True)["input_ids"]
-    reply = ollama("out", messages)
+    reply = ollama(through_gguf("out") if converts else "out", messages)
     assert (reply["prompt_eval_count"], reply["done_reason"]) == (len(ids), "stop")
     assert reply["message"]["content"] == tokenizer.decode(greedy(loaded("out", dtype="float32"), ids, 40))
 
@@ -131,3 +144,24 @@ def test_ollama_imports_the_families_that_the_guide_names_with_their_templates(
         rendered = reply["_debug_info"]["rendered_template"]
         assert rendered == tokenizer.apply_chat_template(messages, add_generation_prompt=True, tokenize=False)
     assert ollama("out", turns("user"))["eval_count"] > 0
+
+
+@pytest.mark.parametrize("family", ["qwen3", "mistral"])
+def test_the_families_whose_folders_ollama_refuses_answer_through_gguf(ollama, family):
+    """The converter knows only published tokenizers, so the tiny models have that of SmolLM2."""
+    base_model(family, hidden_size=64, head_dim=16, intermediate_size=64, vocab_size=49_152)
+    tokenizer = transformers.AutoTokenizer.from_pretrained(smollm())
+    tokenizer.chat_template = vocabulary_of(family).tokenizer.template.source
+    tokenizer.save_pretrained("base")
+    train("model.pretrained=base")
+    assert main(["export", "kept", "out"]) == 0
+    folder = through_gguf("out")
+    for messages in (turns("user"), turns("system", "user", "assistant", "user")):
+        reply = ollama(folder, messages, _debug_render_only=True)
+        assert isinstance(reply, dict), reply[-300:]
+        rendered = reply["_debug_info"]["rendered_template"]
+        assert rendered == tokenizer.apply_chat_template(messages, add_generation_prompt=True, tokenize=False)
+    ids = tokenizer.apply_chat_template(turns("user"), add_generation_prompt=True)["input_ids"]
+    reply = ollama(folder, turns("user"), tokens=2)
+    assert reply["prompt_eval_count"] == len(ids)
+    assert reply["message"]["content"] == tokenizer.decode(greedy(loaded("out"), ids, 2))

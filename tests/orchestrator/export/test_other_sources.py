@@ -77,5 +77,6 @@ def test_an_export_has_a_modelfile_for_ollama_and_leaves_the_users_own_alone():
     assert main(["export", "kept", "out"]) == 0
     written = Path("out/Modelfile").read_text()
     assert '{{ "<|endoftext|>assistant: " }}' in written and written.endswith('PARAMETER stop "<|endoftext|>"\n')
+    assert json.loads(Path("out/tokenizer_config.json").read_text())["add_bos_token"] is False
     Path("out/Modelfile").write_text("FROM .\n")
     assert main(["export", "kept", "out", "--overwrite"]) == 0 and Path("out/Modelfile").read_text() == "FROM .\n"
