@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from rich.console import Console
 
+from actors.limits.allowance import LEAVE
 from orchestrator.config.run_config import RunConfig
 from orchestrator.hosting.life.events import RunEnded
 from orchestrator.hosting.system import CommandSystem, Run
-from orchestrator.joining.background import comes_back, start_again
+from orchestrator.joining.background import comes_back, start_again, start_other
+from orchestrator.member_page.command_routes import HandOver
 from orchestrator.member_page.page import MemberPage
 from orchestrator.member_page.server import RunNow
 from orchestrator.output.standard_streams import finish_output
 from orchestrator.run.driver import EXIT_CODES
+from orchestrator.run.errors import TerminatedError
 from orchestrator.run.interrupts import INTERRUPTED, end_with_terminal, sigterm_raises
 from orchestrator.run.local.sleep import WorkClock
 from tessera import runs
@@ -56,12 +60,33 @@ class ThisMachine(CommandSystem):
         self._command_line = command_line
         self._page: MemberPage | None = None
         self._work = WorkClock()
+        self._next: Sequence[str] = ()
+        """The arguments of the command that the page has asked for in place of this one."""
 
     @contextlib.contextmanager
     def command(self, folder: Path, config: RunConfig, console: Console) -> Iterator[None]:
         """Catch signals and serve the member's page while the block lasts."""
-        with self._signals(), MemberPage(folder, config, console, announces=not self.is_restarted) as self._page:
-            yield
+        page = MemberPage(folder, config, console, announces=not self.is_restarted, hand_over=self._hand_over(folder))
+        try:
+            with self._signals(), page as self._page:
+                yield
+        except KeyboardInterrupt as interrupt:  # that is also how a command leaves while it has no run
+            if not isinstance(interrupt, TerminatedError):
+                self._start_next(console)
+            raise
+
+    def _hand_over(self, folder: Path) -> HandOver | None:
+        return partial(self._leave_for, folder)
+
+    def _leave_for(self, folder: Path, arguments: Sequence[str]) -> None:
+        self._next = arguments
+        (folder / LEAVE).touch()
+
+    def _start_next(self, console: Console) -> None:
+        if self._next and not INTERRUPTED.is_set():
+            console.print("This command starts again, to do what you have asked for on your page.", highlight=False)
+            finish_output(console)
+            start_other(self._next)
 
     def _signals(self) -> contextlib.AbstractContextManager[object]:
         end_with_terminal()
@@ -80,6 +105,7 @@ class ThisMachine(CommandSystem):
 
     def ended(self, folder: Path, end: RunEnded, console: Console, *, restarts: bool) -> int:
         """Return the exit code, or replace this process."""
+        self._start_next(console)
         if restarts or comes_back(folder, end.outcome, self._work.awake_s, has_slept=self._work.has_slept):
             finish_output(console)
             start_again()
@@ -101,6 +127,9 @@ class CalledMachine(ThisMachine):
     def __init__(self, command_line: str, watcher: runs.Watcher) -> None:
         super().__init__(command_line)
         self._callers_watcher = watcher
+
+    def _hand_over(self, folder: Path) -> None:
+        return None
 
     def _signals(self) -> contextlib.AbstractContextManager[object]:
         return contextlib.nullcontext()

@@ -79,6 +79,9 @@ def _add_host(commands: Subcommands) -> None:
         "--abandon", dest="abandons", action="store_true", help="give up the version that is being trained"
     )
     host.add_argument(
+        "--check", action="store_true", help="only say whether it would change the version; exit code 1 if not"
+    )
+    host.add_argument(
         "--take-over", action="store_true", help="as a member, become the host once the trustees or the host agree"
     )
     host.add_argument(

@@ -49,10 +49,13 @@ HOST_CONFIG = "host.yaml"
 HOST_FILES = "host-files.json"
 """What her config files said then."""
 
+PAGE_JOBS = "page.jobs"
+"""What the commands of her page have printed, and a file that she is adding."""
+
 OTHER_STATE = ("trustees", "grants", "api-keys.json")
 LEFT_OUT = (
     *(f"joined/*/*/{name}" for name in ("*.lock", "*.log", LEAVE, LEFT_FOR_LIMIT, PAUSE, REBUILT, CORRECTIONS)),
-    *(f"joined/*/*/{name}" for name in (HEARD, INCOMING)),
+    *(f"joined/*/*/{name}" for name in (HEARD, INCOMING, PAGE_JOBS)),
     *(f"joined/*/{{own}}/{{own}}/{name}" for name in ("lock", "*.log", "offload", "states/frozen")),
     "trustees/*/lock",
     "trustees/*/*.lock",

@@ -17,9 +17,9 @@ from actors.limits.allowance import Allowance
 from actors.transport.security.identity import chain_as_der
 from actors.transport.security.vouchers import Voucher
 from orchestrator.config.loading import as_settings
-from orchestrator.config.run_config import RunConfig
+from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.folder.club_folder import club_named
-from orchestrator.hosting.folder.host_record import Training
+from orchestrator.hosting.folder.host_record import FILE, Training
 from orchestrator.hosting.guest import HOSTED, GuestCommand
 from orchestrator.hosting.host import HostCommand, HostOptions, SucceededError, replace_command
 from orchestrator.hosting.life.events import RunEnded
@@ -127,6 +127,29 @@ def host(
         )
 
     return take_part("host", training.folder, config, role, console, system)
+
+
+def check_host(
+    config: RunConfig,
+    training: Training,
+    options: HostOptions,
+    given: frozenset[str],
+    console: Console,
+    system: CommandSystem,
+) -> int:
+    """Say whether `host` would start another run, and return 0 if so, and else 1. A running command goes on.
+
+    Raises ValueError and OSError for what `host` would refuse.
+    """
+    if not (training.folder / FILE).exists() or is_succeeded(training):
+        raise ConfigError(f"--check is for a club that has begun, and this machine hosts none called {config.run_id}.")
+    command = HostCommand(config, training, options, console, lambda text: None, given, system=system)
+    if command.asks_for_another_run():
+        console.print("The club would start again for this. Nothing has changed yet.", highlight=False)
+        return 0
+    further = " A further version needs new data, other settings, or a version to start from." * options.continues
+    console.print(f"The club has this already, so nothing changes.{further}", highlight=False, soft_wrap=True)
+    return 1
 
 
 def join(ticket: Ticket, settings: Sequence[str], console: Console, system: CommandSystem, block: str = "") -> int:

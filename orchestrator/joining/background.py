@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 import unicodedata
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -31,6 +31,7 @@ MIN_WORK_S = 900.0
 """A command that fails sooner than this would fail again, and ends."""
 STARTED_AGAIN = "TESSERA_STARTED_AGAIN"
 """Set in the environment of a command that has started itself again. No user waits for its errors."""
+PROGRAM = (sys.executable, "-m", "orchestrator")
 BACKGROUND = "--background"
 SERVICE = "--service"
 
@@ -195,6 +196,12 @@ def comes_back(folder: Path, outcome: str, worked_s: float, *, has_slept: bool =
 def start_again() -> None:
     """Replace this process by one with the same command line, because Ray cannot be started twice in one process."""
     os.execve(sys.executable, own_command(), {**os.environ, STARTED_AGAIN: "1"})
+
+
+def start_other(arguments: Sequence[str]) -> None:
+    """Replace this process by another `tessera` command, as if its person had typed that in this terminal."""
+    environment = {key: value for key, value in os.environ.items() if key != STARTED_AGAIN}
+    os.execve(sys.executable, [*PROGRAM, *arguments], environment)
 
 
 def pause(run_id: str, console: Console, *, resume: bool) -> int:

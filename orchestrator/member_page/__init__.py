@@ -4,6 +4,8 @@ page.py             opens it for as long as `tessera host` or `tessera join` run
 server.py           its server, and the routes about the club
 access.py           who may use which of them
 club_view.py        the club as a member thinks of it
+command_routes.py   invite, add a file, choose a version, back up and export, each as a `tessera` command
+jobs.py             runs those commands, and keeps what they print
 chat_routes.py      the routes of the chat
 chats.py            changes conversations, and writes answers into them whether a browser watches or not
 conversations.py    their files. They stay on this machine

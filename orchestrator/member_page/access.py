@@ -64,6 +64,12 @@ def admit(headers: Mapping[str, str], remote: str, keys: KeyFile, *, needs_key: 
     return Visitor("", "", is_at_machine=True)
 
 
+def check_at_machine(request: web.Request) -> None:
+    """Raise ApiError for a request of another device."""
+    if not request[VISITOR].is_at_machine:
+        raise ApiError("This can only be done at the member's own machine.", status=HTTPStatus.FORBIDDEN)
+
+
 def link_with_key(address: str, key: str) -> str:
     """Return what the QR code has. A browser sends the part after # to nobody."""
     return f"{address}/#key={key}"

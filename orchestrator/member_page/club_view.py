@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from typing import Any
 
@@ -14,7 +14,7 @@ from orchestrator.hosting.formats.charters import trustee_name
 from orchestrator.hosting.formats.versions import Phase, Version, is_worse, version_of
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.remembered import RememberedHost
-from orchestrator.hosting.versions.contributions import Contributions, State
+from orchestrator.hosting.versions.contributions import Contribution, Contributions, State
 from orchestrator.telemetry.incidents.incident import names
 from orchestrator.telemetry.incidents.waiting import needed_people, only_way, waiting_for
 from orchestrator.trustee.members import FURTHER_MACHINE
@@ -45,6 +45,7 @@ def club_view(club: ClubFolder, status: MeshStatus | None, waiting: str) -> Json
         "is_host": (rules.charter.host if rules else notice.host) == club.folder.name,
         "files": [],
         "next": "",
+        "takes_files": False,
     }
     with contextlib.suppress(ValueError):  # a club with a bucket, or one that has not begun, takes no files
         view |= _files(club, Contributions(club))
@@ -102,6 +103,7 @@ def _version(version: Version, versions: list[Version], answering: int) -> Json:
     return {
         "number": version.number,
         "state": "answers" if version.number == answering else "worse" if is_held_back else version.state.value,
+        "is_usable": version.is_usable,
         "loss": version.loss,
         "first_loss": version.first_loss,
         "data": version.data,
@@ -128,24 +130,38 @@ def _safety(rules: Governance | None, status: MeshStatus | None) -> Iterator[Jso
 
 
 def _files(club: ClubFolder, known: Contributions) -> Json:
-    usable = {one.number for one in club.notice.versions if one.is_usable}
     files = [one for one in known.all() if one.state is not State.WITHDRAWN]
-    learned = {one.code for one in files if usable.intersection(one.versions)}
-    new = [one for one in files if one.state is State.ACCEPTED and one.code not in learned]
+    new = _new_files(club, files)
+    learned = [one for one in files if one.state is State.ACCEPTED and one not in new]
     return {
-        "files": [
-            asdict(one) | {"state": "learned" if one.code in learned and one.state is State.ACCEPTED else one.state}
-            for one in files
-        ],
-        "next": _next_command(club, all(one.has_pairs for one in new)) if new and known.is_host else "",
+        "files": [asdict(one) | {"state": "learned" if one in learned else one.state} for one in files],
+        "next": _next_command(club, new) if new and known.is_host else "",
+        "takes_files": True,
     }
 
 
-def _next_command(club: ClubFolder, has_pairs: bool) -> str:
+def _new_files(club: ClubFolder, files: Sequence[Contribution]) -> list[Contribution]:
+    usable = {one.number for one in club.notice.versions if one.is_usable}
+    return [one for one in files if one.state is State.ACCEPTED and not usable.intersection(one.versions)]
+
+
+def _next_command(club: ClubFolder, new: Sequence[Contribution]) -> str:
     words = ["tessera", "host", "--continue"]
     if len(ClubFolder.all()) > 1:
         words += ["--name", club.folder.name, f"run_id={club.notice.run_id}"]
+    return shlex.join([*words, *_objective(club, new)])
+
+
+def objective_for_new_files(club: ClubFolder) -> list[str]:
+    """Return the setting that the next version needs to learn the accepted files, if any. Raises OSError."""
+    with contextlib.suppress(ValueError):  # the club takes no files
+        return _objective(club, _new_files(club, Contributions(club).all()))
+    return []
+
+
+def _objective(club: ClubFolder, new: Sequence[Contribution]) -> list[str]:
+    has_pairs = all(one.has_pairs for one in new)
     remembered = RememberedHost.find(club.notice.run_id, club.folder.name)
-    if has_pairs != (remembered is not None and remembered.settings.get("train.objective") == "dpo"):
-        words.append(f"train.objective={'dpo' if has_pairs else 'next-token'}")
-    return shlex.join(words)
+    if not new or has_pairs == (remembered is not None and remembered.settings.get("train.objective") == "dpo"):
+        return []
+    return [f"train.objective={'dpo' if has_pairs else 'next-token'}"]

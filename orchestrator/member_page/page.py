@@ -19,6 +19,7 @@ from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import RunConfig
 from orchestrator.gateway.keys import KeyFile
 from orchestrator.member_page.access import home_key, link_with_key
+from orchestrator.member_page.command_routes import CommandRoutes, HandOver
 from orchestrator.member_page.server import PageServer, RunNow
 
 # The first port that a new member tries, and how many.
@@ -38,13 +39,23 @@ class MemberPage:
         config: with the settings of this machine.
         console: gets the address.
         announces: False if the command has only started itself again.
+        hand_over: lets the host choose another version on the page.
     """
 
-    def __init__(self, folder: Path, config: RunConfig, console: Console, *, announces: bool = True) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        config: RunConfig,
+        console: Console,
+        *,
+        announces: bool = True,
+        hand_over: HandOver | None = None,
+    ) -> None:
         self._folder = folder
         self._config = config
         self._console = console
         self._announces = announces
+        self._hand_over = hand_over
         self.run_now: Callable[[], RunNow] = RunNow
         """The command sets it when a run begins."""
         self._keys = KeyFile(config.serve.keys_file)
@@ -59,7 +70,13 @@ class MemberPage:
             self._say(f"This machine has no page now: {error.strerror}.")
             return self
         port = listener.getsockname()[1]
-        server = PageServer(self._folder, self._keys, lambda: self.run_now(), needs_key=self._config.serve.require_keys)
+        serve = self._config.serve
+        # So that the page is for the same people afterwards, also if the club remembers other settings.
+        access = [f"serve.lan={serve.lan}".lower(), f"serve.require_keys={serve.require_keys}".lower()]
+        commands = CommandRoutes(self._folder, self._hand_over, access)
+        server = PageServer(
+            self._folder, self._keys, lambda: self.run_now(), needs_key=serve.require_keys, commands=commands
+        )
         loop = asyncio.new_event_loop()
         thread = threading.Thread(target=loop.run_forever, name="member-page", daemon=True)
         thread.start()

@@ -33,10 +33,11 @@ from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.people.consents import open_questions
 from orchestrator.hosting.versions.contributions import Contributions
 from orchestrator.hosting.versions.file_check import show_contribution
-from orchestrator.member_page.access import VISITOR, Visitor, admit
+from orchestrator.member_page.access import VISITOR, Visitor, admit, check_at_machine
 from orchestrator.member_page.answering import ClubModel, GatewayAccess
 from orchestrator.member_page.chat_routes import ChatRoutes
 from orchestrator.member_page.club_view import club_view, who_has_to_be_on
+from orchestrator.member_page.command_routes import CommandRoutes
 from orchestrator.member_page.corrections import Corrections
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.telemetry.sinks.page_proxy import ANSWER_S, PageProxy
@@ -44,7 +45,7 @@ from orchestrator.telemetry.telemetry import Telemetry
 from orchestrator.trustee.members import FURTHER_MACHINE
 
 log = logging.getLogger("tessera.page")
-SCRIPTS = ("page.js", "chat.js", "exchange.js", "history.js", "models.js", "dom.js")
+SCRIPTS = ("page.js", "commands.js", "chat.js", "exchange.js", "history.js", "models.js", "dom.js")
 STATIC = {"/": "index.html", **{f"/{name}": name for name in ("page.css", *SCRIPTS)}}
 TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
 HEADERS = {
@@ -91,13 +92,23 @@ class PageServer:
         keys: her API keys.
         run_now: is called for each request.
         needs_key: whether programs of this machine need a key, too.
+        commands: the routes that run commands, if they are to be others than those of a guest.
     """
 
-    def __init__(self, folder: Path, keys: KeyFile, run_now: Callable[[], RunNow], *, needs_key: bool = False) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        keys: KeyFile,
+        run_now: Callable[[], RunNow],
+        *,
+        needs_key: bool = False,
+        commands: CommandRoutes | None = None,
+    ) -> None:
         self._folder = folder
         self._keys = keys
         self._run_now = run_now
         self._needs_key = needs_key
+        self._commands = commands or CommandRoutes(folder)
         self._view: tuple[float, dict[str, Any]] | None = None
         self._credit: tuple[float, asyncio.Task[dict[str, Any]]] | None = None
         self._changing = asyncio.Lock()
@@ -119,6 +130,7 @@ class PageServer:
         app.router.add_get("/api/credit", self._own_credit)
         chat = ChatRoutes(self._folder, self._keys, self._model_for, self._change)
         chat.add_to(app.router)
+        self._commands.add_to(app.router)
         app.router.add_post("/api/contribute", self._contribute)
         app.router.add_post("/api/files", self._decide)
         app.router.add_post("/api/approve", partial(self._answer_question, agrees=True))
@@ -129,6 +141,7 @@ class PageServer:
         await runner.setup()
         self._stack.push_async_callback(runner.cleanup)
         self._stack.push_async_callback(chat.close)
+        self._stack.push_async_callback(self._commands.close)
         await web.SockSite(runner, listener).start()
 
     async def close(self) -> None:
@@ -237,7 +250,8 @@ class PageServer:
                 self._view = time.monotonic() + VIEW_S, view
             view = self._view[1]
         if (visitor := request[VISITOR]).is_at_machine:
-            return web.json_response(view | {"is_at_machine": True})
+            commands = await asyncio.to_thread(self._commands.view, view.get("is_host"))
+            return web.json_response(view | {"is_at_machine": True, "commands": commands})
         own = [one for one in view.get("feedback", ()) if one["owner"] and visitor.owner.startswith(one["owner"])]
         return web.json_response(view | {"feedback": own, "details": "", "is_at_machine": False})
 
@@ -258,12 +272,12 @@ class PageServer:
         return web.json_response(await asyncio.shield(self._credit[1]))
 
     async def _contribute(self, request: web.Request) -> web.Response:
-        _at_machine(request)
+        check_at_machine(request)
         await self._change(lambda: Corrections(self._folder).contribute(self._begun()))
         return web.json_response({})
 
     async def _decide(self, request: web.Request) -> web.Response:
-        _at_machine(request)
+        check_at_machine(request)
         asked = _Decision.model_validate_json(await request.read())
         shown = io.StringIO()
 
@@ -282,7 +296,7 @@ class PageServer:
         return web.json_response({"text": shown.getvalue()})
 
     async def _answer_question(self, request: web.Request, *, agrees: bool) -> web.Response:
-        _at_machine(request)
+        check_at_machine(request)
         code = _Decision.model_validate_json(await request.read()).code
 
         def answer() -> None:
@@ -297,11 +311,6 @@ class PageServer:
 
         await self._change(answer)
         return web.json_response({})
-
-
-def _at_machine(request: web.Request) -> None:
-    if not request[VISITOR].is_at_machine:
-        raise ApiError("This can only be done at the member's own machine.", status=HTTPStatus.FORBIDDEN)
 
 
 async def _static(name: str, request: web.Request) -> web.Response:

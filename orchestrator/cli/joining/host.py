@@ -39,7 +39,8 @@ def host_command(
     if getattr(options, "lan", False):
         config = dataclasses.replace(config, serve=dataclasses.replace(config.serve, lan=True))
     runs.check_command("host", config)
-    if takes_over and not (options.dry_run or options.service):
+    checks = getattr(options, "check", False)
+    if takes_over and not (options.dry_run or options.service or checks):
         say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
         if (club := inherited_club(config.run_id, asked.name, takes_over=True)) is not None:
             asked = dataclasses.replace(asked, name=club.folder.name)
@@ -49,4 +50,6 @@ def host_command(
         sys.stdout.write(service_unit(config.run_id) if options.service else as_yaml(config, values_of=as_settings))
         return 0
     given |= {"serve.lan"} if config.serve.lan else set()
+    if checks:
+        return runner.check_host(prepared(config), training, asked, given, console, system)
     return runner.host(prepared(config), training, asked, given, console, system)

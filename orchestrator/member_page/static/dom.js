@@ -75,10 +75,10 @@ function takeKeyOfLink() {
 takeKeyOfLink();
 addEventListener('hashchange', () => takeKeyOfLink() && location.reload());
 
-export async function call(path, {method, body, signal} = {}) {
+export async function call(path, {method, body, file, signal} = {}) {
   const key = localStorage.getItem('key');
   const headers = key ? {Authorization: `Bearer ${key}`} : {};
-  const content = body && JSON.stringify(body);
+  const content = file ?? (body && JSON.stringify(body));
   const reply = await fetch(path, {method: method ?? (body ? 'POST' : 'GET'), body: content, headers, signal});
   if (reply.ok) return reply;
   const message = (await reply.json().catch(() => null))?.error?.message ?? 'This machine has refused that.';

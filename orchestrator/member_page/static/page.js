@@ -1,5 +1,6 @@
 // The club as a member thinks of it. A card is drawn again only when its content has changed.
 import {refreshChat, startChat} from '/chat.js';
+import {letAnswer, showCommands} from '/commands.js';
 import {button, byId, call, json, keepKey, make, reasonOf, withCode, written} from '/dom.js';
 import {offerModels} from '/models.js';
 
@@ -50,13 +51,14 @@ function people({people, me}) {
     'div', 'row',
     make('span', `dot ${is_on ? 'good' : ''}`),
     make('b', '', name),
-    make('span', 'soft', [...name === me ? ['you'] : [], ...roles, `stage ${stage}`].join(', ')),
+    make('span', 'soft', [...name === me ? ['you'] : [], ...roles, `holds stage ${stage}`].join(', ')),
     make('span', 'end soft', is_on === null ? 'not known' : is_on ? 'on' : 'not reached'),
   ));
 }
 
-function versions({versions}) {
+function versions({versions, commands}) {
   if (!versions?.length) return [];
+  const canChoose = commands?.chooses_versions && !versions.some(one => one.state === 'training');
   const rows = versions.map(one => make(
     'div', 'item',
     make('div', 'row', make('b', '', `Version ${one.number}`), make('span', `tag ${one.state}`, STATES[one.state] ?? one.state),
@@ -65,6 +67,7 @@ function versions({versions}) {
       one.first_loss !== null && `It began at ${one.first_loss.toFixed(3)}.`,
       one.data && `Data: ${one.data}${one.people.length ? `, from ${one.people.join(', ')}` : ''}.`,
     ].filter(Boolean).join(' ')),
+    canChoose && one.is_usable && one.state !== 'answers' && button(`Let version ${one.number} answer`, () => letAnswer(one.number)),
   ));
   return [...rows, make('p', 'hint', 'The loss is measured on text that was not learned. Lower is better.')];
 }
@@ -90,7 +93,7 @@ function feedback({feedback, is_at_machine}) {
   return [...items, make('p', 'hint', readers), send];
 }
 
-function files({files, next, is_host, is_at_machine}) {
+function files({files, next, is_host, is_at_machine, commands}) {
   const items = (files ?? []).map(one => {
     const decide = (label, verdict) => action(label, async element => {
       const {text} = await json('/api/files', {body: {code: one.code, action: verdict}});
@@ -104,7 +107,7 @@ function files({files, next, is_host, is_at_machine}) {
     const title = make('div', 'row', make('span', '', make('b', '', one.file), make('span', 'soft', ` from ${one.person}`)), make('span', 'end tag', one.state));
     return make('div', 'item', title, make('pre', ''), is_at_machine && make('div', 'actions', ...actions));
   });
-  return next ? [...items, make('p', 'hint', 'To train the next version:'), make('p', 'code', next)] : items;
+  return next && !commands?.chooses_versions ? [...items, make('p', 'hint', 'To train the next version:'), make('p', 'code', next)] : items;
 }
 
 function ownCredit() {
@@ -123,6 +126,7 @@ function progress({progress}) {
   return [bar, make('p', 'hint', `Step ${number(progress.step)} of ${number(progress.steps)}`)];
 }
 
+const ABOVE_COMMANDS = ['state', 'questions', 'feedback', 'progress'];
 const CARDS = [
   ['state', '', state],
   ['questions', 'Waiting for your consent', questions],
@@ -142,19 +146,22 @@ function showLine(text, isWaiting) {
   byId('doing').className = isWaiting ? 'waiting' : 'ready';
 }
 
+const waitingFiles = ({files = [], is_host}) => files.filter(one => is_host && one.state === 'waits for the host').length;
+
 function draw(view) {
   document.title = byId('title').textContent = view.club;
   showLine(view.needed || `${view.doing} ${view.waiting && `${view.waiting.replaceAll('`', '')}.`}`.trim(), Boolean(view.needed || view.waiting));
-  const open = (view.questions?.length ?? 0) + (view.feedback?.length ?? 0);
+  const open = (view.questions?.length ?? 0) + (view.feedback?.length ?? 0) + waitingFiles(view);
   Object.assign(byId('badge'), {textContent: open, hidden: !open});
   for (const [id, title, content] of CARDS) {
     const parts = content(view) ?? [];
     const card = Object.assign(make('section', 'card', title && make('h2', '', title), ...parts), {id, hidden: !parts.length});
     const shown = card.outerHTML;
     if (cards.get(id) === shown) continue;
-    cards.has(id) ? byId(id).replaceWith(card) : byId('club').append(card);
+    cards.has(id) ? byId(id).replaceWith(card) : byId('club').insertBefore(card, ABOVE_COMMANDS.includes(id) ? byId('commands') : null);
     cards.set(id, shown);
   }
+  showCommands(view);
 }
 
 async function refresh() {

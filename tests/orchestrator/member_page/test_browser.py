@@ -33,6 +33,11 @@ A **square** bed of 2*3*4 bricks is easier to build."""
 IS_LEFT_TO_INPUT_METHOD = """() => document.activeElement.dispatchEvent(
     new KeyboardEvent('keydown', {key: 'Enter', keyCode: 229, cancelable: true}))"""
 FRACTION = "() => [...document.querySelectorAll('mfrac > *')].map(one => one.getBoundingClientRect().y)"
+CHOOSE_FILE = """(name, text) => {
+    const chosen = new DataTransfer();
+    chosen.items.add(new File([text], name));
+    document.querySelector('[type=file]').files = chosen.files;
+}"""
 BROWSERS = [pytest.param(chromium, marks=needs_chromium), pytest.param(firefox, marks=needs_firefox)]
 
 
@@ -154,6 +159,48 @@ def test_a_phone_comes_by_the_qr_code_waits_for_a_friend_and_later_gets_a_typed_
         assert tab.style("#key", "display") == "none"
         tab.has_typed(page.stages.text)
         tab.shows("#history li, .exchange")
+        assert tab.style("#commands", "display") == "none"
+
+
+def test_the_host_invites_adds_a_file_and_starts_the_next_version(browser, host_page, finish):
+    page = host_page
+    page.switch_on()
+    write_chats(chats := page.homes.at("Olga") / "cooks.jsonl", range(24))
+    with browser.tab(page.url, WIDE) as tab:
+        tab.click(selector="#show-club")
+        tab.click("Invite a friend", "summary")
+        tab.fill("[name=name]", "Di")
+        tab.reload()
+        tab.click(selector="#show-club")
+        tab.click("Invite a friend", "summary")
+        tab.click("Make the invitation")
+        ticket = next(one for one in finish(page, "invite")[1].splitlines() if one.startswith("tessera join"))
+        tab.shows(".ticket .code", ticket)
+        tab.contains(".output", "joins club as Di.")
+
+        tab.click("Add a file", "summary")
+        tab.run(CHOOSE_FILE, f"{MARKUP}.jsonl", chats.read_text())
+        tab.click("Show what would be sent")
+        finish(page, "file")
+        tab.contains(".output", "has a spoon")
+        tab.screenshot("commands-wide")
+        tab.click("Send it to the club")
+        finish(page, "file")
+        tab.contains("#will-learn", MARKUP)
+        tab.shows("img")
+
+        tab.resize(NARROW)
+        tab.click("Train the next version", "summary")
+        tab.click(selector="[data-kind=version] summary:has(+ label)")
+        tab.fill("[name=steps]", "many")
+        tab.click("Start the training")
+        tab.contains("#commands .problem", "whole number")
+        tab.screenshot("commands-narrow")
+        tab.fill("[name=steps]", "4")
+        tab.click("Start the training")
+        finish(page, "version")
+        tab.contains("#commands .waiting", "The club starts again")
+    assert [one[-2:] for one in page.handed_over] == [["--continue", "train.steps=4"]]
 
 
 def test_formulas_are_typeset_and_fit_a_narrow_screen(browser, page):

@@ -1,0 +1,150 @@
+"""A member runs her club from her page. The real restart of the host is in tests/system/test_club_versions.py."""
+
+from __future__ import annotations
+
+import io
+import re
+import zipfile
+
+import pytest
+from rich.console import Console
+
+from actors.limits.allowance import LEAVE
+from orchestrator.config.run_config import RunConfig
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.life.events import RunEnded
+from orchestrator.hosting.versions.contributions import Contributions
+from orchestrator.member_page.command_routes import KINDS, CommandRoutes
+from orchestrator.member_page.jobs import Jobs
+from orchestrator.run.errors import TerminatedError
+from orchestrator.run.interrupts import INTERRUPTED
+from orchestrator.trustee.consent import pending_requests
+from tessera import club_system
+from tests.orchestrator.gateway.support import until
+from tests.orchestrator.member_page.conftest import opened
+from tests.releases.clubs import site_folder
+
+pytestmark = pytest.mark.connected
+OF_THE_HOST = ["invite", "train", "serve", "abandon"]
+ROUTES = [*OF_THE_HOST, "backup", "export", "export/withdraw", "file/send"]
+ROUTES += [f"{kind}/{action}" for kind in KINDS for action in ("stop", "close")]
+BEDS = "id,notes\n" + "".join(f"{number},Die Größe des Beets {number} ist gut für Rüben.\n" for number in range(40))
+
+
+def ask(page, route, **form):
+    """Return why the page refuses it, or an empty text."""
+    return page.call(f"/api/commands/{route}", form)[1].get("error", {}).get("message", "")
+
+
+def test_a_phone_and_a_foreign_page_can_run_and_see_no_command(host_page, finish):
+    page = host_page
+    phone = {"Authorization": f"Bearer {page.keys.create('phone')}", "Host": "192.168.1.2:7471"}
+    for headers, status in ((phone, 403), ({"Origin": "http://elsewhere.example"}, 401)):
+        assert {page.call(f"/api/commands/{one}", {"name": "Di"}, **headers)[0] for one in ROUTES} == {status}
+        assert page.call("/api/commands/file?name=a.txt", b"a", "PUT", **headers)[0] == status
+    assert not Jobs(page.folder).folder.exists()
+
+    ask(page, "invite", name="Di")
+    assert "tessera join tessera1-" in finish(page, "invite")[1]
+    assert "tessera1-" not in str(page.call("/api/club", **phone))
+    assert not ask(page, "invite/close") and page.job("invite") is None
+
+
+def test_a_guest_is_not_offered_and_cannot_do_what_the_host_does(page, capsys):
+    assert page.call("/api/club")[1]["commands"] == {"jobs": {}, "invites": False, "chooses_versions": False}
+    assert {ask(page, one, name="Di") for one in OF_THE_HOST} == {"Only the club's host can do this."}
+    assert "hosts none" in page.homes.run(capsys, "host", "--name", "Ada", "--continue", "--check", code=2)
+    assert not list(page.folder.rglob("owner.key"))
+
+
+def test_only_a_command_that_passes_its_check_takes_the_place_of_the_running_one(host_page, finish):
+    page = host_page
+    for form in ({"steps": "0"}, {"steps": "²"}, {"settings": "data.source=secret.txt"}, {"settings": "--take-over"}):
+        assert ask(page, "train", **form) and page.job("version") is None
+    ask(page, "serve", version=7)
+    assert finish(page, "version") == (
+        "failed",
+        "There is no finished version 7. `tessera versions` lists those that there are.",
+    )
+    ask(page, "train", settings="optimizer.learning_rate=0.1")
+    assert "optimizer.lr" in finish(page, "version")[1] and not page.handed_over
+
+    ask(page, "train", steps=" 4 ", settings="optimizer.lr=2e-4", version=1)
+    assert "still under way" in ask(page, "abandon")
+    assert finish(page, "version") == ("done", "The club would start again for this. Nothing has changed yet.")
+    (arguments,) = page.handed_over
+    assert arguments[-4:] == ["--continue", "--from=1", "optimizer.lr=2e-4", "train.steps=4"]
+    assert CommandRoutes(page.folder).view(is_host=True) == {"jobs": {}, "invites": True, "chooses_versions": False}
+
+
+def test_a_check_that_the_end_of_a_run_interrupts_says_so(finished, tmp_path, finish):
+    with opened(finished, tmp_path, "Olga") as page:
+        ask(page, "train")
+    assert "Ask once more" in Jobs(page.folder).view("version")["lines"][-1] and not page.handed_over
+
+
+@pytest.mark.parametrize("end", [None, KeyboardInterrupt, TerminatedError, "Ctrl+C"])
+def test_the_host_starts_the_asked_command_unless_a_signal_has_ended_her(finished, monkeypatch, end):
+    started = []
+    monkeypatch.setattr(club_system, "start_other", started.append)
+    monkeypatch.setattr(club_system, "end_with_terminal", lambda: None)
+    monkeypatch.setattr(INTERRUPTED, "is_set", lambda: end == "Ctrl+C")
+    folder = site_folder(finished.at("Olga"))
+    console = Console(file=io.StringIO())
+    machine = club_system.ThisMachine("tessera host")
+    try:
+        with machine.command(folder, RunConfig(), console):
+            machine._page._hand_over(["host", "--serve=1"])
+            if isinstance(end, type):  # as in the lobby
+                raise end
+        machine.ended(folder, RunEnded("stopped"), console, restarts=False)
+    except KeyboardInterrupt:
+        assert isinstance(end, type)
+    assert (folder / LEAVE).exists() and started == [["host", "--serve=1"]] * (end in (None, KeyboardInterrupt))
+
+
+def test_a_file_is_shown_before_it_is_sent_and_its_upload_is_deleted(page, finish):
+    def upload(query):
+        return page.call(f"/api/commands/file?{query}", BEDS.encode("cp1252"), "PUT")[0]
+
+    assert [upload(f"name={name}") for name in ("", "..", "..%2Fnotice", "a%00b")] == [400] * 4
+    upload("name=-my+beds.csv")
+    state, text = finish(page, "file")
+    assert state == "failed" and "--encoding" in text and str(page.folder) not in text
+    assert "No checked file" in ask(page, "file/send")
+
+    upload("name=-my+beds.csv&encoding=cp1252&field=notes")
+    assert "Größe" in finish(page, "file")[1] and not Contributions(ClubFolder.find("club")).all()
+    ask(page, "file/send")
+    assert "It goes to Olga" in finish(page, "file")[1]
+    assert [one.file for one in Contributions(ClubFolder.find("club")).all()] == ["-my beds.csv"]
+    assert not list(Jobs(page.folder).folder.rglob("*.csv"))
+
+
+def test_a_file_for_which_the_disk_has_no_room_leaves_nothing(page, monkeypatch):
+    monkeypatch.setattr("orchestrator.member_page.command_routes.free_bytes", lambda folder: 1000)
+    assert "can spare" in page.call("/api/commands/file?name=a.csv", BEDS.encode(), "PUT")[1]["error"]["message"]
+    assert not list(Jobs(page.folder).folder.iterdir())
+
+
+def test_the_request_for_an_export_is_taken_back(page, finish, capsys):
+    assert all(ask(page, "export", version=1, path=path) for path in (" ", "s3://bucket/model", "a\0b"))
+    said = page.homes.run(capsys, "export", "club", "out", "--request", "export.request")
+    ask(page, "export", version=1, path="my-model")
+    assert "does not take part in the run now" in finish(page, "export")[1]
+    ask(page, "export", version=1, path="my-model")
+    assert not ask(page, "export/withdraw")
+    assert re.search(r"your request, ([\w-]+)", said)[1] in finish(page, "export")[1] and not pending_requests()
+
+
+@pytest.mark.slow
+def test_a_backup_is_a_process_that_outlasts_the_page(finished, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(finished.folders["Ada"]))
+    with opened(finished, tmp_path) as page:
+        assert not ask(page, "backup", path="~/my club.backup")
+    jobs = Jobs(page.folder)  # as after the start of the club's next run
+    until(lambda: not jobs.is_running("backup"))
+    assert jobs.view("backup")["lines"][0].startswith("Wrote ")
+    with zipfile.ZipFile(finished.folders["Ada"] / "my club.backup") as archive:
+        assert any(name.endswith("trustee.key") for name in archive.namelist())
+        assert not any("page.jobs" in name for name in archive.namelist())
