@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import zipfile
+from functools import partial
 from operator import sub
 
 import pytest
@@ -13,8 +15,10 @@ from playwright.sync_api import expect
 from benchmarks.testbed.loopback_club import loopback_club
 from orchestrator.config.loading import load
 from orchestrator.data.samples.source import FirstSample, OpenTokens
+from orchestrator.hosting.folder.club_folder import versions_json
 from orchestrator.hosting.folder.settings import DEFAULTS
 from orchestrator.hosting.versions.version_data import empty_data_folder, with_club_validation
+from orchestrator.member_page.jobs import Jobs
 from orchestrator.run.reference import train_whole_model
 from orchestrator.run.resolve import resolve_data
 from sharding.model.stage import whole_model
@@ -27,7 +31,8 @@ from tests.releases.conftest import FOLDER
 
 pytestmark = pytest.mark.system
 QUESTION = {"messages": [{"role": "user", "content": "Cook 3?"}], "temperature": 0, "max_tokens": 4, "logprobs": True}
-MORE = ["data.source=more.jsonl", "optimizer.lr=0.005", "optimizer.warmup_steps=2"]
+RATE = ["optimizer.lr=0.005", "optimizer.warmup_steps=2"]
+MORE = ["data.source=more.jsonl", *RATE]
 
 
 def answer(friend, model="club"):
@@ -41,10 +46,24 @@ def shortly(route):
     route.continue_(post_data=json.dumps(route.request.post_data_json | {"temperature": 0, "max_tokens": 8}))
 
 
-def use_the_page(club, first):
-    """Ada chats, compares the versions, contributes a correction, and approves Olga's export."""
-    olga, ada, _ = club.friends
+def job_of(friend, kind):
+    """Return the state of a command that her page runs, and what it has printed."""
+    job = Jobs(friend.site_folder).view(kind)
+    return job["state"], "\n".join(job["lines"])
+
+
+def result_of(club, friend, kind):
+    club.wait(lambda: job_of(friend, kind)[0] in ("done", "failed"), f"the {kind} on the page of {friend.name}")
+    state, said = job_of(friend, kind)
+    assert state == "done", said
+    return said
+
+
+def use_the_page(club, first, newcomer):
+    """Ada chats, compares the versions, contributes a correction, approves an export and backs up. Olga admits Di."""
+    olga, ada, _, di = club.friends
     assert answer(ada, model="club:v1") == first
+    olga.call_page("/api/commands/invite", {"name": di.name})
     with browser_at(ada.page) as tab:
         expect(tab.locator("#people .dot.good")).to_have_count(3)
         tab.get_by_role("button", name="Club").click()
@@ -60,13 +79,30 @@ def use_the_page(club, first):
         expect(answers.get_by_role("button", name="Edit answer")).to_have_count(2)
         tab.get_by_role("button", name="Contribute them").click()
         club.wait(lambda: olga.has_said("Ada offers corrections.jsonl"), "the correction at the host")
-        export = olga.spawn(["export", "club", "my-model"], "export.txt")
+
+        olga.call_page("/api/commands/export", {"path": "my-model", "version": 2})
         expect(tab.locator("#questions")).to_contain_text("Olga asks for the whole model, as of version 2.")
         code = tab.locator("#questions .code").inner_text()
-        club.wait(lambda: code in olga.said("export.txt"), "the same code at the host")
+        club.wait(lambda: code in job_of(olga, "export")[1], "the same code at the host")
         screenshot(tab, "club-wide")
         tab.get_by_role("button", name="approve").click()
-        assert export.wait(600) == 0
+        assert "--commit" not in result_of(club, olga, "export")  # it cannot be combined with --version
+        assert "Steps: 80," in (olga.folder / "my-model" / "README.md").read_text()
+
+        (offered,) = olga.call_page("/api/club")["files"]
+        olga.call_page("/api/files", {"code": offered["code"], "action": "accept"})
+        club.wait(lambda: ada.has_said("Olga has accepted corrections.jsonl"), "the verdict")
+
+        di.command = [*re.search("^tessera (join .*)", result_of(club, olga, "invite"), re.M)[1].split(), *newcomer]
+        di.switch_on()  # in a club of that release, the host's ticket is the admission
+        club.wait(lambda: di.has_said("The API is ready"), "the newcomer")
+        expect(tab.locator("#people .dot.good")).to_have_count(4)
+        assert answer(di)[0] == pytest.approx(answer(ada)[0], abs=1e-5)
+
+        tab.get_by_text("Back up", exact=True).click()
+        tab.get_by_role("button", name="Write the backup").click()
+        assert "all that Ada has of club" in result_of(club, ada, "backup")
+        assert zipfile.is_zipfile(ada.folder / "club.backup")
         expect(tab.locator("#credit")).to_contain_text("of the club's work")
         tab.set_viewport_size(NARROW)
         screenshot(tab, "club-narrow")
@@ -102,30 +138,44 @@ def reference_losses(home, scratch, steps):
 
 @needs_chromium
 def test_a_club_in_training_finishes_and_trains_on_through_a_power_cut(tmp_path, monkeypatch):
+    """Everybody types one command, and one word after the power cut. They do all else on their pages."""
     homes, port = unpack_club("training", tmp_path), free_ports(1)[0]
+    homes["Di"] = tmp_path / "Di"
+    shutil.copytree(homes["Ada"] / "model", homes["Di"] / "model")
     write_chats(homes["Olga"] / "more.jsonl", range(24))
-    with loopback_club({name: homes[name] for name in PEOPLE}) as club:
-        olga, ada, _ = club.friends
-        for one in club.friends:
+    first_chats = (chats := homes["Olga"] / "chats.jsonl").read_bytes()
+    with loopback_club({name: homes[name] for name in (*PEOPLE, "Di")}) as club:
+        club.consents = False  # that would be a command
+        olga, ada, *_ = founders = club.friends[:3]
+        for one in founders:
             one.command = command_of(one.folder, port)
             one.switch_on()
         club.await_version(1)
         first = answer(ada)
-        club.train_on("--continue", *MORE, "train.steps=40")
+        shutil.copy(olga.folder / "more.jsonl", chats)
+        olga.call_page("/api/commands/train", {"steps": "40", "settings": " ".join(RATE)})
+        check = partial(Jobs(olga.site_folder).view, "version")  # her page is away while her command starts again
+        club.wait(lambda: (check() or {}).get("state") != "running", "the check of the next version")
+        assert (check() or {}).get("state") != "failed", check()
         club.train_until(44, "club-v2")
-        for one in club.friends:
+        for one in founders:
             one.cut_power()
         apis = ada.said().count("API: ")
-        for one in reversed(club.friends):
+        for one in reversed(founders):
+            one.command = one.command[:1]
             one.switch_on()
         club.wait(lambda: ada.said().count("API: ") > apis, "Ada's API")
         assert answer(ada) == first  # the request waits until the stages have loaded version 1 beside version 2
+        monkeypatch.setattr(club, "train_on", lambda *_: olga.call_page("/api/commands/serve", {"version": 2}))
         club.await_trained(2)
         assert answer(ada)[1] == 80 and answer(ada)[0] != first[0]
-        versions = json.loads(ada.run("versions", "--json"))
         report = club.report("club-v2")
-        use_the_page(club, first)
+        use_the_page(club, first, newcomer=["model.pretrained=./model"])
+        assert [one.commands for one in club.friends] == [2, 2, 2, 1]
 
+    chats.write_bytes(first_chats)
+    monkeypatch.setenv("XDG_STATE_HOME", str(state_home(ada.folder)))
+    versions = versions_json("club")
     assert report["max_group_share"] <= 0.5
     assert versions[1]["first_loss"] == pytest.approx(versions[0]["loss"], abs=1e-5)
     monkeypatch.chdir(olga.folder)

@@ -69,6 +69,11 @@ class Friend:
             self._started.append(subprocess.Popen(command, cwd=self.folder, env=self._environment, **streams))
         return self._started[-1]
 
+    @property
+    def commands(self) -> int:
+        """How many this person has typed."""
+        return len(self._started)
+
     def _python(self, *arguments: str) -> Sequence[str]:
         return inside(self.site.namespace, *arguments)
 
