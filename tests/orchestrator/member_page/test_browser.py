@@ -214,6 +214,8 @@ def test_formulas_are_typeset_and_fit_a_narrow_screen(browser, page):
         numerator, denominator = tab.run(FRACTION)
         assert numerator + 10 < denominator and tab.style("td:last-child", "textAlign") == "right"
         tab.contains(".text", "2*3*4")
+        tab.click(selector="#show-club")
         tab.screenshot("lesson-wide")
+        tab.click(selector="#show-club")
         tab.resize(NARROW)
         tab.screenshot("lesson-narrow")
