@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -23,6 +24,7 @@ from orchestrator.run.driver import EXIT_CODES
 from orchestrator.run.errors import TerminatedError
 from orchestrator.run.interrupts import INTERRUPTED, end_with_terminal, sigterm_raises
 from orchestrator.run.local.sleep import WorkClock
+from orchestrator.telemetry.terminal.mesh_map import HANDSHAKE
 from tessera import runs
 from tessera.consent import check_consent
 from tessera.errors import StartAgainError
@@ -49,6 +51,21 @@ class _Run:
         return RunEnded(runs.OUTCOMES[code], INTERRUPTED.is_set(), watcher.damaged, failure)
 
 
+@contextlib.contextmanager
+def _quiet_handshakes(config: RunConfig) -> Iterator[None]:
+    """A friend's restart or a port scanner breaks a handshake off. A member hears of that only with `--verbose`."""
+
+    def is_shown(record: logging.LogRecord) -> bool:
+        return config.telemetry.verbose or not (isinstance(record.args, tuple) and record.args[:1] == (HANDSHAKE,))
+
+    transport = logging.getLogger("tessera.transport")
+    transport.addFilter(is_shown)
+    try:
+        yield
+    finally:
+        transport.removeFilter(is_shown)
+
+
 class ThisMachine(CommandSystem):
     """That of `tessera host` and `tessera join`.
 
@@ -68,7 +85,7 @@ class ThisMachine(CommandSystem):
         """Catch signals and serve the member's page while the block lasts."""
         page = MemberPage(folder, config, console, announces=not self.is_restarted, hand_over=self._hand_over(folder))
         try:
-            with self._signals(), page as self._page:
+            with self._signals(), _quiet_handshakes(config), page as self._page:
                 yield
         except KeyboardInterrupt as interrupt:  # that is also how a command leaves while it has no run
             if not isinstance(interrupt, TerminatedError):

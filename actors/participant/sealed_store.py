@@ -295,7 +295,10 @@ class SealedStore:
             if begins_run and (is_refused or waited_s >= limit_s):
                 raise SealedError(f"it is sealed, and after {waited_s:.0f} s {why}. See `tessera trustee run`.")
             if why != told and (is_refused or waited_s >= min(QUIET_S, limit_s)):
-                self.report(TrusteesAwaited(self.spec.name, manifest.id.commit, told := why))
+                off = 0
+                if self.spec.mesh.hosted and answers is not None and not answers.refusals:
+                    off = wanted.terms.threshold - len(answers.shares)
+                self.report(TrusteesAwaited(self.spec.name, manifest.id.commit, told := why, off))
             if waited_s >= limit_s:
                 break
             await asyncio.sleep(min(LAST_POLL_S, max(FIRST_POLL_S, waited_s / 10)))

@@ -134,10 +134,20 @@ class TrusteesAwaited(RunEvent):
     commit: int
     answers: str
     """Who has said what, and who is awaited."""
+    members_off: int = 0
+    """How many more trustees of a club have to be on. It is 0 if that is not the reason."""
     template = (
         "{participant} waits for the keys of the checkpoint of commit {commit}: {answers}. Trustees answer with "
         "`tessera trustee run`"
     )
+
+    @property
+    def sentence(self) -> str:
+        """A club's members answer by being on, and need no command."""
+        if not self.members_off:
+            return super().sentence
+        awaited = f"{self.members_off} more of the members"
+        return f"{self.participant} waits for {awaited} to be on, to unlock its part of the model"
 
 
 @event("trustees", Severity.WARNING)

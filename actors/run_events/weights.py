@@ -78,7 +78,7 @@ class WeightsAwaited(RunEvent):
     stage: int
     template = (
         "{participant} waits for a replica of stage {stage} that has its frozen weights. If none returns, start it "
-        "again with model.pretrained=FOLDER, a copy of the model"
+        "again with model.pretrained set to a copy of the model"
     )
 
 

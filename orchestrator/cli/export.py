@@ -65,6 +65,8 @@ def export_command(options: argparse.Namespace, console: Console) -> int:
 
     request = Path(options.request).expanduser() if options.request else None
     consent = Consent([Path(one).expanduser() for one in options.approval], request, options.wait, say)
+    consent.place = options.checkpoints
+    consent.names_version = bool(getattr(options, "version", 0))
     with contextlib.suppress(ValueError, OSError):  # the damaged folder of another club must not stop an export
         for club in ClubFolder.all():
             if Path(options.checkpoints).is_relative_to(club.folder) and club.notice.charters:

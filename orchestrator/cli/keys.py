@@ -24,7 +24,7 @@ def keys_command(options: argparse.Namespace, console: Console) -> int:
     """A new key goes to standard output, alone. Raises ValueError."""
     file = KeyFile(options.file)
     if (options.action == "list") == bool(options.name):
-        raise ConfigError(f"Write `tessera keys {options.action}{' NAME' * (options.action != 'list')}`.")
+        raise ConfigError(f"Write it like `tessera keys {options.action}{' laptop' * (options.action != 'list')}`.")
     if options.action == "list":
         _list(file, console, as_json=options.json)
     elif options.action == "new":

@@ -20,7 +20,7 @@ from orchestrator.config.run_config import ConfigError
 def relay_command(key: str, listen: str, port: int, up_mbps: float, console: Console) -> int:
     """Relay for the club of the host with this key until the process is ended. Raises ConfigError."""
     if not re.fullmatch("[0-9a-f]{64}", key):
-        raise ConfigError("This is not the key of a host. `tessera host --relay ADDRESS` prints the whole command.")
+        raise ConfigError("This is not the key of a host. With --relay, her `tessera host` prints the whole command.")
     if not 0 < port < 1 << 16:
         raise ConfigError(f"--port {port} has to be from 1 to 65535.")
     say = partial(console.print, highlight=False, markup=False, soft_wrap=True)

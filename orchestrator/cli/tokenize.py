@@ -33,7 +33,9 @@ def tokenize_command(options: argparse.Namespace, console: Console) -> int:
 
     for argument in (options.source, options.url):
         if argument.startswith("data.") and "=" in argument:
-            raise ConfigError(f"{argument} is a setting; write SOURCE and URL first: tessera tokenize texts shards ...")
+            raise ConfigError(
+                f"{argument} is a setting; write it after source and URL, as in `tessera tokenize texts shards`."
+            )
     if any("=" not in argument for argument in options.set):
         raise ConfigError("tokenize takes one SOURCE and one URL; put a pattern in quotes: 'texts/*.txt'.")
     config = load(options.config, options.set, layers=[{"data": {"source": options.source, "mix": []}}])

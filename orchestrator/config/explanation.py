@@ -13,7 +13,7 @@ WIDTH = 100
 """Characters of a line in a terminal."""
 PAGE_HEAD = """# Settings
 
-A run config is a YAML file with these sections. `tessera config KEY` explains a setting or a section in the terminal,
+A run config is a YAML file with these sections. `tessera config train` explains a section or a setting in the terminal,
 and `tessera simulate --dry-run` prints the values that a run would have. On the command line, settings are written as
 `section.key=value`, and `section.key=` empties one. Relative paths start at the folder in which the command runs,
 also if participants run elsewhere. A value may refer to another setting or to an environment variable:

@@ -14,12 +14,14 @@ from actors.participant.storage.participant_folder import LOCK
 from actors.participant.storage.state_dir import KEPT
 from checkpoint.format.errors import CheckpointError, SealedError, StoreError
 from checkpoint.format.manifest import Manifest
+from checkpoint.format.seal import key_name
 from checkpoint.kept import end_wishes, has_wish, is_kept, missing_bytes, wish_for
 from checkpoint.load import load_manifest
 from checkpoint.sealing.requests import withdraw
 from checkpoint.storage.file_lock import is_locked
 from checkpoint.storage.store import Store
 from orchestrator.export.places import find_checkpoint
+from orchestrator.output.shareable import shareable
 from orchestrator.trustee.consent import (
     PendingExport,
     forget_request,
@@ -58,6 +60,10 @@ class Consent:
     """Whether a participant of this machine copies its files."""
     founder: str = OWNER
     """The name of a club's first host, whose key is called `owner`."""
+    names_version: bool = False
+    """Whether the command has --version, which chooses the checkpoint and cannot be combined with --commit."""
+    place: str = ""
+    """The checkpoints as the user has named them, for the command that trustees are to run."""
 
     def commit(self, place: str) -> int | None:
         """Return the commit that the approvals are for, as the run may have gone on. Raises ValueError, OSError."""
@@ -89,16 +95,24 @@ class Consent:
         if self.request or not (pending.answers.is_complete or self.approvals):
             is_by_name = self._kept is not None and not self.request  # a club shows its trustees who asks
             own_key = "" if is_by_name else f", and that your key is {pending.recipient.fingerprint}"
+            needs = (
+                "An export needs the consent of"
+                if is_by_name
+                else f"Checkpoint {manifest.id.folder} is sealed and needs"
+            )
             self.say(
-                f"Checkpoint {manifest.id.folder} is sealed and needs {self._named(terms.needed)}. Tell them the code "
-                f"of your request, {pending.request.code}{own_key}."
+                f"{needs} {self._named(terms.needed)}. Tell them the code of your request, "
+                f"{pending.request.code}{own_key}."
             )
             self._ask(pending, store)
         if not pending.answers.is_complete:
+            needed = [f"--commit {manifest.id.commit}"] * (not self.names_version) + ["all approvals"] * bool(
+                self.approvals
+            )
+            again = f"repeat the command with {' and '.join(needed)}" if needed else "ask again later"
             raise SealedError(
-                f"Nothing was exported: {self._named(pending.answers)}. The request stays open: repeat the command "
-                f"with --commit {manifest.id.commit}{' and all approvals' if self.approvals else ''}. --withdraw takes "
-                "it back."
+                f"Nothing was exported: {self._named(pending.answers)}. The request stays open: {again}. "
+                "--withdraw takes it back."
             )
         if self._kept is not None:
             self._await_files(store, manifest)
@@ -137,22 +151,30 @@ class Consent:
         if self.request is not None:
             pending.write(self.request)
             self.say(
-                f"Send them {self.request}. Each runs `tessera trustee approve KEY {shlex.quote(self.request.name)}`. "
-                "Then repeat this command with --approval FILE for each answer, and without --request."
+                f"Send them {self.request}. {_how_to_approve(pending, self.request.name)} Then repeat this command "
+                "without --request, and name the files that they send back after --approval."
             )
             raise RequestWritten
         if self._kept is not None and not self._is_connected:
             raise TrusteeError(
                 "This machine does not take part in the run now, so no trustee would hear of the request: repeat its "
-                "`tessera host` or `tessera join` in another terminal first, or ask by files with --request FILE."
+                "`tessera host` or `tessera join` in another terminal first, or add --request export.request to ask "
+                "by files."
             )
         try:
             pending.post()
         except StoreError as error:
-            raise TrusteeError(f"The store takes no request: {error} Ask by files, with --request FILE.") from None
-        command = "tessera trustee approve" + " KEY STORE" * (self._kept is None)
+            raise TrusteeError(
+                f"The store takes no request: {error} Add --request export.request to ask by files."
+            ) from None
+        how = "A trustee consents with `tessera trustee approve`."
+        if self._kept is not None:
+            how = "They can agree on their pages, or with `tessera trustee approve`."
+        elif self.place:
+            url = find_checkpoint(self.place, pending.request.checkpoint.commit).url
+            how = _how_to_approve(pending, url if store.is_local else shareable(url))
         said = self._named(pending.answers)
-        self.say(f"{said}. A trustee consents with `{command}`. Waiting up to {self.wait_s:g} s ...")
+        self.say(f"{said}. {how} Waiting up to {self.wait_s:g} s ...")
         deadline = time.monotonic() + self.wait_s
         while not pending.answers.is_complete and time.monotonic() < deadline:
             time.sleep(LOCAL_POLL_S if store.is_local else REMOTE_POLL_S)
@@ -165,14 +187,24 @@ class Consent:
         """The model is exported. If it has an adapter, `form` says whether as `model` or as `adapter`."""
         if self._pending is not None and form and not self._pending.completes(form):
             other, flag = ("merged model", "without") if form == "adapter" else ("adapter", "with")
+            commit = f" and --commit {self._pending.request.checkpoint.commit}" * (not self.names_version)
             self.say(
-                f"The same consent covers the {other}: repeat this command {flag} --adapter, with another folder and "
-                f"--commit {self._pending.request.checkpoint.commit}."
+                f"The same consent covers the {other}: repeat this command {flag} --adapter, with another "
+                f"folder{commit}."
             )
         elif self._pending is not None:
             self._pending.finish()
         if self._kept is not None:
             end_wishes(self._kept)
+
+
+def _how_to_approve(pending: PendingExport, source: str) -> str:
+    trustees = pending.answers.wanted.terms.trustees
+    name = key_name(
+        next((one for place, one in enumerate(trustees) if place not in pending.answers.shares), trustees[0])
+    )
+    command = shlex.join(["tessera", "trustee", "approve", name, source])
+    return f"The trustee {name} consents with `{command}`, and any other the same way with her name."
 
 
 def withdraw_requests(place: str) -> str:

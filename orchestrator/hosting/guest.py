@@ -236,7 +236,9 @@ class GuestCommand:
             elif self._is_prompting:
                 self._is_prompting = not take_answer(question, self.console, ASK_S)
             else:
-                self.waiting.wait("you have yet to confirm the founders with `tessera trustee approve`", ASK_S)
+                self.waiting.wait(
+                    "you have yet to confirm the founders, on your page or with `tessera trustee approve`", ASK_S
+                )
 
     def _request(self, draft: Answer | None) -> bytes:
         """Return this machine's application to a notice, for which it is measured once."""
@@ -261,7 +263,7 @@ class GuestCommand:
         if config.site.trains and config.model.is_pretrained and not config.model.pretrained:
             raise ConfigError(
                 f"The model that {self.ticket.run_id} starts from is a folder on the machine of {answer.notice.host}: "
-                "get a copy of it, and add model.pretrained=FOLDER to this command."
+                "get a copy of it, and add its path to this command, as in model.pretrained=./model."
             )
         offer = self._system.offer(config, name)
         is_cut = config.checkpoint.resumed is not None  # the stages stay as they are

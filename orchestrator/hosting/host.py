@@ -590,7 +590,7 @@ class HostCommand:
         if self._gathering is not None and notice.is_first and started.checkpoint.admission == "trustees":
             self._say(f"Your friends now confirm the list of founders. Its code is {notice.charters[0].code}.")
         if self._gathering is None and not self._wish.is_restarted:
-            self._say("If a friend's machine is lost for good, `tessera ticket --name NAME` lets somebody take over.")
+            self._say("If a friend's machine is lost for good, invite somebody on your page to take its place.")
         return replace(started, mesh=mesh)
 
 

@@ -193,7 +193,7 @@ def with_corpus_if_there(config: RunConfig, console: Console) -> RunConfig:
         data = dataclasses.replace(config.data, source=NO_CORPUS)
         text = "This machine computes without the run's text, which it does not need."
         if config.mesh.hosted:
-            text = "This machine's data.source is not learned. `tessera contribute FILE` offers a file to the club."
+            text = "This machine's data.source is not learned. Offer the file to the club on your page."
         console.print(f"{text} Why it has none: {error}", markup=False, highlight=False, soft_wrap=True)
         return dataclasses.replace(config, data=data)
     if config.data.source == NO_CORPUS:

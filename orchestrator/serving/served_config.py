@@ -86,8 +86,8 @@ def served_config(
     config = dataclasses.replace(config, serve=with_codec(config.serve, trained_with))
     if run and config.run_id == run and not config.site.starts_all:  # its votes and its report would be used
         raise ConfigError(
-            f"This invitation is that of the training. Make another with `tessera invite ... run_id={run}-serve --out "
-            "FOLDER`, and serve with that run_id and folder."
+            f"This invitation is that of the training. Repeat its `tessera invite` with run_id={run}-serve and another "
+            "--out, and serve with that run_id and folder."
         )
     is_taken = bool(run) and config.run_id == run and config.site.starts_all  # its report would be replaced
     return dataclasses.replace(config, run_id=f"{run}-serve") if is_taken else config

@@ -83,7 +83,7 @@ def read_counted(path: str, runs: Sequence[CountedRun]) -> Counted:
         raise ValueError(f"--since {path} cannot be read: {error.strerror or error}.") from None
     except (ValueError, LookupError, TypeError, RecursionError):
         raise ValueError(
-            f"--since {path} is not a whole statement as `tessera shares --save FILE` writes it."
+            f"--since {path} is not a whole statement as `tessera shares` writes it with --save."
         ) from None
     if not any(_name(run) in counted.runs for run in runs):
         raise ValueError(f"--since {path} is a statement about another model.")

@@ -19,7 +19,7 @@ from orchestrator.telemetry.page.page_style import REFRESH
 from orchestrator.telemetry.sinks.live_page import PageServer
 
 COLUMNS = ("name", "device", "memory", "speed", "uplink")
-HOW_TO_INVITE = "In another terminal, `tessera ticket --name Ada` prints the command for a friend."
+HOW_TO_INVITE = "Invite each friend on your page, under Club, or with `tessera ticket --name Ada`."
 FOLLOW = "The members' commands follow into the next run by themselves."
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import shlex
 import signal
 import sys
 import threading
@@ -67,9 +66,9 @@ def _ask(options: argparse.Namespace, say: Say) -> int:
     if not options.answers:
         write_requests(store, path := Path(options.out).expanduser())
         say(
-            f"Send {path} to the trustees. Each runs `tessera trustee run KEY {shlex.quote(path.name)} --owner OWNER`, "
-            "with what `tessera trustee key owner` prints at the run's owner. "
-            "Then repeat this command with --answers FILE ..."
+            f"Send {path} to the trustees. Each gives `tessera trustee run` the name of her key, that file, and as "
+            "--owner what `tessera trustee key owner` prints at the run's owner. Then repeat this command, and name "
+            "the files that they send back after --answers."
         )
     return 0
 

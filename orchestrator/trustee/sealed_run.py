@@ -24,6 +24,7 @@ from orchestrator.config.loading import config_hash
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import ROSTER
 from orchestrator.ledger.genesis import Genesis
+from orchestrator.output.shareable import shareable
 from orchestrator.trustee.key_folder import OWNER, KeyFolder, local_keys, own_public_key, played_key, played_keys
 from orchestrator.trustee.rules import Policy
 from orchestrator.trustee.service import Trustee, answering
@@ -220,7 +221,11 @@ def _sealed_readers(settings: CheckpointConfig) -> str:
     if here:
         line += f" This machine has the keys of {len(here)}, in {here[0].path.parent}."
     if len(here) < needed:
-        line += f" For a resume or rollback they run `tessera trustee run KEY STORE --owner {settings.owner}`."
+        played = {str(one.key.public) for one in here}
+        other = key_name(next(one for one in settings.trustees if one not in played))
+        places = shlex.join(shareable(url) if "://" in url else url for url in _stores(settings))
+        command = f"tessera trustee run {other} {places} --owner {settings.owner}"
+        line += f" For a resume or rollback, {other} runs `{command}`, and any other trustee the same with her name."
         if local_path(settings.url or settings.resume) is not None:
             line += " Trustees on other machines cannot see this folder: `tessera trustee ask` writes them a file."
     if 1 < 2 * needed <= len(settings.trustees):

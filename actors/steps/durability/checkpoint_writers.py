@@ -35,7 +35,7 @@ class CheckpointWriters:
         names = self._context.names(peers[:MAX_NAMED]) + (" and others" if len(peers) > MAX_NAMED else "")
         return (
             f"stage {', '.join(map(str, unsaved))} is held only by participants without checkpoint.url ({names}). "
-            "Add a machine that reaches the store: `tessera join TICKET checkpoint.url=URL`"
+            "Let a machine that reaches the store join, with checkpoint.url set to it"
         )
 
     def first_of(self, progress: CheckpointProgress) -> list[str]:

@@ -146,4 +146,4 @@ def start_lines(
     if not is_restarted:
         yield "Ctrl+C takes only this machine away, and the same command brings it back."
     elif notice.serves:
-        yield "Now is a good time for `tessera backup FILE`, in another terminal."
+        yield "Now is a good time for a backup, on your page or with `tessera backup ~/club.backup`."

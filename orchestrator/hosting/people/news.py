@@ -37,7 +37,9 @@ class News:
         for question in Governance(club, club_log).questions():
             if (asked := question.code + question.lines[0]) not in self._asked:
                 self._asked.add(asked)
-                self._say(f"{question.lines[0]} `tessera trustee approve` shows it, and asks for your consent.")
+                self._say(
+                    f"{question.lines[0]} Your page or `tessera trustee approve` shows it, and asks for your consent."
+                )
         if club.notice.settings.get("checkpoint.keepers"):
             self._tell_files(Contributions(club, club_log))
 
@@ -68,7 +70,7 @@ class News:
         for one in files:
             is_news = self._files is None or self._files.get(one.code) is not one.state
             if is_news and known.is_host and one.state is State.WAITING:
-                self._say(f"{one.person} offers {one.file}. `tessera contribute` shows it.")
+                self._say(f"{one.person} offers {one.file}. Your page or `tessera contribute` shows it.")
             elif is_news and self._files is not None and one.is_own and one.state in (State.ACCEPTED, State.DECLINED):
                 self._say(f"{known.charter.host} has {one.state} {one.file}.")
         self._files = {one.code: one.state for one in files}

@@ -18,6 +18,7 @@ async function attempt(kind, work) {
     await work();
   } catch (error) {
     form.querySelector('.problem').replaceChildren(...withCode(reasonOf(error)));
+    form.querySelector('.problem').scrollIntoView({block: 'nearest'});
   }
   form.inert = false;
   changed();
@@ -37,7 +38,8 @@ function submit(form) {
   return attempt('file', () => call(`/api/commands/file?${query}`, {method: 'PUT', file}));
 }
 
-function line(text) {
+function line(kind, text) {
+  if (kind === 'file') return make('p', '', text);  // backticks may be those of her own text
   if (!TICKET.test(text)) return make('p', '', ...withCode(text));
   return make('div', 'ticket', make('p', 'code', text), copyButton(() => text, 'Copy the command'));
 }
@@ -49,7 +51,7 @@ function result(kind, {state, lines, arguments: given}) {
   const isChecked = given.includes('--dry-run') && !isRunning && state !== 'failed';
   const isAsking = kind === 'export' && state !== 'done' && !given.includes('--withdraw');
   return [
-    make('div', `output ${state}`, ...lines.map(line)),
+    make('div', `output ${state}`, ...lines.map(text => line(kind, text))),
     make('div', 'actions',
       isRunning && make('span', 'waiting', 'Under way…'),
       isChecked && act('Send it to the club', 'send', 'main'),

@@ -39,7 +39,7 @@ def only_way(status: MeshStatus) -> str:
         return ""
     return (
         f"only {ways[0]} can be reached from outside: while that machine is off, the others may not find each other. "
-        "A further open port (mesh.map_port) or relay (mesh.relays) removes that."
+        "It helps if a friend lets her router open a port, by starting with `tessera join mesh.map_port=true`."
     )
 
 

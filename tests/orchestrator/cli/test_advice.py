@@ -7,11 +7,14 @@ import shlex
 
 import pytest
 
+from actors.transport.connections.refusals import Refusals
 from orchestrator.cli.main import main
+from orchestrator.config.loading import load
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.versions.contributions import Contributions
 from orchestrator.member_page.corrections import Corrections
 from orchestrator.output.standard_streams import standard_console
+from tessera import club_system
 from tests.orchestrator.hosting.homes import Homes
 from tests.releases.clubs import unpack_club
 
@@ -45,6 +48,16 @@ def test_the_command_for_a_devices_corrections_works_in_a_home_with_a_space(tmp_
     (command,) = re.findall("run: tessera (.*)", homes.run(capsys, "contribute"))
     homes.run(capsys, *shlex.split(command))
     assert "my home" in command and not corrections.files()
+
+
+@pytest.mark.parametrize("verbose", [False, True])
+def test_a_member_sees_a_broken_handshake_only_on_request(tmp_path, monkeypatch, caplog, verbose):
+    monkeypatch.setattr(club_system, "end_with_terminal", lambda: None)
+    config = load(None, ["telemetry.live_page=false", f"telemetry.verbose={verbose}"])
+    with standard_console() as console, club_system.ThisMachine("tessera host").command(tmp_path, config, console):
+        for reason in ("tls-handshake", "wrong-version"):
+            Refusals(lambda *_: None).count(reason, "ConnectionResetError")
+    assert "wrong-version" in caplog.text and ("tls-handshake" in caplog.text) == verbose
 
 
 def test_an_address_of_ipv6_is_printed_as_it_is(capfd):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import textwrap
 from pathlib import Path
 
@@ -63,6 +64,8 @@ def test_two_trustees_consent_while_the_export_waits(tessera, sealed, monkeypatc
     assert tessera("ada", "trustee", "approve", "ada", "sealed", "--request", request)[0] == 0
     code, said = tessera("owner", "export", "sealed", "model", "--wait", "1e-9")
     assert code == 2 and "1 of the 2 needed trustees have given their key shares; no answer from bo, cy" in said
+    advised = shlex.split(said.partition("consents with `tessera ")[2].partition("`")[0])
+    assert advised[:3] == ["trustee", "approve", "bo"] and request in tessera("bo", *advised)[1]
     assert not Path("model").exists()
     monkeypatch.setattr(
         asking.time, "sleep", lambda _: tessera("cy", "trustee", "approve", "cy", "sealed", "--request", request)

@@ -38,7 +38,7 @@ def test_the_next_version_learns_a_file_that_the_host_has_seen_and_accepted(fini
     finished.at("Olga")
     assert "Only 0% of garden.jsonl is here" in finished.run(capsys, "contribute", "--accept", code, code=2)
     machines.settle(2)
-    assert machines.said["Olga"] == ["Ada offers garden.jsonl. `tessera contribute` shows it."]
+    assert machines.said["Olga"] == ["Ada offers garden.jsonl. Your page or `tessera contribute` shows it."]
     assert files_of(finished, "Olga") and not files_of(finished, "Bo")
     assert "Only the host, Olga," in finished.run(capsys, "contribute", "--accept", code, code=2)
     finished.at("Olga")

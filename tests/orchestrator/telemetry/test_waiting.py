@@ -131,6 +131,12 @@ def test_the_wait_for_keys_is_no_problem_once_the_stage_is_loaded():
         assert [one["severity"] for one in log.to_list()] == [severity]
 
 
+def test_a_club_hears_how_many_members_have_to_be_on_for_a_key_and_no_command():
+    plain = TrusteesAwaited("ann", 7, "no answer from owner", members_off=1).sentence
+    assert plain == "ann waits for 1 more of the members to be on, to unlock its part of the model"
+    assert "no answer from bo" in TrusteesAwaited("ann", 7, "no answer from bo").sentence
+
+
 def test_members_of_a_finished_run_have_not_left_it():
     telemetry, report, _, _ = watched()
     status = club(3, 3, phase="finished")

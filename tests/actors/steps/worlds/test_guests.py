@@ -37,7 +37,7 @@ def test_a_stage_of_guests_is_reported_at_once_and_the_next_machine_with_a_store
     run.until(run.sentences)
     assert max(run.decided) < 19
     assert "stage 1 is held only by participants without checkpoint.url (guest" in run.sentences()[0]
-    assert "tessera join TICKET checkpoint.url=URL" in run.sentences()[0]
+    assert "join, with checkpoint.url set to it" in run.sentences()[0]
     run.until(lambda: 20 in run.decided)
     assert any("commit 20 cannot be written: stage 1 is held only" in text for text in run.sentences())
     run.join("guest2", store=True)
