@@ -39,8 +39,9 @@ function submit(form) {
 }
 
 function line(kind, text) {
-  if (kind === 'file') return make('p', '', text);  // backticks may be those of her own text
-  if (!TICKET.test(text)) return make('p', '', ...withCode(text));
+  // Other backticks may be those of her own text, in the samples of a file.
+  const parts = text.split(/`(tessera [^`]*)`/).map((part, place) => place % 2 ? make('code', '', part) : part);
+  if (kind !== 'invite' || !TICKET.test(text)) return make('p', '', ...parts);
   return make('div', 'ticket', make('p', 'code', text), copyButton(() => text, 'Copy the command'));
 }
 
