@@ -6,7 +6,6 @@ import json
 import re
 import shutil
 import zipfile
-from functools import partial
 from operator import sub
 
 import pytest
@@ -48,7 +47,7 @@ def shortly(route):
 
 def job_of(friend, kind):
     """Return the state of a command that her page runs, and what it has printed."""
-    job = Jobs(friend.site_folder).view(kind)
+    job = Jobs(friend.site_folder).view(kind) or {"state": "none", "lines": []}  # a click returns before it begins
     return job["state"], "\n".join(job["lines"])
 
 
@@ -154,9 +153,8 @@ def test_a_club_in_training_finishes_and_trains_on_through_a_power_cut(tmp_path,
         first = answer(ada)
         shutil.copy(olga.folder / "more.jsonl", chats)
         olga.call_page("/api/commands/train", {"steps": "40", "settings": " ".join(RATE)})
-        check = partial(Jobs(olga.site_folder).view, "version")  # her page is away while her command starts again
-        club.wait(lambda: (check() or {}).get("state") != "running", "the check of the next version")
-        assert (check() or {}).get("state") != "failed", check()
+        club.wait(lambda: job_of(olga, "version")[0] != "running", "the check of the next version")
+        assert job_of(olga, "version")[0] != "failed", job_of(olga, "version")
         club.train_until(44, "club-v2")
         for one in founders:
             one.cut_power()
