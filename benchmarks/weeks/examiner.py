@@ -26,6 +26,7 @@ class Examiner:
         lora = peft.LoraConfig(r=model.lora_rank, lora_alpha=int(model.lora_alpha), target_modules="all-linear")
         self._model: Any = peft.get_peft_model(base, lora).requires_grad_(False).eval()
 
+    @torch.no_grad()
     def load(self, whole: StageModule) -> None:
         """Take the adapter of one of Tessera's models."""
         ours = {_place(name): one for name, one in whole.named_parameters() if "lora_" in name}
@@ -58,6 +59,7 @@ class Examiner:
             for (question, words), answer in answers
         }
 
+    @torch.no_grad()
     def drift(self, questions: Sequence[str], answers: Sequence[list[int]]) -> float:
         """Return the KL divergence from the base model on the tokens of these answers, in nats a token."""
         total = 0.0
