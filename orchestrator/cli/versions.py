@@ -68,10 +68,9 @@ def _remarks(versions: Sequence[Version], sets: Sequence[str]) -> list[str]:
     if pairs := [str(one.number) for one in versions if one.validation.startswith("pairs") and one.loss is not None]:
         lines.append(f"Version {', '.join(pairs)} has the loss of a preference tuning, which begins at 0.6931.")
     lines += [whose_data(one.number, one.people) for one in versions if one.people]
-    if sum(one.is_usable for one in versions) > 1:
-        lines.append(
-            "The host goes back to a version with `tessera host --serve N`, or trains on from it with --from N."
-        )
+    if earlier := [one.number for one in versions if one.is_usable][-2:-1]:
+        back = f"`tessera host --serve {earlier[0]}`"
+        lines.append(f"The host goes back to a version as with {back}, or trains on from it with --from {earlier[0]}.")
     return lines
 
 

@@ -26,8 +26,6 @@ PLACEHOLDER = re.compile(r"(?<![\w./-])[A-Z][A-Z_-]*(?![\w./-])|\.\.\.|<\w+>")
 FLAG_WITH_PLACEHOLDER = re.compile(r"(?: --[a-z-]+ |\b[a-z]+\.[a-z_]+=)[A-Z]+\b(?![\w'-])")
 IS_PLACE = re.compile(r"(?i)^(?!.*shlex\.).*(path|url|file|folder|source)(?!\.(parent\.)?name|\w)")
 """Of an inserted expression: it looks like a place, and is not quoted."""
-KNOWN = {"tessera host --serve N", " --serve N", " --from N", "checkpoint.url=FOLDER", "data.field=A"}
-"""These are still to be replaced. Add none."""
 
 
 def texts_of(tree: ast.AST) -> Iterator[str]:
@@ -79,7 +77,7 @@ def _works(command: str) -> bool:
 @pytest.mark.slow
 def test_no_message_has_a_command_that_cannot_be_pasted() -> None:
     assert sum(len(COMMAND.findall(text)) for text in messages()) > 150
-    assert {fault for text in messages() for fault in faults(text)} - KNOWN == set()
+    assert {fault for text in messages() for fault in faults(text)} == set()
 
 
 @pytest.mark.parametrize(

@@ -225,7 +225,7 @@ def no_field(place: str, field: str, names: Collection[Any], more: str = "") -> 
     elif (FIELDS - BESIDE_TURNS) & set(listed):
         mend = (
             "set data.field, or for a conversation give it messages, prompt and completion, or instruction and output, "
-            "or name the fields of question and answer: data.field=A,B"
+            "or name the fields of question and answer in it, with a comma between"
         )
     else:
         mend = f"set data.field{more}, or leave it out"
@@ -233,8 +233,8 @@ def no_field(place: str, field: str, names: Collection[Any], more: str = "") -> 
     if len(names) == 2 and not is_numbered and all(str(name) in shown and "," not in str(name) for name in names):
         both = shlex.quote("data.field=" + ",".join(map(str, names)))
         mend = f"{mend.partition(', or name the fields')[0]} ({both} reads them as a question and its answer)"
-    elif len(listed) > 1 and not usual and "A,B" not in mend:
-        mend += " (data.field=A,B names a question and its answer)"
+    elif len(listed) > 1 and not usual and "comma" not in mend:
+        mend += " (two names with a comma between them are a question and its answer)"
     return DataError(f"{place} has no text in the field '{field}'{known}; {mend}.")
 
 

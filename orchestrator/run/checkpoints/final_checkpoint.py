@@ -157,7 +157,7 @@ def _not_kept(config: RunConfig, events: Sequence[Event], tense: str) -> str:
         known = [event.data["commit"] for event in events if event.name == CheckpointElsewhere.__name__]
         there = f"has a checkpoint of step {known[-1]}" if known else "keeps it if the run has a checkpoint.url"
         return f"The model is not kept on this machine. The run's owner {there}."
-    how = "checkpoint.keep_model=true or checkpoint.url=FOLDER"
+    how = "checkpoint.keep_model=true, or checkpoint.url to a folder"
     if not config.site.starts_all or config.checkpoint.url:
         how = "checkpoint.url to a bucket or a folder that all machines share"
     return f"The model {tense} kept. To keep it, set {how}."

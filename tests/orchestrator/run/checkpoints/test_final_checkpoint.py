@@ -84,7 +84,7 @@ def last_lines(capsys: pytest.CaptureFixture[str], *settings: str, events: Any =
 
 
 def test_a_run_without_a_store_says_how_to_keep_a_model(capsys: pytest.CaptureFixture[str]) -> None:
-    how = "To keep it, set checkpoint.keep_model=true or checkpoint.url=FOLDER."
+    how = "To keep it, set checkpoint.keep_model=true, or checkpoint.url to a folder."
     assert last_lines(capsys, finished=True) == [f"The model was not kept. {how}"]
     assert last_lines(capsys, continues=True) == [f"The model will not be kept. {how}"]
     heard = [Event.of(CheckpointElsewhere(30), 0.0, "amber-bear")]
