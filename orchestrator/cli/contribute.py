@@ -17,6 +17,7 @@ from rich.text import Text
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.club_folder import ClubFolder, club_named
 from orchestrator.hosting.folder.start import printable
+from orchestrator.hosting.remembered import RememberedHost
 from orchestrator.hosting.versions.contributions import MAX_BYTES, Contribution, Contributions, State
 from orchestrator.hosting.versions.file_check import check_file, show_contribution
 from orchestrator.member_page.corrections import Corrections
@@ -45,7 +46,9 @@ def contribute_command(options: argparse.Namespace, console: Console) -> int:
             show_contribution(club, known, one, options.samples, console)  # it is refused if it cannot be read
             console.print()
         known.decide(one, is_accepted=bool(options.accept))
-        verdict = f"Accepted. {_next_version(one)} learns" if options.accept else "Declined. No later version learns"
+        verdict = (
+            f"Accepted. {_next_version(club, one)} learns" if options.accept else "Declined. No later version learns"
+        )
         _say(console, f"{verdict} {one.file} of {one.person}.")
     else:
         _list(club, known, options.samples, console)
@@ -90,14 +93,16 @@ def _offer(club: ClubFolder, known: Contributions, path: Path, options: argparse
             return
         one = Corrections(club.folder).offer(club, readable, field)
     if known.is_host:
-        _say(console, f"{_next_version(one)} learns it. Its code is {one.code}.")
+        _say(console, f"{_next_version(club, one)} learns it. Its code is {one.code}.")
     else:
         _say(console, f"It goes to {known.charter.host} while both your machines are on. Its code is {one.code}.")
     _say(console, f"`tessera contribute --withdraw {one.code}` takes it back.")
 
 
-def _next_version(one: Contribution) -> str:
-    return f"The next `tessera host --continue{' train.objective=dpo' * one.has_pairs}`"
+def _next_version(club: ClubFolder, one: Contribution) -> str:
+    remembered = RememberedHost.find(club.notice.run_id, club.folder.name)
+    needs_dpo = one.has_pairs and not (remembered and remembered.teaches)
+    return f"The next `tessera host --continue{' train.objective=dpo' * needs_dpo}`"
 
 
 def _list(club: ClubFolder, known: Contributions, samples: int, console: Console) -> None:

@@ -50,6 +50,11 @@ class RememberedHost:
             return None
         return RememberedHost(found[0], dict(from_file(str(found[0] / HOST_CONFIG))))
 
+    @property
+    def teaches(self) -> bool:
+        """Whether her versions are lessons, also if the newest one has had another objective."""
+        return self.settings.get("train.objective") == "teach" or bool(self.settings.get("data.ordinary"))
+
     def layers(self, from_files: Mapping[str, Any] | None, arguments: Mapping[str, Any]) -> list[dict[str, Any]]:
         """Return the settings that stay, and then those that her files name anew.
 

@@ -6,20 +6,28 @@ import contextlib
 import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
+from itertools import islice
 from typing import Any
 
 from actors.interface.status import MeshStatus
+from orchestrator.data.config import DataConfig
+from orchestrator.data.corpus.conversations import Conversation
+from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.formats.charters import trustee_name
 from orchestrator.hosting.formats.versions import Phase, Version, is_worse, version_of
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.remembered import RememberedHost
-from orchestrator.hosting.versions.contributions import Contribution, Contributions, State
+from orchestrator.hosting.versions.contributions import Contribution, Contributions, State, accepted_files
+from orchestrator.hosting.versions.version_sources import CHOSEN
 from orchestrator.telemetry.incidents.incident import names
 from orchestrator.telemetry.incidents.waiting import needed_people, only_way, waiting_for
 from orchestrator.trustee.members import FURTHER_MACHINE
 
 Json = dict[str, Any]
+MAX_SAMPLED = 3
+MAX_QUESTION = 500
+ORDINARY_QUESTIONS = ("What is 2+2?", "Give me a tip for better sleep.")
 
 
 def club_view(club: ClubFolder, status: MeshStatus | None, waiting: str) -> Json:
@@ -106,6 +114,9 @@ def _version(version: Version, versions: list[Version], answering: int) -> Json:
         "is_usable": version.is_usable,
         "loss": version.loss,
         "first_loss": version.first_loss,
+        "parent": version.parent,
+        "scores": version.scores.lines() if version.scores else [],
+        "problem": version.scores.problem if version.scores else "",
         "data": version.data,
         "people": list(version.people),
     }
@@ -160,8 +171,25 @@ def objective_for_new_files(club: ClubFolder) -> list[str]:
 
 
 def _objective(club: ClubFolder, new: Sequence[Contribution]) -> list[str]:
-    has_pairs = all(one.has_pairs for one in new)
     remembered = RememberedHost.find(club.notice.run_id, club.folder.name)
-    if not new or has_pairs == (remembered is not None and remembered.settings.get("train.objective") == "dpo"):
-        return []
-    return [f"train.objective={'dpo' if has_pairs else 'next-token'}"]
+    is_dpo = remembered is not None and remembered.settings.get("train.objective") == "dpo"
+    if remembered is not None and remembered.teaches:  # a lesson learns the chosen answers of pairs, too
+        return ["train.objective=teach"] * bool(new and is_dpo)
+    has_pairs = all(one.has_pairs for one in new)
+    return [f"train.objective={'dpo' if has_pairs else 'next-token'}"] * (bool(new) and has_pairs != is_dpo)
+
+
+def sample_questions(club: ClubFolder | None, number: int) -> list[str]:
+    """Return a question of each of a few files that were new in a version, and two ordinary ones. Raises OSError."""
+    found = []
+    with contextlib.suppress(ValueError):  # the club takes no files, or one cannot be read
+        new = ((one, path) for one, path in accepted_files(club) if path and one.versions[:1] == (number,))
+        for one, path in islice(new, MAX_SAMPLED):
+            row = next(iter(open_corpus(DataConfig(str(path), CHOSEN if one.has_pairs else one.field))), None)
+            asked = (
+                [turn["content"] for turn in row.messages if turn["role"] == "user"]
+                if isinstance(row, Conversation)
+                else []
+            )
+            found += [text[:MAX_QUESTION] for text in asked[-1:]]
+    return [*found, *ORDINARY_QUESTIONS]

@@ -36,7 +36,7 @@ from orchestrator.hosting.versions.file_check import show_contribution
 from orchestrator.member_page.access import VISITOR, Visitor, admit, check_at_machine
 from orchestrator.member_page.answering import ClubModel, GatewayAccess
 from orchestrator.member_page.chat_routes import ChatRoutes
-from orchestrator.member_page.club_view import club_view, who_has_to_be_on
+from orchestrator.member_page.club_view import club_view, sample_questions, who_has_to_be_on
 from orchestrator.member_page.command_routes import CommandRoutes
 from orchestrator.member_page.corrections import Corrections
 from orchestrator.run.local.join_lock import running_join
@@ -128,6 +128,7 @@ class PageServer:
         app.router.add_route("*", "/v1/{rest:.*}", self._forward)
         app.router.add_get("/api/club", self._club)
         app.router.add_get("/api/credit", self._own_credit)
+        app.router.add_get(r"/api/versions/{number:\d{1,9}}/questions", self._sample_questions)
         chat = ChatRoutes(self._folder, self._keys, self._model_for, self._change)
         chat.add_to(app.router)
         self._commands.add_to(app.router)
@@ -168,6 +169,10 @@ class PageServer:
             return refusal(ApiError(str(error)))
 
     # The model
+
+    async def _sample_questions(self, request: web.Request) -> web.Response:
+        number = int(request.match_info["number"])
+        return web.json_response(await asyncio.to_thread(lambda: sample_questions(self._membership(), number)))
 
     def _model_for(self, visitor: Visitor) -> ClubModel:
         return ClubModel(partial(self._gateway, visitor), self._awaited)

@@ -2,7 +2,7 @@
 import {refreshChat, startChat} from '/chat.js';
 import {letAnswer, showCommands} from '/commands.js';
 import {button, byId, call, json, keepKey, make, reasonOf, withCode, written} from '/dom.js';
-import {offerModels} from '/models.js';
+import {labelOf, offerModels} from '/models.js';
 
 const REFRESH_MS = 3000;
 const CREDIT_MS = 60000;
@@ -56,20 +56,45 @@ function people({people, me}) {
   ));
 }
 
+// The stages answer when a member asks for it, so that a new version costs nobody's time unless she looks.
+function beforeAndAfter({number, parent}) {
+  const list = make('div', 'compared');
+  const show = action('Show answers before and after', async () => {
+    list.replaceChildren();
+    const offered = (await json('/v1/models')).data.map(one => one.id);
+    const named = ending => offered.find(id => id.endsWith(ending));
+    const models = [named(`:v${parent}`) ?? named(':base'), named(`:v${number}`) ?? ''];
+    for (const content of await json(`/api/versions/${number}/questions`)) {
+      list.append(written('p', '', make('b', '', content)));
+      for (const model of models.filter(one => one !== undefined)) {
+        const reply = await call('/api/answer', {body: {turns: [{role: 'user', content}], model, temperature: 0, max_tokens: 48}});
+        const {text, state, note} = JSON.parse((await reply.text()).trim().split('\n').at(-1));
+        if (state === 'partial' && !text) throw new Error(note);
+        list.append(written('p', '', make('span', 'soft', `${model ? labelOf(model) : `Version ${number}`}: `), text));
+      }
+    }
+  });
+  return make('div', '', show, list);
+}
+
 function versions({versions, commands}) {
   if (!versions?.length) return [];
   const canChoose = commands?.chooses_versions && !versions.some(one => one.state === 'training');
   const rows = versions.map(one => make(
     'div', 'item',
     make('div', 'row', make('b', '', `Version ${one.number}`), make('span', `tag ${one.state}`, STATES[one.state] ?? one.state),
-      one.loss !== null && make('span', 'end', `loss ${one.loss.toFixed(3)}`)),
+      one.loss !== null && !one.scores.length && make('span', 'end', `loss ${one.loss.toFixed(3)}`)),
     make('p', 'hint', [
-      one.first_loss !== null && `It began at ${one.first_loss.toFixed(3)}.`,
+      one.first_loss !== null && !one.scores.length && `It began at ${one.first_loss.toFixed(3)}.`,
       one.data && `Data: ${one.data}${one.people.length ? `, from ${one.people.join(', ')}` : ''}.`,
     ].filter(Boolean).join(' ')),
+    ...one.scores.map(line => make('p', '', line)),
+    one.problem && make('p', 'waiting', `Warning: ${one.problem}.`),
+    one.is_usable && one === versions.find(other => other.is_usable) && beforeAndAfter(one),
     canChoose && one.is_usable && one.state !== 'answers' && button(`Let version ${one.number} answer`, () => letAnswer(one.number)),
   ));
-  return [...rows, make('p', 'hint', 'The loss is measured on text that was not learned. Lower is better.')];
+  const hasLoss = versions.some(one => one.loss !== null && !one.scores.length);
+  return hasLoss ? [...rows, make('p', 'hint', 'The loss is measured on text that was not learned. Lower is better.')] : rows;
 }
 
 function safety({safety}) {

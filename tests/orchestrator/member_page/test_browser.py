@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
+from orchestrator.data.lessons.scores import Scores
+from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.member_page.access import home_key, link_with_key
 from tests.browser import AT_HOME, NARROW, WIDE, chromium, needs_chromium
 from tests.firefox import firefox, needs_firefox
@@ -201,6 +205,23 @@ def test_the_host_invites_adds_a_file_and_starts_the_next_version(browser, host_
         finish(page, "version")
         tab.contains("#commands .waiting", "The club starts again")
     assert [one[-2:] for one in page.handed_over] == [["--continue", "train.steps=4"]]
+
+
+def test_a_version_shows_its_scores_and_answers_before_and_after(browser, page, monkeypatch):
+    scores = Scores.of((2.0, 0.1, 0.0), (0.01, 0.1, 1.65))
+    versions = ClubFolder.versions
+    monkeypatch.setattr(ClubFolder, "versions", lambda club: [replace(one, scores=scores) for one in versions(club)])
+    page.switch_on()
+    page.stages.text = "It is <b>four</b>."
+    with browser.tab(page.url, WIDE) as tab:
+        tab.click(selector="#show-club")
+        tab.contains("#versions", "it is 99 % sure of their words, and was 14 %")
+        tab.contains("#versions .waiting", "moved too far")
+        tab.click("Show answers before and after")
+        tab.contains(".compared p:nth-child(6)", "Version 1: It is <b>four</b>.")
+        tab.contains(".compared", "What is 2+2?")
+        tab.screenshot("scores-wide")
+    assert [one.is_base for one in page.stages.asked] == [True, False] * 2
 
 
 def test_formulas_are_typeset_and_fit_a_narrow_screen(browser, page):
