@@ -21,7 +21,9 @@ import torch
 import transformers
 
 from actors.serving.draft_models import AUTO
+from actors.serving.requests import Request
 from benchmarks.serve.llama_cpp import PROGRAM, llama_server, read_s, write_gguf
+from benchmarks.serve.paced_drafts import PacedStages, Recorded
 from benchmarks.serve.peer import (
     LARGER_MODEL,
     LARGEST_MODEL,
@@ -42,14 +44,19 @@ from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.engine.device_choice import prepare_device
 from sharding.generation.batch import SamplingRule
+from sharding.generation.drafting import load_draft_model
 from sharding.generation.products import Product
 from sharding.generation.token_choice import choose_tokens
 from sharding.local_config import LocalConfig
+from sharding.pretrained.families import model_settings
+from sharding.pretrained.files import commit_of
 
 T = TypeVar("T")
 TOKENS = 48
 STAGES = 4
 DELAY_MS = 20
+DRAFT_DELAY_MS = 25
+MAX_DRAFTS = 8
 KILLED_AFTER = 8
 """Tokens of an answer."""
 REQUESTS = 2000
@@ -118,46 +125,94 @@ def turns(cluster: BenchCluster, repeats: int) -> dict[str, float]:
     }
 
 
-def _draft_figures(cluster: BenchCluster, repeats: int, name: str, model: str, draft_model: str) -> dict[str, float]:
-    """Ask each question with and without drafts, in changing order. Every third answer is sampled."""
+def _draft_request(number: int, prompts: list[list[int]]) -> Request:
+    """Every third answer is sampled."""
+    return Request(tuple(prompts[number % len(prompts)]), TOKENS, temperature=0.8 * (number % 3 == 2), seed=number)
+
+
+def _ask(run: ServedRun, request: Request, max_drafts: int) -> Completion:
+    options = PLAIN | {"max_drafts": max_drafts, "temperature": request.temperature, "seed": request.seed}
+    return replace(run, options=options).complete(request.prompt, request.max_tokens)
+
+
+def _computed_s(cluster: BenchCluster) -> float:
+    """Return the processor time that all shards have had."""
+    shards = [one for one in cluster.actors() if "ShardActor" in one.cmdline()[0]]
+    return sum(one.cpu_times().user + one.cpu_times().system for one in shards)
+
+
+def _draft_figures(
+    cluster: BenchCluster, repeats: int, name: str, model: str, draft_model: str, *more: str
+) -> dict[str, float]:
+    """Ask `repeats` questions with and without drafts, in changing order.
+
+    The other questions are then answered in one batch, which is cheap, for the acceptance and the paced stages.
+    """
     prompts = chat_prompts()
-    seconds = {0: 0.0, 8: 0.0}
-    equal = []
-    greedy = []
-    with served(cluster, name, model, "emulate.delay_ms=25", f"serve.draft_model={draft_model}") as run:
+    requests = [_draft_request(number, prompts) for number in range(max(repeats, len(prompts)))]
+    answers: dict[int, list[Completion]] = {0: [], MAX_DRAFTS: []}
+    seconds: dict[int, list[float]] = {0: [], MAX_DRAFTS: []}
+    computed_s = {0: 0.0, MAX_DRAFTS: 0.0}
+    settings = (f"emulate.delay_ms={DRAFT_DELAY_MS}", f"serve.draft_model={draft_model}", *more)
+    with served(cluster, name, model, *settings) as run:
         run.complete(prompts[-1], 16)
-        for number in range(repeats):
-            answers = []
+        for number, request in enumerate(requests[:repeats]):
             for most in sorted(seconds, reverse=bool(number % 2)):
-                run.options = PLAIN | {"max_drafts": most, "temperature": 0.8 * (number % 3 == 2), "seed": number}
-                answer, spent = _timed(partial(run.complete, prompts[number % len(prompts)], TOKENS))
-                answers.append(answer.ids)
-                seconds[most] += spent
-            equal.append(answers[0] == answers[1])
-            greedy += [(prompts[number % len(prompts)], answers[0])] * (number % 3 != 2)
+                before_s = _computed_s(cluster)
+                answer, spent = _timed(partial(_ask, run, request, most))
+                computed_s[most] += _computed_s(cluster) - before_s
+                answers[most].append(answer)
+                seconds[most].append(spent)
+                sys.stderr.write(f"question {number} with up to {most} drafts: {spent:.1f} s\n")
+        with ThreadPoolExecutor(len(prompts)) as clients:
+            others = list(clients.map(lambda request: _ask(run, request, 0), requests[repeats:]))
+    texts = [Recorded(request, tuple(one.ids)) for request, one in zip(requests, answers[0] + others, strict=True)]
+    speedups = [plain_s / drafted_s for plain_s, drafted_s in zip(*seconds.values(), strict=True)]
+    writing_s = {most: sum(sum(_gaps(one)) for one in found) for most, found in answers.items()}
+    equal = [plain.ids == drafted.ids for plain, drafted in zip(*answers.values(), strict=True)]
+    trips = sum(gap > DRAFT_DELAY_MS / 1000 for one in answers[MAX_DRAFTS] for gap in _gaps(one))
+    source = MODEL if draft_model == AUTO else draft_model
     return {
-        f"{name}_acceptance": _acceptance(MODEL if draft_model == AUTO else draft_model, greedy),
-        f"{name}_speedup": seconds[0] / seconds[8],
-        f"{name}_tokens_per_s": repeats * TOKENS / seconds[8],
+        f"{name}_acceptance": _acceptance(source, [one for one in texts if not one.request.temperature]),
+        f"{name}_speedup": sum(seconds[0]) / sum(seconds[MAX_DRAFTS]),
+        f"{name}_speedup_range": max(speedups) - min(speedups),
+        f"{name}_speedup_without_prompts": writing_s[0] / writing_s[MAX_DRAFTS],
+        f"{name}_speedup_in_processor_time": computed_s[0] / computed_s[MAX_DRAFTS],
+        f"{name}_speedup_paced": _paced_speedup(model, source, texts),
+        f"{name}_tokens_per_trip": repeats * (TOKENS - 1) / trips,
+        f"{name}_tokens_per_s": repeats * TOKENS / sum(seconds[MAX_DRAFTS]),
         f"equal_with_{name}s_share": statistics.mean(equal),
     }
 
 
+def _paced_speedup(model: str, draft_model: str, texts: list[Recorded]) -> float:
+    small = load_draft_model(draft_model, LocalConfig(device="cpu"))
+    if small is None:
+        raise SystemExit(f"{draft_model} cannot draft.")
+    sizes = ModelConfig(**model_settings(model, commit_of(model, "")))
+    stages = PacedStages(sizes, small, STAGES, DRAFT_DELAY_MS / 1000)
+    return stages.seconds(texts, 0) / stages.seconds(texts, MAX_DRAFTS)
+
+
 @torch.no_grad()
-def _acceptance(draft_model: str, texts: list[tuple[list[int], list[int]]]) -> float:
+def _acceptance(draft_model: str, texts: list[Recorded]) -> float:
     """Return the share of the answers' tokens that transformers' form of a draft model would have chosen, too."""
     small = transformers.AutoModelForCausalLM.from_pretrained(draft_model, dtype=torch.float32)
     right = []
-    for prompt, answer in texts:
-        guessed = small(torch.tensor([prompt + answer])).logits[0, len(prompt) - 1 : -1].argmax(-1)
-        right += (guessed == torch.tensor(answer)).tolist()
+    for one in texts:
+        prompt = one.request.prompt
+        guessed = small(torch.tensor([prompt + one.answer])).logits[0, len(prompt) - 1 : -1].argmax(-1)
+        right += (guessed == torch.tensor(one.answer)).tolist()
     return statistics.fmean(right)
 
 
 def drafts(cluster: BenchCluster, repeats: int) -> dict[str, float]:
-    """Return the speed with the drafts that club.yaml chooses over that without, with prompts, over links of 25 ms."""
+    """Return the speed with the drafts that club.yaml chooses over that without, with prompts, over links of 25 ms.
+
+    Each stage has one thread. On shared cores, two would wait for each other in every pass, which flatters drafts.
+    """
     shipped = from_file(str(RUN_CONFIGS / "club.yaml"))["serve.draft_model"]
-    return _draft_figures(cluster, repeats, "draft", LARGEST_MODEL, str(shipped))
+    return _draft_figures(cluster, repeats, "draft", LARGEST_MODEL, str(shipped), "serve.threads=1")
 
 
 def useless_drafts(cluster: BenchCluster, repeats: int) -> dict[str, float]:

@@ -86,7 +86,7 @@ def planned_drafts(config: RunConfig, participants: Sequence[PlannedParticipant]
     plain_s = _trip_s(config, route, 1)
     most = config.serve.max_drafts
     row_s = (_trip_s(config, route, 1 + most) - plain_s) / most
-    draft_s = _pass_s(small.sizes, whole_stage(small.sizes), first, size, 1)
+    draft_s = pass_s(small.sizes, whole_stage(small.sizes), first, size, 1)
     gain, _ = Acceptance(MODEL_ACCEPTANCE).best(most, (row_s + draft_s) / plain_s)
     return Drafts(small, fits and config.local.world_size == 1, gain)
 
@@ -117,10 +117,10 @@ def computing_tokens_per_s(config: RunConfig, machines: Sequence[PlannedParticip
 
 
 def _stage_s(config: RunConfig, stage: StageSpec, machine: PlannedParticipant, rows: int = 1) -> float:
-    return _pass_s(sized_model(config), stage, machine, _value_bytes(config, machine), rows)
+    return pass_s(sized_model(config), stage, machine, _value_bytes(config, machine), rows)
 
 
-def _pass_s(model: ModelConfig, stage: StageSpec, machine: PlannedParticipant, size: int, rows: int) -> float:
+def pass_s(model: ModelConfig, stage: StageSpec, machine: PlannedParticipant, size: int, rows: int) -> float:
     """Return the time for so many tokens of one chat, with values of `size` bytes."""
     flops = forward_flops(model, stage, 1)
     head = stage.head * model.vocab_size * model.hidden_size
