@@ -94,7 +94,10 @@ def ollama(tmp_path, monkeypatch):
 
 
 def through_gguf(folder):
-    """Convert an export as the guide does, and return the folder of the new Modelfile."""
+    """Convert an export as the guide does, and return the folder of the new Modelfile.
+
+    The converter must import the transformers that it was written for: with version 5, build 6191 loses `rope_theta`.
+    """
     if (converter := shutil.which("convert_hf_to_gguf.py")) is None:
         pytest.skip("needs llama.cpp's converter")
     command = [sys.executable, converter, folder, "--outfile", "my-model.gguf", "--outtype", "q8_0"]
