@@ -61,7 +61,7 @@ class OneProcessClub:
         if parent is None or not is_worse(version, parent):
             self.answering = version
         seconds = time.process_time() - began
-        self._say(f"Version {version.number}: {version.steps} of {config.train.steps} steps, {seconds:.0f} s.")
+        self._say(f"{own.name}: {version.steps} of {config.train.steps} steps, {seconds:.0f} s.")
         self._say("\n".join(f"  {line}" for line in (*scores.lines(), scores.problem) if line))
         return version
 

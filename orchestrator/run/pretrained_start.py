@@ -27,7 +27,7 @@ from sharding.pretrained.published import NO_BITSANDBYTES, has_bitsandbytes
 LOSS_COSTS = {
     "bf16": "That costs no loss if the model is published in bf16, as most are.",
     "int8": "On SmolLM2-360M and SmolLM2-1.7B, that changed the validation loss by less than 0.5 %.",
-    "int6": "That raised the loss of SmolLM2-1.7B by 0.3 %, but spoiled its prediction after a text's first token.",
+    "int6": "That raised the loss of SmolLM2-1.7B by 0.2 %, as int8 did.",
     "nf4": "That raised the loss of SmolLM2-1.7B by 16 %, and of SmolLM2-360M by 4 to 6 %, where int8 cost nothing.",
 }
 """`scripts/bench large --only frozen_losses` and `scripts/bench finetune --only gain_kept` measure them."""
