@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
+import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 
 from rich.console import Console
@@ -28,6 +31,10 @@ from orchestrator.telemetry.terminal.mesh_map import HANDSHAKE
 from tessera import runs
 from tessera.consent import check_consent
 from tessera.errors import StartAgainError
+
+VERSION_FLAGS = ("--continue", "--serve", "--abandon")
+COMMAND_BEFORE = "TESSERA_COMMAND_BEFORE"
+"""Gives a command that the page has started the arguments to go back to, if it fails before it has a run."""
 
 
 @dataclass(frozen=True)
@@ -79,6 +86,7 @@ class ThisMachine(CommandSystem):
         self._work = WorkClock()
         self._next: Sequence[str] = ()
         """The arguments of the command that the page has asked for in place of this one."""
+        self._before: list[str] = json.loads(os.environ.pop(COMMAND_BEFORE, "[]"))
 
     @contextlib.contextmanager
     def command(self, folder: Path, config: RunConfig, console: Console) -> Iterator[None]:
@@ -90,6 +98,12 @@ class ThisMachine(CommandSystem):
         except KeyboardInterrupt as interrupt:  # that is also how a command leaves while it has no run
             if not isinstance(interrupt, TerminatedError):
                 self._start_next(console)
+            raise
+        except (ValueError, OSError) as error:  # the club may have changed since the page has checked this command
+            if self._before:
+                console.print(f"{error} The club goes on as before.", highlight=False, markup=False, soft_wrap=True)
+                finish_output(console)
+                start_other(self._before)
             raise
 
     def _hand_over(self, folder: Path) -> HandOver | None:
@@ -103,6 +117,8 @@ class ThisMachine(CommandSystem):
         if self._next and not INTERRUPTED.is_set():
             console.print("This command starts again, to do what you have asked for on your page.", highlight=False)
             finish_output(console)
+            unchanged = takewhile(lambda one: not one.startswith(VERSION_FLAGS), self._next)
+            os.environ[COMMAND_BEFORE] = json.dumps(list(unchanged))
             start_other(self._next)
 
     def _signals(self) -> contextlib.AbstractContextManager[object]:
@@ -114,6 +130,7 @@ class ThisMachine(CommandSystem):
 
     def run(self, kind: str, config: RunConfig, console: Console) -> Run:
         """Return a run under Ray, which the page shows from now on."""
+        self._before = []
         watcher = self._watcher(config, console)
         self._work = WorkClock()
         if self._page is not None:

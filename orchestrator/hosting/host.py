@@ -94,6 +94,8 @@ from orchestrator.telemetry.lobby import Arrival, LobbyDisplay, LobbyView
 from orchestrator.trustee.sealed_run import owner_key
 from orchestrator.trustee.stored_runs import StoredRuns
 
+ONLY_SERVES = "continue.done"
+"""In her folder once `--continue` has had its version. A command that starts itself again then begins no other."""
 MAX_CALLED = 8
 """So many members' addresses get her mail without having asked."""
 
@@ -274,9 +276,12 @@ class HostCommand:
         self._asked = asked_settings(config)
         self._own_settings = {key: value for key, value in flat(as_settings(config)) if key in given}
         self._config = with_own_store(config, self._folder)
+        if is_restarted and (self._folder / ONLY_SERVES).exists():
+            options = replace(options, continues=False, start=0)
         wish = wish_of(config, replace(options, name=training.name), is_restarted=is_restarted)
         self._wish = replace(wish, relays=training.relays)
-        self._driver = LifeDriver(HostLife(self._wish), self._execute, system.clock.monotonic)
+        self._life = HostLife(self._wish)
+        self._driver = LifeDriver(self._life, self._execute, system.clock.monotonic)
         training.identity()
         self._duties = Duties(self._folder, self._say, config.limits, system.clock, system.network)
         self._look = logging_failures(self._duties.look, "duties")
@@ -299,6 +304,8 @@ class HostCommand:
         standing = self._inspect()
         self._check(standing)
         take_over_folder(self._folder, self._say, self._system.clock)
+        if not self._wish.is_restarted:
+            (self._folder / ONLY_SERVES).unlink(missing_ok=True)
         training = self._training
         with self._system.opened_port(training, self._config.mesh, self._say) as contacts:
             if training.invited() and training.contacts and training.contacts[0] not in contacts:
@@ -443,6 +450,9 @@ class HostCommand:
                 self._note("")
             case life.StartRun(notice):
                 self._started = notice
+                if self._wish.continues and notice.serves and not self._life.is_provisional:
+                    with contextlib.suppress(OSError):  # a full disk must not stop the run
+                        (self._folder / ONLY_SERVES).touch()
             case life.StopRun():
                 self._stop()
             case life.End(restarts):

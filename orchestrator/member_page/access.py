@@ -21,6 +21,8 @@ from orchestrator.output.own_requests import is_own_request
 HOME_KEY = "home"
 HOME_KEY_FILE = "home.key"
 
+MACHINE_KEY = "machine"
+
 NEEDS_KEY = "This device needs a key. On the member's machine, `tessera keys new phone` makes one."
 
 
@@ -33,6 +35,8 @@ class Visitor:
     key: str
     is_at_machine: bool
     """Only then may she consent, and send data to the club. A key on a phone is easily lost."""
+    runs_commands: bool = False
+    """Where all need a key, a proxy or a colleague may seem to be at the machine. So only one key may do that."""
 
     @property
     def owner(self) -> str:
@@ -58,16 +62,23 @@ def admit(headers: Mapping[str, str], remote: str, keys: KeyFile, *, needs_key: 
         if (account := keys.valid().get(key_hash(key))) is None:
             text = "This API key is not known here, or was revoked."
             raise ApiError(text, "invalid_api_key", status=HTTPStatus.UNAUTHORIZED)
-        return Visitor(account, key, is_at_machine)
+        return Visitor(account, key, is_at_machine, is_at_machine and (not needs_key or account == MACHINE_KEY))
     if needs_key or not is_at_machine:
         raise ApiError(NEEDS_KEY, "invalid_api_key", status=HTTPStatus.UNAUTHORIZED)
-    return Visitor("", "", is_at_machine=True)
+    return Visitor("", "", is_at_machine=True, runs_commands=True)
 
 
 def check_at_machine(request: web.Request) -> None:
     """Raise ApiError for a request of another device."""
     if not request[VISITOR].is_at_machine:
         raise ApiError("This can only be done at the member's own machine.", status=HTTPStatus.FORBIDDEN)
+
+
+def check_runs_commands(request: web.Request) -> None:
+    """Raise ApiError for a request of anybody but the member herself."""
+    check_at_machine(request)
+    if not request[VISITOR].runs_commands:
+        raise ApiError("This needs the key that `tessera keys new machine` makes.", status=HTTPStatus.FORBIDDEN)
 
 
 def link_with_key(address: str, key: str) -> str:

@@ -17,7 +17,7 @@ from pydantic import BaseModel
 from checkpoint.storage.free_space import free_bytes
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import FILE
-from orchestrator.member_page.access import check_at_machine
+from orchestrator.member_page.access import check_runs_commands
 from orchestrator.member_page.club_view import objective_for_new_files
 from orchestrator.member_page.jobs import Jobs
 from orchestrator.telemetry.format.text import size
@@ -71,7 +71,7 @@ class CommandRoutes:
             "train": self._train,
             "serve": lambda form: self._change_version(f"--serve={form.version}"),
             "abandon": lambda form: self._change_version("--abandon"),
-            "backup": lambda form: self._jobs.start("backup", ["backup", _at_home(form.path)]),
+            "backup": self._backup,
             "export": self._export,
             "export/withdraw": self._withdraw_export,
             "file/send": self._send_file,
@@ -97,7 +97,7 @@ class CommandRoutes:
         return {"jobs": jobs, "invites": invites, "chooses_versions": bool(is_host and self._hand_over)}
 
     async def _act(self, action: Callable[[_Form], object], request: web.Request) -> web.Response:
-        check_at_machine(request)
+        check_runs_commands(request)
         form = _Form.model_validate_json(await request.read() or b"{}")
         async with self._busy:
             await asyncio.shield(asyncio.to_thread(action, form))
@@ -134,8 +134,8 @@ class CommandRoutes:
                 f"{wrong[0][:60]}. `tessera host --continue` takes all settings."
             )
         if steps := form.steps.strip():
-            if not re.fullmatch("[1-9][0-9]*", steps):
-                raise ValueError("The steps have to be a whole number above 0.")
+            if not re.fullmatch("auto|[1-9][0-9]*", steps):
+                raise ValueError("The steps have to be a whole number above 0, or auto.")
             settings.append(f"train.steps={steps}")
         club = ClubFolder.at(self._folder)
         objective = objective_for_new_files(club) if club is not None else []
@@ -152,6 +152,12 @@ class CommandRoutes:
 
     # Everybody
 
+    def _backup(self, form: _Form) -> None:
+        """A backup has the text of added files as it is, so it must not become a file that programs read."""
+        if not (path := _at_home(form.path)).endswith(".backup"):
+            raise ValueError("Let the file's name end in .backup.")
+        self._jobs.start("backup", ["backup", path])
+
     def _export(self, form: _Form) -> None:
         self._jobs.start("export", ["export", self._club, _at_home(form.path), f"--version={max(1, form.version)}"])
 
@@ -163,7 +169,7 @@ class CommandRoutes:
 
     async def _check_file(self, request: web.Request) -> web.Response:
         """Take a file from the browser, and show what the club would get of it."""
-        check_at_machine(request)
+        check_runs_commands(request)
         name = request.query.get("name", "")
         if name in ("", ".", "..") or "/" in name or not name.isprintable():
             raise ValueError("Choose a file with a plain name.")

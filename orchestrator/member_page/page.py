@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
+import json
 import socket
 import threading
 from collections.abc import Callable
@@ -16,16 +17,20 @@ from rich.console import Console
 
 from actors.transport.connections.sockets import lan_host
 from checkpoint.storage.atomic_file import atomic_write
+from orchestrator.config.loading import as_settings
 from orchestrator.config.run_config import RunConfig
 from orchestrator.gateway.keys import KeyFile
 from orchestrator.member_page.access import home_key, link_with_key
 from orchestrator.member_page.command_routes import CommandRoutes, HandOver
 from orchestrator.member_page.server import PageServer, RunNow
+from orchestrator.run.participants.run_settings import flat
 
 # The first port that a new member tries, and how many.
 PORT = 7471
 PORTS = 100
 
+KEPT_SETTINGS = ("limits.", "serve.keys_file")
+"""A command that the page starts in place of this one gets these, also if the club remembers others."""
 PORT_FILE = "page.port"
 """In a member's folder."""
 CLOSE_S = 3.0
@@ -73,6 +78,9 @@ class MemberPage:
         serve = self._config.serve
         # So that the page is for the same people afterwards, also if the club remembers other settings.
         access = [f"serve.lan={serve.lan}".lower(), f"serve.require_keys={serve.require_keys}".lower()]
+        defaults = dict(flat(as_settings(RunConfig())))
+        own = ((key, value) for key, value in flat(as_settings(self._config)) if key.startswith(KEPT_SETTINGS))
+        access += [f"{key}={json.dumps(value)}" for key, value in own if value != defaults[key]]
         commands = CommandRoutes(self._folder, self._hand_over, access)
         server = PageServer(
             self._folder, self._keys, lambda: self.run_now(), needs_key=serve.require_keys, commands=commands

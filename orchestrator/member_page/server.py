@@ -255,8 +255,9 @@ class PageServer:
                 self._view = time.monotonic() + VIEW_S, view
             view = self._view[1]
         if (visitor := request[VISITOR]).is_at_machine:
-            commands = await asyncio.to_thread(self._commands.view, view.get("is_host"))
-            return web.json_response(view | {"is_at_machine": True, "commands": commands})
+            if visitor.runs_commands:
+                view = view | {"commands": await asyncio.to_thread(self._commands.view, view.get("is_host"))}
+            return web.json_response(view | {"is_at_machine": True})
         own = [one for one in view.get("feedback", ()) if one["owner"] and visitor.owner.startswith(one["owner"])]
         return web.json_response(view | {"feedback": own, "details": "", "is_at_machine": False})
 

@@ -11,6 +11,7 @@ from orchestrator.cli.joining.command import join_command
 from orchestrator.cli.joining.host import host_command
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import ConfigError
+from orchestrator.hosting.host import HostCommand, HostOptions, training_of
 from orchestrator.hosting.host_config import host_config, remembered_for
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.simulation.life.machine import CLUB
@@ -41,6 +42,16 @@ def test_one_word_starts_everybody_and_the_next_version_keeps_what_is_not_named_
         player.answering = 2
         player.until(player._serves, "version 2 answers")
         assert (olga.notice.versions[1].data, olga.notice.versions[1].steps) == ("garden.txt", 6)
+
+        with Path("garden.txt").open("a") as file:  # a command that starts itself again has not been asked for more
+            file.write("The shed has a key.\n")
+        with olga.in_use():
+            config, given = host_config(None, [], remembered=remembered_for(None, [], continues=True))[:2]
+            options = HostOptions(continues=True)
+            given = (config, training_of(config, options), options, world.console(olga), str, given)
+            for is_restarted in (False, True):
+                command = HostCommand(*given, is_restarted=is_restarted, system=world.system)
+                assert command.asks_for_another_run() != is_restarted
 
         for command in (first, hosts(player)):  # the command of version 1 does not bring its settings back
             off(player, olga, ada, bo)

@@ -81,7 +81,7 @@ class HostLife:
         """The notice to store once the run has ended. Until then the participant must keep handing out the old one."""
         self._shown: life.Corrected | None = None
         """A member's notice, or her report of a failure, that waits for the next look at the folder."""
-        self._is_provisional = False
+        self.is_provisional = False
         """See `Resume`."""
         self._has_warned = False
         self._draft: Notice | None = None
@@ -149,7 +149,7 @@ class HostLife:
         notes: list[life.Effect] = [life.Say(goal.note)] if goal.note else []
         if isinstance(goal, Resume):
             self._notice = standing.notice
-            self._is_provisional = goal.is_provisional
+            self.is_provisional = goal.is_provisional
             return [*notes, *[life.CloseLobby()] * (self._draft is not None), *self._prepared(), *self._run(now)]
         self.state = State.DRAFTING
         return [*notes * (self._draft is None), life.Draft(goal)]
@@ -164,7 +164,7 @@ class HostLife:
         assert self._notice is not None
         if (standing.notice is not None and standing.notice.run != self._notice.run) or needs_new_run(standing):
             return True
-        return self._is_provisional and isinstance(next_goal(standing, self._wish), Goal)
+        return self.is_provisional and isinstance(next_goal(standing, self._wish), Goal)
 
     def _give_up_if_silent(self, now: float) -> list[life.Effect]:
         assert self._notice is not None

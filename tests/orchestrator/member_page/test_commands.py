@@ -10,7 +10,7 @@ import pytest
 from rich.console import Console
 
 from actors.limits.allowance import LEAVE
-from orchestrator.config.run_config import RunConfig
+from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.life.events import RunEnded
 from orchestrator.hosting.versions.contributions import Contributions
@@ -88,6 +88,7 @@ def test_the_host_starts_the_asked_command_unless_a_signal_has_ended_her(finishe
     started = []
     monkeypatch.setattr(club_system, "start_other", started.append)
     monkeypatch.setattr(club_system, "end_with_terminal", lambda: None)
+    monkeypatch.setenv(club_system.COMMAND_BEFORE, "[]")  # so that it is deleted afterwards
     monkeypatch.setattr(INTERRUPTED, "is_set", lambda: end == "Ctrl+C")
     folder = site_folder(finished.at("Olga"))
     console = Console(file=io.StringIO())
@@ -101,6 +102,17 @@ def test_the_host_starts_the_asked_command_unless_a_signal_has_ended_her(finishe
     except KeyboardInterrupt:
         assert isinstance(end, type)
     assert (folder / LEAVE).exists() and started == [["host", "--serve=1"]] * (end in (None, KeyboardInterrupt))
+    with pytest.raises(ConfigError), club_system.ThisMachine("tessera host").command(folder, RunConfig(), console):
+        raise ConfigError("Version 2 is still being trained.")
+    assert started[1:] == [["host"]] * (end in (None, KeyboardInterrupt))
+
+
+def test_where_all_need_a_key_only_that_of_the_machine_runs_commands(finished, tmp_path):
+    with opened(finished, tmp_path, require_keys=True) as page:
+        for name, status in (("phone", 403), ("machine", 400)):
+            key = {"Authorization": f"Bearer {page.keys.create(name)}"}
+            assert page.call("/api/commands/backup", {"path": "~/.zshenv"}, **key)[0] == status
+            assert ("commands" in page.call("/api/club", **key)[1]) == (name == "machine")
 
 
 def test_a_file_is_shown_before_it_is_sent_and_its_upload_is_deleted(page, finish):
