@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -14,7 +15,7 @@ from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.lessons.rows import answer_start, rows_of
 from orchestrator.data.samples.source import FirstSample, OpenTokens, tokens_opener
 from orchestrator.hosting.formats.versions import Source, Version
-from orchestrator.hosting.versions.learned_rows import with_replay
+from orchestrator.hosting.versions.learned_rows import _learned, with_replay
 from orchestrator.hosting.versions.version_data import empty_data_folder
 from tests.orchestrator.data.test_lessons import model, teaching  # noqa: F401 (a fixture)
 from tests.orchestrator.hosting.homes import Machines, write_chats
@@ -61,6 +62,14 @@ def test_versions_replay_their_ancestors_without_their_files(tmp_path, model):  
     assert train(6, "third", "fixes") == ({"2 ladle", "4 ladle"}, {"1 spoon", "2 ladle", "4 ladle"})
     (tmp_path / "training.data" / "learned" / "v1.npz").write_bytes(b"PK damaged")
     assert train(1, "second")[1] == set() and "not replayed" in said[-1]
+
+
+def test_the_stored_rows_of_format_1_open():
+    found = _learned(Version(1), Path(__file__).with_name("learned_1"), {"abcd-efgh"}, pytest.fail)
+    assert [(one.name, one.is_contributed, [row.tolist() for row in one.rows]) for one in found] == [
+        ("/home/olga/chats.jsonl", False, [[~1, ~2, 3], [~4, 5]]),
+        ("abcd-efgh", True, [[6, 7]]),
+    ]
 
 
 @pytest.mark.connected
