@@ -20,8 +20,8 @@ MARK = "TESSERA_TEST_MEMBER"
 class LoopbackFriend(Friend):
     """One person, whose home folder may have files already."""
 
-    def __init__(self, folder: Path, temp: str) -> None:
-        super().__init__(SiteConfig(folder.name, "", "127.0.0.1", 0, 0, 0), folder, temp)
+    def __init__(self, folder: Path, temp: str, variables: Mapping[str, str] | None = None) -> None:
+        super().__init__(SiteConfig(folder.name, "", "127.0.0.1", 0, 0, 0), folder, temp, variables)
         self._environment[MARK] = temp
 
     def _python(self, *arguments: str) -> Sequence[str]:
@@ -39,12 +39,12 @@ class LoopbackFriend(Friend):
 
 
 @contextlib.contextmanager
-def loopback_club(homes: Mapping[str, Path]) -> Iterator[Club]:
-    """Yield the people with these home folders. The first one hosts, and all are still off."""
+def loopback_club(homes: Mapping[str, Path], variables: Mapping[str, str] | None = None) -> Iterator[Club]:
+    """Yield the people with these home folders and variables. The first one hosts, and all are still off."""
     with contextlib.ExitStack() as stack:
         friends = []
         for home in homes.values():
             temp = stack.enter_context(tempfile.TemporaryDirectory(prefix="tm-", dir="/tmp"))
-            friends.append(LoopbackFriend(home, temp))
+            friends.append(LoopbackFriend(home, temp, variables))
             stack.callback(friends[-1].cut_power)
         yield Club(friends)

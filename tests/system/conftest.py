@@ -19,7 +19,7 @@ import pytest
 from benchmarks.testbed.cluster import BenchCluster
 from orchestrator.run.local.local_cluster import LocalCluster, use_token
 from orchestrator.run.local.ray_without_dashboard import WITHOUT_STATISTICS
-from tests.system.fork_server import ADDRESS, FORKED, fork_server
+from tests.system.fork_server import ADDRESS, COMMANDS, FORKED, fork_server
 from tests.system.ray_watch import failing_without, ray_servers
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -62,7 +62,7 @@ class Cluster:
     """Ray's own processes. A test fails when one of them ends."""
 
     def command(self, name: str, *settings: str, run_id: str, forked: bool = False) -> list[str]:
-        """Return the command line of a run on this cluster. A fork needs no imports, but gets no signals."""
+        """Return the command line of a run on this cluster. A fork needs no imports."""
         where = [f"ray.address={self.address}", f"telemetry.output={self.output}", f"run_id={run_id}"]
         python = FORKED if forked else [sys.executable]
         return [*python, "-m", "orchestrator", name, *SMALL, *where, *settings]
@@ -78,7 +78,7 @@ class Cluster:
         assert code == 0, output
         return self.report(f"{run_id}-reference")
 
-    def start(self, name: str, *settings: str, run_id: str, forked: bool = False) -> subprocess.Popen[str]:
+    def start(self, name: str, *settings: str, run_id: str, forked: bool = True) -> subprocess.Popen[str]:
         """Start a run in the background."""
         process = subprocess.Popen(
             self.command(name, *settings, run_id=run_id, forked=forked),
@@ -92,7 +92,7 @@ class Cluster:
 
     def run(self, name: str, *settings: str, run_id: str) -> tuple[int, str]:
         """Run to the end; return exit code and what was printed."""
-        process = self.start(name, *settings, run_id=run_id, forked=True)
+        process = self.start(name, *settings, run_id=run_id)
         output, _ = process.communicate(timeout=HANGS_S)
         return process.returncode, output
 
@@ -171,6 +171,16 @@ def forks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         with fork_server() as address:
             environment.setenv(ADDRESS, address)
             yield
+
+
+@pytest.fixture
+def forking(forks: None) -> dict[str, str]:
+    """The variables with which all commands and workers of a club's member are forked.
+
+    Two thirds of a journey's processor time are imports otherwise. test_club.py starts all as users would.
+    """
+    kept = {name: os.environ[name] for name in (ADDRESS, "RAY_AUTH_MODE", "RAY_AUTH_TOKEN")}
+    return kept | {COMMANDS: "1", "PYTHONPATH": f"{STARTUP}{os.pathsep}{ROOT}"}
 
 
 @pytest.fixture

@@ -5,7 +5,9 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
+import ctypes
 import importlib
 import os
 import runpy
@@ -13,9 +15,11 @@ import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from orchestrator.run.local.fork_server import TITLE_ROOM, listen, preload, serve
 from orchestrator.run.local.forked_workers import CONTROL_MODULES, preload_shard
@@ -27,7 +31,14 @@ NO_CARDS = "TESSERA_NO_CARDS"
 """Environment variable with a path. Once that file exists, new shards compute on the CPU whatever Ray gives them."""
 FORKED = (sys.executable, "-X", "forked")
 """Begins the command line of any other process that is to be forked."""
-MODULES = (*CONTROL_MODULES, "orchestrator.cli.main", "tests.sharding.support.audit")
+COMMANDS = "TESSERA_FORKS_COMMANDS"
+"""With this environment variable, every `python -m orchestrator...` is forked, also one that another command starts."""
+MODULES = (
+    *CONTROL_MODULES,
+    *("actors.participant.process", "orchestrator.cli.main", "orchestrator.cli.club_rules", "orchestrator.run.driver"),
+    *("orchestrator.cli.joining.command", "orchestrator.cli.joining.host", "orchestrator.cli.joining.hosted_join"),
+    *("fsspec", "pyarrow", "pydantic.v1", "wandb", "tests.sharding.support.audit"),
+)
 READY = b"ready\n"
 
 
@@ -49,14 +60,31 @@ def fork_server() -> Iterator[str]:
             yield path
 
 
+def _stand_in_for(client: str) -> None:
+    """Enter the namespaces of a client process, and tell it where to send its signals."""
+    folder = os.getcwd()
+    for kind in ("net", "mnt"):
+        if not os.path.samefile(path := f"/proc/{client}/ns/{kind}", f"/proc/self/ns/{kind}"):
+            with open(path) as namespace:
+                assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
+    os.chdir(folder)
+    tempfile.tempdir = None
+    if address := os.environ.get(ADDRESS):
+        Path(f"{address}-{client}").write_text(str(os.getpid()))
+
+
 def become(request: dict[str, Any]) -> None:
     """Do what Python would do with the command line of a request: run a module, a text or a file."""
+    _stand_in_for(os.environ.pop("TESSERA_FORK_CLIENT"))
     hide_if_asked()
+    if COMMANDS in os.environ:  # a machine needs no fork servers of its own
+        sys.modules["orchestrator.run.local.local_cluster"].can_fork = lambda: False
     if no_cards := os.environ.get(NO_CARDS):
         engine = sys.modules["sharding.engine.engine"]
         choose = engine.choose_device
         engine.choose_device = lambda kind: "cpu" if os.path.exists(no_cards) else choose(kind)
     first, *others = request["arguments"]
+    sys.orig_argv = [sys.executable, first, *others]
     sys.argv = others if first in ("-m", "-c") else [first, *others]
     if first == "-m":
         runpy.run_module(others[0], run_name="__main__", alter_sys=True)
@@ -66,15 +94,33 @@ def become(request: dict[str, Any]) -> None:
         runpy.run_path(first, run_name="__main__")
 
 
+def _exit_after(program: Callable[[], None]) -> NoReturn:
+    """End as Python would after a program, but without unloading the libraries, which takes a second."""
+    code = 0
+    try:
+        program()
+    except SystemExit as end:
+        if not isinstance(end.code, int | None):
+            raise
+        code = end.code or 0
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError, ValueError):
+            stream.flush()
+    os._exit(code)
+
+
 def main() -> None:
     """Import everything, and serve."""
+    os.environ["WANDB_ERROR_REPORTING"] = "false"  # as a run sets it before it imports wandb
     preload(MODULES)
     preload_shard()
     sys.stdout.flush()
     os.write(1, b"\n" + READY)
     if (request := serve(socket.socket(fileno=int(sys.argv[1])))) is not None:
         with importlib.import_module("tests.sharding.support.audit").recording():
-            become(request)
+            _exit_after(partial(become, request))
 
 
 if __name__ == "__main__":

@@ -111,12 +111,12 @@ def test_friends_train_through_a_power_cut_and_then_serve_and_export_by_consent(
 
 
 @pytest.mark.large
-def test_friends_tune_on_pairs_stop_early_and_serve_and_export_their_best_step(tmp_path):
+def test_friends_tune_on_pairs_stop_early_and_serve_and_export_their_best_step(tmp_path, forking):
     """Their model is a mixture of experts in 4 bits, in stages of transformers' modules."""
     source = model_folder(save_tiny_model("qwen3_moe", tmp_path / "model", vocab_size=320))
     pairs = write_pairs(tmp_path / "pairs.jsonl", 16)  # a random model can only learn them by heart
     tuning = "train.objective=dpo", f"data.source={pairs}", "data.holdout=0.25", "train.validation_microbatches=4"
-    with club(tmp_path, ["Olga", "Ada", "Bo"], up_mbps=20, relayed=True) as friends:
+    with club(tmp_path, ["Olga", "Ada", "Bo"], up_mbps=20, relayed=True, variables=forking) as friends:
         olga, *guests = friends.friends
         for one in friends.friends:
             shutil.copytree(source, one.folder / "model")

@@ -136,14 +136,14 @@ def reference_losses(home, scratch, steps):
 
 
 @needs_chromium
-def test_a_club_in_training_finishes_and_trains_on_through_a_power_cut(tmp_path, monkeypatch):
+def test_a_club_in_training_finishes_and_trains_on_through_a_power_cut(tmp_path, forking, monkeypatch):
     """Everybody types one command, and one word after the power cut. They do all else on their pages."""
     homes, port = unpack_club("training", tmp_path), free_ports(1)[0]
     homes["Di"] = tmp_path / "Di"
     shutil.copytree(homes["Ada"] / "model", homes["Di"] / "model")
     write_chats(homes["Olga"] / "more.jsonl", range(24))
     first_chats = (chats := homes["Olga"] / "chats.jsonl").read_bytes()
-    with loopback_club({name: homes[name] for name in (*PEOPLE, "Di")}) as club:
+    with loopback_club({name: homes[name] for name in (*PEOPLE, "Di")}, forking) as club:
         club.consents = False  # that would be a command
         olga, ada, *_ = founders = club.friends[:3]
         for one in founders:
@@ -182,10 +182,10 @@ def test_a_club_in_training_finishes_and_trains_on_through_a_power_cut(tmp_path,
     assert versions[1]["loss"] == pytest.approx(validation_loss, abs=1e-5)
 
 
-def test_a_finished_club_trains_on_with_a_restored_machine_and_goes_back(tmp_path):
+def test_a_finished_club_trains_on_with_a_restored_machine_and_goes_back(tmp_path, forking):
     homes, port = unpack_club("finished", tmp_path), free_ports(1)[0]
     write_chats(homes["Olga"] / "more.jsonl", range(24))
-    with loopback_club({name: homes[name] for name in PEOPLE}) as club:
+    with loopback_club({name: homes[name] for name in PEOPLE}, forking) as club:
         olga, ada, bo = club.friends
         bo.run("backup", "bo.backup")
         shutil.rmtree(bo.folder / ".local")
@@ -217,9 +217,9 @@ def test_a_finished_club_trains_on_with_a_restored_machine_and_goes_back(tmp_pat
         assert "Steps: 44," in (club.export(bo, arguments=["--version", "2"]) / "README.md").read_text()
 
 
-def test_a_club_with_versions_comes_back_changes_a_trustee_and_trains_on(tmp_path):
+def test_a_club_with_versions_comes_back_changes_a_trustee_and_trains_on(tmp_path, forking):
     homes, port = unpack_club(TWO_VERSIONS, tmp_path), free_ports(1)[0]
-    with loopback_club({name: homes[name] for name in PEOPLE}) as club:
+    with loopback_club({name: homes[name] for name in PEOPLE}, forking) as club:
         _, ada, bo = club.friends
         for one in club.friends:
             one.command = command_of(one.folder, port)

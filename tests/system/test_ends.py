@@ -27,7 +27,7 @@ def start_training(cluster: Cluster, run_id: str) -> tuple[subprocess.Popen[str]
     """Start a long run; return it with the processes of its mesh and shard actors once it trains."""
     before = set(cluster.processes("ray::MeshActor")) | set(cluster.processes("ray::ShardActor"))
     before_steps = committed(cluster.output, run_id)
-    process = cluster.start("simulate", *LONG, run_id=run_id)
+    process = cluster.start("simulate", *LONG, run_id=run_id, forked=False)
     trains = lambda: 2 <= committed(cluster.output, run_id) != before_steps  # noqa: E731
     wait_for(trains, "the first steps", of=process)
     meshes = [pid for pid in cluster.processes("ray::MeshActor") if pid not in before]

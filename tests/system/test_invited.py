@@ -7,7 +7,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 import psutil
@@ -18,9 +17,10 @@ from checkpoint.storage.store import Store
 from orchestrator.run.local.local_cluster import LocalCluster
 from tests.ports import free_ports
 from tests.system.conftest import HANGS_S, PACED, ROOT, SMALL, wait_for
+from tests.system.fork_server import FORKED
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("forks")]
-TESSERA = [sys.executable, "-m", "orchestrator"]
+TESSERA = [*FORKED, "-m", "orchestrator"]
 
 
 class Site:

@@ -29,8 +29,9 @@ except openai.APIStatusError as error:
 """
 
 
-def test_members_behind_routers_train_and_serve_without_the_host_and_name_a_successor(tmp_path):
-    with club(tmp_path, list(members.HOMES), members.UP_MBPS, routers=list(members.HOMES.values())) as friends:
+def test_members_behind_routers_train_and_serve_without_the_host_and_name_a_successor(tmp_path, forking):
+    routers = list(members.HOMES.values())
+    with club(tmp_path, list(members.HOMES), members.UP_MBPS, routers=routers, variables=forking) as friends:
         _, ada, bo, _, _ = friends.friends
         settings = [*members.SMALL, "averaging.interval=2", "checkpoint.interval=4"]
         figures = members.without_host(friends, [*settings, "train.steps=24"], host_steps=2, reboots=False)
@@ -54,7 +55,7 @@ def test_members_behind_routers_train_and_serve_without_the_host_and_name_a_succ
 
 
 @pytest.mark.large
-def test_a_successor_with_a_new_port_takes_over_and_trains_on_what_the_former_host_has_accepted(tmp_path):
-    with club(tmp_path, ["Olga", "Ada", "Bo", "Cy"], members.UP_MBPS, symmetric="Cy") as friends:
+def test_a_successor_with_a_new_port_takes_over_and_trains_on_what_the_former_host_has_accepted(tmp_path, forking):
+    with club(tmp_path, ["Olga", "Ada", "Bo", "Cy"], members.UP_MBPS, symmetric="Cy", variables=forking) as friends:
         settings = [*members.SMALL, "averaging.interval=2", "checkpoint.interval=4"]
         assert members.with_new_port(friends, settings, steps=4) == {"trains_at_new_port": 1, "inherited_files": 1}

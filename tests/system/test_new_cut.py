@@ -15,11 +15,11 @@ pytestmark = pytest.mark.system
 OWN = "model.pretrained=./model"
 
 
-def test_the_club_says_why_and_cuts_again_and_trains_once_she_has_mended_it(tmp_path):
+def test_the_club_says_why_and_cuts_again_and_trains_once_she_has_mended_it(tmp_path, forking):
     source = tmp_path / "model"
     save_model(source, "llama 2", num_hidden_layers=6, vocab_size=512, tie_word_embeddings=True)
     model_folder(source)
-    with loopback_club({name: tmp_path / name for name in ("Olga", "Ada", "Bo")}) as club:
+    with loopback_club({name: tmp_path / name for name in ("Olga", "Ada", "Bo")}, forking) as club:
         olga, ada, bo = club.friends
         for one in club.friends:
             shutil.copytree(source, one.folder / "model")

@@ -163,8 +163,7 @@ def test_strangers_are_refused_and_no_process_holds_another_stage_until_sigterm_
     assert unknown.returncode == 2
     message = f"Run hostile has no participant 'zoe'. Participants here: {', '.join(names)}."
     assert message in unknown.stdout + unknown.stderr
-    unforked = [sys.executable, *status_command(cluster, "hostile", "--watch")[len(FORKED) :]]  # it gets a signal
-    watch = subprocess.Popen(unforked, cwd=ROOT, stdout=subprocess.PIPE, text=True)
+    watch = subprocess.Popen(status_command(cluster, "hostile", "--watch"), cwd=ROOT, stdout=subprocess.PIPE, text=True)
     cluster.started.append(watch)
     assert watch.stdout is not None
     lines = [line for line in (watch.stdout.readline() for _ in range(3)) if line.startswith("{")]

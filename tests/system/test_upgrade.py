@@ -34,11 +34,11 @@ def next_release(tree):
     return tree
 
 
-def test_a_hosted_run_changes_its_release_and_its_level_without_losing_a_step(tmp_path):
+def test_a_hosted_run_changes_its_release_and_its_level_without_losing_a_step(tmp_path, forking):
     newer, source = next_release(tmp_path / "next"), tmp_path / "model"
     save_model(source, "llama 2", num_hidden_layers=6, vocab_size=512, tie_word_embeddings=True)
     model_folder(source)
-    with club(tmp_path, ["Olga", "Ada", "Bo"], up_mbps=20) as friends:
+    with club(tmp_path, ["Olga", "Ada", "Bo"], up_mbps=20, variables=forking) as friends:  # until `install`
         olga, ada, bo = friends.friends
         for one in friends.friends:
             shutil.copytree(source, one.folder / "model")

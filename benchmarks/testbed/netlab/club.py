@@ -12,7 +12,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -44,13 +44,14 @@ def say(text: str) -> None:
 class Friend:
     """One person's machine. The output of the command that takes part is in `output.txt` of its folder."""
 
-    def __init__(self, site: SiteConfig, folder: Path, temp: str) -> None:
+    def __init__(self, site: SiteConfig, folder: Path, temp: str, variables: Mapping[str, str] | None = None) -> None:
         self.site = site
         self.name = site.name
         self.folder = folder
         folder.mkdir(parents=True, exist_ok=True)
         self._environment = {key: value for key, value in os.environ.items() if not key.startswith(NOT_INHERITED)}
         self._environment |= {"HOME": str(folder), "TMPDIR": temp, "PYTHONPATH": str(ROOT), "HF_HUB_OFFLINE": "1"}
+        self._environment |= variables or {}
         self.command: list[str] = []
         """What the person repeats each morning."""
         self.process: subprocess.Popen[bytes] | None = None
@@ -298,6 +299,7 @@ def club(
     relayed: bool = False,
     routers: Sequence[str] = (),
     symmetric: str = "",
+    variables: Mapping[str, str] | None = None,
 ) -> Iterator[Club]:
     """Yield friends whose machines are still off. All but the host are behind routers.
 
@@ -317,6 +319,6 @@ def club(
         friends = []
         for site in sites:
             temp = stack.enter_context(tempfile.TemporaryDirectory(prefix="tm-", dir="/tmp"))
-            friends.append(Friend(site, folder / site.name, temp))
+            friends.append(Friend(site, folder / site.name, temp, variables))
             stack.callback(friends[-1].cut_power)
         yield Club(friends[: len(names)], friends[-1] if kinds else None)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import os
+import signal
 import sys
 
 from without_linux import hide_if_asked
@@ -24,13 +25,33 @@ def _opened(event: str, given: tuple[object, ...]) -> None:
         log.write(f"{mode or 'os'} {inside}\n")
 
 
-if _address := os.environ.get("TESSERA_FORK_SERVER"):
+def _hand_over(address: str, arguments: list[str]) -> None:
+    """Let a fork run in the place of this process, which passes signals on to it."""
     from orchestrator.run.local.fork_client import run_in_fork
 
+    def pass_on(number: int, frame: object) -> None:
+        try:
+            with open(f"{address}-{os.getpid()}") as fork:
+                os.kill(int(fork.read()), number)
+        except (FileNotFoundError, ValueError):  # it has not begun yet
+            os._exit(128 + number)
+        except ProcessLookupError:
+            pass
+
+    handlers = {number: signal.signal(number, pass_on) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    os.environ["TESSERA_FORK_CLIENT"] = str(os.getpid())
+    run_in_fork(address, arguments)
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
+
+
+if _address := os.environ.get("TESSERA_FORK_SERVER"):
+    _arguments = sys.orig_argv[1:]
+    _is_command = " ".join(_arguments[:2]).startswith("-m orchestrator") and "TESSERA_FORKS_COMMANDS" in os.environ
     if "forked" in sys._xoptions:
-        run_in_fork(_address, sys.orig_argv[3:])
-    elif sys.orig_argv[1:] and sys.orig_argv[1].endswith("default_worker.py"):
-        run_in_fork(_address, sys.orig_argv[1:])
+        _hand_over(_address, _arguments[2:])
+    elif _is_command or (_arguments and _arguments[0].endswith("default_worker.py")):
+        _hand_over(_address, _arguments)
 sys.addaudithook(_opened)
 hide_if_asked()
 gc.set_threshold(50_000)  # these processes spend most of their life on imports
