@@ -264,11 +264,11 @@ class _Planner:
 
     def _cost(self, stage: StageSpec) -> StageCost:
         """A stage is above the exact limit only if so few stages leave no choice, as with two halves."""
-        cost = self._costs.of(stage)
+        cost = self._costs.without_memory(stage)  # `Room` knows what each kind of machine needs
         limit = self._config.layout.max_model_share
         if math.isinf(cost.memory) or (stage.stages * limit > 1.01 and share(self._costs.model, stage) > limit):
             return replace(cost, memory=math.inf)
-        return replace(cost, memory=0.0, gpu_memory=0.0)  # `Room` knows what each kind of machine needs
+        return cost
 
     def placements(self, stages: int) -> Iterator[Placement]:
         layout = self._config.layout

@@ -144,7 +144,8 @@ def adapted_matrices(model: ModelConfig) -> list[str]:
 
 def adapter_parameters(model: ModelConfig) -> int:
     """Return the number of parameters of the adapters of one decoder block."""
-    return model.lora_rank * sum(sum(block_matrices(model)[name]) for name in adapted_matrices(model))
+    shapes = block_matrices(model)
+    return model.lora_rank * sum(sum(shapes[name]) for name in adapted_matrices(model))
 
 
 def matrix_parameters(model: ModelConfig) -> int:

@@ -215,17 +215,23 @@ class StageCosts:
         return [one.kept for one in formats if isinstance(one, TransformFormat)]
 
     def _cost(self, stage: StageSpec) -> StageCost:
+        cost = self.without_memory(stage)
+        # Even the smallest microbatches are in flight together, or a placement would fill cards that no layout fits.
+        sequences = self._train.num_microbatches * self._train.microbatch_size
+        least = dataclasses.replace(self._train, microbatch_size=1, num_microbatches=sequences)
+        memory = cost.memory or self.memory(stage, least, 1, on_gpu=False)
+        return replace(cost, memory=memory, gpu_memory=self.memory(stage, least, 1, on_gpu=True))
+
+    def without_memory(self, stage: StageSpec) -> StageCost:
+        """Return what `of` does, but with no memory where that is finite. Estimating it takes most of the time."""
         codecs = list(self._codecs(stage))
         sent = sum(boundary_bytes_per_token(codec, self.model, way) for codec, way in codecs)
         both = sum(boundary_bytes_per_token(codec, self.model, way) for codec, _ in codecs for way in Direction)
         allowed = (stage.embedding and stage.head) or is_within(share(self.model, stage), self._largest_share)
-        # Even the smallest microbatches are in flight together, or a placement would fill cards that no layout fits.
-        sequences = self._train.num_microbatches * self._train.microbatch_size
-        least = dataclasses.replace(self._train, microbatch_size=1, num_microbatches=sequences)
         return StageCost(
             flops=self._flops(stage),
-            memory=self.memory(stage, least, 1, on_gpu=False) if allowed else float("inf"),
-            gpu_memory=self.memory(stage, least, 1, on_gpu=True),
+            memory=0.0 if allowed else math.inf,
+            gpu_memory=0.0,
             sent=float(sent),
             received=float(both - sent),
             microbatch_s=BLOCK_S * len(stage.layers) + EXPERT_PRODUCT_S * self._expert_products(stage),
