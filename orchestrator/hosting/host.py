@@ -64,6 +64,7 @@ from orchestrator.hosting.life.host_life import HostLife
 from orchestrator.hosting.log.changes import Word
 from orchestrator.hosting.log.club_log import ClubLog, upgrade_sentence
 from orchestrator.hosting.log.head import current_notice
+from orchestrator.hosting.log.rules import NotReadyError, RuleError, changed
 from orchestrator.hosting.network.lobby import LOOK_S, LobbyPort, heard_members, left_corrections
 from orchestrator.hosting.network.port import SilentPort, bound_host, with_port
 from orchestrator.hosting.people.governance import Governance
@@ -534,7 +535,12 @@ class HostCommand:
         club_log = ClubLog(self._folder, self._club().state())
         if club_log.state.entry == notice.entry > 0:  # else the state machine drafts again with the next entry
             self._proposals += 1
-            club_log.answer(next_run(club_log.state, notice, notice.signed(self._owner), self._proposals), Word.AGREES)
+            intention = next_run(club_log.state, notice, notice.signed(self._owner), self._proposals)
+            try:
+                changed(club_log.state, intention)
+            except (RuleError, NotReadyError) as error:
+                self._say(f"The club's rules do not let the next run begin: {error}")
+            club_log.answer(intention, Word.AGREES)
             self._look(is_paced=True)
 
     def _publish(self, notice: Notice) -> None:

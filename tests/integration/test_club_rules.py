@@ -143,6 +143,20 @@ def test_two_approvals_for_different_stages_give_a_newcomer_one_stage_and_its_ke
         assert player.world.keys["Cy"] == {0, 1}  # of four, with the embedding and the head
 
 
+def test_a_newcomer_who_has_yet_to_take_her_seat_is_not_planned_for_the_other_stage():
+    with club() as player:
+        olga, ada, bo = player.world.machines.values()
+        cy = player.invite("mesh.stage=0")
+        player.until(lambda: cy.peer and sees(bo, machine_code(cy.peer)), "Bo hears of Cy")
+        off(player, cy, ada)
+        approve(player, machine_code(cy.peer), bo)
+        player.until(lambda: olga.state.charter.seat(cy.peer), "Cy has a seat")
+        player.world.type(olga, player._hosts(version=2, continues=True))
+        player.until(lambda: has_said(player, bo, "Still to come: Ada and Cy."), "the host gathers")
+        on(player, cy)
+        player.until(lambda: has_said(player, bo, "for stage 1. Still to come: Ada."), "only Ada can have her stage")
+
+
 def test_a_removed_newcomer_is_put_out_of_the_run_also_if_her_program_ignores_that(monkeypatch):
     has_removed = Charter.has_removed
     monkeypatch.setattr(Charter, "has_removed", lambda *given: caller() != "Cy" and has_removed(*given))

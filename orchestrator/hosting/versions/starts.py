@@ -130,10 +130,13 @@ class Gathering:
         config = self.config
         model = LayerShares.of(config.model, config.layout)
         charters = self.goal.charters if self.goal else ()
+        held = Holdings(held_before(config))
         if charters:
             config = replace(config, checkpoint=with_charter(config.checkpoint, charters))
             present = {peer: one for peer, one in present.items() if not charters[-1].has_removed(peer, one.offer.name)}
-        stages = earlier_stages(model, config.layout.stages, Holdings(held_before(config)), present)
+            for seat in (*charters[-1].seats, *charters[-1].removed):  # the log counts a seat that was never taken, too
+                held.add(seat.key, seat.person, seat.layers)
+        stages = earlier_stages(model, config.layout.stages, held, present)
         if empty := [str(one) for one in range(config.layout.stages) if one not in stages.values()]:
             invited = {
                 name for name in self.training.invited() if not any(x.has_removed("", name) for x in charters[-1:])
