@@ -138,12 +138,12 @@ class ParticipantSpec(ParticipantSections):
             return self.train.pairs_per_step
         return calibration_values(self.codec, self.model, self.stage)
 
-    def saves_averages(self, commit: int) -> bool:
+    def saves_averages(self, commit: int, *, ends_early: bool = False) -> bool:
         """Whether a commit's checkpoint has the optimizer's averages, which are two thirds of it with AdamW.
 
         A club's members keep the last one of each training for years, and the next version has a schedule of its own.
         """
-        return not self.checkpoint.keepers or commit < self.codec_steps.total(self.train.steps)
+        return not self.checkpoint.keepers or not (ends_early or commit >= self.codec_steps.total(self.train.steps))
 
     def serving(self, stage: int) -> ParticipantSpec:
         """The same participant with another stage."""

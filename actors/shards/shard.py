@@ -422,7 +422,7 @@ class Shard:
             case effects.FinalizeStage(timeline, commit, receipts):
                 place = (self._spec.checkpoint.url, timeline, commit)
                 stage = self._spec.stage.index
-                averages = self._spec.saves_averages(commit)
+                averages = self._spec.saves_averages(commit, ends_early=operation.ends_early)
                 try:
                     receipt = finalize_parts(self._engine, place, stage, receipts, self._seal, averages=averages)
                 except Exception as error:  # an error of any store library costs this checkpoint, and nothing else
@@ -477,7 +477,7 @@ class Shard:
         part = operation.part
         parts = operation.parts
         several = self._spec.local.world_size > 1
-        averages = self._spec.saves_averages(operation.commit)
+        averages = self._spec.saves_averages(operation.commit, ends_early=operation.ends_early)
         if self._rank == 0:
             writer = ascii_name(self._spec.name)
             place = (self._spec.checkpoint.url, operation.timeline, operation.commit)

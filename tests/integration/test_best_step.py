@@ -7,6 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from actors.interface.spec import ParticipantSpec
 from checkpoint.catalog import checkpoint_ids, newest_good
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.store import Store
@@ -85,7 +86,16 @@ def test_with_local_steps_a_run_stops_at_the_end_of_a_round(tmp_path):
 
 
 @pytest.mark.parametrize("night_after", [0, 7])
-def test_a_club_keeps_its_best_checkpoint_on_two_disks_through_a_power_cut(night_after):
+def test_a_club_keeps_its_best_checkpoint_on_two_disks_through_a_power_cut(night_after, monkeypatch):
+    without_averages = set()
+    usual = ParticipantSpec.saves_averages
+
+    def saves_averages(spec, commit, **named):
+        if not (saves := usual(spec, commit, **named)):
+            without_averages.add(commit)
+        return saves
+
+    monkeypatch.setattr(ParticipantSpec, "saves_averages", saves_averages)
     run = slowly(club_spec(3, 60))
     run = replace(run, train=replace(run.train, **STOPS), checkpoint=replace(run.checkpoint, keep_last=1))
     with ClubWorld(0, (1, 1, 1), run, compute_s=0.5, trace=Trace()) as world:
@@ -100,3 +110,4 @@ def test_a_club_keeps_its_best_checkpoint_on_two_disks_through_a_power_cut(night
         kept = next(one for one in older if one.id == newest.best.checkpoint)
         assert (kept.id.commit, newest.ends_early) == (best, True)
         assert kept.seal is not None and world.copies(kept) >= 2
+        assert without_averages == {best + 7}

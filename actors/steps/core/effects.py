@@ -201,6 +201,8 @@ class SavePart:
     commit: int
     part: int
     parts: int
+    ends_early: bool = False
+    """Whether the run stops at this commit, before `train.steps`."""
 
 
 @dataclass(frozen=True)
@@ -210,6 +212,8 @@ class FinalizeStage:
     timeline: int
     commit: int
     receipts: tuple[bytes, ...]
+    ends_early: bool = False
+    """The same as in the `SavePart` of each part."""
 
 
 @dataclass(frozen=True)

@@ -313,6 +313,10 @@ class StepContext:
         best = self.decision.best
         return best.last_commit if best is not None and best.last_commit else self.setup.steps
 
+    def ends_early_at(self, commit: int) -> bool:
+        """Whether the run stops early at a commit. The decision that makes the commit says so, so all writers agree."""
+        return commit == self.last_step < self.setup.steps
+
     def is_local(self, step: int) -> bool:
         """Whether a round of local steps begins at a step."""
         return has_local_steps(self.setup, step) and step < self.last_step

@@ -355,7 +355,8 @@ class CheckpointSaver(Part):
         if now.written and now.stage not in now.stages:
             if not now.sealing and self._writers.is_our_turn(now, now.writers):
                 now.sealing = True
-                context.out.append(effects.FinalizeStage(*now.place, _in_order(now.parts)))
+                ends_early = context.ends_early_at(now.place[1])
+                context.out.append(effects.FinalizeStage(*now.place, _in_order(now.parts), ends_early))
         elif self._awaits_validation(now):
             return
         elif is_complete and not now.committing and self._writers.is_our_turn(now, now.holders):

@@ -261,7 +261,8 @@ class NumpyShardGroup:
     def _drawn(self, operation: effects.SavePart) -> tuple[Any, Any]:
         """The real engine's tensors share its memory, and the next update may come before they are written."""
         state = checkpoint_state(self.engine)
-        inventory = saved_inventory(state, averages=self._spec.saves_averages(operation.commit))
+        averages = self._spec.saves_averages(operation.commit, ends_early=operation.ends_early)
+        inventory = saved_inventory(state, averages=averages)
         names = {piece.name for piece in part_of(inventory, operation.part, operation.parts)}
         return inventory, iter([(one, copy.deepcopy(values)) for one, values in state.named_state(names)])
 
