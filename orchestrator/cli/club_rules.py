@@ -7,34 +7,31 @@ from collections.abc import Callable
 
 from rich.console import Console
 
+from checkpoint.sealing.charter import Charter
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.club_folder import ClubFolder, club_named
-from orchestrator.hosting.folder.start import printable
 from orchestrator.hosting.log.club_log import upgrade_sentence
 from orchestrator.hosting.people.consents import open_questions
 from orchestrator.hosting.people.governance import Governance, Question, ask, request_lines
 from orchestrator.run.local.join_lock import running_join
-from orchestrator.trustee.command import trustee_command
+from orchestrator.trustee.command import approve_command, plain_printer, trustee_command
 
 
 def club_rules_command(options: argparse.Namespace, console: Console) -> int:
-    """Run an action of `tessera trustee`, and return the exit code. Raises ValueError, OSError."""
+    """Run the action that `options.action` names, for programs of earlier releases. Raises ValueError, OSError."""
+    handlers = {"join": join, "remove": remove, "rule": rule, "forget": forget}
+    handlers |= {"approve": approve, "refuse": refuse, "withdraw": withdraw}
+    return handlers.get(options.action, trustee_command)(options, console)
 
-    def say(line: str) -> None:  # names in a store are anybody's
-        console.print(printable(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
 
-    if options.action in ("join", "remove", "rule", "forget"):
-        return _propose(options, say)
-    if options.action == "refuse":
-        return _refuse(options, say)
-    if options.action == "withdraw":
-        return _withdraw(options, say)
-    if options.action != "approve" or options.key or options.allow_unproven:
-        return trustee_command(options, console)
+def approve(options: argparse.Namespace, console: Console) -> int:
+    """Run `tessera trustee approve`. Like all actions, it returns the exit code, and raises ValueError, OSError."""
+    if options.key or options.allow_unproven:
+        return approve_command(options, console)
     code = options.request.strip().lower()
     questions = _questions(options, code)
     if not questions:
-        return trustee_command(options, console)
+        return approve_command(options, console)
     agreed = [ask(question, console, is_confirmed=bool(code)) for question in questions]
     return 0 if any(agreed) else 1
 
@@ -50,15 +47,31 @@ def _questions(options: argparse.Namespace, code: str) -> list[Question]:
     return found
 
 
-def _propose(options: argparse.Namespace, say: Callable[[str], None]) -> int:
-    club = club_named(options.club)
+def join(options: argparse.Namespace, console: Console) -> int:
+    """Propose this machine's person as a trustee."""
+    return _propose(options.club, Governance.with_own_trustee, console)
+
+
+def remove(options: argparse.Namespace, console: Console) -> int:
+    """Propose that a person is removed."""
+    return _propose(options.club, lambda rules: rules.without(options.name), console)
+
+
+def rule(options: argparse.Namespace, console: Console) -> int:
+    """Propose who admits newcomers."""
+    return _propose(options.club, lambda rules: rules.with_rule(options.rule), console)
+
+
+def forget(options: argparse.Namespace, console: Console) -> int:
+    """Propose that the weights of a version are deleted."""
+    return _propose(options.club, lambda rules: rules.without_version(options.number), console)
+
+
+def _propose(club_name: str, make: Callable[[Governance], Charter], console: Console) -> int:
+    say = plain_printer(console)
+    club = club_named(club_name)
     rules = Governance(club)
-    if options.action == "join":
-        proposal = rules.with_own_trustee()
-    elif options.action == "forget":
-        proposal = rules.without_version(options.number)
-    else:
-        proposal = rules.without(options.name) if options.action == "remove" else rules.with_rule(options.rule)
+    proposal = make(rules)
     missing = rules.propose(proposal)
     say(" ".join(["You propose:", *request_lines(rules.log.state, rules.intention_of(proposal))]))
     if missing:
@@ -68,19 +81,23 @@ def _propose(options: argparse.Namespace, say: Callable[[str], None]) -> int:
     return _sent(club, say)
 
 
-def _refuse(options: argparse.Namespace, say: Callable[[str], None]) -> int:
+def refuse(options: argparse.Namespace, console: Console) -> int:
+    """Refuse a request that waits for this person's consent."""
+    say = plain_printer(console)
     code = options.code.strip().lower()
     found = [(club, one) for club in ClubFolder.all(options.club) for one in open_questions(club) if one.code == code]
-    if len(found) != 1 or (refuse := found[0][1].refuse) is None:
+    if len(found) != 1 or (sign_refusal := found[0][1].refuse) is None:
         raise ConfigError(
-            f"No one request that you can refuse has the code {code[:40]}. `tessera trustee approve` shows all."
+            f"No single request that you can refuse has the code {code[:40]}. `tessera trustee approve` shows all."
         )
-    refuse()
+    sign_refusal()
     say(f"Refused: {found[0][1].lines[0]}")
     return _sent(found[0][0], say)
 
 
-def _withdraw(options: argparse.Namespace, say: Callable[[str], None]) -> int:
+def withdraw(options: argparse.Namespace, console: Console) -> int:
+    """Take back a request of this person."""
+    say = plain_printer(console)
     club = club_named(options.club)
     rules = Governance(club)
     own = [one for one in rules.own_requests() if options.code.strip().lower() in ("", one.code)]

@@ -15,22 +15,22 @@ def add_commands(commands: Subcommands) -> None:
     run_example = "tessera trustee run ada s3://bucket/run --owner owner.tk1..."
     approve_example = "tessera trustee approve ada s3://bucket/run"
     text = "Act as one of the people whose keys together open sealed checkpoints."
-    trustee = add_command(commands, "trustee", _trustee, text, key_example, run_example, approve_example)
+    trustee = add_command(commands, "trustee", _approve, text, key_example, run_example, approve_example)
     actions = trustee.add_subparsers(dest="action", required=True, metavar="ACTION")
     text = "Make a key unless it exists, and print its public key for checkpoint.trustees or --owner."
-    key = add_command(actions, "key", _trustee, text, key_example, "tessera trustee key owner")
+    key = add_command(actions, "key", _key, text, key_example, "tessera trustee key owner")
     text = "Give participants the key shares of their own layers for a resume or rollback, without asking."
-    run = add_command(actions, "run", _trustee, text, run_example)
+    run = add_command(actions, "run", _run, text, run_example)
     text = "Show what waits for your consent, such as an export or a newcomer, and approve what you confirm."
     approve = add_command(
-        actions, "approve", _trustee, text, approve_example, "tessera trustee approve ada export.request"
+        actions, "approve", _approve, text, approve_example, "tessera trustee approve ada export.request"
     )
     approve.add_argument("key", nargs="?", default="", metavar="KEY", help="default: yours in each club")
     text = "Write the requests of a waiting run to a file for trustees elsewhere, or bring their answers to it."
     ask = add_command(
         actions,
         "ask",
-        _trustee,
+        _ask,
         text,
         "tessera trustee ask sealed",
         "tessera trustee ask sealed --answers keys.ada.answers",
@@ -70,31 +70,85 @@ def _add_club_rules(actions: Subcommands, approve: argparse.ArgumentParser) -> N
     approve.add_argument("--name", default="", help="with --stage and --request: admit this newcomer in advance")
     approve.add_argument("--stage", type=int, metavar="N", help="the stage that she may have")
     join = add_command(
-        actions, "join", _trustee, "Ask the trustees of your club to make you one of them.", "tessera trustee join"
+        actions, "join", _join, "Ask the trustees of your club to make you one of them.", "tessera trustee join"
     )
     text = "Ask the trustees of your club to remove a person who has left, or whose key is lost."
-    remove = add_command(actions, "remove", _trustee, text, "tessera trustee remove Bo")
-    remove.add_argument("name", metavar="NAME", help="of that person")
+    remove = add_command(actions, "remove", _remove, text, "tessera trustee remove Bo")
+    remove.add_argument("name", metavar="NAME", help="her name in the club")
     text = "Ask the trustees of your club to change who admits newcomers."
-    rule = add_command(actions, "rule", _trustee, text, "tessera trustee rule trustees")
+    rule = add_command(actions, "rule", _rule, text, "tessera trustee rule trustees")
     rule.add_argument("rule", choices=("trustees", "host"), help="as checkpoint.admission")
     text = "Ask the trustees of your club to delete the weights of a version, to make room."
-    forget = add_command(actions, "forget", _trustee, text, "tessera trustee forget 3")
+    forget = add_command(actions, "forget", _forget, text, "tessera trustee forget 3")
     forget.add_argument("number", type=int, metavar="VERSION", help="as `tessera versions` lists it")
     text = "Refuse a request that waits for your consent."
-    refuse = add_command(actions, "refuse", _trustee, text, "tessera trustee refuse k467-h3xt-fil7-qe7h")
+    refuse = add_command(actions, "refuse", _refuse, text, "tessera trustee refuse k467-h3xt-fil7-qe7h")
     refuse.add_argument("code", metavar="CODE", help="as `tessera trustee approve` shows it")
     text = "Take back a request that you have made of the trustees."
-    withdraw = add_command(actions, "withdraw", _trustee, text, "tessera trustee withdraw")
+    withdraw = add_command(actions, "withdraw", _withdraw, text, "tessera trustee withdraw")
     withdraw.add_argument("code", nargs="?", default="", metavar="CODE", help="if you have made several")
     for action in (approve, join, remove, rule, forget, refuse, withdraw):
         action.add_argument("--club", default="", metavar="RUN", help="its run id, if this machine is in several")
 
 
-def _trustee(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.club_rules import club_rules_command
+def _key(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.trustee.command import key_command
 
-    return club_rules_command(options, console)
+    return key_command(options, console)
+
+
+def _run(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.trustee.command import run_command
+
+    return run_command(options, console)
+
+
+def _ask(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.trustee.command import ask_command
+
+    return ask_command(options, console)
+
+
+def _approve(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.club_rules import approve
+
+    return approve(options, console)
+
+
+def _join(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.club_rules import join
+
+    return join(options, console)
+
+
+def _remove(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.club_rules import remove
+
+    return remove(options, console)
+
+
+def _rule(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.club_rules import rule
+
+    return rule(options, console)
+
+
+def _forget(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.club_rules import forget
+
+    return forget(options, console)
+
+
+def _refuse(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.club_rules import refuse
+
+    return refuse(options, console)
+
+
+def _withdraw(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.club_rules import withdraw
+
+    return withdraw(options, console)
 
 
 def _add_grant(actions: Subcommands) -> None:

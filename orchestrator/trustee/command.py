@@ -31,18 +31,34 @@ Say = Callable[[str], None]
 
 
 def trustee_command(options: argparse.Namespace, console: Console) -> int:
-    """Run an action, and return the exit code. Raises ValueError, OSError."""
+    """Run the action that `options.action` names, for programs of earlier releases. Raises ValueError, OSError."""
+    handlers = {"key": key_command, "ask": ask_command, "run": run_command}
+    return handlers.get(options.action, approve_command)(options, console)
 
-    def say(line: str) -> None:  # names in a store are anybody's
+
+def plain_printer(console: Console) -> Say:
+    """Return a function that prints a line without markup and control characters. Names in a store are anybody's."""
+
+    def say(line: str) -> None:
         text = "".join(filter(str.isprintable, line))
         console.print(text, markup=False, highlight=False, emoji=False, soft_wrap=True)
 
-    if options.action == "key":
-        return _show_key(KeyFolder.load_or_create(options.key))
-    if options.action == "ask":
-        return _ask(options, say)
-    if options.action == "run":
-        return _run(KeyFolder.load(options.key), options, say, console)
+    return say
+
+
+def key_command(options: argparse.Namespace, console: Console) -> int:
+    """Run `tessera trustee key`. Like the other commands, it returns the exit code, and raises ValueError, OSError."""
+    return _show_key(KeyFolder.load_or_create(options.key))
+
+
+def run_command(options: argparse.Namespace, console: Console) -> int:
+    """Run `tessera trustee run`."""
+    return _run(KeyFolder.load(options.key), options, plain_printer(console), console)
+
+
+def approve_command(options: argparse.Namespace, console: Console) -> int:
+    """Run `tessera trustee approve` for the exports that wait in a store or a file."""
+    say = plain_printer(console)
     if options.source:
         return _approve(KeyFolder.load(options.key), store_named(options.source), options, say, console)
     if options.key or not (kept := kept_here()):
@@ -56,8 +72,9 @@ def _has_request(store: Store, trustee: PublicKey, code: str) -> bool:
     return any(code in ("", one.request.code) for one in open_requests(store, trustee, lambda line: None))
 
 
-def _ask(options: argparse.Namespace, say: Say) -> int:
+def ask_command(options: argparse.Namespace, console: Console) -> int:
     """Write the open requests of a store to a file, or put the trustees' answers into the store."""
+    say = plain_printer(console)
     store = _existing(options.store)
     for name in options.answers:
         for answer in post_answers(Path(name).expanduser(), store):

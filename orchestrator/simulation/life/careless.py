@@ -13,10 +13,12 @@ import random
 from collections.abc import Callable, Iterator
 from functools import partial
 
+from rich.console import Console
+
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import data_files
 from checkpoint.load import load_manifest
-from orchestrator.cli.club_rules import club_rules_command
+from orchestrator.cli import club_rules
 from orchestrator.cli.joining.owner import revoke
 from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.hosting.folder.host_record import FILE
@@ -101,10 +103,13 @@ class CarelessPlayer(Player):
             "no connection": (2, lambda one: self.mishaps.cut_off(one, self._rng.choice([10.0, 40.0]))),
             "power cut": (3, self._cut_power),
             "weeks away": (1, self._go_away),
-            "trustee join": (2, partial(self._trustee, "join")),
-            "trustee rule": (2, lambda one: self._trustee("rule", one, rule=self._rng.choice(["host", "trustees"]))),
-            "trustee forget": (1, lambda one: self._trustee("forget", one, number=self._rng.randint(1, 2))),
-            "trustee withdraw": (1, partial(self._trustee, "withdraw", code="")),
+            "trustee join": (2, partial(self._trustee, club_rules.join)),
+            "trustee rule": (
+                2,
+                lambda one: self._trustee(club_rules.rule, one, rule=self._rng.choice(["host", "trustees"])),
+            ),
+            "trustee forget": (1, lambda one: self._trustee(club_rules.forget, one, number=self._rng.randint(1, 2))),
+            "trustee withdraw": (1, partial(self._trustee, club_rules.withdraw, code="")),
             "removal": (3, self._remove),
             "take-over": (3, self._take_over),
             "next version": (2, lambda one: self._command_host(version=next(self._rates), continues=True)),
@@ -132,8 +137,10 @@ class CarelessPlayer(Player):
 
     # What people do
 
-    def _trustee(self, action: str, machine: Machine, **options: object) -> None:
-        club_rules_command(argparse.Namespace(action=action, club="", **options), self.world.console(machine))
+    def _trustee(
+        self, action: Callable[[argparse.Namespace, Console], int], machine: Machine, **options: object
+    ) -> None:
+        action(argparse.Namespace(club="", **options), self.world.console(machine))
 
     def _answer_some(self, machine: Machine) -> None:
         """One or two who have questions answer one each, at the same moment. They agree more often than not."""
@@ -179,7 +186,7 @@ class CarelessPlayer(Player):
                 machine, partial(leave_for_good, CLUB, partial(self.world.tell, machine), sleep, clock)
             )
         else:
-            self._trustee("remove", machine, name=name)
+            self._trustee(club_rules.remove, machine, name=name)
 
     def _is_safe(self) -> bool:
         """Whether one more disk can go."""
