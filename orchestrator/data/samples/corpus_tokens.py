@@ -1,0 +1,344 @@
+"""The microbatches of one corpus, of preference pairs, of a mix, and of a lesson: (step, index) -> token ids."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from fractions import Fraction
+from functools import cached_property
+
+import numpy as np
+
+from actors.interface.counted_tokens import plain_ids
+from actors.steps.core.setup import TrainConfig
+from orchestrator.data.config import DataConfig
+from orchestrator.data.errors import DataError
+from orchestrator.data.fingerprint import (
+    data_fingerprint,
+    mixed_fingerprint,
+    with_packing,
+)
+from orchestrator.data.lessons.lesson import Lesson
+from orchestrator.data.samples.conversations import (
+    ConversationSamples,
+)
+from orchestrator.data.samples.description import Copies, DataDescription
+from orchestrator.data.samples.kept import Passage, locate, passages
+from orchestrator.data.samples.leaks import Samples, without_leaks
+from orchestrator.data.samples.microbatches import FirstSample, Microbatches
+from orchestrator.data.samples.mix import turn
+from orchestrator.data.samples.packing import PackedSamples
+from orchestrator.data.samples.pairs import PairSamples
+from orchestrator.data.samples.permutation import Permutation
+from orchestrator.data.stored.opening import CorpusIds, checked_tokenizer
+from orchestrator.data.tokens.id_store import Tokens, TokenSequence
+from orchestrator.data.tokens.tokenizer import SubwordTokenizer, Tokenizer
+from sharding.plan.pairs import NO_PAIR, held_out_pair, trained_pair
+
+_BEGINNING_TOKENS = 200
+"""Decoded to show a user what the run trains on."""
+_SEARCHED_TOKENS = 2**28
+"""The largest number of ids outside the cache. With more, or at a URL, held-out text is not hashed or searched: that
+reads too much."""
+
+
+class CorpusTokens(Microbatches):
+    """Implements `actors.interface.token_source.TokenSource`.
+
+    Sample n is window `permutation(n mod N)` of the N training windows. Seed and epoch n // N determine the
+    permutation. So each epoch has every window once, and a sample depends only on the corpus and the run's settings,
+    not on the process or on earlier calls.
+
+    In a corpus of conversations, each one takes the place of a window, and tokens that do not count are `~id`.
+
+    What training does not need is read on first use, and may raise DataError then.
+    """
+
+    def __init__(
+        self,
+        corpus: CorpusIds,
+        windows: Samples,
+        train: TrainConfig,
+        begin: FirstSample,
+        description: DataDescription | None = None,
+        data: DataConfig | None = None,
+        copies: Copies | None = None,
+    ) -> None:
+        super().__init__(train, begin, is_remote=corpus.is_remote)
+        self._corpus = corpus
+        self._planned = windows
+        self._packed: PackedSamples | None = None
+        self.validated_on: CorpusTokens | None = None
+        """The samples of `data.validation`."""
+        self._data = data or DataConfig()
+        self._copies = copies or Copies()
+        self.every_token_counts = not isinstance(windows, ConversationSamples)
+        self.may_wait = not isinstance(corpus.ids, np.ndarray)
+        self.fingerprint = data_fingerprint(corpus.record.fingerprint, windows.seq_len, self._data.holdout)
+        """Hash of corpus, tokenizer and split. The caller compares it with `data.fingerprint`."""
+        if description is not None:  # then nothing is left to find out
+            self.description = description
+            self.fingerprint = description.fingerprint
+            self._clean = windows
+
+    def pack(self) -> None:
+        """Put several conversations into each training sample, if any two fit into one."""
+        planned = self._planned
+        if isinstance(planned, ConversationSamples) and (packed := PackedSamples(planned)).train < planned.train:
+            self._packed = packed
+            self.fingerprint = with_packing(self.fingerprint)
+
+    @property
+    def corpus(self) -> CorpusIds:
+        """The token ids."""
+        return self._corpus
+
+    @property
+    def corpora(self) -> list[TokenSequence]:
+        """The token ids of each source."""
+        return [self._corpus.ids]
+
+    @cached_property
+    def tokenizer(self) -> Tokenizer:
+        """The tokenizer of the corpus."""
+        return checked_tokenizer(self._corpus, self._data)
+
+    @cached_property
+    def _clean(self) -> Samples:
+        return without_leaks(self._planned, self._corpus.repeats)
+
+    @property
+    def _windows(self) -> Samples:
+        """The planned samples, without the held-out ones that training sees through an equal document."""
+        return self._clean if self._clean.validation else self._planned
+
+    @cached_property
+    def description(self) -> DataDescription:
+        """Size and kind of the data."""
+        record = self._corpus.record
+        windows = self._windows
+        planned = self._planned
+        leak = bool(planned.validation) and not self._clean.validation
+        return DataDescription(
+            fingerprint=self.fingerprint,
+            tokenizer=self.tokenizer.fingerprint,
+            vocab_size=record.vocab_size,
+            tokens=record.tokens,
+            train_windows=windows.train,
+            packed_rows=self._packed.train if self._packed else 0,
+            validation_windows=windows.validation,
+            documents=record.documents,
+            bytes=record.bytes,
+            beginning=_beginning(self._corpus, self.tokenizer, windows),
+            conversations=windows.counts if isinstance(windows, ConversationSamples) and record.conversations else None,
+            has_own_template="chat_template" in self.tokenizer.settings,
+            notes=self._corpus.notes,
+            has_separator=self.tokenizer.separator is not None,
+            copies=replace(self._copies, leak=leak, unused=planned.validation - windows.validation),
+            has_given_ids=record.has_given_ids,
+            has_pairs=self._train.has_pairs,
+        )
+
+    def held_out(self) -> list[Passage]:
+        """Return hashes of the held-out text."""
+        return passages(self._corpus.ids, self._windows) if self._can_be_searched else []
+
+    def locate(self, held_out: Sequence[Passage]) -> str:
+        """Return `checkpoint.held_out` for what an earlier run has held out; empty if this corpus has none of it."""
+        return locate(held_out, self._corpus.ids, self._windows) if self._can_be_searched else ""
+
+    @property
+    def _can_be_searched(self) -> bool:
+        return not self.may_wait or (not self.is_remote and self._corpus.record.tokens <= _SEARCHED_TOKENS)
+
+    def train_sample(self, number: int) -> Tokens:
+        """Return a sample of the infinite sequence of epochs, shape [T + 1]."""
+        rows = self._packed or self._planned
+        epoch, position = divmod(number, rows.train)
+        order = Permutation(rows.train, f"train {self._train.seed} {epoch}")
+        return rows.train_sample(self._corpus.ids, order(position))
+
+    def validation_sample(self, number: int) -> Tokens:
+        """Return a held-out sample, shape [T + 1].
+
+        The order starts again after the last one. Conversations may be few and unequal, so repeated ones do not count.
+        """
+        if self.validated_on is not None:
+            return self.validated_on.sample_once(number)
+        if not (held := self._windows.validation):
+            raise DataError("data.holdout is 0, so there is nothing to validate on; set it above 0.")
+        order = Permutation(held, f"validate {self._train.seed} 0")
+        sample = self._windows.validation_sample(self._corpus.ids, order(number % held))
+        return sample if self.every_token_counts or number < held else ~plain_ids(sample)
+
+    def sample_once(self, number: int) -> Tokens:
+        """Return a sample of a source that is only validated on. Repeated conversations do not count."""
+        sample = self.train_sample(number)
+        return sample if self.every_token_counts or number < self._planned.train else ~plain_ids(sample)
+
+
+class PairTokens(CorpusTokens):
+    """Implements `PairSource`. `sharding.plan.pairs` numbers the pairs, and says which one each sample belongs to."""
+
+    @cached_property
+    def _clean(self) -> Samples:
+        return self._planned  # equal pairs have equal prompts, so they are on the same side
+
+    @property
+    def _can_be_searched(self) -> bool:
+        return False
+
+    def pairs(self, numbers: Sequence[int]) -> Tokens:
+        """Return the chosen and the rejected sequence of each of these pairs, shape [B, T + 1]."""
+        return np.array([self._side(pair, side) for pair in numbers for side in (0, 1)], np.int32)
+
+    def train_sample(self, number: int) -> Tokens:
+        """Return a sample of the infinite sequence of epochs, shape [T + 1]."""
+        return self._side(trained_pair(self._train, number // 2), number % 2)
+
+    def validation_sample(self, number: int) -> Tokens:
+        """Return a held-out sample, shape [T + 1]. After the last one, no token counts."""
+        return self._side(held_out_pair(self._train, number // 2), number % 2)
+
+    def row_of(self, pair: int) -> int:
+        """Return the number of a trained pair among the rows that were read."""
+        assert isinstance(self._planned, PairSamples)
+        assert self._corpus.index is not None
+        return (
+            int(np.searchsorted(np.cumsum(self._corpus.index[:, 0]), self._planned.trained[2 * pair, 0], "right")) // 2
+        )
+
+    def _side(self, pair: int, side: int) -> Tokens:
+        ids = self._corpus.ids
+        trained = self._train.pairs
+        if pair == NO_PAIR:
+            return ~plain_ids(self._planned.train_sample(ids, 0))
+        if pair < trained:
+            return self._planned.train_sample(ids, 2 * pair + side)
+        if (own := self.validated_on) is not None:
+            return own._planned.train_sample(own.corpus.ids, 2 * (pair - trained) + side)
+        return self._planned.validation_sample(ids, 2 * (pair - trained) + side)
+
+
+class MixedTokens(Microbatches):
+    """Implements `TokenSource` for several sources, which take turns by `mix.turn`, in training and in validation.
+
+    Each goes through its own epochs and holds out its own share. The order in which they are named does not matter.
+    """
+
+    def __init__(
+        self, parts: Sequence[tuple[str, Fraction, CorpusTokens]], train: TrainConfig, begin: FirstSample
+    ) -> None:
+        sources = [tokens for _, _, tokens in parts]
+        super().__init__(train, begin, is_remote=any(tokens.is_remote for tokens in sources))
+        ordered = sorted(parts, key=lambda part: (part[1], part[2].fingerprint))
+        self._parts = parts
+        self._shares = [share for _, share, _ in ordered]
+        self._sources = [tokens for _, _, tokens in ordered]
+        self.validated_on: CorpusTokens | None = None
+        self.every_token_counts = all(tokens.every_token_counts for tokens in sources)
+        self.may_wait = any(tokens.may_wait for tokens in sources)
+        self.fingerprint = mixed_fingerprint([(str(share), tokens.fingerprint) for _, share, tokens in ordered])
+
+    @property
+    def corpora(self) -> list[TokenSequence]:
+        """The token ids of each source."""
+        return [tokens.corpus.ids for tokens in self._sources]
+
+    @property
+    def sources(self) -> list[CorpusTokens]:
+        """The samples of each source."""
+        return self._sources
+
+    @property
+    def tokenizer(self) -> Tokenizer:
+        """That of all sources, with the chat template of the conversations."""
+        return min(self._sources, key=lambda tokens: tokens.every_token_counts).tokenizer
+
+    @cached_property
+    def description(self) -> DataDescription:
+        """The sums of all sources, and each of them."""
+        parts = tuple((name, float(share), tokens.description) for name, share, tokens in self._parts)
+        found = [one for _, _, one in parts]
+        return replace(
+            found[0],
+            fingerprint=self.fingerprint,
+            tokens=sum(one.tokens for one in found),
+            train_windows=sum(one.train_windows for one in found),
+            packed_rows=sum(one.samples for one in found) * any(one.packed_rows for one in found),
+            validation_windows=sum(one.validation_windows for one in found),
+            documents=sum(one.documents for one in found),
+            bytes=sum(one.bytes for one in found),
+            conversations=next((one.conversations for one in found if one.conversations), None),
+            has_given_ids=any(one.has_given_ids for one in found),
+            parts=parts,
+        )
+
+    def held_out(self) -> list[Passage]:
+        """Return nothing: what a source holds out does not depend on the weights or on the other sources."""
+        return []
+
+    def locate(self, held_out: Sequence[Passage]) -> str:
+        """Return nothing: `checkpoint.held_out` has places in one corpus."""
+        return ""
+
+    def train_sample(self, number: int) -> Tokens:
+        """Return a sample to train on, shape [T + 1]."""
+        source, own = turn(self._shares, number)
+        return self._sources[source].train_sample(own)
+
+    def validation_sample(self, number: int) -> Tokens:
+        """Return a held-out sample, shape [T + 1]."""
+        if self.validated_on is not None:
+            return self.validated_on.sample_once(number)
+        shares, sources = self._validating
+        source, own = turn(shares, number)
+        return sources[source].validation_sample(own)
+
+    @cached_property
+    def _validating(self) -> tuple[list[Fraction], list[CorpusTokens]]:
+        """The sources that hold something out, with their shares among these."""
+        pairs = list(zip(self._shares, self._sources, strict=True))
+        pairs = [one for one in pairs if one[1].description.validation_windows] or pairs
+        total = sum(share for share, _ in pairs)
+        return [share / total for share, _ in pairs], [tokens for _, tokens in pairs]
+
+
+class LessonTokens(MixedTokens):
+    """Implements `TokenSource` for `train.objective=teach`. Its `sources` are the new ones, without repeats."""
+
+    def __init__(
+        self,
+        parts: Sequence[tuple[str, CorpusTokens]],
+        lesson: Lesson,
+        train: TrainConfig,
+        begin: FirstSample,
+        fingerprint: str,
+    ) -> None:
+        trained = [max(1, one.trained) for one in lesson.plan.new]
+        shared = zip(parts, trained, strict=True)
+        super().__init__([(name, Fraction(rows, sum(trained)), one) for (name, one), rows in shared], train, begin)
+        self.lesson = lesson
+        self.fingerprint = fingerprint
+        self.every_token_counts = False
+        self.description = replace(self.description, lesson=lesson.plan)
+
+    def train_sample(self, number: int) -> Tokens:
+        """Return a sample to train on, shape [T + 1]. A run that resumes may have another size of microbatches."""
+        return self.lesson.train_sample(number - self._begin.sample % self._train.microbatch_size)
+
+    def validation_sample(self, number: int) -> Tokens:
+        """Return a sample that is scored, shape [T + 1]."""
+        return self.lesson.validation_sample(number)
+
+
+def _beginning(corpus: CorpusIds, tokenizer: Tokenizer, windows: Samples) -> str:
+    """Return the first text as the model gets it: with unknown tokens, but without the other special ones."""
+    shown = corpus.ids[:_BEGINNING_TOKENS]
+    if isinstance(windows, ConversationSamples):
+        first = windows.train_sample(corpus.ids, 0)
+        shown = first[first >= 0][:_BEGINNING_TOKENS]
+    if isinstance(tokenizer, SubwordTokenizer) and tokenizer.unknown not in (None, tokenizer.separator):
+        plain = [token for token in shown if token == tokenizer.unknown or token not in tokenizer.special_ids]
+        return tokenizer.decode(plain, special=True)
+    return tokenizer.decode(shown)

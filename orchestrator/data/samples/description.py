@@ -1,0 +1,76 @@
+"""What the launcher and the reports are told about a run's data."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from orchestrator.data.lessons.lesson import LessonPlan
+from orchestrator.data.notes import Notes
+from orchestrator.data.samples.conversations import (
+    ConversationCounts,
+)
+
+
+@dataclass(frozen=True)
+class Copies:
+    """Documents that are equal to an earlier one, and what was done about them."""
+
+    count: int = 0
+    left_out: bool = False
+    """Each document is used once, as otherwise too little could be held out."""
+    unused: int = 0
+    """Held-out samples that are not validated on, because training has their text."""
+    leak: bool = False
+    """Validation has text of the training: without the copies, the corpus would be too small."""
+
+
+@dataclass(frozen=True)
+class DataDescription:
+    """Size and fingerprint of the data, for the launcher and reports."""
+
+    fingerprint: str
+    """Hash of corpus, tokenizer and split. Participants with the same fingerprint make the same microbatches."""
+    tokenizer: str
+    """Hash of the tokenizer."""
+    vocab_size: int
+    """One more than the largest id; the model's vocabulary."""
+    tokens: int
+    """Tokens of the corpus, separators included."""
+    train_windows: int
+    """Samples of one epoch."""
+    validation_windows: int
+    """Samples held out."""
+    documents: int
+    """Documents of the corpus."""
+    bytes: int
+    """Bytes of their text."""
+    beginning: str
+    """First characters of the text; of conversations, those of the first one's answers."""
+    conversations: ConversationCounts | None = None
+    """None for plain text."""
+    has_own_template: bool = False
+    """Whether the tokenizer has a chat template."""
+    notes: Notes = field(default_factory=Notes, hash=False)
+    """What was taken, left out and changed."""
+    has_separator: bool = True
+    """Whether the tokenizer has a token for the end of a document."""
+    copies: Copies = Copies()
+    has_given_ids: bool = False
+    """Whether a source has ids instead of text. Its documents and bytes are not known."""
+    parts: tuple[tuple[str, float, DataDescription], ...] = ()
+    """Of a mix: each source, with its share of the samples."""
+    has_pairs: bool = False
+    """Whether each two documents, and each two samples, are a pair of a preference tuning."""
+    validation: DataDescription | None = None
+    """The description of `data.validation`, all of whose samples count as `train_windows`."""
+    shared: int = 0
+    """Its conversations that the training data have, too."""
+    packed_rows: int = 0
+    """The samples that `data.packing` has made of `train_windows` conversations; 0 without it."""
+    lesson: LessonPlan | None = None
+    """With `train.objective=teach`."""
+
+    @property
+    def samples(self) -> int:
+        """The rows of one epoch."""
+        return self.packed_rows or self.train_windows
