@@ -82,6 +82,7 @@ from orchestrator.hosting.versions.version_data import (
     empty_data_folder,
     keep_data,
     name_validation,
+    scratch_folder,
     text_hash,
     with_version_data,
 )
@@ -379,7 +380,8 @@ class HostCommand:
                 raise ConfigError(f"{upgrade_sentence(standing.outdated)} Nothing has changed.")
             self._say(upgrade_sentence(standing.outdated))
         if isinstance(goal, Goal) and goal.in_training is not None and goal.in_training.number > 1:
-            self._next_version(goal).resolved(Console(quiet=True))
+            with scratch_folder(self._folder, goal.in_training.number) as scratch:
+                replace(self._next_version(goal), folder=scratch).resolved(Console(quiet=True))
         return isinstance(goal, Goal)
 
     def _lacks_stage_without(self, names: Collection[str]) -> bool:

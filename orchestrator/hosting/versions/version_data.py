@@ -8,7 +8,10 @@ training.data/learned/           see `learned_rows.py`
 from __future__ import annotations
 
 import contextlib
+import re
 import shutil
+import tempfile
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -27,6 +30,7 @@ from orchestrator.hosting.formats.versions import Version
 
 DATA = "training.data"
 SETTINGS = "settings.json"
+VERSION_FOLDER = re.compile(r"v\d+")
 _SECTION = TypeAdapter(DataConfig)
 
 
@@ -52,6 +56,22 @@ def empty_data_folder(folder: Path, number: int) -> Path:
     shutil.rmtree(path, ignore_errors=True)  # an attempt that has never begun may have left it
     path.mkdir(parents=True, mode=0o700)
     return path
+
+
+@contextlib.contextmanager
+def scratch_folder(folder: Path, number: int) -> Iterator[Path]:
+    """Yield a stand-in for the host's folder, in which version `number` can be prepared on trial. Raises OSError.
+
+    A command that is still gathering for that version needs its own tokens in the real folder.
+    """
+    with tempfile.TemporaryDirectory() as temporary:
+        (data := Path(temporary, folder.name, DATA)).mkdir(parents=True)
+        for path in (folder / DATA).glob("*"):
+            if not VERSION_FOLDER.fullmatch(path.name):
+                (shutil.copytree if path.is_dir() else shutil.copy)(path, data / path.name)
+            elif path.name != f"v{number}":  # it is only read, and may be large
+                (data / path.name).symlink_to(path.absolute())
+        yield data.parent
 
 
 def with_club_validation(config: RunConfig, folder: Path, kept: Path) -> RunConfig:

@@ -69,9 +69,12 @@ def test_only_a_command_that_passes_its_check_takes_the_place_of_the_running_one
     ask(page, "train", settings="optimizer.learning_rate=0.1")
     assert "optimizer.lr" in finish(page, "version")[1] and not page.handed_over
 
+    (gathering := page.folder / "training.data" / "v2").mkdir(parents=True)
+    (gathering / "tokens").write_text("of a command that waits for the members")
     ask(page, "train", steps=" 4 ", settings="optimizer.lr=2e-4", version=1)
     assert "still under way" in ask(page, "abandon")
     assert finish(page, "version") == ("done", "The club would start again for this. Nothing has changed yet.")
+    assert [one.name for one in gathering.iterdir()] == ["tokens"]
     (arguments,) = page.handed_over
     assert arguments[-4:] == ["--continue", "--from=1", "optimizer.lr=2e-4", "train.steps=4"]
     assert CommandRoutes(page.folder).view(is_host=True) == {"jobs": {}, "invites": True, "chooses_versions": False}
