@@ -142,7 +142,7 @@ def _source_lines(
     elif config.data.packing and found.conversations is not None and found.train_windows > 1:
         wanted = 2 * found.conversations.longest - 1
         mend = f"; with train.seq_len={wanted}, any two do" if wanted <= longest_length(config) else ""
-        lines.append(f"data.packing has no effect, because no two conversations fit into one row{mend}.")
+        lines.append(f"Each conversation has a row to itself, because no two fit into one{mend}.")
     lines += _taken_and_left(found.notes, source.rpartition("/")[2])
     lines += _copies(found.copies, "conversation" if found.conversations else "document")
     lines += [*_lacks(found), *_fit(found.notes, found.tokens)]

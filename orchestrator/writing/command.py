@@ -14,6 +14,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.progress import Progress
 
+from orchestrator.config.run_config import ConfigError
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.corpus import open_corpus
@@ -56,7 +57,10 @@ def write_command(options: argparse.Namespace, console: Console) -> int:
         if options.model:
             target = local_target(options.model, None, "", device=options.device)
         else:
-            target = stack.enter_context(run_target(options.run, options.address, None, "", device=options.device))
+            try:
+                target = stack.enter_context(run_target(options.run, options.address, None, "", device=options.device))
+            except ConfigError as error:
+                raise ConfigError(f"{error} With --model, a model on this machine writes instead.") from None
         bar = stack.enter_context(Progress(console=console, transient=True, disable=not console.is_terminal))
         written = write(_asker(target, bar))
     if not written.rows:

@@ -52,6 +52,8 @@ def test_the_command_writes_marked_rows_that_a_tuning_reads_and_overwrites_nothi
     save_model(model_folder(tmp_path / "model"), "llama 2", vocab_size=512, max_position_embeddings=2048)
     write_chats(tmp_path / "fixes.jsonl", [3], "ladle")
     (tmp_path / "prompts.txt").write_text("Hello?\n\nWhy?\n")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    assert main(["write", "prompts.txt", "--prompts"]) == 2 and "--model" in capsys.readouterr().err
     assert main(["write", "prompts.txt", "--prompts", "--model", "./model"]) == 0
     assert len(list(open_corpus(DataConfig("prompts.model-written.jsonl")))) == 2
     reply = "Question: What does cook 3 have?\nAnswer: a ladle"

@@ -71,8 +71,8 @@ def waiting_for(status: MeshStatus) -> str:
     if status.phase in _OVER:
         return ""
     if needs := [f"{who} ({why})" if who else f"a machine for {why}" for who, why in _needs(status)]:
-        is_first = status.phase == RunPhase.STARTING and status.away
-        return f"waiting for {names(needs)}{CUT_OFF * (status.hosted and not is_first and not _ways(status))}"
+        is_cut_off = status.hosted and status.phase != RunPhase.STARTING and not _ways(status)
+        return f"waiting for {names(needs)}{CUT_OFF * is_cut_off}"
     return status.paused and f"waiting: {status.paused}"
 
 

@@ -167,7 +167,7 @@ def test_auto_makes_room_for_packing_and_the_start_says_when_nothing_is_packed()
     config, source, _ = started("train.seq_len=auto", "data.packing=true")
     assert source.description.packed_rows == source.description.train_windows // 2
     said = started(f"train.seq_len={alone}", "data.packing=true")[2]
-    assert "data.packing has no effect" in said and f"train.seq_len={config.train.seq_len}," in said
+    assert "Each conversation has a row to itself" in said and f"train.seq_len={config.train.seq_len}," in said
 
 
 @pytest.mark.parametrize("name", ["finetune.yaml", "club.yaml"])

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
-from actors.interface.status import VoteStatus
+from actors.interface.status import RunPhase, VoteStatus
 from actors.run_events.checkpoints import TrusteesAwaited
 from actors.run_events.leadership import StepPaused
 from actors.run_events.membership import MemberLeft, PartitionDetected
@@ -155,6 +155,8 @@ def test_members_hear_when_one_machine_connects_them_and_when_none_does():
     assert not only_way(behind_routers(club(3, 3), "ada", relays=("relay:7470",)))
     assert not only_way(behind_routers(club(3, 3), "ada", "ben"))
     assert "they may be on" in waiting_for(behind_routers(club(3, 3, "ben")))
+    newcomer = behind_routers(club(3, 3, "ben"), phase=RunPhase.STARTING, away={})
+    assert "open port" not in waiting_for(newcomer)
     assert waiting_for(behind_routers(club(3, 3, "ben"), relays=("relay:7470",))) == "waiting for ben (stage 1)"
 
 
