@@ -85,14 +85,14 @@ class Applicant:
 
     name: str
     key: str
-    """Its peer id."""
+    """The machine's peer id."""
     credential: str
-    """Its certificates, in hex."""
+    """The machine's certificates, in hex."""
     stage: int
     """The one that the run would give it."""
     spans: Spans
     number: int = 0
-    """Of a machine's requests, only the one with the highest counts."""
+    """The number of the request. Of a machine's requests, only the one with the highest counts."""
 
     def post(self, store: Store, training: str) -> None:
         """Put it into the store. Raises StoreError."""
@@ -128,7 +128,7 @@ class Admissions:
     def __init__(self, rules: CheckpointConfig) -> None:
         self._rules = rules
         self.approvals: list[Approval] = []
-        """Those of the present trustees."""
+        """The approvals of the present trustees."""
         self._charter: Charter | None = None
         """The newest one that the log has made."""
         self._logged: list[str] = []

@@ -17,7 +17,7 @@ from checkpoint.load import load_manifest
 from checkpoint.storage.store import FileInfo, Store
 from checkpoint.verify import verify
 
-# A loss above LOSS_FACTOR times the lowest one plus LOSS_MARGIN, in nats, has diverged. Lower values pass over
+# A loss above LOSS_FACTOR times the lowest one plus LOSS_MARGIN, in nats, has diverged. Lower values skip
 # checkpoints after a few difficult batches; higher ones resume from parameters that have lost what they had learned.
 LOSS_FACTOR = 1.5
 LOSS_MARGIN = 1.0
@@ -48,7 +48,7 @@ class CatalogEntry:
     id: CheckpointId
     state: CheckpointState
     manifest: Manifest | None
-    """None when there is no readable manifest."""
+    """The manifest; None when there is no readable one."""
     problems: tuple[str, ...] = ()
     """A sentence for each problem; it names the file, and with it stage and part."""
 

@@ -24,7 +24,7 @@ LAYER = "<layer>"
 EXPERT = "<expert>"
 
 EXACT_TERMS = 3
-"""Every fp32 value is the sum of so many bf16 values."""
+"""Every fp32 value is the sum of this many bf16 values."""
 
 
 class Role(StrEnum):
@@ -57,7 +57,7 @@ class Stored:
     """The parameter's index in the first dimension, if the tensor holds all experts."""
     transposed: bool = False
     terms: int = 0
-    """If not 0, the parameter is flat, and consists of so many terms whose sum is the tensor."""
+    """If not 0, the parameter is flat, and consists of this many terms whose sum is the tensor."""
 
 
 @dataclass(frozen=True)
@@ -65,11 +65,11 @@ class TensorSpec:
     """One tensor of a layer or of an end of the model, or one of each expert."""
 
     path: str
-    """Its name in transformers' layer; outside the layers, that in the whole model."""
+    """The tensor's name in transformers' layer; outside the layers, that in the whole model."""
     shape: tuple[Size, ...]
     """The shape; that of a linear layer is (outputs, inputs)."""
     stored: str
-    """Its name in the model's files."""
+    """The tensor's name in the model's files."""
     role: Role = Role.PLAIN
     transposed: bool = False
     """Whether the files have a matrix as (inputs, outputs)."""
@@ -77,7 +77,7 @@ class TensorSpec:
     part: Count = 0
     """Counts the tensors of the files that transformers joins into one."""
     alias: str = ""
-    """Outside the layers, its name in a stage."""
+    """The name in a stage of a tensor outside the layers."""
     is_integer: bool = False
 
     @property
@@ -129,7 +129,7 @@ class LayerKind:
     label: str
     """transformers' word for it, such as `sliding_attention`."""
     tensors: tuple[TensorSpec, ...]
-    """They are in the order of the stage's parameters."""
+    """The layer's tensors, in the order of the stage's parameters."""
 
     @cached_property
     def by_name(self) -> dict[str, tuple[TensorSpec, int]]:
@@ -197,7 +197,7 @@ class Architecture:
     first: tuple[TensorSpec, ...]
     """The tensors that are used before the first layer, beginning with the embedding."""
     last: tuple[TensorSpec, ...]
-    """Those that are used after the last layer, ending with the head."""
+    """The tensors that are used after the last layer, ending with the head."""
     width: Size
     """The values of a token that go from one layer to the next."""
     returns: Count = 0
@@ -208,7 +208,7 @@ class Architecture:
     has_towers: bool = False
     """Whether the model has parts that text does not pass, such as an encoder of images."""
     id_layers: Count = 0
-    """So many of the first layers must be on the first stage, because some of them read the token ids."""
+    """This many of the first layers must be on the first stage, because some of them read the token ids."""
     can_pack: bool = False
     """Whether texts in one row stay apart if their positions restart."""
     can_roll_back: bool = False

@@ -17,4 +17,4 @@ class ModelDtype:
 
 
 DTYPES: Final = {"fp32": ModelDtype("float32", "float32"), "bf16": ModelDtype("bfloat16", "uint16")}
-"""By `model.dtype`."""
+"""The types, by `model.dtype`."""

@@ -96,7 +96,7 @@ def restore(file: Place) -> None:
 def reference(
     config: Config = None, overrides: Overrides = (), *, callbacks: Callbacks = (), progress: bool = False
 ) -> Result:
-    """Do the same training in one process with plain torch. It waits for its callbacks, and keeps no model."""
+    """Run the same training in one process with plain torch. It waits for its callbacks, and keeps no model."""
     return _run("reference", config, overrides, callbacks, progress)
 
 

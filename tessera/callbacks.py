@@ -19,7 +19,7 @@ class Step:
     validation_loss: float | None
     """The validation loss of the parameters before this step's update, if it was measured."""
     grad_norm: float | None
-    """Before clipping."""
+    """The norm of the gradient before clipping."""
     lr: float
     tokens: int
     seconds: float
@@ -50,11 +50,11 @@ class Result:
     checkpoint: str | None
     """The store with the run's model, for `export`, `generate` and `checkpoint.resume`; None if it was not kept."""
     folder: Path
-    """Has report.html and report.json."""
+    """The folder with report.html and report.json."""
     validation_loss: float | None
     """The last one that was measured. In a finished run, that of the final model."""
     steps: tuple[Step, ...] = field(repr=False)
-    """Those that this run has trained, without any that a rollback has undone."""
+    """The steps that this run has trained, without any that a rollback has undone."""
     report: dict[str, Any] = field(repr=False)
     """The content of report.json."""
 

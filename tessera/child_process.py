@@ -100,7 +100,7 @@ class _Child:
         self._callbacks = callbacks
         self._received = bytearray()
         self._deadline: float | None = None
-        """Set once it is asked to stop."""
+        """The deadline of the process, set once it is asked to stop."""
         self._interrupts: list[BaseException] = []
         self._steps: list[Step] = []
         self._result: Result | None = None

@@ -34,7 +34,8 @@ from tessera.errors import StartAgainError
 
 VERSION_FLAGS = ("--continue", "--serve", "--abandon")
 COMMAND_BEFORE = "TESSERA_COMMAND_BEFORE"
-"""Gives a command that the page has started the arguments to go back to, if it fails before it has a run."""
+"""The variable that gives a command that the page has started the arguments to go back to, if it fails before it has a
+run."""
 
 
 @dataclass(frozen=True)
@@ -146,7 +147,7 @@ class ThisMachine(CommandSystem):
         return EXIT_CODES[end.outcome]
 
     def check_block(self, config: RunConfig, folder: Path, allowed: str, console: Console) -> None:
-        """Ask the person once whether the run may use its own block."""
+        """Ask the person once whether the run may use its custom block."""
         check_consent(config.model, folder, allowed, console)
 
 

@@ -13,7 +13,8 @@ from sharding.config import ModelConfig
 from sharding.parts import find_part
 
 CONSENT = "allowed-block"
-"""In the participant's folder, so that a command that starts itself again does not ask."""
+"""The file that records the consent in the participant's folder, so that a command that starts itself again does not
+ask."""
 
 
 def check_consent(model: ModelConfig, folder: Path, allowed: str, console: Console) -> None:

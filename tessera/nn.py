@@ -1,4 +1,4 @@
-"""The layers of Tessera's own block, to build others from. Importing this module imports torch.
+"""The layers of Tessera's built-in block, to build others from. Importing this module imports torch.
 
 `Attention(model)` and `FeedForward(model)` map [batch, tokens, hidden size] to the same shape, and so does
 `RMSNorm(size, eps)`. `LlamaBlock(model)` is made of them. Their weights get their values when a run builds the model.

@@ -1,4 +1,4 @@
-"""Completes a user's config by its own parts, before a run begins. A ticket's config never passes through here."""
+"""Completes a user's config with its custom parts, before a run begins. A ticket's config never passes through here."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def prepared(config: RunConfig) -> RunConfig:
 
 
 def with_block(config: RunConfig) -> RunConfig:
-    """Return the config with the hash and the costs of its own block, if it has one. Raises ValueError."""
+    """Return the config with the hash and the costs of its custom block, if it has one. Raises ValueError."""
     if not config.model.block:
         return config
     from tessera.block_costs import measured  # it imports torch

@@ -194,7 +194,7 @@ JOBS: dict[str, Callable[..., object]] = {
     "backup": _backup,
     "restore": _restore,
 }
-"""Those that do not train."""
+"""The jobs that do not train."""
 
 
 def _train(caller: Caller, request: Mapping[str, Any]) -> None:

@@ -48,7 +48,7 @@ class AccountsNews:
     """What a driver learns from its participant."""
 
     cursor: tuple[str, int]
-    """For the next question."""
+    """The cursor for the next question."""
     tallies: tuple[Tally, ...]
     keys: int
     """Number of the participant's list of keys."""

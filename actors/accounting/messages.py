@@ -52,7 +52,7 @@ class VocabularyWanted(AccountingMessage):
     """The sender has a gateway, and asks for an offer of the receiver's packed tokenizer."""
 
     offset: int = 0
-    """Not used."""
+    """An offset that is not used."""
 
 
 @dataclass(frozen=True)

@@ -33,7 +33,7 @@ class Witness(StrEnum):
 
     GATEWAY = "gateway"
     BEFORE = "before"
-    """In the stage before."""
+    """The signer was in the stage before."""
     AFTER = "after"
 
 
@@ -52,7 +52,7 @@ class Row:
     prompt_tokens: int = 0
     new_tokens: int = 0
     repeated_tokens: int = 0
-    """Computed again, to rebuild a cache that was lost."""
+    """The tokens that were computed again, to rebuild a cache that was lost."""
     cached_tokens: int = field(default=0, metadata=ADDED)
     """Further tokens of prompts, which came from a prefix cache."""
 
@@ -68,9 +68,9 @@ class Tally:
 
     signer: str
     page: str
-    """Unique among those of all processes of the signer."""
+    """The name of the page, unique among those of all processes of the signer."""
     number: int
-    """Only the highest one of a page counts."""
+    """The number of this version of the page. Only the highest one counts."""
     rows: tuple[Row, ...]
     signature: bytes = b""
 

@@ -25,7 +25,7 @@ class VocabularyTransfer:
 
     def __init__(self) -> None:
         self.packed = b""
-        """Empty until it is complete."""
+        """The packed tokenizer; empty until it is complete."""
         self.is_wanted = False
         self._download: Download | None = None
         self._source = ""

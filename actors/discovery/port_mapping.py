@@ -43,7 +43,7 @@ class OutsidePort(int):
     """The port that a router has given."""
 
     lease_s: int
-    """For how long, which may be less than was asked for; 0 for ever."""
+    """How long the router keeps the port, which may be less than was asked for; 0 for ever."""
 
     def __new__(cls, port: int, lease_s: int) -> OutsidePort:
         given = super().__new__(cls, port)
@@ -193,7 +193,7 @@ class PortMapping:
         """Others know this port, so no other one is of use."""
         self._is_lost = self._has_ended = False
         self._lock = threading.Lock()
-        """Without it, a late renewal could open the port after the end."""
+        """A lock without which a late renewal could open the port after the end."""
 
     @property
     def renew_in_s(self) -> float:

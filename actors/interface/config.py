@@ -19,9 +19,9 @@ class RunMode:
     is_whole: bool
     """It makes the run's keys and starts all first participants, so no other site has to agree with its choices."""
     is_guest: bool
-    """It joins a run that is under way, and only ever leaves it."""
+    """Whether the driver joins a run that is under way, and only ever leaves it."""
     folder: Path
-    """With other sites: has the roster, and the keys of this site's participants."""
+    """In a run with other sites, the folder with the roster and the keys of this site's participants."""
 
     @property
     def has_other_sites(self) -> bool:

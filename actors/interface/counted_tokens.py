@@ -24,7 +24,7 @@ from sharding.train_config import SCORED_SETS
 Array = npt.NDArray[Any]
 TRIMMING_LEVEL = 11
 TRIMMED_TO = 8
-"""A trimmed microbatch has a multiple of so many tokens, which kernels and the planes of codecs prefer."""
+"""A trimmed microbatch has a multiple of this many tokens, which kernels and the planes of codecs prefer."""
 
 
 def plain_ids(tokens: Array) -> Array:

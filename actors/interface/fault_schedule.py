@@ -71,13 +71,13 @@ class Lie(StrEnum):
     ZEROS = "zeros"
     """Its activations and their gradients are zero."""
     NOISE = "noise"
-    """They are noise of the right size."""
+    """Its activations and their gradients are noise of the right size."""
     FLIP = "flip"
-    """They have the wrong sign."""
+    """Its activations and their gradients have the wrong sign."""
     STALE = "stale"
-    """It computes them with weights that it does not update."""
+    """It computes its activations and their gradients with weights that it does not update."""
     REPLAY = "replay"
-    """It sends the same ones for every microbatch."""
+    """It sends the same activations and gradients for every microbatch."""
     HUNDREDFOLD = "hundredfold"
     """Its part of the average is a hundred times too large."""
 
@@ -111,14 +111,14 @@ class Fault:
 
     what: FaultKind
     who: tuple[str, ...]
-    """Names, `stage-S`, `stage-S/R`, `leader` or `driver`."""
+    """The targets of the fault: names, `stage-S`, `stage-S/R`, `leader` or `driver`."""
     part: FaultTarget = FaultTarget.PARTICIPANT
     seconds: float = 0.0
     """Duration. For `kill`: time until the participant restarts."""
     factor: float = 1.0
-    """For `slow`: how many times as long jobs take."""
+    """How many times as long jobs take under the fault `slow`."""
     lie: Lie | None = None
-    """For `lie`: which one."""
+    """The lie that is told, if the fault is `lie`."""
     step: int | None = None
     phase: StepPhase = StepPhase.BEGIN
     second: float | None = None

@@ -8,7 +8,7 @@ from actors.transport.connections.address import is_loopback, is_wildcard, join_
 
 AUTO = "auto"
 NOWHERE = "none"
-"""As the advertised host: others cannot connect to this participant. It connects to them."""
+"""The advertised host which means that others cannot connect to this participant. It connects to them."""
 
 
 @dataclass(frozen=True)

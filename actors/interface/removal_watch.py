@@ -42,7 +42,7 @@ class RemovalWatch:
         self._since: float | None = None
         """When the quorum was first seen to be missing."""
         self._signed: set[frozenset[str]] = set()
-        """Of this view."""
+        """The sets of voters whose removal was signed in this view."""
 
     def look(
         self, now: float, view_number: int, quorum: int, votes: Sequence[VoteStatus], others: Sequence[VoteStatus] = ()

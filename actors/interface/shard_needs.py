@@ -16,9 +16,9 @@ class ShardNeeds:
 
     shards: int = 1
     cpus: float = MIN_CPUS
-    """For each shard."""
+    """The CPUs for each shard."""
     gpus: float = 0.0
-    """For each shard, at most 1. A shard with less than 1 shares its GPU."""
+    """The GPUs for each shard, at most 1. A shard with less than 1 shares its GPU."""
 
     def bundles(self) -> list[dict[str, float]]:
         """Return the resources of each shard, as Ray's placement groups take them."""

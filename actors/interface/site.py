@@ -46,7 +46,7 @@ class Site:
     """The same command brings it back into the same run, and continues its report."""
     on_signal: OnSignal
     trains: bool
-    """False if the run only answers requests."""
+    """Whether the run trains; False if the run only answers requests."""
 
     @classmethod
     def of(cls, mesh: MeshConfig, *, trains: bool = True) -> Site:

@@ -26,7 +26,7 @@ class LinkStatus:
     loss: float | None
     """Share of the packets that were sent again; None if the system does not say it."""
     bytes_per_s: float
-    """Both directions together, in the last seconds."""
+    """The bytes per second in both directions together, in the last seconds."""
     sent_bytes: int
     received_bytes: int
 
@@ -48,14 +48,14 @@ class ParticipantStatus:
     parameters: int
     """Number of parameters that it holds."""
     share: float
-    """Its part of all parameters of the model."""
+    """The participant's part of all parameters of the model."""
     tokens_per_s: float
     """Measured throughput of its shards."""
     address: str
     data_ok: bool
     """Whether it can read the run's corpus. If not, it originates no microbatches."""
     incarnation: int = 0
-    """Goes up with every new record of it: after a restart, a refutation or a change."""
+    """A number that goes up with every new record of the participant: after a restart, a refutation or a change."""
     rtt_ms: float | None = None
     """Smoothed round trip of the answering participant's probes."""
     view: str = ""
@@ -120,7 +120,7 @@ class RunPhase(StrEnum):
     STARTING = "starting"
     TRAINING = "training"
     SERVING = "serving"
-    """In the place of `TRAINING`, in a run that only answers requests."""
+    """The phase that replaces `TRAINING`, in a run that only answers requests."""
     PAUSED = "paused"
     """No step can be committed now."""
     FINISHED = "finished"
@@ -196,7 +196,7 @@ class MeshStatus:
     quorum: int = 0
     """How many of `votes` a decision needs."""
     largest_share: GroupShare | None = None
-    """None before the run has begun."""
+    """The largest share of a group; None before the run has begun."""
     non_voters: tuple[VoteStatus, ...] = ()
     """The members of the committed view that are not in its committee."""
     convicted: tuple[str, ...] = ()

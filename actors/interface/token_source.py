@@ -34,7 +34,7 @@ class TokenSource(Protocol):
 
 
 class PairSource(TokenSource, Protocol):
-    """The source of a preference tuning; see `sharding.plan.pairs`."""
+    """The source of a preference-tuning run; see `sharding.plan.pairs`."""
 
     def pairs(self, numbers: Sequence[int]) -> Int32:
         """Return the chosen and the rejected sequence of each of these pairs, shape [B, T + 1]."""

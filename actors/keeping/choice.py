@@ -101,7 +101,7 @@ class RunState:
     newest: CheckpointId | None = None
     """The newest one that the run has named."""
     may_exist: Callable[[CheckpointId], bool] = lambda id: True
-    """False for a commit that the run has not reached, or has given up."""
+    """Returns whether a checkpoint may exist; False for a commit that the run has not reached, or has given up."""
     needed: Collection[tuple[CheckpointId, int]] = ()
     """The checkpoints and stages that this member is to load."""
     best: CheckpointId | None = None

@@ -30,19 +30,19 @@ from checkpoint.storage.bundles import WISH
 from checkpoint.storage.store import Store
 
 MAIL = b"mail\n"
-"""Begins a call, and its answer."""
+"""The mark that begins a call, and its answer."""
 PAYLOAD_BYTES = 384 << 10
-"""Of the files or the listing in one call or answer. The rest of a frame is for their names."""
+"""The maximum size of the files or the listing in one call or answer. The rest of a frame is for their names."""
 MAX_FILES = 256
 MAX_CALLS = 32
-"""Of one visit, in each direction. The next visit goes on where it has ended."""
+"""The maximum number of calls in one visit, in each direction. The next visit goes on where it has ended."""
 SPARE_BYTES = 64 << 20
 """No file is taken that would leave less of the disk."""
 INCOMING = "incoming.tmp"
 """A folder beside the store. It has the beginning of one large file for each sender."""
 _Count = Annotated[int, Field(ge=0, le=MAX_FILE_BYTES)]
 Sizes = dict[str, int]
-"""By the path of a file."""
+"""File sizes, by the path of a file."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,7 @@ class Call:
     is_whole: bool = False
     """Whether it is about all files, and not only those of the log."""
     hashes: Annotated[tuple[bytes, ...], Field(max_length=256)] = ()
-    """Of the parts of the caller's listing. The answer has the parts that differ, beginning with `first`."""
+    """The hashes of the parts of the caller's listing. The answer has the parts that differ, beginning with `first`."""
     first: _Count = 0
     wishes: Annotated[tuple[str, ...], Field(max_length=MAX_FILES)] = ()
     """The checkpoints that the caller needs."""
@@ -242,11 +242,11 @@ class Needs:
 
     entry: int
     checkpoints: Collection[CheckpointId] = ()
-    """Those whose small files it takes."""
+    """The checkpoints whose small files it takes."""
     wishes: Collection[str] = ()
     """The folders of the checkpoints whose data it takes."""
     bundles: Collection[str] = ()
-    """Its wishes for bundles."""
+    """The wishes for the bundles that it takes."""
 
     def lacking(self, offered: Iterable[str], own: Collection[str]) -> list[str]:
         """Return the paths to copy, in an order in which each file finds those that it refers to."""

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 QUIET_AT_ONCE = 16
-"""So many quiet folders are listed in one scan."""
+"""This many quiet folders are listed in one scan."""
 BUSY_SCANS = 8
-"""After a change, a quiet folder is listed in so many scans in a row."""
+"""After a change, a quiet folder is listed in this many scans in a row."""
 TICK_S = 2.5
 """The coarsest file systems give all changes within two seconds the same time."""
 
@@ -29,7 +29,7 @@ class _Folder:
     folders: set[str] = field(default_factory=set)
     """All paths of folders end with a slash."""
     watched: list[str] = field(default_factory=list)
-    """Those of `folders` that are not quiet."""
+    """The entries of `folders` that are not quiet."""
 
 
 class FolderTree:
@@ -47,7 +47,7 @@ class FolderTree:
         self.paths: set[str] = set()
         """The files that the scans have found."""
         self.changes = 0
-        """Grows whenever `paths` changes."""
+        """A counter that grows whenever `paths` changes."""
         self._folders: dict[str, _Folder] = {}
         self._turns: deque[str] = deque()
         """The quiet folders."""

@@ -96,12 +96,12 @@ class Keeper:
         self._sources: dict[bytes, bytes] = {}
         """The present listings and those before, by hash."""
         self._paths: dict[bytes, str] | None = None
-        """The own files by hash, once somebody has asked for one."""
+        """This member's files by hash, once somebody has asked for one."""
         self._lister = Listings()
         self._own_listings: dict[Blob, bytes] = {}
         self._listings: dict[Blob, Files] = {}
         self._downloads: dict[bytes, tuple[Download, str]] = {}
-        """By hash, each with the path of its file. A listing has none."""
+        """The downloads under way, by hash, each with the path of its file. A listing has none."""
         self._writing: dict[str, Blob] = {}
         self._retry_at: dict[bytes, float] = {}
         self._announce_at = math.inf

@@ -25,7 +25,7 @@ from checkpoint.storage.bundles import HASH, TEXTS, WISH
 MAX_FILE_BYTES = 256 << 20
 MAX_LISTING_BYTES = 16 << 20
 
-# A member who leaves for good writes the first file. Her participant writes the second while nobody needs her disk.
+# A member that leaves for good writes the first file. Its participant writes the second while nobody needs its disk.
 LEAVING = "wishes/leaving"
 HANDED_OVER = "handed-over"
 
@@ -43,7 +43,7 @@ class Blob(NamedTuple):
 
 
 Files = Mapping[str, Blob]
-"""By their paths in the store."""
+"""Files by their paths in the store."""
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ class Kind(IntEnum):
     """A request for keys, an answer, or a file of the club's log."""
     DATA = 5
     WISH = 6
-    """Says what its member needs, or that she leaves for good. It is listed, but never copied."""
+    """A file that says what its member needs, or that the member leaves for good. It is listed, but never copied."""
     TEXT = 7
     """A piece of a `Bundle`."""
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 PIECE_S = 0.02
-"""So many seconds of an upload are sent at once. More would delay the other traffic of a home; less costs timers."""
+"""This many seconds of an upload are sent at once. More would delay the other traffic of a home; less costs timers."""
 MIN_PIECE = 1 << 10
 MAX_PIECE = 1 << 20
 _COUNT_BYTES = 8

@@ -16,9 +16,9 @@ from actors.membership.state.statements import MemberRecord, Revocation
 from actors.run_events.membership import InvitationRevoked, RevocationRefused
 
 MAX_REVOCATIONS = 1000
-"""Above this, further ones are refused. Each takes about 100 bytes in every member."""
+"""The maximum number of revocations; further ones are refused. Each takes about 100 bytes in every member."""
 TOO_MANY = "too-many-revocations"
-"""Under which those are counted."""
+"""The reason under which revocations beyond the maximum are counted."""
 MAX_CANDIDATES = 4
 """Members in the view that have come with one ticket. The run gives a stage to one of them, and tells the others why
 they get none. A lower limit would hide the reason from them; a higher one would let one ticket fill the views."""

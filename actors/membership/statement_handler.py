@@ -28,7 +28,8 @@ from actors.membership.state.table import MAX_MEMBERS
 from actors.run_events.membership import MemberJoined
 
 MAX_UNPROVEN = 256
-"""Above this, the oldest one is forgotten; push-pull brings the record and the statement together."""
+"""The maximum number of statements that wait for their record. Above it, the oldest one is forgotten; push-pull brings
+the record and the statement together."""
 
 
 class UnprovenStatements:

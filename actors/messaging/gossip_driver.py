@@ -107,7 +107,7 @@ class GossipDriver:
         self._timer_at = 0.0
         self._closed = False
         self.changed = asyncio.Event()
-        """Set whenever the view changed; the task that waits for it clears it."""
+        """An event that is set whenever the view changed; the task that waits for it clears it."""
         self._save()
         self._handle(events.Revoke(saved.revoked))
 

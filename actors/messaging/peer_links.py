@@ -74,7 +74,7 @@ class PeerLinks:
         self._up: set[str] = set()
         """Participants whose link is up or on standby."""
         self._presumed: set[str] = set()
-        """Those of them whose link has not formed yet."""
+        """The participants in `_up` whose link has not formed yet."""
         self._began = self._left = False
         self._counted = Traffic()
         """Bytes that `traffic` has returned already."""

@@ -52,7 +52,7 @@ class AdmissionDriver:
 
     spec: ParticipantSpec
     admissions: Admissions
-    """Those that the step protocol asks."""
+    """The admissions that the step protocol asks."""
     context: StepContext
     credential: bytes
     tell: Callable[[events.Event], None]

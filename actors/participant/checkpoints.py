@@ -49,7 +49,8 @@ from checkpoint.storage.store import Store
 log = logging.getLogger(__name__)
 
 CLEANERS = 3
-"""So many guests of each stage make room after a failed checkpoint. All other writers do: guests may lack the right."""
+"""This many guests of each stage make room after a failed checkpoint. All other writers do: guests may lack the
+right."""
 
 
 @dataclass(eq=False, repr=False)
@@ -69,9 +70,9 @@ class RunCheckpoints:
     sealed: SealedStore | None = None
     """The sealed store of a run with trustees."""
     keeping: KeepingDriver | None = field(default=None, kw_only=True)
-    """Of a run whose members keep its checkpoints."""
+    """The driver of the keeping protocol, in a run whose members keep its checkpoints."""
     _marks: set[str] = field(default_factory=set)
-    """Of holdings: those that are known to be in the store."""
+    """The marks of holdings that are known to be in the store."""
     _marking: asyncio.Lock = field(default_factory=asyncio.Lock)
     _begun: tuple[int, int] = NO_CHECKPOINT
     """The newest checkpoint of which this participant has begun to write a part."""

@@ -110,7 +110,7 @@ def publish(folder: Path, store: Store) -> None:
 
 def _drop_published(pending: dict[int, Path], page: Page, store: Store) -> None:
     for slot, found in zip(range(page.first, page.last + 1), page.read(store), strict=False):
-        with contextlib.suppress(MalformedError):  # the page has to do if the own copy is damaged
+        with contextlib.suppress(MalformedError):  # the page has to do if the local copy is damaged
             if slot not in pending or found != unpacked(pending[slot].read_bytes()):
                 continue
         pending.pop(slot).unlink(missing_ok=True)

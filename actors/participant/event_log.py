@@ -31,7 +31,7 @@ MIN_RECORDS = 128
 MAX_DECISIONS = 256
 """Older decisions are dropped with their signatures. They are larger than records, and read several times a second."""
 MAX_DECISION_BYTES = 8 << 20
-"""Of all of them, as they would be sent."""
+"""The maximum size of all kept decisions together, as they would be sent."""
 MAX_EVENTS = 2048
 """Older events are dropped."""
 MAX_ASKED = 4
@@ -122,13 +122,14 @@ class EventLog:
         self.decisions = RecentDecisions()
         """Newest last."""
         self.archive: DecisionArchive | None = None
-        """Gets every decision of a hosted run."""
+        """The archive, which gets every decision of a hosted run."""
         self.history: DecisionHistory | None = None
-        """Gets every decision of any other run."""
+        """The history, which gets every decision of any other run."""
         self.gets_summaries = False
         """Whether the newest record came without its details."""
         self._abridged: dict[int, _Abridged] = {}
-        """By slot, the newest last. A report takes them only when their details have come, or are given up."""
+        """The abridged decisions by slot, the newest last. A report takes them only when their details have come, or
+        are given up."""
         self.events: deque[tuple[int, Event]] = deque(maxlen=MAX_EVENTS)
         """Each with its number; newest last."""
         self._count = int(clock.wall() * 1000)

@@ -81,7 +81,7 @@ class FallbackReporter:
         """Number of the newest event that is written."""
         self._done = False
         self.tallies_cursor = ("", 0)
-        """Up to which serving records are written."""
+        """The cursor up to which serving records are written."""
         self._faults = FaultLog(Path(spec.faults_folder)) if spec.faults else None
         self._fault_events: list[Event] = []
         """Injected faults that are not written yet."""

@@ -32,7 +32,7 @@ class PublishedVersion:
     """Called when the weights have arrived."""
     is_loaded: bool = False
     _attempt: object = None
-    """Stands for the load into the present shards. None while they cannot take one."""
+    """A token that stands for the load into the present shards. None while they cannot take one."""
 
     @property
     def version(self) -> int:

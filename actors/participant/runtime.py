@@ -159,7 +159,7 @@ class ParticipantRuntime:
         self._first_stage = spec.stage.index
         """The stage with which the run has begun; -1 for a participant that joins."""
         self._acceptor_state = self._storage.acceptor_state()
-        """Of an earlier process."""
+        """The acceptor state of an earlier process."""
         if self._acceptor_state is not None:
             stages = self._acceptor_state.decision.assignments.get(self.transport.peer_id)
             spec = spec.serving(stages[-1]) if stages else spec
@@ -192,7 +192,8 @@ class ParticipantRuntime:
             level=newest_level,
         )
         self.serving: ServingDriver | None = None
-        """None in a run that answers no requests, and while gossip reports a stored revocation."""
+        """The driver of serving; None in a run that answers no requests, and while gossip reports a stored
+        revocation."""
         self.gossip = GossipDriver(
             member,
             StatementSigner(spec.run_id, crypto, crypto.credential),

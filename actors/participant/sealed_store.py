@@ -47,7 +47,7 @@ COPY_S = 1800.0
 QUIET_S = 15.0
 """Time that trustees have before the user hears of them."""
 MAX_ASKING = 32
-"""So many of a process's requests stay on the members' disks. It waits for at most one for each version it holds."""
+"""This many of a process's requests stay on the members' disks. It waits for at most one for each version it holds."""
 ASK_AGAIN_S = 4.0
 """If a club's trustees change during a request, their shares do not fit. It is repeated then, ever more rarely."""
 
@@ -65,7 +65,7 @@ class SealedStore:
     """Called with events for the user."""
     spawn: Callable[[Coroutine[Any, Any, None]], None]
     keeping: KeepingDriver | None = field(default=None, kw_only=True)
-    """Of a run whose members keep its checkpoints."""
+    """The driver of the keeping protocol, in a run whose members keep its checkpoints."""
     _views: dict[int, ProvenDecision] = field(default_factory=dict)
     """Changes of view that this participant has still to store, by slot."""
     _named: NamedManifest | None = None
@@ -76,7 +76,8 @@ class SealedStore:
     _asking: list[str] = field(default_factory=list, kw_only=True)
     """The wishes for the answers to this process's requests."""
     _answers: dict[str, Answers] = field(default_factory=dict)
-    """To the newest request, which new shards need not repeat. The key is the hash of a published one, else empty."""
+    """The answers to the newest request, which new shards need not repeat. The key is the hash of a published one, else
+    empty."""
 
     # Proofs
 

@@ -29,7 +29,7 @@ from sharding.generation.batch import Computed
 LINKS_READ_S = 1.0
 """Round trips are read from the links at most this often."""
 UNMEASURED_S = 0.1
-"""Stands for the round trip of a link that has not formed yet."""
+"""The time that stands for the round trip of a link that has not formed yet."""
 
 Receive = Callable[[serving.Reply], None]
 

@@ -60,7 +60,7 @@ class StepDriver:
         self._clock = clock
         self._faults = faults
         self._events: deque[events.Event] = deque()
-        """They wait until the effects under way are carried out."""
+        """The events that wait until the effects under way are carried out."""
         protocol.forwarder.intercept = self._with_faults
         self._busy = False
         self._on_broken = broken

@@ -12,7 +12,7 @@ class Severity(StrEnum):
     """How much an event or incident matters to the user."""
 
     DETAIL = "detail"
-    """Only of interest while one looks for a cause."""
+    """An event that is of interest only while one looks for a cause."""
     INFO = "info"
     WARNING = "warning"
     """Something went wrong, and the run handles it."""
@@ -30,7 +30,7 @@ class RunEvent:
     """
 
     kind: ClassVar[str]
-    """Under which reports and tests find it."""
+    """The name under which reports and tests find the event."""
     severity: ClassVar[Severity] = Severity.DETAIL
     """Events that are part of a larger incident, such as a restart, are details."""
     template: ClassVar[str]

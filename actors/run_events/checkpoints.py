@@ -18,7 +18,7 @@ class CheckpointCompleted(RunEvent):
     clean_up_error: str = ""
     """Why older checkpoints could not be removed; empty otherwise."""
     manifest: str = ""
-    """Its hash, if the checkpoint is sealed."""
+    """The hash of the manifest, if the checkpoint is sealed."""
 
     @property
     def sentence(self) -> str:
@@ -62,7 +62,7 @@ class PartTakenOver(RunEvent):
     writer: str
     """The replica whose part it was."""
     late: bool
-    """It is reachable, but not in time."""
+    """Whether the writer is reachable, but not in time."""
 
     @property
     def sentence(self) -> str:
@@ -122,7 +122,7 @@ class StageWithoutStore(RunEvent):
     """No replica of some stage can write to the store, so checkpoints end until one comes that can."""
 
     cause: str
-    """With the remedy."""
+    """The cause, with the remedy."""
     template = "no checkpoint can be written from now on: {cause}"
 
 

@@ -10,9 +10,9 @@ class StartedByJob(RunEvent):
     """The Ray job to which the driver belongs."""
 
     submission_id: str
-    """Under which `ray job` and the dashboard find it."""
+    """The id under which `ray job` and the dashboard find the job."""
     job_id: str
-    """Under which Ray lists its actors."""
+    """The id under which Ray lists the job's actors."""
     template = "started by Ray job {submission_id} ({job_id})"
 
 
@@ -23,7 +23,7 @@ class ParticipantLost(RunEvent):
     participant: str
     reason: str
     died: bool = False
-    """Its process has ended."""
+    """Whether the participant's process has ended."""
     template = "{reason}"
 
 
@@ -66,7 +66,7 @@ class CheckpointSkipped(RunEvent):
     """A checkpoint newer than the one that the run resumes from cannot be used."""
 
     checkpoint: str
-    """Its folder."""
+    """The checkpoint's folder."""
     reason: str
     template = "skipped checkpoint {checkpoint}: {reason}"
 
@@ -76,7 +76,7 @@ class ResumedFromCheckpoint(RunEvent):
     """The checkpoint that the run resumes from."""
 
     checkpoint: str
-    """Its folder."""
+    """The checkpoint's folder."""
     commit: int
     run: str = ""
     """Id of the run that has written it."""
@@ -201,7 +201,7 @@ class SlowAveraging(RunEvent):
     share: float
     measured: bool
     interval: int
-    """Advised, as are the bits."""
+    """The advised interval. The bits are advice, too."""
     bits: int
     up_mbps: float = 0.0
     """The uplinks that a prediction has assumed; 0 if it knows them."""
@@ -219,7 +219,7 @@ class SlowAveraging(RunEvent):
 
 @event("checkpoint", Severity.INFO)
 class ReferenceChosen(RunEvent):
-    """A preference tuning resumes from a checkpoint that has no scores of its pairs."""
+    """A preference-tuning run resumes from a checkpoint that has no scores of its pairs."""
 
     commit: int
     template = "the model of commit {commit} is the reference of this preference tuning; its scores are computed first"
@@ -227,7 +227,7 @@ class ReferenceChosen(RunEvent):
 
 @event("checkpoint", Severity.WARNING)
 class ScoredPairsKept(RunEvent):
-    """A preference tuning resumes, and would take other numbers of pairs if it began now."""
+    """A preference-tuning run resumes, and would take other numbers of pairs if it began now."""
 
     pairs: int
     held_out: int

@@ -10,11 +10,11 @@ class FaultInjected(RunEvent):
     """A scheduled fault happens now."""
 
     fault: str
-    """As it is written in the schedule."""
+    """The fault, as it is written in the schedule."""
     participant: str
-    """Empty for the driver."""
+    """The participant's name; empty for the driver."""
     step: int | None = None
-    """None for a fault at a second."""
+    """The step of the fault; None for a fault at a second."""
     phase: str = ""
 
     @property

@@ -49,7 +49,7 @@ class StepPaused(RunEvent):
 
     step: int
     cause: str
-    """In a word or two, for programs: a value of `PauseReason`."""
+    """The cause in a word or two, for programs: a value of `PauseReason`."""
     reason: str
     template = "step {step} is paused: {reason}"
 
@@ -84,7 +84,7 @@ class VotersRemoved(RunEvent):
     """The run's owner has removed lost voters, so that the others form a quorum."""
 
     voters: tuple[str, ...]
-    """Names."""
+    """The names of the removed voters."""
     remaining: int
     template = "the run's owner has removed the votes of {voters}; {remaining} voters remain"
 

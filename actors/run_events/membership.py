@@ -16,7 +16,7 @@ class MemberJoined(RunEvent):
     peer_id: str
     incarnation: int
     returned: bool
-    """It had been declared dead or had left."""
+    """Whether the member had been declared dead or had left."""
 
     @property
     def sentence(self) -> str:
@@ -60,7 +60,7 @@ class MemberDied(RunEvent):
     peer_id: str
     incarnation: int
     refused: bool
-    """Its machine refused connections, so the process is not running."""
+    """Whether the member's machine refused connections, which means that the process is not running."""
     declared_by: str
     """Name of the member that declared it dead."""
 
@@ -86,7 +86,7 @@ class FailureRefuted(RunEvent):
     reported_by: str
     """Name of the other member."""
     declared_dead: bool
-    """False: only suspected."""
+    """Whether the member had been declared dead; False if it was only suspected."""
 
     @property
     def sentence(self) -> str:
@@ -137,7 +137,7 @@ class PartitionHealed(RunEvent):
     """All members behind a partition are back in the view."""
 
     seconds: float
-    """Since the partition was detected."""
+    """The time since the partition was detected."""
     template = "all members are back {seconds:.0f} s after the partition was detected"
 
 
@@ -148,7 +148,7 @@ class ViewDiverged(RunEvent):
     name: str
     peer_id: str
     seconds: float
-    """Since the difference was first seen."""
+    """The time since the difference was first seen."""
     their_hash: str
     our_hash: str
     template = (

@@ -13,9 +13,9 @@ class StateFetched(RunEvent):
     commit: int
     size_bytes: int
     seconds: float
-    """Since the first offer."""
+    """The time since the first offer."""
     providers: tuple[str, ...]
-    """Names."""
+    """The names of the providers."""
 
     @property
     def sentence(self) -> str:
@@ -30,7 +30,7 @@ class StateProvided(RunEvent):
     participant: str
     commit: int
     receivers: tuple[str, ...]
-    """Names; none if they are out of reach by now."""
+    """The names of the receivers; none if they are out of reach by now."""
 
     @property
     def sentence(self) -> str:
@@ -74,7 +74,7 @@ class TransferDamaged(RunEvent):
     commit: int
     what: str
     providers: tuple[str, ...]
-    """Names."""
+    """The names of the providers."""
 
     @property
     def sentence(self) -> str:

@@ -84,7 +84,7 @@ class MessageRefused(RunEvent):
     """A message or a connection was refused, and changed nothing."""
 
     reason: str
-    """Under which it is counted."""
+    """The reason under which the refusal is counted."""
     detail: str
     template = "{reason}: {detail}"
 
@@ -106,7 +106,7 @@ class PeerSlowed(RunEvent):
 
     sender: str
     messages_per_s: int
-    """Messages that are handled in a second."""
+    """Messages that are handled per second."""
     template = "{sender} sends more than {messages_per_s:,} messages a second, so they are read more slowly"
 
 
@@ -237,7 +237,7 @@ class DevicesChosen(RunEvent):
 
     participant: str
     devices: str
-    """Their names, and the type that they compute with."""
+    """The names of the devices, and the type that they compute with."""
     advice: str = ""
 
     @property
@@ -283,5 +283,5 @@ class ProcessorWait(RunEvent):
     short_s: float
     """Time in which its machine was short of processors."""
     waited_s: float
-    """Of that, the time in which it was ready to run and had no processor."""
+    """The part of `short_s` in which the participant was ready to run and had no processor."""
     template = "{participant} has waited for a processor for {waited_s:.1f} of {short_s:.1f} s"

@@ -182,7 +182,7 @@ class ViewChanged(RunEvent):
     """Names of members that are out of the view."""
     joined: tuple[str, ...]
     stages: tuple[int, ...] = ()
-    """Of those that have joined, in their order."""
+    """The stages of the members that have joined, in their order."""
 
     @property
     def sentence(self) -> str:

@@ -10,7 +10,7 @@ class SiteAboveShare(RunEvent):
     """The owner has given a site more of the model than the run would give to any group."""
 
     share: float
-    """With what it has held in the runs that this one resumes."""
+    """The site's share of the model, including what it has held in the runs that this one resumes."""
     limit: float
     stages: int
     all_stages: int

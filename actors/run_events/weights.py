@@ -15,7 +15,7 @@ class WeightsDownloading(RunEvent):
     files: int
     """The number of files that hold tensors of its stage."""
     size_bytes: int = 0
-    """So many bytes of its stage are here."""
+    """This many bytes of its stage are here."""
     total_bytes: int = 0
 
     @property
@@ -59,9 +59,9 @@ class WeightsFetching(RunEvent):
     here_bytes: int
     size_bytes: int
     seconds: float
-    """Since the first offer."""
+    """The time since the first offer."""
     providers: tuple[str, ...]
-    """Names."""
+    """The names of the providers."""
 
     @property
     def sentence(self) -> str:
@@ -88,7 +88,7 @@ class WeightsOverdue(RunEvent):
 
     participant: str
     providers: tuple[str, ...]
-    """Names."""
+    """The names of the providers."""
     template = "{participant} gets no frozen weights from {providers}, and asks again"
 
 
@@ -99,7 +99,7 @@ class WeightsDamaged(RunEvent):
     participant: str
     what: str
     providers: tuple[str, ...]
-    """Names; none if they do not offer these weights any more."""
+    """The names of the providers; none if they do not offer these weights any more."""
 
     @property
     def sentence(self) -> str:

@@ -90,7 +90,7 @@ class PromptPace:
         return self._rows if self._timed is None else 0
 
     def sent(self, number: int, rows: int, now: float) -> None:
-        """Stage 0 begins a batch with so many rows of prompts."""
+        """Stage 0 begins a batch with this many rows of prompts."""
         if self._timed is None and rows >= SMALLEST_PIECE:
             self._timed = number, rows, now
 

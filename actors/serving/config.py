@@ -15,7 +15,7 @@ NO_API = "none"
 MAX_OTHERS = 3
 """The versions that a stage holds beside the one that answers."""
 SHARED_SERVE_SETTINGS = ("only", "while_training", "max_context", "kept_channels", "codec", "published", "versions")
-"""Those that the run decides. Each machine chooses the others."""
+"""The settings of `serve` that the run decides. Each machine chooses the others."""
 
 
 class PublishedCheckpoint(NamedTuple):

@@ -48,7 +48,7 @@ class ServingSetup:
     is_published: bool = False
     """Whether one checkpoint gives all answers, although the run trains."""
     switch_length: int = 0
-    """Beyond so many tokens, the model's positions change with the length of the text. 0: they never do."""
+    """Beyond this many tokens, the model's positions change with the length of the text. 0: they never do."""
     others: tuple[int, ...] = ()
     """Versions that answer only the requests that name them."""
 

@@ -1,4 +1,4 @@
-"""The small public models that `serve.draft_model=auto` chooses from. Does not import torch.
+"""The small public models that `serve.draft_model=auto` chooses from for speculative decoding. Does not import torch.
 
 A family is recognised by its architecture and the size of its vocabulary, so its fine-tunings and quantised copies are,
 too. A wrong guess changes no answer: the gateway warns of another tokenizer, and stage 0 soon stops asking for drafts.
@@ -19,9 +19,9 @@ from sharding.plan.presets import parameter_count
 log = logging.getLogger(__name__)
 AUTO = "auto"
 LEAST_RATIO = 2.0
-"""A token of the served model must cost so many times as much as one of its draft model."""
+"""A token of the served model must cost this many times as much as one of its draft model."""
 WORKING_BYTES = 256 << 20
-"""For its caches and its passes."""
+"""The memory for a draft model's caches and passes."""
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ class DraftModel:
     families: tuple[str, ...]
     """The values of transformers' `model_type` of the models that have its tokenizer."""
     vocab_sizes: tuple[int, ...]
-    """Theirs, which differ by unused rows."""
+    """The vocabulary sizes of the models in `families`, which differ by unused rows."""
     sizes: ModelConfig
 
     @property

@@ -1,4 +1,4 @@
-"""Decides at stage 0 how many drafts go with a token, and where they come from.
+"""Speculative decoding: decides at stage 0 how many drafts go with a token, and where they come from.
 
 A draft either repeats what followed the same tokens earlier in the text, or comes from a small model. If each draft is
 right with the probability a, a trip with k drafts gives 1 + a + ... + a^k tokens. The policy measures a and the time
@@ -20,14 +20,14 @@ MATCHES = {8: 0.7, 4: 0.4, 2: 0.1}
 MODEL_ACCEPTANCE = 0.7
 ROW_COST = 0.05
 
-# An assumed acceptance counts as so many trials. Each trip multiplies the weight of all earlier trials by MEMORY.
+# An assumed acceptance counts as this many trials. Each trip multiplies the weight of all earlier trials by MEMORY.
 PRIOR_TRIALS = 4.0
 MEMORY = 0.95
 
 LEAST_GAIN = 1.1
 """Drafts must promise this speed-up, because the measurements are noisy."""
 PLAIN_EVERY = 24
-"""After so many trips with drafts, one without them measures the time that they are compared with."""
+"""After this many trips with drafts, one without them measures the time that they are compared with."""
 PROBING_SHARE = 0.015
 """This share of the time goes into trying a draft model that seems useless, since the next text may suit it."""
 
@@ -69,7 +69,7 @@ class Trip:
 
 
 def look_up(ids: array[int], most: int) -> tuple[int, tuple[int, ...]]:
-    """Return the length of the longest earlier match of the text's end, and so many tokens that would follow it."""
+    """Return the length of the longest earlier match of the text's end, and this many tokens that would follow it."""
     text = ids.tobytes()
     size = ids.itemsize
     for length in MATCHES:
@@ -101,7 +101,7 @@ class DraftPolicy:
         return statistics.median_low(self._plain) if self._plain else 0.0
 
     def plan(self, now: float, ids: array[int], most: int) -> Trip:
-        """Return the trip of the last of these ids, with at most so many drafts."""
+        """Return the trip of the last of these ids, with at most this many drafts."""
         if not (most and (plain_s := self.plain_s)) or self._since_plain >= PLAIN_EVERY:
             return Trip(now)
         trip = Trip(now, *look_up(ids, most))

@@ -65,7 +65,7 @@ class Attempt:
     passed: int = 0
     """The tokens that have passed all stages, or did not have to."""
     scores: list[Score] = field(default_factory=list)
-    """They go to the gateway with the next token."""
+    """The scores that go to the gateway with the next token."""
 
 
 @dataclass
@@ -76,7 +76,7 @@ class Answer:
     request: Request
     ids: list[int]
     version: int
-    """It can change as long as `ids` is empty."""
+    """The version that answers. It can change as long as `ids` is empty."""
     since: int
     """Tick from which on it has had no running route."""
     round: int = 0

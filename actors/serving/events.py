@@ -30,7 +30,7 @@ class Situation:
     """Whether the run has ended here."""
     level: int = FIRST_LEVEL
     others: tuple[int, ...] = ()
-    """Those of `ServingSetup.others` that its shards have loaded."""
+    """The versions of `ServingSetup.others` that its shards have loaded."""
 
 
 @dataclass(frozen=True)

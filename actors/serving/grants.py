@@ -21,7 +21,7 @@ from checkpoint.sealing.keys import PrivateKey, PublicKey
 
 PREFIX = "tessera-grant1-"
 MAX_GRANT = 4096
-"""Characters."""
+"""The maximum length of a grant, in characters."""
 
 
 @dataclass(frozen=True)

@@ -49,7 +49,7 @@ class StatusRequest(ServingMessage):
 
     round: int
     versions: tuple[int, ...]
-    """Those that answers need. A replica keeps them even if no route passes it, so that it can take one over."""
+    """The versions that answers need. A replica keeps them even if no route passes it, so that it can take one over."""
     following: tuple[str, ...]
     """Replicas that may follow it on a route."""
     oldest: int
@@ -65,7 +65,7 @@ class ReplicaStatus(ServingMessage):
     held: int
     """Version of its shards' weights; -1 for none."""
     versions: tuple[int, ...]
-    """Those with which it can answer."""
+    """The versions with which the replica can answer."""
     routes: int
     """The number of open routes of other entries."""
     batch_s: float
@@ -89,7 +89,7 @@ class OpenRoute(ServingMessage):
     version: int
     account: str
     prompt_tokens: int
-    """With what earlier routes have answered."""
+    """The length of the prompt, including what earlier routes have answered."""
     repeats: bool
     """Whether they have answered anything."""
     max_tokens: int
@@ -109,7 +109,7 @@ class OpenRoute(ServingMessage):
     alternatives: int = field(default=0, metadata=ADDED)
     is_base: bool = field(default=False, metadata=ADDED)
     grammar: bytes = field(default=b"", metadata=ADDED)
-    """Only the last hop gets this field and the next."""
+    """The grammar of the answer. Only the last hop gets this field and the next."""
     grant: str = field(default="", metadata=ADDED)
 
     @property
@@ -144,7 +144,7 @@ class RouteOpened(ServingMessage):
 
     number: int
     cached: int = field(default=0, metadata=ADDED)
-    """It has so many of the prompt's tokens already."""
+    """The number of the prompt's tokens that the replica has already."""
 
 
 class Obstacle(StrEnum):
@@ -152,7 +152,7 @@ class Obstacle(StrEnum):
 
     NO_ROOM = "no room"
     TOO_LONG = "too long"
-    """It would have no room even without other routes."""
+    """The route would have no room even without other routes."""
     NO_WEIGHTS = "no weights"
     NO_NEIGHBOUR = "no neighbour"
     """It cannot reach the hop before or after it, or does not know that one as a replica."""
@@ -180,7 +180,7 @@ class CloseRoute(ServingMessage):
     ending: Ending
     parks: bool = field(default=False, metadata=ADDED)
     tokens: int = field(default=0, metadata=ADDED)
-    """So many tokens were right. Only this tells a hop how many of the last drafts have earned something."""
+    """This many tokens were right. Only this tells a hop how many of the last drafts have earned something."""
 
 
 @dataclass(frozen=True)
@@ -221,11 +221,11 @@ class Chosen:
     position: int
     """The position of the token: the one after the piece, unless a draft was wrong."""
     token: int
-    """Or `NO_TOKEN`, `NOT_FINITE` or `NO_MATCH`."""
+    """The chosen token, or `NO_TOKEN`, `NOT_FINITE` or `NO_MATCH`."""
     agreed: tuple[int, ...] = field(default=(), metadata=ADDED)
     """The drafts that were right. They come before the token."""
     scores: tuple[Score, ...] = field(default=(), metadata=ADDED)
-    """Only the entry gets them."""
+    """The scores of the tokens. Only the entry gets them."""
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ MAX_END_IDS = 64
 MAX_ACCOUNT = 64
 """Characters of an account id."""
 MAX_GRAMMAR = 128 << 10
-"""Bytes."""
+"""The maximum size of a grammar, in bytes."""
 MAX_ALTERNATIVES = 20
 MAX_BIASES = 300
 
@@ -32,7 +32,8 @@ class Request:
     top_k: int = 0
     """0: no limit."""
     seed: int = 0
-    """From 0 to 2^63 - 1. A token depends on the seed and its position, and not on the route."""
+    """The seed of the sampling, from 0 to 2^63 - 1. A token depends on the seed and its position, and not on the
+    route."""
     account: str = ""
     """Opaque id of the API key, for the records of served tokens. Participants on the route see it."""
     min_p: float = 0.0
@@ -55,9 +56,9 @@ class Request:
     uses_cache: bool = True
     """Whether it may reuse the cache of an earlier request, and leaves its own for later ones."""
     cache_key: str = ""
-    """Only requests with the same account and the same key share caches."""
+    """The key of the request's caches. Only requests with the same account and the same key share caches."""
     max_drafts: int | None = None
-    """It can lower `serve.max_drafts`."""
+    """The most drafts for this request. It can lower `serve.max_drafts`."""
     version: int = -1
     """`PublishedCheckpoint.version` of one of `serve.versions`. With any other number, the usual weights answer."""
 
@@ -88,11 +89,11 @@ class Update:
     route: tuple[Hop, ...]
     """Who has computed them, by stage. It changes when a replica is lost."""
     commit: int
-    """Whose weights answer. It is the same in all updates of an answer."""
+    """The commit whose weights answer. It is the same in all updates of an answer."""
     finish: Finish | None = None
-    """Set in the last update."""
+    """Why the answer has ended; set in the last update."""
     scores: tuple[Score, ...] = ()
-    """Those of `ids`, if they were asked for. In the first update, those of the prompt come before them."""
+    """The scores of `ids`, if they were asked for. In the first update, those of the prompt come before them."""
     cached_tokens: int = 0
     """In the first update, how many tokens of the prompt did not have to be computed."""
 
@@ -135,7 +136,7 @@ class ServingState:
     problem: str
     """One sentence; empty if a request would find a route."""
     commit: int
-    """Whose weights a new request would get; -1 with a problem."""
+    """The commit whose weights a new request would get; -1 with a problem."""
     max_context: int
     """Tokens of prompt and answer together at most."""
     requests: int
@@ -183,7 +184,8 @@ class RouteEnded:
     entry: str
     """Peer id of the participant at which the gateway has asked."""
     number: int
-    """Together with `entry`, it names the route for good: also after a restart, no number comes again."""
+    """The route's number. Together with `entry`, it names the route for good: also after a restart, no number comes
+    again."""
     account: str
     commit: int
     route: tuple[str, ...]

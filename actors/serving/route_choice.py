@@ -7,9 +7,10 @@ from collections.abc import Collection, Mapping, Sequence
 from actors.serving.messages import ReplicaStatus
 
 DOUBLING_ROUTES = 4
-"""So many routes double the time that a replica is expected to need: a batch costs less than its tokens one by one."""
+"""This many routes double the time that a replica is expected to need: a batch costs less than its tokens one by
+one."""
 UNMEASURED_S = 0.01
-"""Stands for the time of a batch in a stage that has not computed yet."""
+"""The assumed time of a batch in a stage that has not computed yet."""
 AVOIDED_S = 1e6
 
 

@@ -54,7 +54,7 @@ class JobResult:
     seconds: float
     """Time the slowest shard was busy, pacing included."""
     times: ShardTimes = ShardTimes()
-    """Of the shard that has worked the longest since the start."""
+    """The times of the shard that has worked the longest since the start."""
     size: float = -1.0
     """See `Computed`, also for the next fields."""
     turn: float = -1.0
@@ -76,7 +76,7 @@ class BuiltStage:
     peak_flops: float = 0.0
     """FLOP/s that the devices reach at most, together; 0 if unknown."""
     devices: tuple[Device, ...] = ()
-    """Of each shard; none in a simulation."""
+    """The device of each shard; none in a simulation."""
 
     @property
     def state_length(self) -> int:

@@ -30,7 +30,7 @@ class FreeMemory:
 
     machine: int
     gpus: tuple[int, ...] = ()
-    """Of each GPU."""
+    """The free memory of each GPU."""
     has_bf16: bool = True
     """Whether all of them have tensor cores for it. Else `local.dtype=auto` may mean fp32."""
 
@@ -56,9 +56,9 @@ class Shortage:
     """Something that is too small for the participants that will use it."""
 
     needed: float
-    """Bytes."""
+    """The needed memory, in bytes."""
     free: float
-    """Bytes."""
+    """The free memory, in bytes."""
     place: str
 
 
@@ -100,7 +100,7 @@ def shortage(group: Sequence[ParticipantSpec], free: FreeMemory) -> Shortage | N
     cards = sorted(free.gpus, reverse=True)
     taken = 0.0
     for spec, estimate in sorted(estimates, key=lambda one: -one[1].gpu.total) if cards else ():
-        # At best, the largest shards get the emptiest cards. With unlike shares, the estimate is that of the largest.
+        # At best, the largest shards get the emptiest cards. With unequal shares, the estimate is that of the largest.
         taken += spec.needs.gpus * (spec.local.data_parallel if spec.local.tensor_shares else spec.local.world_size)
         available = cards[min(len(cards), math.ceil(taken - 1e-6)) - 1] * spec.needs.gpus
         if estimate.gpu.total > available:

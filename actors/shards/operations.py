@@ -27,7 +27,7 @@ class SnapshotFailed:
 
 
 Outcome = events.ShardAnswer | SnapshotFailed | None
-"""None: the operation succeeded and needs no answer, or another rank answers."""
+"""The outcome of an operation. None: the operation succeeded and needs no answer, or another rank answers."""
 
 
 @dataclass(frozen=True)

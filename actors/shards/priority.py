@@ -19,9 +19,10 @@ import psutil
 _WORKERS = "RAY_worker_niceness"
 _SHARDS = "TESSERA_SHARD_NICENESS"
 NORMAL_PRIORITY = {_WORKERS: "0"}
-"""For the environment of Ray's workers."""
+"""Environment variables that give Ray's workers normal priority."""
 NO_MEMORY_MONITOR = {"RAY_memory_monitor_refresh_ms": "0", "RAY_worker_oom_score_adjustment": "0"}
-"""For the environment in which Ray starts. Its workers then are no more likely to be killed than other programs."""
+"""Environment variables that turn off the memory monitor of a Ray that starts with them. Its workers then are no more
+likely to be killed than other programs."""
 SHARD_NICENESS = 5
 """A shard gets a third of the processor time of a normal process. At 15 it gets 4 %, and one busy program lets it miss
 its deadlines."""

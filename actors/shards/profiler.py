@@ -41,7 +41,7 @@ STATES = {
 TIMELINE_EVERY = 10
 """Steps 1, 11, 21 and so on, or their rounds, have a timeline. It makes a profile up to five times as large."""
 
-# A profile names so many senders whose tensors were arriving for the longest time, and at least this share of it.
+# A profile names this many senders whose tensors were arriving for the longest time, and at least this share of it.
 MAX_SENDERS = 8
 MIN_SHARE = 0.05
 
@@ -162,7 +162,7 @@ class StepProfiler:
         self._step = -1
         """The step that began last with a decision."""
         self._forward_share = schedule_of(spec.train).cost(JobKind.FORWARD) / schedule_of(spec.train).cost(JobKind.LOSS)
-        """Of a job of the last stage, which computes both passes."""
+        """The forward pass's share of a job of the last stage, which computes both passes."""
         self._waited = {"link": 0.0, "peers": 0.0}
         self._times = self._reported = ShardTimes()
         self._seen: dict[str, LinkInfo] = {}

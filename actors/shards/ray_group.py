@@ -94,7 +94,7 @@ class RayShardGroup:
         self._gradient_length = 0
         self._vectors = SharedVectors()
         self._order = asyncio.Lock()
-        """Held while calls begin, which takes long where a fetched average is copied."""
+        """A lock that is held while calls begin, which takes long where a fetched average is copied."""
         self._closed = False
         self._on_lost = on_lost
         self._channels: dict[int, DirectChannel] = {}

@@ -84,12 +84,12 @@ class ShardActor:
             self._local = dataclasses.replace(self._local, threads=serving_threads(spec))
         self._engine: Any = None
         self._generator: Any = None
-        """Computes batches of generation, in a run that answers requests."""
+        """The generator, which computes batches of generation, in a run that answers requests."""
         self._drafting: Any = None
-        """Does the same with a draft model, on stage 0."""
+        """The generator that computes batches with a draft model, on stage 0."""
         self._shard: Any = None
         self._stopwatch = Stopwatch()
-        """That of the engine, once there is one."""
+        """The stopwatch of the engine, once there is one."""
         self._slow = 1.0
         self._slow_until = 0.0
         self._vectors = MappedVectors()
@@ -202,7 +202,7 @@ class ShardActor:
         self._wait(train.microbatch_size * train.seq_len * schedule_of(train).cost(job.kind), began)
 
     def _wait(self, tokens: float, began: float) -> None:
-        """The same after as much work as a forward and backward pass of so many tokens."""
+        """The same after as much work as a forward and backward pass of this many tokens."""
         if (pace := self._spec.emulate.tokens_per_s) > 0:
             time.sleep(max(0.0, tokens / pace - (time.perf_counter() - began)))
         if (share := self._spec.limits.compute_share) < 1:

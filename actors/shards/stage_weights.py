@@ -57,7 +57,7 @@ class StageWeights:
         self._add_event = add_event
         self._kept = KeptWeights(spec)
         self._disk = asyncio.Lock()
-        """Keeps the order of what is done in the participant's folder."""
+        """A lock that keeps the order of what is done in the participant's folder."""
         self._arrived = asyncio.Event()
         self._stored = 0
         self._closed = False

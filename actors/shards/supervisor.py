@@ -42,8 +42,8 @@ from sharding.generation.batch import Batch, Computed
 
 log = logging.getLogger("tessera.shards")
 BUILD_DELAYS_S = (0.0, 0.0, 1.0, 5.0, 30.0)
-"""Before each attempt to build shards since the last update; the last one for all further attempts. Longer ones save a
-machine on which every attempt fails; shorter ones bring a participant back sooner."""
+"""The delay before each attempt to build shards since the last update; the last one for all further attempts. Longer
+ones save a machine on which every attempt fails; shorter ones bring a participant back sooner."""
 MAX_ERRORS = 3
 """Errors of shards without an update in between, after which the run fails: more are not an accident."""
 MAX_SAVING = 2
@@ -117,7 +117,7 @@ class ShardSupervisor:
         self.level: Callable[[], int] = lambda: FIRST_LEVEL
         """Returns the level of the protocol that the run has decided."""
         self._reader: TokenReader | None = None
-        """For a corpus whose reads may wait."""
+        """The reader for a corpus whose reads may wait."""
         self._data_ok = self._opened = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False

@@ -36,7 +36,7 @@ class Dialer:
     """Connects lanes, and replaces relayed connections by direct ones."""
 
     context: ssl.SSLContext
-    """For the TLS handshake."""
+    """The context for the TLS handshake."""
     factory: Callable[[Path], Connection]
     """Makes the protocol of a connection over this path."""
     handshake_s: float

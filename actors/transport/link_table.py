@@ -50,7 +50,7 @@ class LinkTable:
         self._profile = profile
         self._make_link = make_link
         self.members: Mapping[str, Peer] | None = None
-        """None until they are known."""
+        """The members, by peer id; None until they are known."""
         self.links: dict[str, PeerLink] = {}
         self.overlay = Overlay(frozenset())
         self.active: dict[PeerLink, None] = {}
@@ -182,7 +182,8 @@ class OpenConnections:
     def __init__(self, refusals: Refusals) -> None:
         self._refusals = refusals
         self._places: dict[Connection, tuple[PeerLink, Lane] | None] = {}
-        """None until the connection's hello is accepted, or it was dialled for a link."""
+        """The link and lane of each connection; None until the connection's hello is accepted, or it was dialled for a
+        link."""
 
     def __iter__(self) -> Iterator[Connection]:
         return iter(list(self._places))

@@ -14,9 +14,9 @@ class Holding:
     """What a key has held as a member of a group."""
 
     key: str
-    """Its peer id."""
+    """The peer id of the key."""
     group: str
-    """Empty for a key that is in none."""
+    """The key's group; empty for a key that is in none."""
     spans: tuple[tuple[int, int], ...]
     """The first layer of each range, and one past its last."""
 

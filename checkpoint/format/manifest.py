@@ -50,7 +50,7 @@ class Manifest:
     """The version of its format. In version 1, `config` has old names, and `data_position` another kind of
     fingerprint."""
     seal: SealTerms | None = None
-    """Only in version 3, whose tensors are encrypted."""
+    """The terms of the seal; only in version 3, whose tensors are encrypted."""
 
     @cached_property
     def digest(self) -> str:

@@ -25,7 +25,8 @@ MAX_FILES = 100_000
 _FOLDER = re.compile(r"([ht])([0-9]{4})-c([0-9]{10})")
 WRITER_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 NAME_CHARACTERS = r"\w\u0300-\u036f\u064b-\u065f\u0900-\u0eff"
-"""For a character class: the letters and digits of all scripts, and the marks that some of them write vowels with."""
+"""The content of a character class: the letters and digits of all scripts, and the marks that some of them write vowels
+with."""
 PARTICIPANT_NAME = re.compile(rf"[{NAME_CHARACTERS}-]{{1,64}}")
 
 

@@ -48,11 +48,11 @@ class DataFile:
     """Size and hashes of a data file."""
 
     size: int
-    """In bytes."""
+    """The size of the file in bytes."""
     blocks: tuple[str, ...]
     """The hash of each block of `block_bytes`. The last block may be shorter."""
     layer: int | None = None
-    """Whose key has encrypted it; None in a plain part."""
+    """The layer whose key has encrypted the file; None in a plain part."""
 
     @property
     def content_bytes(self) -> int:

@@ -18,7 +18,7 @@ class FileRecord:
     """Size and hash of a small file."""
 
     size: int
-    """In bytes."""
+    """The size of the file in bytes."""
     digest: str
     """BLAKE3, hexadecimal."""
 

@@ -37,7 +37,7 @@ class SealTerms:
     """The same for all runs that resume one another."""
     run: str
     trustees: tuple[str, ...]
-    """Their public keys."""
+    """The trustees' public keys."""
     threshold: int
     """Trustees that are needed."""
     layer_shares: tuple[float, ...]

@@ -56,7 +56,7 @@ class Seat:
     person: str
     """The group in its certificate, such as `site-ada`."""
     key: str
-    """Its peer id."""
+    """The machine's peer id."""
     spans: Spans
 
     @property
@@ -72,7 +72,7 @@ class Charter:
     training: str
     """The club's id."""
     trustees: tuple[str, ...]
-    """Their public keys."""
+    """The trustees' public keys."""
     threshold: int
     owner: str
     """The public key of the host's person."""
@@ -83,7 +83,7 @@ class Charter:
     admission: Admission = "host"
     """Who decides that a machine gets trained weights."""
     seats: tuple[Seat, ...] = ()
-    """Empty in the first charter of a club that release 0.5.0 has founded."""
+    """The seats; empty in the first charter of a club that release 0.5.0 has founded."""
     number: int = 0
     previous: str = ""
     """The hash of the charter before it."""

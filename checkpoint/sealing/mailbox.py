@@ -34,10 +34,11 @@ VERSION = 1
 MAX_BYTES = 4 << 20
 LOG = "log"
 REACHED = "wishes/entry-"
-"""Begins the name of a member's own file that says how far its log has come. It takes no mail of earlier entries."""
+"""The beginning of the name of a member's own file that says how far its log has come. It takes no mail of earlier
+entries."""
 ASKING = "wishes/ask-"
 LIFETIME = 64
-"""A request to a club lapses after so many entries of its log."""
+"""A request to a club lapses after this many entries of its log."""
 _PASSING = re.compile(r"e(?P<entry>\d{10})-|ask-(?P<code>[0-9a-f]{20})-")
 
 

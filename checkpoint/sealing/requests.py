@@ -29,7 +29,7 @@ class KeyRequest:
 
     checkpoint: CheckpointId
     manifest: str
-    """Its hash."""
+    """The hash of the checkpoint's manifest."""
     asker: str
     """The participant's peer id, or the person's public key."""
     reply_to: PublicKey
@@ -116,7 +116,7 @@ class KeyAnswer:
     """A trustee's shares, which only the asker of one request can read; or its refusal."""
 
     request: str
-    """Its code."""
+    """The request's code."""
     trustee: PublicKey
     shares: bytes = b""
     refusal: str = ""

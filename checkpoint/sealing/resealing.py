@@ -63,7 +63,7 @@ class Dealing:
     """The keys of some layers, split among the trustees of a charter."""
 
     charter: str
-    """Its hash."""
+    """The charter's hash."""
     dealer: str
     """The peer id of that member."""
     keys: tuple[SealedKey, ...]

@@ -59,7 +59,7 @@ class StoredKey:
     sealed: SealedKey
     writer: str
     index: str
-    """Its path, for messages."""
+    """The path of the index, for messages."""
 
 
 @dataclass(frozen=True)

@@ -1,1 +1,1 @@
-"""A stage's whole state as one file: on the own disk, and on its way between replicas."""
+"""A stage's whole state as one file: on the local disk, and on its way between replicas."""

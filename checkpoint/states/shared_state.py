@@ -18,7 +18,7 @@ from checkpoint.states.state_file import index_of, read_index, write_index
 
 Float32 = npt.NDArray[np.float32]
 PREFIX_BYTES = 16
-"""Of a block's hash, this many bytes are sent to other replicas."""
+"""The number of bytes of a block's hash that are sent to other replicas."""
 
 
 class ProvidedState:
@@ -33,7 +33,7 @@ class ProvidedState:
         self._size = index.files[0].size
         self._block_bytes = index.block_bytes
         self.hashes = tuple(bytes.fromhex(block)[:PREFIX_BYTES] for block in index.files[0].blocks)
-        """Of each block."""
+        """The hash prefix of each block."""
         self._file = os.open(path, os.O_RDONLY)
         weakref.finalize(self, close_in_background, self._file).atexit = False
         path.unlink()

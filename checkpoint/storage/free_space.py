@@ -8,7 +8,7 @@ import shutil
 from pathlib import Path
 
 WINDOWS_DRIVE = Path("/mnt/c")
-"""By default, it holds the virtual disk of WSL2."""
+"""The Windows drive that holds the virtual disk of WSL2 by default."""
 
 
 def free_bytes(folder: Path | str) -> int:

@@ -33,4 +33,4 @@ class RetryPolicy:
 
 
 PATIENT = RetryPolicy(max_attempts=12)
-"""For writing checkpoints: half a minute without the store costs none. Training goes on meanwhile."""
+"""The policy for writing checkpoints: half a minute without the store costs none. Training goes on meanwhile."""

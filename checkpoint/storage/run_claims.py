@@ -33,7 +33,8 @@ class RunClaim:
     machine: str
     """Host name of its driver."""
     process_table: str
-    """Says whether `process` can be looked up from here; see `process_table`. Machines can have equal host names."""
+    """An id that says whether `process` can be looked up from here; see `process_table`. Machines can have equal host
+    names."""
     process: int
     """The process id of its driver."""
     started: int

@@ -10,7 +10,7 @@ from typing import Any
 
 SCHEMES = ("s3://", "s3a://")
 _ENDPOINT = re.compile(r"https?://[\w.:\[\]-]{1,260}(/[\w./-]{0,200})?", re.ASCII)
-"""It has no room for a user, a password or a query."""
+"""The pattern of an endpoint. It has no room for a user, a password or a query."""
 _REGION = re.compile(r"[\w-]{1,64}", re.ASCII)
 _CHECKSUMS = "request_checksum_calculation"
 

@@ -30,7 +30,8 @@ PERMANENT_ERRORS = (PermissionError, NotImplementedError)
 """Errors that are not retried."""
 DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
 _NO_CONDITIONS = "tessera_has_no_conditional_writes"
-"""Marks a file system whose service has refused one. fsspec gives the same object to the next store there."""
+"""The attribute that marks a file system whose service has refused one. fsspec gives the same object to the next store
+there."""
 
 
 @dataclass(frozen=True)
@@ -38,7 +39,7 @@ class FileInfo:
     """A file in a listing."""
 
     size: int
-    """In bytes."""
+    """The size of the file in bytes."""
     modified: float | None
     """Seconds since 1970 by the store's clock; None when the store does not report it."""
 

@@ -11,7 +11,7 @@ from checkpoint.storage.written_paths import UnusableFolderError as UnusableFold
 from checkpoint.storage.written_paths import meant_path
 
 MAX_NAME = 64
-"""Characters. Certificates allow no longer name."""
+"""The maximum length of a name, in characters. Certificates allow no longer name."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 _PERSON = re.compile(rf"[^\W_][{NAME_CHARACTERS}.-]*")
 
@@ -46,7 +46,7 @@ def absolute_path(text: str, what: str) -> Path:
     text = meant_path(text, what)
     try:
         return Path(text).expanduser().resolve()
-    except (OSError, RuntimeError, ValueError) as error:  # no home, a working folder that was deleted, a null character
+    except (OSError, RuntimeError, ValueError) as error:  # no home, a deleted working directory, a null character
         raise UnusableFolderError(f"{what}={text!r} cannot be used: {error}") from None
 
 

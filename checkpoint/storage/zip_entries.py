@@ -42,7 +42,7 @@ class Listing:
     lost: list[str]
     """The names of those whose header is damaged, or whose name is in doubt."""
     is_complete: bool
-    """False if there may be further files, of which neither list tells any more."""
+    """Whether all files are listed; False if there may be further files, of which neither list tells any more."""
 
 
 def listing(file: BinaryIO) -> Listing:

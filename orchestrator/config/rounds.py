@@ -1,4 +1,4 @@
-"""The rounds of local steps that follow from a run config."""
+"""The rounds of local steps (DiLoCo) that follow from a run config."""
 
 from __future__ import annotations
 

@@ -45,7 +45,7 @@ class Setting:
     """int, float, bool, str, list or dict."""
     default: object
     explanation: str
-    """From the docstring below the field."""
+    """The explanation, from the docstring below the field."""
     optional: bool = False
     """Whether the setting can be None."""
     interval: Interval | None = None

@@ -16,7 +16,7 @@ from orchestrator.config.run_config import RunConfig
 from sharding.config import NO_OWN_BLOCK, ModelConfig
 
 ROSTER = "roster.json"
-"""In the folder of an invitation."""
+"""The roster's file in the folder of an invitation."""
 CHOSEN = (
     "preset",
     "implementation",

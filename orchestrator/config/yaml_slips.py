@@ -8,7 +8,7 @@ from orchestrator.config.settings import sections, settings
 
 _LINE = re.compile(r"( *)([A-Za-z_][\w.]*)(.*)")
 _OPEN_VALUE = re.compile(r"\s*:\s*(&\S+\s*)?(#.*|[|>\[{].*)?")
-"""After this, deeper lines belong to the value."""
+"""The text after a key that makes the deeper lines below it a part of the value."""
 _SEPARATORS = (
     (r":[^\s]", "has no space after its colon"),
     (r"\s*=", "has = in the place of a colon"),

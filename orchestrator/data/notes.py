@@ -49,7 +49,7 @@ class Topic(StrEnum):
     EXPORTED = "exported"
     """Chats that an assistant has exported, by its name."""
     PEOPLE = "people"
-    """Those who have written in the exports of messengers, besides the person whose answers are learned."""
+    """The people who have written in the exports of messengers, besides the person whose answers are learned."""
     TRANSCRIPT = "transcript"
     """Exports of WhatsApp that are read as plain text."""
 

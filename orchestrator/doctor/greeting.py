@@ -24,7 +24,7 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.doctor.finding import Finding, Level, good
 
 TIMEOUT_S = 5.0
-"""For each of: the connection, the TLS handshake, the answer. Slow home lines need up to one second."""
+"""The time limit for each of: the connection, the TLS handshake, the answer. Slow home lines need up to one second."""
 ANSWERS = (FrameKind.HELLO, FrameKind.REFUSAL, FrameKind.OBSERVED, FrameKind.SPEED, FrameKind.NOTICE)
 
 CLOCK = "Set the clock of this machine, and try again"
@@ -44,7 +44,7 @@ class Greeter:
     """Who greets."""
 
     identity: Identity
-    """With its certificate."""
+    """The greeter's identity, with its certificate."""
     run_id: str
     name: str
     dial_back: bytes | None = None

@@ -30,9 +30,10 @@ from sharding.measurement.amd import AMD_DRIVER, has_rocm_torch
 from sharding.measurement.nvidia import find_driver
 
 MIN_MEMORY = 2_000_000_000
-"""Bytes. The processes of a participant take about one GB before they have any part of a model."""
+"""The minimum memory, in bytes. The processes of a participant take about one GB before they have any part of a
+model."""
 MIN_DISK = 1_000_000_000
-"""Bytes. Tokenised corpora, snapshots and Ray's logs need room."""
+"""The minimum free disk space, in bytes. Tokenised corpora, snapshots and Ray's logs need room."""
 MIN_FILES = 4096
 """Open files of one process. Ray recommends more for large clusters."""
 SHARED_MEMORY = Path("/dev/shm")

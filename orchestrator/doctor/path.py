@@ -24,7 +24,7 @@ MAX_OBSERVERS = 3
 MAX_CLOCK_ERROR_S = 60.0
 """The protocols need no common clock. Certificates, times in reports and `limits.hours` do."""
 LARGE_REQUEST = bytes(8000)
-"""Takes several full packets, which a path with a wrong MTU drops."""
+"""A request that takes several full packets, which a path with a wrong MTU drops."""
 BATCHES = (2, 8, 32, 128)
 """Frames that are sent at once, until that takes `ENOUGH_S`. The earlier batches end TCP's slow start."""
 ENOUGH_S = 0.5

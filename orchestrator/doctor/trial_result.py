@@ -9,7 +9,7 @@ import re
 from dataclasses import dataclass, field
 
 NOT_FINITE = 1e30
-"""It stands for a difference that is no number, which JSON cannot hold."""
+"""The value that stands for a difference that is no number, which JSON cannot hold."""
 PATH = re.compile(r"""(['"])/.*?\1|(?<![\w:/])/\S+""")
 
 

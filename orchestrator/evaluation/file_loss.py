@@ -48,7 +48,7 @@ class FileLoss:
         field: as `data.field`.
         tokenizer: of the model.
         window: the tokens that a window predicts.
-        limit: only so many windows or conversations are scored.
+        limit: only this many windows or conversations are scored.
         whole: the same as `window` for conversations, whose answers need all that precedes them. 0: `window`.
 
     Raises DataError.

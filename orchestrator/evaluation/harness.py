@@ -21,7 +21,7 @@ from orchestrator.output.evaluations import Figure
 ANSWER_TOKENS = 256
 """The harness's own default."""
 Begin = Callable[[int], Advance]
-"""Begins a progress bar for so many texts."""
+"""Begins a progress bar for this many texts."""
 
 
 class HarnessModel(TemplateLM):  # type: ignore[misc]
@@ -37,7 +37,7 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
         self._begin = begin
         self.texts = 0
         self.cut = 0
-        """Those of the texts so far that have lost their beginning."""
+        """The number of texts so far that have lost their beginning."""
 
     @property
     def eot_token_id(self) -> int:

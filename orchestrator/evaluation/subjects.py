@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 R = TypeVar("R")
 Advance = Callable[[], object]
-"""It is called after each text, for a progress bar."""
+"""A function that is called after each text, for a progress bar."""
 CLIENTS = 8
-"""So many requests are under way at a time, which keeps all stages at work."""
+"""This many requests are under way at a time, which keeps all stages at work."""
 
 # A run that is busy or lacks a stage is asked again, because an evaluation can take hours.
 RETRIES = 60
@@ -94,9 +94,9 @@ class MeshSubject:
 
     model: ServedModel
     runner: asyncio.Runner
-    """Has the event loop of the model."""
+    """The runner with the event loop of the model."""
     common: Request
-    """Has what is the same in all requests, such as the grant."""
+    """A request with what is the same in all requests, such as the grant."""
     commit: int
 
     def score(self, texts: Sequence[Text], advance: Advance) -> list[list[Score]]:

@@ -51,7 +51,7 @@ class Consent:
     request: Path | None
     """Write the request to this file, instead of waiting."""
     wait_s: float
-    """For approvals in the store."""
+    """The time to wait for approvals in the store."""
     say: Callable[[str], None]
     _pending: PendingExport | None = None
     _kept: Store | None = None
@@ -122,7 +122,7 @@ class Consent:
         return re.sub(rf"(?<![\w-]){OWNER}(?![\w-])", self.founder, str(about_trustees))
 
     def _wish_for(self, store: Store, manifest: Manifest) -> KeyFolder | None:
-        """Let the other members' files come while the trustees decide. Return this person's key in that training."""
+        """Let the other members' files come while the trustees decide. Return this person's key in that club."""
         self._kept = store
         wish_for(store, manifest.id)
         for key, url in kept_here(manifest.run):

@@ -18,7 +18,7 @@ from orchestrator.telemetry.format.text import size
 UNFINISHED = ".tessera-unfinished"
 LOCK = f"{UNFINISHED}.lock"
 CONFIGS = ("config.json", "adapter_config.json")
-"""Without one of them, nothing loads a folder."""
+"""The config files of a model. Without one of them, nothing loads a folder."""
 MODEL_FILES = (
     *CONFIGS,
     "model.safetensors",
@@ -34,7 +34,7 @@ MODEL_FILES = (
     "special_tokens_map.json",
     "added_tokens.json",
 )
-"""Those of an earlier model would be loaded together with the new one, or instead of it."""
+"""The files of a saved model. Those of an earlier model would be loaded together with the new one, or instead of it."""
 
 
 class ExportError(ValueError):

@@ -25,7 +25,7 @@ from sharding.pretrained.folders import has_gguf, other_weights
 from sharding.pretrained.hub import hub_name_in
 
 HIDDEN = ".../"
-"""Stands for the folders of an absolute path in reports and manifests."""
+"""The text that stands for the folders of an absolute path in reports and manifests."""
 REPORT = "report.json"
 MAX_REPORT_BYTES = 256 << 20
 

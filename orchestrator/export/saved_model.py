@@ -41,11 +41,11 @@ class SavedModel:
     manifest: Manifest
     reader: Reader
     model: ModelConfig
-    """As the run had it."""
+    """The model's config, as the run had it."""
     base: ModelConfig | None
     """The same with the place where the pretrained model is now; None without one, or if it was not found."""
     boundaries: dict[int, TransformFormat]
-    """Those that are a part of the model, by the layer before each."""
+    """The boundaries that are a part of the model, by the layer before each."""
     seq_len: int
     tokenizer: ChatTokenizer
     is_chat: bool

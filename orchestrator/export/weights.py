@@ -39,7 +39,7 @@ from sharding.pretrained.stage_tensors import (
 from sharding.pretrained.stored import stored_tensors
 
 ORIGINAL = "original"
-"""In the place of a type, this gives each tensor the type that it has in the pretrained model."""
+"""The value that, in the place of a type, gives each tensor the type that it has in the pretrained model."""
 
 
 def saved_tensor(saved: SavedModel, name: str, shape: tuple[int, ...]) -> Iterator[Floats]:

@@ -14,7 +14,7 @@ from orchestrator.gateway.chat_formats import HEADER_MARKS, MESSAGE_ENDS, Reason
 from orchestrator.gateway.tool_calls import Schemas, read_calls
 
 MAX_HEADER = 256
-"""Characters. A header without its closing mark ends where its known words do."""
+"""The maximum length of a header, in characters. A header without its closing mark ends where its known words do."""
 _HEADER = re.compile(
     r"(?:\s*(?:<\|start\|>\s*(?:assistant|\w*)|<\|channel\|>\s*(?:analysis|commentary|final|\w*)"
     r"|to=[\w.-]*|<\|constrain\|>\s*\w*))*"

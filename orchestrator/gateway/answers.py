@@ -37,7 +37,7 @@ COMPLETION_TOKENS = 16
 CHAT_TOKENS = 1024
 
 SPACE_TOKENS = 2
-"""So many tokens of space may precede the mark that opens the reasoning."""
+"""This many tokens of space may precede the mark that opens the reasoning."""
 
 
 @dataclass(frozen=True)

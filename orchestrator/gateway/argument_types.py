@@ -18,7 +18,7 @@ from orchestrator.gateway.literals import read_literal
 _TYPES = {str: "string", bool: "boolean", int: "integer", float: "number", list: "array", dict: "object"}
 _OF_STRINGS = frozenset(("pattern", "minLength", "maxLength"))
 _UNTYPED = object()
-"""Only a schema that names no type allows this value."""
+"""A value that only a schema without a type allows."""
 
 
 def typed(name: str, text: str, schema: Mapping[str, Any]) -> Any:

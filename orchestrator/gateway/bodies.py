@@ -167,7 +167,7 @@ class CompletionBody(Body):
     prompt: list[str | list[int]]
     echo: bool = False
     max_tokens: Annotated[Integer, Field(ge=0)] | None = None
-    """With `echo` it may be 0, to score the prompt."""
+    """The maximum number of new tokens. With `echo` it may be 0, to score the prompt."""
     logprobs: Annotated[Integer, Field(ge=0, le=MAX_ALTERNATIVES)] | None = None
 
     @field_validator("logprobs", mode="before")

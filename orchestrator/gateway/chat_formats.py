@@ -15,7 +15,7 @@ class CallFormat:
 
     openers: tuple[str, ...] = ()
     closer: str = ""
-    """Without one, a call ends with the next one or with the answer."""
+    """The mark that ends a call. Without one, a call ends with the next one or with the answer."""
     forced: str = '{"name": "NAME", "arguments": JSON}'
     """What a grammar makes the model write between the marks."""
     inner: str = ""
@@ -59,7 +59,7 @@ REASONING_FORMATS = {
 }
 HEADER_MARKS = ("<|start|>", "<|channel|>", "<|constrain|>", "<|message|>")
 MESSAGE_ENDS = ("<|end|>", "<|call|>", "<|return|>")
-"""These are gpt-oss's."""
+"""The marks that end a message of gpt-oss."""
 _PROBE = {"name": "probed_tool", "description": "", "parameters": {"type": "object", "properties": {}}}
 
 

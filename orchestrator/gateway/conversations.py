@@ -15,7 +15,7 @@ from orchestrator.gateway.message_forms import Messages, forms, left_out, mark_o
 from orchestrator.gateway.vocabulary import Vocabulary
 
 CALL_REQUEST = 'Answer by calling one of these functions, as {"name": ..., "arguments": {...}}:'
-"""Tells a model whose template has no tools about those that it must call."""
+"""The text that tells a model whose template has no tools about those that it must call."""
 _RESERVED = {"messages", "tools", "add_generation_prompt", "strftime_now", "raise_exception"}
 
 

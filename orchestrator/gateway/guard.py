@@ -46,7 +46,7 @@ class Guard:
         self._keys = keys
         self.needs_key = needs_key
         self.own_key = secrets.token_hex(32)
-        """For the live page, which is in this process and has a guard of its own."""
+        """The key for the live page, which is in this process and has a guard of its own."""
 
     async def admit(self, headers: Mapping[str, str]) -> Caller:
         """Return who asks. Raises ApiError. No message has the key."""

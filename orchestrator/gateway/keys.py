@@ -38,7 +38,7 @@ class ApiKey:
     """What is kept of a key."""
 
     name: str
-    """Under which its tokens are counted. A revoked key's name may be given again."""
+    """The name under which the key's tokens are counted. A revoked key's name may be given again."""
     hash: str
     created: str
     revoked: str = ""

@@ -10,7 +10,8 @@ from typing import Any
 from orchestrator.export.text_stream import INCOMPLETE
 
 WITHHELD = "<a likelier token>"
-"""Stands for the likeliest token of a sealed head, with the bound 0. Harnesses only ask whether there is one."""
+"""The text that stands for the likeliest token of a sealed head, with the bound 0. Harnesses only ask whether there is
+one."""
 
 
 @dataclass(frozen=True)

@@ -14,9 +14,9 @@ from orchestrator.gateway.vocabulary import Vocabulary
 
 SHORTEN_HEADER = "X-Tessera-Shorten"
 LEFT_OUT_HEADER = "X-Tessera-Left-Out"
-"""Of the reply: how many questions were left out, each with its answer."""
+"""The header of the reply that says how many questions were left out, each with its answer."""
 ANSWER_SHARE = 3
-"""One part in so many of the context is kept free for the answer, unless its limit is lower."""
+"""One part in this many of the context is kept free for the answer, unless its limit is lower."""
 
 
 def newest_turns(roles: Sequence[str], fits: Callable[[list[int]], bool]) -> tuple[list[int], int]:

@@ -27,7 +27,7 @@ from orchestrator.gateway.vocabulary import Vocabulary
 
 log = logging.getLogger("tessera.gateway")
 _parser_log = logging.Logger("tessera.gateway.http", logging.CRITICAL)
-"""Takes what aiohttp says of malformed requests. It quotes their headers, which may have a key."""
+"""The logger that takes what aiohttp says of malformed requests. It quotes their headers, which may have a key."""
 MAX_BODY = 4 << 20
 SMALL_BODY = 4096
 """Larger ones are read and encoded in a thread, so that the streams of others go on."""
@@ -50,7 +50,7 @@ class Offer:
     """The names of the model: the one that is listed, and others that are accepted."""
     model: ServedModel
     vocabulary: Callable[[], Vocabulary]
-    """Raises ApiError while it is not there."""
+    """Returns the vocabulary. Raises ApiError while it is not there."""
     max_requests: int = 64
     """Answers under way; further requests are refused."""
     until_started: Callable[[], Awaitable[None]] | None = None

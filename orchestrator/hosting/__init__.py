@@ -9,7 +9,7 @@
 Training and serving are *runs* of the step protocol. The host describes each in a *notice*, which counts once it is an
 entry of the club's *log*. So is every change of trustees, host, seats, versions and files. Every member stores the
 log's newest state and passes it on, so the same command brings a machine back while the host is off, and an old folder
-starts nothing again. While the host gathers people, her port is the *lobby*, to which guests apply.
+starts nothing again. While the host gathers people, its port is the *lobby*, to which guests apply.
 
     runner.py            the one loop of `tessera host`, `tessera join`, `tessera.host` and the simulation
     system.py            what it is handed: clock, network, threads and participants

@@ -71,7 +71,7 @@ BY_TIME = "chat.conversations"
 """The files in this folder are shown in the order of their times, so a restore brings those back."""
 FAT_BYTES = (1 << 32) - 1
 ENTRY_BYTES = 400
-"""About what the archive needs for the two headers of a file."""
+"""The approximate number of bytes that the archive needs for the two headers of a file."""
 ADDED = (KEPT, TICKETS, DATA)
 """The parts of a member's folder to which an old backup may add files. All else of a present folder is newer."""
 Progress = Callable[[int, int], None]

@@ -1,4 +1,4 @@
-"""What a member's command does for her club for as long as it runs, with or without a run.
+"""What a member's command does for its club for as long as it runs, with or without a run.
 
 It carries the mail, follows and orders the log, tells its person what waits for her, deals keys to new trustees, and
 keeps the files that the club has accepted.
@@ -61,11 +61,12 @@ TICK_S = 1.0
 IDLE_S = 15.0
 """The time between two rounds of the courier while a run is under way and no entry is."""
 BUSY_S = 30.0
-"""For so long after the last news, an entry that is under way gets a round with each look."""
+"""For this long after the last news, an entry that is under way gets a round with each look."""
 WHOLE_S = 3.0
 """Without a run, the time between two rounds with all files."""
 NO_RUN = "none"
-"""As `Policy.config_hash`. Between runs a trustee serves only dealers; the driver of a run serves its participants."""
+"""The `Policy.config_hash` between runs, when a trustee serves only dealers; the driver of a run
+serves its participants."""
 
 
 class Duties:
@@ -288,7 +289,7 @@ def _pinned(notice: Notice) -> set[CheckpointId]:
 
 @contextlib.contextmanager
 def doing_duties(folder: Path, notice: Notice, say: Callable[[str], None], limits: LimitsConfig) -> Iterator[None]:
-    """Deprecated: do a member's duties in the background while the block runs her participant. The runner does that."""
+    """Deprecated: do a member's duties in the background while the block runs its participant. The runner does that."""
     deprecated("doing_duties")
     duties = Duties(folder, say, limits)
     with repeating(lambda: duties.look(has_run=True), LOOK_S, "duties"):

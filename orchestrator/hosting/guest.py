@@ -1,4 +1,4 @@
-"""A guest's side of a club: she waits for the club's run, applies to the host, and makes the config of her site."""
+"""A guest's side of a club: it waits for the club's run, applies to the host, and makes the config of its site."""
 
 from __future__ import annotations
 
@@ -65,12 +65,12 @@ class GuestCommand:
     """Carries out the effects of `GuestLife`. Its methods raise ValueError and OSError.
 
     Args:
-        ticket: with which she has come.
+        ticket: with which the guest has come.
         settings: of this machine, as `key=value`.
-        waiting: has her folder, which this process has locked.
+        waiting: has the guest's folder, which this process has locked.
         console: for the person.
         system: of this machine.
-        check_block: raises ConfigError unless she lets the run of a config use its own block.
+        check_block: raises ConfigError unless the person lets the run of a config use its custom block.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class GuestCommand:
         self._applied: tuple[Answer | None, bytes] = None, b""
         self._started: life.StartRun | None = None
         self._stop: Callable[[], None] | None = None
-        """Of her run, while it lasts."""
+        """The function that stops the guest's run, while it lasts."""
         self._restarts = False
         self._charters: tuple[Charter, ...] = ()
         self._asked = ""
@@ -134,7 +134,7 @@ class GuestCommand:
 
     @contextlib.contextmanager
     def watching(self, stop: Callable[[], None], steps: Callable[[], int] = int) -> Iterator[None]:
-        """Do her duties while the run lasts, and call `stop` if the club turns out to be in a later one."""
+        """Do the guest's duties while the run lasts, and call `stop` if the club turns out to be in a later one."""
         system = self._system
         self._stop = stop
         try:
@@ -201,7 +201,7 @@ class GuestCommand:
         return None
 
     def _ask(self, draft: Answer | None) -> life.Answered:
-        """Ask for notices. Without a run she also exchanges mail, which another thread does during one."""
+        """Ask for notices. Without a run the guest also exchanges mail, which another thread does during one."""
         reached: list[str] = []
         request = self._request(draft)
         answers = ask_all(self._greeter, self._addresses, request, self._charters, self._system.network, reached.append)

@@ -33,7 +33,7 @@ from orchestrator.run.participants.run_settings import flat
 from orchestrator.run.participants.tickets import Ticket
 
 OF_A_MACHINE = ("local.", "limits.", "telemetry.", "serve.listen", "serve.lan", "model.pretrained")
-"""The settings of a former host that she keeps as a guest."""
+"""The settings of a former host that its machine keeps as a guest."""
 
 
 class Role(Protocol):
@@ -91,7 +91,7 @@ def _one_run(kind: str, member: Role, console: Console, system: CommandSystem) -
             run: Run = system.run(kind, config, console)
             with member.watching(run.stop, lambda: run.steps):
                 end = run.until_ended(config)
-    except SucceededError:  # she starts again as a guest
+    except SucceededError:  # this machine starts again as a guest
         return RunEnded("stopped"), True
     is_unservable = end.outcome == "finished" and bool(config.model.block)
     return end, member.ended(end) and not is_unservable
@@ -108,7 +108,7 @@ def host(
     """Do what `tessera host` does with a loaded config; see `take_part`. A former host takes part as a guest.
 
     Args:
-        config: with the defaults of a host, and with its own parts.
+        config: with the defaults of a host, and with its custom parts.
         training: as `training_of` has returned it.
         options: of the command.
         given: the keys of the settings that the user has set.
@@ -153,7 +153,7 @@ def check_host(
 
 
 def join(ticket: Ticket, settings: Sequence[str], console: Console, system: CommandSystem, block: str = "") -> int:
-    """Do what `tessera join` does with a club's ticket; see `take_part`. `block`: an own one that the run may use."""
+    """Do what `tessera join` does with a club's ticket; see `take_part`. `block`: a custom one that the run may use."""
     folder = prepare(ticket)
 
     def role(waiting: Waiting) -> Role:

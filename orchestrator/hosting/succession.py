@@ -32,16 +32,16 @@ from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.run_settings import SOURCE
 
 NEXT_OWNER = "next.owner"
-"""In a member's folder: the authority that she has proposed. It becomes `owner` once she is the host."""
+"""The folder with the authority that a member has proposed. It becomes `owner` once that member is the host."""
 MODEL = "model.json"
-"""In a successor's folder: where her machine has the base model, as her `tessera join` has named it."""
+"""The file in a successor's folder that says where the base model is, as `tessera join` has named it."""
 LOOK_S = 1.0
 OF_THE_CLUB = ("model.", "layout.", "checkpoint.keepers", "data.tokenizer")
 """The settings that a successor gets from the club, whatever her config file says. No version can change them."""
 
 
 def is_succeeded(training: Training) -> bool:
-    """Whether another member has become the host of a training that this machine has hosted. Raises ValueError."""
+    """Whether another member has become the host of a training run that this machine has hosted. Raises ValueError."""
     club = ClubFolder.at(training.folder)
     if club is None or not club.notice.charters:
         return False
@@ -97,7 +97,7 @@ def take_over(
 ) -> None:
     """Propose this machine as the host, wait for consent without a limit, and make its folder that of a host.
 
-    Her port is open meanwhile, so that the trustees reach her although the host is gone. A `tessera join` of hers may
+    The port is open meanwhile, so that the trustees reach this machine without the host. A `tessera join` here may
     go on, and is ended at the end. Raises ValueError, OSError, and ConfigError if the request ends without success.
 
     Args:

@@ -93,11 +93,11 @@ class System:
     # A guest
 
     def ticket_config(self, ticket: Ticket, folder: Path, settings: Sequence[str]) -> RunConfig:
-        """Return the config of her participant, with a port that is free now."""
+        """Return the config of the guest's participant, with a port that is free now."""
         return joining_config(ticket, folder, settings)
 
     def uplink_mbps(self, greeter: Greeter, address: str) -> float:
-        """Measure her uplink to a member; 0 if that fails."""
+        """Measure the guest's uplink to a member; 0 if that fails."""
         speed = measure_speed(greeter, [address])
         return speed.up_mbps if speed else 0.0
 
@@ -109,7 +109,7 @@ class System:
     def advertised(
         self, config: RunConfig, settings: Sequence[str], greeter: Greeter, accepting: Sequence[str], console: Console
     ) -> AbstractContextManager[RunConfig]:
-        """Yield her config with the address at which the `accepting` members reach her, if there is one."""
+        """Yield the guest's config with the address at which the `accepting` members reach it, if there is one."""
         return advertised(config, settings, greeter, accepting, console)
 
 

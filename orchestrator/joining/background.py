@@ -30,7 +30,8 @@ RETRY_S = 60.0
 MIN_WORK_S = 900.0
 """A command that fails sooner than this would fail again, and ends."""
 STARTED_AGAIN = "TESSERA_STARTED_AGAIN"
-"""Set in the environment of a command that has started itself again. No user waits for its errors."""
+"""The variable that is set in the environment of a command that has started itself again. No user waits for its
+errors."""
 PROGRAM = (sys.executable, "-m", "orchestrator")
 BACKGROUND = "--background"
 SERVICE = "--service"

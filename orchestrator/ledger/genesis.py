@@ -26,7 +26,7 @@ class Genesis:
 
     run_id: str
     members: tuple[Voter, ...]
-    """Its first participants. A site that has joined later knows neither them nor `signature`."""
+    """The run's first participants. A site that has joined later knows neither them nor `signature`."""
     authority: str
     """Certificate of the run's owner, PEM."""
     signature: str

@@ -30,7 +30,7 @@ class RunIdentity:
     run_id: str
     config_hash: str
     owner: str
-    """Its `fingerprint`."""
+    """The owner's `fingerprint`."""
 
     @classmethod
     def of(cls, genesis: Genesis) -> RunIdentity:
@@ -45,7 +45,7 @@ class ServingRecords:
     path: Path
     run: RunIdentity
     tallies: dict[int, Tally] = field(default_factory=dict)
-    """By the number of their line."""
+    """The tallies, by the number of their line."""
     damaged: list[int] = field(default_factory=list)
     """Numbers of lines that are no record."""
 

@@ -34,7 +34,8 @@ class Visitor:
     """The name of her key. It is empty without one."""
     key: str
     is_at_machine: bool
-    """Only then may she consent, and send data to the club. A key on a phone is easily lost."""
+    """Whether the visitor is at the machine. Only then may she consent, and send data to the club. A key on a phone is
+    easily lost."""
     runs_commands: bool = False
     """Where all need a key, a proxy or a colleague may seem to be at the machine. So only one key may do that."""
 

@@ -68,7 +68,7 @@ class ClubModel:
     """The model as one visitor reaches it. Its gateway changes with each run of the club."""
 
     gateway: Callable[[], GatewayAccess]
-    """Raises ApiError while there is none."""
+    """Returns the access to the gateway. Raises ApiError while there is none."""
     awaited: Callable[[], str]
     """Returns a sentence about who has to be on, or an empty text if that is not known."""
 

@@ -33,14 +33,14 @@ class _Judgement(BaseModel):
     turns: list[Turn]
     better: str
     worse: str | None = None
-    """None for a correction."""
+    """The worse answer; None for a correction."""
 
 
 class _Verdict(BaseModel):
     exchange: int
     answer: Annotated[int, Field(ge=0, le=1)] = 0
     correction: str | None = None
-    """None if this answer is the better one of two."""
+    """The corrected answer; None if this answer is the better one of two."""
 
 
 class ChatRoutes:

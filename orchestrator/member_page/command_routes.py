@@ -24,7 +24,7 @@ from orchestrator.telemetry.format.text import size
 
 KINDS = ("invite", "file", "version", "backup", "export")
 UPLOAD = "upload"
-"""In the folder of the jobs. It has the file that is being added."""
+"""The folder for uploads, in the folder of the jobs. It has the file that is being added."""
 UPLOAD_PAUSE_S = 60.0
 DRY_RUN = "--dry-run"
 _SETTING = re.compile(r"(train|optimizer)\.\w+=[\d.][\d.e+-]*", re.ASCII)

@@ -16,7 +16,7 @@ from checkpoint.format.hashing import digest
 from checkpoint.storage.atomic_file import atomic_write
 
 FOLDER = "chat.conversations"
-"""In a member's folder."""
+"""The folder of the conversations, in a member's folder."""
 MAX_CONVERSATIONS = 2000
 MAX_EXCHANGES = 2000
 START = -1

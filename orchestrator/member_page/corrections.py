@@ -16,7 +16,7 @@ from orchestrator.hosting.versions.feedback import FOLDER, Feedback
 from orchestrator.hosting.versions.file_check import offer_file
 
 NAME_LENGTH = 16
-"""Of a judgement's name, and of the beginning of a key's hash that names its folder."""
+"""The length of a judgement's name, and of the beginning of a key's hash that names its folder."""
 
 
 class _DeviceFeedback(Feedback):

@@ -14,7 +14,8 @@ from markdown_it.rules_inline import StateInline, emphasis, link, strikethrough
 from orchestrator.member_page.formulas import FORMULA
 
 _ESCAPED = frozenset("*_`|$#~")
-"""Before any other character a backslash stays, as in a path, a regular expression or a formula without marks."""
+"""The characters that a backslash escapes. Before any other character a backslash stays, as in a path, a regular
+expression or a formula without marks."""
 _OPENING = "([{\"'“‘„«»—–*_~"
 _DELIMITER_ROW = re.compile(r"[-:|][-:| \t]+")
 _CODE_OR_FORMULA = re.compile(rf"(?P<ticks>`+).+?(?<!`)(?P=ticks)(?!`) | {FORMULA.pattern}", re.VERBOSE)

@@ -32,7 +32,7 @@ PORTS = 100
 KEPT_SETTINGS = ("limits.", "serve.keys_file")
 """A command that the page starts in place of this one gets these, also if the club remembers others."""
 PORT_FILE = "page.port"
-"""In a member's folder."""
+"""The file with the page's port, in a member's folder."""
 CLOSE_S = 3.0
 
 

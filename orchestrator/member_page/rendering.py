@@ -20,7 +20,8 @@ from orchestrator.member_page.markdown_rules import keep_characters
 MAX_HIGHLIGHTED = 20_000
 """The characters of a block of code that are coloured. Some lexers need quadratic time."""
 MAX_NESTING = 40
-"""Of lists and quotations. The parser drops what lies deeper, so such an answer is shown as plain text."""
+"""The maximum depth of lists and quotations. The parser drops what lies deeper, so such an answer is shown as plain
+text."""
 
 _TAGS = "p br hr em strong s a code pre span div blockquote ul ol li h1 h2 h3 h4 h5 h6 table thead tbody tr th td"
 _MATH_TAGS = (

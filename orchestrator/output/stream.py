@@ -64,7 +64,7 @@ class OutputStream(io.TextIOBase):
         handle = _handle(stream)
         self._owned = os.dup(handle) if own_handle and handle is not None else None
         self._handle = handle if self._owned is None else self._owned
-        """None for a stream in memory."""
+        """The handle of the stream; None for a stream in memory."""
         self._waiting: queue.Queue[bytes | None] | None = None
         """What the thread has to write, once there is one. None ends it."""
         self._thread: threading.Thread | None = None
@@ -137,7 +137,7 @@ class OutputStream(io.TextIOBase):
             self._thread = self._waiting = None
 
     def close(self) -> None:
-        """Write what waits, and release the own handle. The other stream stays open."""
+        """Write what waits, and release this stream's handle. The other stream stays open."""
         self.finish()
         if self._owned is not None and self._thread is None:
             os.close(self._owned)

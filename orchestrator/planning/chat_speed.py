@@ -1,4 +1,4 @@
-"""How many tokens a second one chat gets from a trained model, and what drafts add.
+"""How many tokens per second one chat gets from a trained model, and what speculative decoding adds.
 
 A token passes all stages in turn, and returns to the first. A stage takes as long as reading its weights, or as
 starting its operations if that is longer. These are estimates from data sheets: no card has been timed.
@@ -121,7 +121,7 @@ def _stage_s(config: RunConfig, stage: StageSpec, machine: PlannedParticipant, r
 
 
 def pass_s(model: ModelConfig, stage: StageSpec, machine: PlannedParticipant, size: int, rows: int) -> float:
-    """Return the time for so many tokens of one chat, with values of `size` bytes."""
+    """Return the time for this many tokens of one chat, with values of `size` bytes."""
     flops = forward_flops(model, stage, 1)
     head = stage.head * model.vocab_size * model.hidden_size
     experts, chosen, in_expert = _experts(model, stage)

@@ -41,7 +41,7 @@ EFFECTS = {
     "codec.bits": "both directions get equally many bits, since each machine of two stages sends in only one",
 }
 FOLLOWING = ("codec.ratio", "train.num_microbatches")
-"""These change together with one of `EFFECTS`."""
+"""The settings that change together with one of `EFFECTS`."""
 
 
 def with_type(config: RunConfig, machines: Sequence[PlannedParticipant], given: Collection[str]) -> RunConfig:

@@ -34,7 +34,7 @@ class SpeedLimit:
     stage: int | None = None
     """Stage of the slowest device or connection, if the limit is one."""
     participant: int | None = None
-    """Its number."""
+    """The number of the participant that limits the run."""
     uplink: bool = False
     """If the limit is a link, whether it is the uplink."""
 

@@ -41,9 +41,9 @@ USABLE_MEMORY = 0.85
 FULL_CARDS = "The model fits only if the cards keep all of their free memory: start no other program on them."
 OF_TWO = "But the other two would together have the whole model, and lose it with either of their keys."
 SPARE_DISK = 1_000_000_000
-"""So many bytes of a disk are not offered for weights."""
+"""This many bytes of a disk are not offered for weights."""
 LAST_RESORT = 1e6
-"""A cut that leaves a machine out for lack of a package counts as so many times as slow."""
+"""A cut that leaves a machine out for lack of a package counts as this many times as slow."""
 SUSTAINED = 0.4
 """The share of a device's peak FLOP/s that training is expected to reach."""
 
@@ -90,7 +90,7 @@ class Cut:
     stages: dict[str, int]
     """Name of an offer -> its stage. A machine that fits nowhere is left out."""
     seconds: float = 0.0
-    """About how long a step takes."""
+    """The approximate time of a step."""
 
 
 @dataclass(frozen=True)

@@ -48,7 +48,7 @@ def configured_run(
 
     Args:
         config: of the run. Its emulated connections and speeds are those of the participants.
-        measured_flops: returns the speed of each of so many participants on this machine. Called if the config
+        measured_flops: returns the speed of each of this many participants on this machine. Called if the config
             emulates no speed.
     """
     layout = config.layout
@@ -79,7 +79,7 @@ class SettingChange:
 
     settings: str
     effect: str
-    """On the training."""
+    """The effect on training."""
     speed: float
     """Tokens/s, relative to the plan."""
 
@@ -153,7 +153,7 @@ class RunPlan:
     tokens: float
     """Tokens that the run trains."""
     config: RunConfig = field(default_factory=RunConfig)
-    """As it was given."""
+    """The config, as it was given."""
     chosen: RunConfig = field(default_factory=RunConfig)
     """With the averaging and the codec of `layouts`, and what makes them fit."""
     single: Unsplit | None = None

@@ -22,9 +22,9 @@ TOLERANCE = 0.1
 """For a pretrained model, settings that cost less loss are chosen even if a step takes this much longer."""
 INTERVALS = (16, 32, 64, 128)
 MIN_ROUNDS = 20
-"""The fewest rounds of a run, for an interval above the first: no training with fewer was measured."""
+"""The fewest rounds of a run, for an interval above the first: no training run with fewer was measured."""
 RATIOS = (16.0, 64.0)
-"""Of `transform` for a new model; those that `scripts/bench codecs` measures."""
+"""The ratios of `transform` for a new model; those that `scripts/bench codecs` measures."""
 LOCAL_STEPS_EXCESS = {(2, 32): 0.007, (4, 32): 0.024}
 """(replicas, interval) -> loss above that with exact averaging, with 4 bits.
 
@@ -39,7 +39,7 @@ FULL_ROUNDS_EXCESS = 0.03
 HOME_EXCESS = 0.002
 
 MANY_MACHINES = 24
-"""From so many on, a new model's local steps get `MANY_REPLICAS_SETTINGS`."""
+"""From this many machines on, a new model's local steps get `MANY_REPLICAS_SETTINGS`."""
 ROUNDING_WORTH = 1.1
 """Rounded gradients, and local steps, cost a new model no measured loss but its exactness: they must gain this much."""
 TUNED_REPLICAS = 8

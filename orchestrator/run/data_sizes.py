@@ -183,7 +183,7 @@ def _invited(config: RunConfig) -> TrainConfig:
 
 
 def pair_lines(config: RunConfig) -> list[str]:
-    """Return what a user should know before a preference tuning; nothing for another run."""
+    """Return what a user should know before a preference-tuning run; nothing for another run."""
     train = config.train
     if not train.has_pairs:
         return []

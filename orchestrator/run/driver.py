@@ -94,7 +94,7 @@ if TYPE_CHECKING:
 EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 130}
 STOP_REASON = "stopped by the run's owner"
 CLEAN_UP_S = 2.0
-"""Of the time that `ray job stop` grants, what the driver needs to end the participants and write the report."""
+"""The part of the time granted by `ray job stop` that the driver needs to end the participants and write the report."""
 
 
 def run(config: RunConfig, command_line: str, *, local: bool, console: Console, watch: Watch | None = None) -> int:
@@ -558,7 +558,7 @@ def _connect(config: RunConfig, cluster: LocalCluster | None) -> None:
     os.environ["RAY_OVERRIDE_JOB_RUNTIME_ENV"] = "1"  # accept a Ray job with a PYTHONPATH; the one below includes it
     is_prepared = cluster or (has_this_project(address) and REGISTERED not in os.environ)
     runtime_env = None if is_prepared else {"env_vars": worker_environment()}
-    with contextlib.chdir(ROOT):  # Ray's workers import from the driver's working folder first
+    with contextlib.chdir(ROOT):  # Ray's workers import from the driver's working directory first
         connect_to_ray(address, source, runtime_env=runtime_env)
 
 

@@ -11,7 +11,7 @@ from types import FrameType
 from orchestrator.run.errors import TerminatedError
 
 INTERRUPTED = threading.Event()
-"""Set once a user has asked this process to end."""
+"""An event that is set once a user has asked this process to end."""
 
 
 def end_with_terminal() -> None:

@@ -1,4 +1,4 @@
-"""Local steps in one process with plain torch: every replica of every stage, and the route of each microbatch."""
+"""Local steps (DiLoCo) in one process with plain torch: every replica of every stage, and each microbatch's route."""
 
 from __future__ import annotations
 

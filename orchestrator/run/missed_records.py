@@ -37,7 +37,7 @@ BUCKET_LOOK_S = 60.0
 TALLIES_S = 900.0
 """The least time between two files with this machine's serving records, except for the last one."""
 FILE_TALLIES = 16
-"""So many full tallies fit into one file of the store."""
+"""This many full tallies fit into one file of the store."""
 OF_OTHERS = "serving.others.jsonl"
 
 

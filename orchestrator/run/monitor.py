@@ -26,7 +26,8 @@ COMMIT_GAP_S = 5.0
 """How long to wait for a commit that only a lost participant may have seen, before it is skipped."""
 POLL_INTERVAL_S = 0.25
 SERVING_POLL_INTERVAL_S = 1.0
-"""In a run that only serves. It has no commits to show, and each poll interrupts the threads of a shard."""
+"""The time between polls in a run that only serves. It has no commits to show, and each poll interrupts the threads of
+a shard."""
 POLLS_PER_STEP = 8
 """Long steps are polled less often, but not less than such a run: each poll takes processor time from the shards."""
 POLL_TIMEOUT_S = 0.5
@@ -88,7 +89,7 @@ class PolledParticipant:
 
     launched: LaunchedParticipant
     phase: str = "starting"
-    """As the participant reported it last; `lost` if it does not answer."""
+    """The phase, as the participant reported it last; `lost` if it does not answer."""
     pending: Any = None
     """Ray object of the poll under way."""
     polled_at: float = 0.0

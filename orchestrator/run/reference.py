@@ -195,7 +195,7 @@ class WholeModel:
 
 
 class ReferencePairs:
-    """The loss of a preference tuning from whole logits."""
+    """The loss of a preference-tuning run from whole logits."""
 
     def __init__(self, plan: PairPlan) -> None:
         self._plan = plan

@@ -1,4 +1,4 @@
-"""`tessera reference`: the same training in one process, with the same kind of report."""
+"""`tessera reference`: the same training run in one process, with the same kind of report."""
 
 from __future__ import annotations
 

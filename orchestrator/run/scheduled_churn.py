@@ -45,7 +45,7 @@ class ScheduledChurn:
         self._newcomers: dict[str, LaunchedParticipant] = {}
         """newcomer-N -> the participant, once it has started."""
         self._events: queue.SimpleQueue[RunEvent] = queue.SimpleQueue()
-        """Filled by the threads that start newcomers."""
+        """The queue of events, filled by the threads that start newcomers."""
 
     def perform_due(self, step: int, report_event: Callable[[RunEvent], None]) -> None:
         """Perform what is due in `step`, the step under way, or at this time, counted from the first commit."""

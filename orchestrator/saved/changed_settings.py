@@ -78,7 +78,7 @@ BOUNDARIES = {
     ("codec", "ratio"),
     ("codec", "overrides"),
 }
-"""They say where and how `transform` changes activations."""
+"""The settings that say where and how `transform` changes activations."""
 OPTIMIZER_MEANING = "the optimizer uses it from now on"
 
 

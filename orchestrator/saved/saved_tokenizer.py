@@ -20,7 +20,7 @@ from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, B
 
 FILE = DEFINITION_FILE
 MAX_BYTES = 1 << 30
-"""Those of large vocabularies have about 30 MB."""
+"""The maximum size of a tokenizer's file. Those of large vocabularies have about 30 MB."""
 
 
 def save_tokenizer(store: Store, config: RunConfig) -> None:

@@ -39,10 +39,10 @@ class ChurnEvent:
 
     action: ChurnAction
     participant: str
-    """Its name, stage-N/M or newcomer-N. For a join: `spare` or empty."""
+    """The participant's name, stage-N/M or newcomer-N. For a join: `spare` or empty."""
     step: int | None = None
     second: float | None = None
-    """Counted from the first commit. Either this or `step` is given."""
+    """The time of the change, counted from the first commit. Either this or `step` is given."""
 
     def __str__(self) -> str:
         when = f"step {self.step}" if self.step is not None else f"second {self.second:g}"

@@ -22,7 +22,7 @@ OTHERS_S = 0.5
 
 CONNECT_S = 2.0
 
-# An entry that does not answer so many pings in a row is replaced, if there is another one.
+# An entry that does not answer this many pings in a row is replaced, if there is another one.
 PING_S = 0.5
 SILENT_PINGS = 4
 

@@ -35,7 +35,7 @@ class Share:
     """The training tokens that have passed its stage."""
     served_tokens: int = 0
     training: Fraction = Fraction(0)
-    """Its part of the whole that comes from training."""
+    """The contributor's part of the whole that comes from training."""
     serving: Fraction = Fraction(0)
     data: Fraction = Fraction(0)
 

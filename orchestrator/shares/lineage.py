@@ -34,7 +34,7 @@ class Lineage:
     """All work for one model."""
 
     runs: list[CountedRun] = field(default_factory=list)
-    """Those that have trained it, the oldest first; then those that have served it."""
+    """The runs that have trained the model, the oldest first; then those that have served it."""
     missing: list[str] = field(default_factory=list)
     """Sentences about work of which there are no records here."""
     left_out: list[StoredRun] = field(default_factory=list)

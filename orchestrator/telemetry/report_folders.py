@@ -7,9 +7,11 @@ from pathlib import Path
 from orchestrator.telemetry.config import TelemetryConfig
 
 JOINED_REPORTS = "outputs/joined"
-"""Has a folder of reports for each guest, so that a run's own driver may use the same working directory."""
+"""The folder that has a folder of reports for each guest, so that a run's own driver may use the same working
+directory."""
 REBUILT = "rebuilt.records"
-"""In a member's state directory: a ledger for each run of her club, made from its store. They have no reports."""
+"""The folder in a member's state directory with a ledger for each run of the club, made from its store. They have no
+reports."""
 
 
 def folder_of_run(run_id: str) -> Path:

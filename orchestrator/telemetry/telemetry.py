@@ -59,7 +59,7 @@ class Telemetry:
         self.last_commit = 0
         """The commit of the newest step that was committed."""
         self.stop_requested = False
-        """Set by an output that wants the run to stop."""
+        """Whether an output wants the run to stop."""
         self.newest_status: MeshStatus | None = None
         self.gateway: PageProxy | None = None
         """How this process reaches the run's API, if it has one."""

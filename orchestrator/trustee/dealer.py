@@ -29,7 +29,8 @@ from checkpoint.storage.store import Store
 from orchestrator.trustee.rules import Refusal
 
 DEALER = "charter "
-"""Begins `KeyRequest.run` of a dealer, before the hash of the charter. Its `decision` names the dealing to open."""
+"""The prefix of the `KeyRequest.run` of a dealer, before the hash of the charter. Its `decision` names the dealing to
+open."""
 
 
 @dataclass
@@ -38,7 +39,7 @@ class _Work:
 
     answers: Answers
     dealing: Dealing | None = None
-    """None while the former trustees are asked."""
+    """The new dealing; None while the former trustees are asked."""
 
 
 class Dealer:
@@ -118,7 +119,7 @@ class Dealer:
             post_opened(store, first, work.dealing, self._sign)
             self._say(f"The new trustees can open this machine's layers of step {manifest.id.commit}.")
             return True
-        elif work.answers.refusals:  # a trustee has known other terms, which the copying of files mends
+        elif work.answers.refusals:  # a trustee has known other terms, which the copying of files fixes
             del self._open[place]
             self._pause = self._pause or 1 << min(self._refusals, 10)
             self._refusals += 1

@@ -115,7 +115,7 @@ def local_keys(member: Path | None = None) -> Iterator[KeyFolder]:
     Raises ValueError without a home.
     """
     for path in sorted(((member.parents[2] if member else state_folder()) / "trustees").glob(f"*/{KEY_FILE}")):
-        with contextlib.suppress(TrusteeError, OSError):  # it may be of another training, whose commands say so
+        with contextlib.suppress(TrusteeError, OSError):  # it may be of another training run, whose commands say so
             yield KeyFolder.load(str(path.parent))
 
 

@@ -34,7 +34,7 @@ from orchestrator.trustee.stored_runs import StoredRuns
 
 log = logging.getLogger("tessera.trustee")
 FURTHER_MACHINE = re.compile(r"-[0-9]+$")
-"""Ends the name of a person's second or later ticket."""
+"""The suffix of the name of a person's second or later ticket."""
 
 
 def member_key(name: str) -> KeyFolder:

@@ -37,7 +37,7 @@ class Policy:
     allows_unproven: bool = False
     """A manifest need not be named by its run."""
     config_hash: str = ""
-    """It serves only the run with these settings; empty for all."""
+    """The hash of the settings of the only run that is served; empty for all."""
 
 
 def run_refusal(policy: Policy, terms: SealTerms, run: CheckpointConfig, model: LayerShares) -> Refusal | None:

@@ -35,7 +35,7 @@ UNSIGNED_SETTINGS = (
 ROUNDED = ("seconds", "tokens_per_s")
 """Totals whose last digits depend on the order of the sum."""
 DETAILS = ("stages", "counted", "hashes", "throughput")
-"""Of a step, which only the details of its decision prove."""
+"""The fields of a step that only the details of its decision prove."""
 T = TypeVar("T")
 
 

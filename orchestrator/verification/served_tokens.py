@@ -38,7 +38,7 @@ class Members:
     people: Mapping[str, str] = field(default_factory=dict)
     """Peer id -> the person whose machine it is, as far as tickets have named one."""
     forfeits: Mapping[str, int] = field(default_factory=dict)
-    """Those of `barred` that keep what they have earned before a step, by peer id. A liar keeps nothing."""
+    """The members of `barred` that keep what they have earned before a step, by peer id. A liar keeps nothing."""
 
 
 def members_of(genesis: Genesis, decisions: Iterable[ProvenDecision], run: ProvenRun) -> Members:
@@ -63,7 +63,7 @@ class KeyUsage:
     """What the gateways have signed for one API key."""
 
     key: str
-    """Its name; empty for requests without one."""
+    """The key's name; empty for requests without one."""
     requests: int = 0
     prompt_tokens: int = 0
     completion_tokens: int = 0
@@ -82,7 +82,7 @@ class Served:
     problems: list[str] = field(default_factory=list)
     """Sentences about records that do not count."""
     names: Mapping[str, str] = field(default_factory=dict)
-    """By peer id."""
+    """The participants' names, by peer id."""
 
     def to_json(self) -> dict[str, Any]:
         """Return JSON types, without the problems."""

@@ -27,7 +27,7 @@ from sharding.codecs.formats import AllChannelsFormat
 from sharding.codecs.shared_memory import share_memory
 
 MASSIVE = 8
-"""A token that is so many times as large as the median one travels in bf16 (Sun et al., arXiv 2402.17762)."""
+"""A token that is this many times as large as the median one travels in bf16 (Sun et al., arXiv 2402.17762)."""
 EXACT_SHARE = 0.5
 """The fraction of the planes. If more tokens are massive than fit into it, the first ones travel in bf16."""
 STEPS = 64

@@ -40,7 +40,7 @@ class Boundary:
     calibration: Calibration | None = None
     """The calibration of `transform` above 4x for pretrained weights."""
     others: Mapping[Coding, Boundary] = field(default_factory=dict, compare=False)
-    """Its codecs while a run calibrates or checks these."""
+    """The boundary for each other coding, used while a run calibrates or checks its codecs."""
 
     def using(self, coding: Coding) -> Boundary:
         """Return the codecs for a microbatch that travels in this way."""
@@ -85,7 +85,7 @@ class Boundary:
         backward = codecs.backward
         assert isinstance(forward, QuantizedCodec)
         assert isinstance(backward, QuantizedCodec)
-        # In fp32, as the sides may compute with unlike types.
+        # In fp32, as the sides may compute with different types.
         x_BTD = QuantizedCodec(forward.format, torch.float32).decode(activations, device)
         g_BTD = QuantizedCodec(backward.format, torch.float32).decode(gradients, device)
         return self.calibration.observe(x_BTD, g_BTD, known.ids)

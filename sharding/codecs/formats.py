@@ -34,7 +34,8 @@ UNCALIBRATED_BACKWARD_SHARE = 0.3
 CALIBRATED_BACKWARD_SHARE = 0.17
 
 SHORTEST_CENTERED = 64
-"""Tokens. In shorter sequences, the mean and the size of each channel would take more bits than they save."""
+"""The shortest sequence that is centered, in tokens. In shorter sequences, the mean and the size of each channel would
+take more bits than they save."""
 
 
 class Direction(StrEnum):

@@ -13,7 +13,7 @@ from functools import lru_cache
 from sharding.config import AveragingConfig
 
 EXACT = AveragingConfig()
-"""With these settings, it learns in every step."""
+"""The averaging settings with which a codec learns in every step."""
 GROWTH = 0.125
 """A span has one step, and this share of the steps before it; more only if rounds grow faster."""
 

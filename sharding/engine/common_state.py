@@ -1,4 +1,4 @@
-"""What the replicas of a stage have in common while they take local steps: start weights and outer momentum.
+"""What the replicas of a stage have in common while they take local steps (DiLoCo): start weights and outer momentum.
 
 Both are fp32 in the host's memory, and divided among the local ranks as the flat gradient is. Hashes, snapshots and
 joiners get them in the place of the weights and moments that the engine trains, also in the middle of a round.
@@ -50,7 +50,7 @@ class CommonState:
             torch.sub(self._start[here], self._own.full_tensor(name).reshape(-1)[there], out=flat[here]).mul_(share)
 
     def step(self, average: Tensor, lr: float, momentum: float, updates: int) -> None:
-        """Take the outer step with this rank's part of the average; the run then has had so many `updates`."""
+        """Take the outer step with this rank's part of the average; the run then has had this many `updates`."""
         outer_step(self._start, self._velocity, average[: len(self._start)], lr, momentum)
         self._updates = float(updates)
         self.restore()

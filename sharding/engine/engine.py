@@ -9,7 +9,7 @@ several microbatches in flight; gradients would be wrong, in part without an err
 
 With local steps, `inner_step` does that with the replica's own gradient, and a commit is `apply_round`.
 Steps that calibrate are the work of `CalibrationStep`, and checks of other replicas that of `StageChecks`.
-`StagePairs` has what a preference tuning adds.
+`StagePairs` has what preference tuning adds.
 
 Legend: B batch, T tokens, D hidden size.
 """
@@ -105,10 +105,10 @@ class EngineSpec(Sections):
     codec: CodecConfig = DENSE
     """How tensors travel to and from other stages."""
     codec_steps: CodecSteps = field(default_factory=CodecSteps)
-    """Those that calibrate come on top of `total_steps`."""
+    """The steps that calibrate or check the codec. Those that calibrate come on top of `total_steps`."""
     first_step: int = 0
     first_sample: int = 0
-    """Where a resumed run begins. A preference tuning knows from them which pairs a microbatch has."""
+    """Where a resumed run begins. A preference-tuning run knows from them which pairs a microbatch has."""
 
     seed = Alias[int]("train.seed")
     total_steps = Alias[int]("train.steps")
@@ -147,7 +147,7 @@ class StageEngine(FormerMembers):
         local = spec.local.for_device()
         self.device = choose_device(local.device)
         self._exact_device = self.device if accelerator(self.device).updates_exactly else "cpu"
-        """It computes what must have the same bits on all replicas."""
+        """The device that computes what must have the same bits on all replicas."""
         self.stopwatch = Stopwatch(lambda: synchronize(self.device))
         """Counts encoding, the forward pass before a loss and updates; callers count what else they do."""
         torch.set_num_threads(local.threads)
@@ -173,7 +173,8 @@ class StageEngine(FormerMembers):
         self._shapes = {name: one.shape for name, one in slices.items()}
         self._shapes |= {name: one.weight_slice.shape for name, one in self.frozen_layers.items()}
         self._parameters: dict[str, Any] = {name: one for name, one in stage.named_parameters() if one.requires_grad}
-        """Those that are trained. Frozen ones have no gradient, no optimizer state and no place in the state."""
+        """The parameters that are trained. Frozen ones have no gradient, no optimizer state and no place in the
+        state."""
         self._slices = {name: slices[name] for name in self._parameters}
         self._trained_count = trained_parameters(spec.model, spec.stage)
         optimizer = build_optimizer(self._parameters.items(), spec.optimizer)

@@ -59,7 +59,7 @@ def moved(values: Tensor, device: torch.device | str) -> Tensor:
 
 
 def host_tensor(length: int, out: Array | None) -> Tensor:
-    """Return room for so many fp32 values in the machine's memory: `out`, if there is one."""
+    """Return room for this many fp32 values in the machine's memory: `out`, if there is one."""
     return torch.empty(length, dtype=torch.float32) if out is None else torch.from_numpy(out)
 
 

@@ -17,7 +17,7 @@ from sharding.engine.process_group import COLLECTIVE_TIMEOUT
 
 HASH_BYTES = 16
 MAX_THREADS = 4
-"""They hash about as fast as a bus copies."""
+"""The maximum number of threads. Together they hash about as fast as a bus copies."""
 THREADS_FROM = 1 << 22
 """Parameters of a stage. With fewer, starting threads takes longer than it saves."""
 
@@ -54,7 +54,7 @@ class ParameterHash:
         """A new thread does not know it."""
         self._threads = min(MAX_THREADS, os.cpu_count() or 1) if count >= THREADS_FROM else 1
         self._group = dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT) if weights.is_partitioned else None
-        """Its own, because the calls of two threads have no common order on all ranks."""
+        """A process group for the hash alone, because the calls of two threads have no common order on all ranks."""
 
     def __call__(self) -> str:
         """Return the hash."""

@@ -82,7 +82,8 @@ class StagePasses:
         self.first_row = first_row
         self._stash = HostStash(module, device)
         self.arriving: Callable[[Tensor, Codec | None, bool], None] = lambda x, codec, is_gradient: None
-        """Is shown each tensor that arrives, with the codec that has decoded it. Token ids have none."""
+        """A function that is shown each tensor that arrives, with the codec that has decoded it. Token ids have
+        none."""
         self.leaving: Callable[[Tensor, bool], Tensor] = lambda x_BTD, is_gradient: x_BTD
         """Returns what is sent in the place of an activation or a gradient."""
 

@@ -62,9 +62,9 @@ class StageCodecs:
         averaging: AveragingConfig = EXACT,
     ) -> None:
         self.before = build_boundary(codec.at(stage.index - 1), model, compute_type, averaging)
-        """Of the boundary to the previous stage; unused on stage 0."""
+        """The codecs of the boundary to the previous stage; unused on stage 0."""
         self.after = build_boundary(codec.at(stage.index), model, compute_type, averaging)
-        """Of the boundary to the next stage; unused on the last one."""
+        """The codecs of the boundary to the next stage; unused on the last one."""
         self._device = device
         ends: dict[str, Boundary] = {} if stage.embedding else {f"before.{stage.first_layer}": self.before}
         ends |= {} if stage.head else {f"after.{stage.last_layer - 1}": self.after}

@@ -1,4 +1,4 @@
-"""What a preference tuning adds to a stage, above all the steps of forward passes that compute the reference's scores.
+"""What preference tuning adds to a stage, above all the steps of forward passes that compute the reference's scores.
 
 A pair's *lead* is its log-ratio: the log-probability of the chosen answer minus that of the rejected one.
 
@@ -31,7 +31,7 @@ LEADS = "leads"
 
 
 class StagePairs:
-    """Only the last stage of a preference tuning has a `loss`. The vector of the other stages stays zero."""
+    """Only the last stage of a preference-tuning run has a `loss`. The vector of the other stages stays zero."""
 
     def __init__(
         self, passes: StagePasses, loss: PreferenceLoss | None, plan: PairPlan, work: StepWork, ranks: LocalRanks

@@ -15,7 +15,7 @@ class StepWork:
     in_flight: dict[Key, Microbatch] = field(default_factory=dict)
     counted: set[Key] = field(default_factory=set)
     stepped: int = 0
-    """So many of the counted ones have gone into inner steps."""
+    """This many of the counted ones have gone into inner steps."""
 
     def drop_graphs(self) -> None:
         """Call this when the weights are written to: the forward passes in flight then have to be repeated."""

@@ -25,12 +25,12 @@ NO_TOKEN = -1
 NOT_FINITE = -2
 
 NO_MATCH = -3
-"""In the place of a token, if the answer's grammar cannot be followed."""
+"""The value that takes the place of a token, if the answer's grammar cannot be followed."""
 SEEDS = 1 << 63
 BLOCK = 32
-"""A cache grows by so many tokens at a time."""
+"""A cache grows by this many tokens at a time."""
 CODEC_BLOCK = 64
-"""So many neighbouring values of a quantised row share a range and an offset."""
+"""This many neighbouring values of a quantised row share a range and an offset."""
 _ADDED = {"omit_default": True}
 """Such a field stays out of messages while it has its default, because the previous level does not know it."""
 
@@ -48,11 +48,11 @@ class SamplingRule:
     frequency_penalty: float = field(default=0.0, metadata=_ADDED)
     """It is subtracted from a token's logit for each time that the answer has the token."""
     presence_penalty: float = field(default=0.0, metadata=_ADDED)
-    """It is subtracted once if the answer has the token."""
+    """The penalty that is subtracted once if the answer has the token."""
     repetition_penalty: float = field(default=1.0, metadata=_ADDED)
     """It divides the positive logits of the tokens in prompt and answer, and multiplies the negative ones."""
     repetition_window: int = field(default=0, metadata=_ADDED)
-    """`repetition_penalty` looks at so many of the last tokens, and with 0 at all."""
+    """`repetition_penalty` looks at this many of the last tokens, and with 0 at all."""
     bias: tuple[tuple[int, float], ...] = field(default=(), metadata=_ADDED)
     """Token ids, each with what is added to its logit."""
 
@@ -86,7 +86,7 @@ class NewSequence:
     source: int | None = None
     """The slot whose cache has the tokens before its first piece. It is copied, unless it is this slot itself."""
     answered: int = 0
-    """So many of the prompt's last tokens are the beginning of the answer, which an earlier route has written."""
+    """This many of the prompt's last tokens are the beginning of the answer, which an earlier route has written."""
     grammar: bytes = b""
     """The answer must match it. It is in one of llguidance's formats."""
     score_from: int = 0
@@ -178,7 +178,7 @@ def rule_for(options: SamplingOptions, choice: int = 0) -> SamplingRule:
 
 
 def blocks_for(tokens: int) -> int:
-    """Return how many blocks a cache needs for so many tokens."""
+    """Return how many blocks a cache needs for this many tokens."""
     return -(-tokens // BLOCK)
 
 

@@ -18,7 +18,7 @@ from torch import Tensor
 BLOCK_SIZES = range(192, 0, -16)
 """The outputs of a block share a scale for each input. A larger block is faster, as long as it fits the registers."""
 SINGLE_ROWS = 6
-"""Up to so many rows are multiplied one after the other. For more, the matrix is widened."""
+"""Up to this many rows are multiplied one after the other. For more, the matrix is widened."""
 
 
 class ByteProduct:

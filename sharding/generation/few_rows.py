@@ -39,7 +39,7 @@ class _BoundLayer:
 
 
 class FewRows:
-    """The layers of a stage for batches of exactly so many rows, without tensor parallelism."""
+    """The layers of a stage for batches of exactly this many rows, without tensor parallelism."""
 
     def __init__(self, model: ModelConfig, weights: DecoderWeights, cache: PagedCache, rows: int) -> None:
         self._cache = cache

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from sharding.generic.pooled_cache import PooledCache
 
 PADDED_TOKENS = 1 << 15
-"""A pass gathers one layer's cache of at most so many tokens, with the padding, unless it has a single sequence."""
+"""A pass gathers one layer's cache of at most this many tokens, with the padding, unless it has a single sequence."""
 
 
 class ModuleWeights:

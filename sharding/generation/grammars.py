@@ -18,7 +18,7 @@ MAX_SYMBOLS = 50_000
 """The most symbols of a compiled grammar. The largest schemas without references that a request may have stay below
 it."""
 KEPT_GRAMMARS = 8
-"""So many compiled grammars are kept, for the other answers of their requests and for later ones."""
+"""This many compiled grammars are kept, for the other answers of their requests and for later ones."""
 
 
 def parser_limits(symbols: int = MAX_SYMBOLS) -> LLParserLimits:

@@ -22,7 +22,7 @@ from sharding.sections import Sections
 REMAINDER = 2.125
 """Bytes that `Remainder` keeps of an fp32 value."""
 LOADING_COPIES = 2
-"""So many copies of the largest trained parameter exist while a state is loaded."""
+"""This many copies of the largest trained parameter exist while a state is loaded."""
 
 
 def serving_memory(

@@ -36,7 +36,7 @@ class AttentionCall:
     stored: slice | Tensor
     """A slice of the pool's tokens, or the indices of blocks, padded to the same number for each sequence."""
     mask: Tensor | None
-    """It is added to the scores, [B, 1, T, S]."""
+    """The mask that is added to the scores, [B, 1, T, S]."""
 
 
 @dataclass(frozen=True)
@@ -171,7 +171,7 @@ class PagedCache:
         return table[had:]
 
     def _consecutive_room(self, table: list[int], wanted: int) -> int | None:
-        """Return where a sequence can have so many consecutive blocks, or None if the limit does not allow that."""
+        """Return where a sequence can have this many consecutive blocks, or None if the limit does not allow that."""
         end = self.blocks + wanted
         usable = self._unused.union(table, range(self.blocks, min(end, self.limit // BLOCK or end)))
         ordered = sorted(usable)

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-# MKL multiplies a block of this many outputs where it lies, as long as there are at most so many rows.
+# MKL multiplies a block of this many outputs where it lies, as long as there are at most SMALL_BLOCK_ROWS rows.
 SMALL_BLOCK = 16
 SMALL_BLOCK_ROWS = 8
 

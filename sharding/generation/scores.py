@@ -13,7 +13,7 @@ from torch import Tensor
 from sharding.generation.batch import Score
 
 SCORED_ROWS = 64
-"""So many rows have their logits at the same time."""
+"""This many rows have their logits at the same time."""
 
 
 def score_table(logits_RV: Tensor, tokens_R: Tensor, alternatives: int) -> Tensor:
@@ -28,5 +28,5 @@ def score_table(logits_RV: Tensor, tokens_R: Tensor, alternatives: int) -> Tenso
 
 
 def read_score(row: Sequence[float], alternatives: int) -> Score:
-    """Return the score in a row of `score_table`, with at most so many alternatives."""
+    """Return the score in a row of `score_table`, with at most this many alternatives."""
     return Score(row[0], bool(row[1]), tuple(zip(map(int, row[2::2]), row[3::2], strict=True))[:alternatives])

@@ -67,7 +67,7 @@ class StageCache:
         self._lengths.tokens += tokens
 
     def crop(self, tokens: int) -> None:
-        """Keep only so many tokens. Dropping any needs `keeps_all`."""
+        """Keep only this many tokens. Dropping any needs `keeps_all`."""
         for layer in self._layers if tokens != self.tokens else ():
             self.inner.layers[layer].crop(tokens - self.tokens)
         self._lengths.tokens = tokens

@@ -79,7 +79,7 @@ def _by_expert(module: Any, x_RD: Tensor, rows: Sequence[int]) -> Tensor:
 def _project(
     module: Any, matrix: str, x: Tensor, rows: Sequence[int], groups: Callable[[int], list[ExpertGroup]] | None
 ) -> Tensor:
-    """`groups` returns those with at most so many experts. Without it, each expert has its own product."""
+    """`groups` returns those with at most this many experts. Without it, each expert has its own product."""
     parts = [one for name, one in module.named_children() if name.rpartition("_")[0] == matrix]
     first = parts[0][0]
     is_trained = any(one.requires_grad for one in first.parameters())

@@ -43,7 +43,7 @@ class _PooledLayer(DynamicLayer):  # type: ignore[misc]
         self.grow(capacity)
 
     def grow(self, capacity: int) -> None:
-        """Make room for so many tokens."""
+        """Make room for this many tokens."""
         self._capacity = capacity
         for number, pool_KPH in enumerate(self.pools):
             if pool_KPH.shape[1] < capacity:
@@ -110,7 +110,7 @@ class PooledCache(StageCache):
         return _WindowedLayer(widest) if usual.is_sliding else _PooledLayer()
 
     def select(self, slots: Sequence[int], firsts: Sequence[int], tokens: int) -> Tensor | None:
-        """Prepare a pass that adds so many tokens to each sequence, from its position in `firsts` on.
+        """Prepare a pass that adds this many tokens to each sequence, from its position in `firsts` on.
 
         Return the positions [B, T] of these tokens, or None if no sequence is padded.
         """
@@ -120,7 +120,7 @@ class PooledCache(StageCache):
         places_BS = np.empty((len(slots), cached + tokens), np.int64)
         for row, slot in zip(places_BS, slots, strict=True):
             own = self._places[slot] = np.concatenate((self._places[slot], self._take(tokens)))
-            row[:] = own[0]  # the padding repeats an own token, since masking does not remove another sequence's NaN
+            row[:] = own[0]  # the padding repeats its own token, since masking does not remove another sequence's NaN
             row[-len(own) :] = own
         on_device = self._on_device(places_BS)
         for layer in dict.fromkeys(self.inner.layers):  # the model makes masks for other stages' kinds of layers, too

@@ -21,7 +21,7 @@ from sharding.generic.library import empty_model
 from sharding.generic.shell import LayerCall, Shell, end_pass, zeros_without_memory
 
 TOKENS = 256
-"""The shorter of the two lengths. Recurrent layers pad a sequence to chunks of up to so many tokens."""
+"""The shorter of the two lengths. Recurrent layers pad a sequence to chunks of up to this many tokens."""
 TOKENS_WITH_VALUES = 16
 """The same for a layer that has to compute on the processor, because its code reads values."""
 

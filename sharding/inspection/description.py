@@ -27,7 +27,7 @@ SHOWN = {
 USUAL_POSITIONS = 2048
 """The length of a text for a model whose config names none."""
 TRIED_LOGITS = (2.0**-20, 2.0**40, 1.0, -8.0, 16.0, 64.0)
-"""Of these outputs of the head, the first shows the scale, the second the cap, and the others test both."""
+"""The outputs of the head that are tried: the first shows the scale, the second the cap, and the others test both."""
 
 
 class _Watch(TorchFunctionMode):

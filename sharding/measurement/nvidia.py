@@ -16,7 +16,7 @@ class Card:
     uuid: str
     capability: tuple[int, int]
     free_bytes: int | None
-    """None for one that shares the machine's memory."""
+    """The free memory; None for a card that shares the machine's memory."""
 
 
 @dataclass(frozen=True)

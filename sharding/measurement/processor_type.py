@@ -18,7 +18,7 @@ Multiplier = Callable[[Tensor], Callable[[Tensor], object]]
 INSTRUCTIONS = ("avx512_bf16", "amx_bf16", "bf16")
 """torch's names for those of x86 and of ARM."""
 WORTH = 1.5
-"""Products have to be so many times as fast, since the other operations gain nothing, and bf16 rounds more."""
+"""Products have to be this many times as fast, since the other operations gain nothing, and bf16 rounds more."""
 TRAINING_SIZES = (256, 2048, 2048)
 DECODING_SIZES = (1, 8192, 4096)
 """R, O and I. The weight of decoding is larger than most caches, as a stage is."""

@@ -33,7 +33,7 @@ class Stopwatch:
         self, synchronize: Callable[[], None] = lambda: None, clock: Callable[[], float] = time.perf_counter
     ) -> None:
         self.seconds = dict.fromkeys(Activity, 0.0)
-        """Since the start."""
+        """The time of each activity since the start."""
         self._synchronize = synchronize
         self._clock = clock
         self._activity: Activity | None = None

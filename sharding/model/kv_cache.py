@@ -54,11 +54,11 @@ class LayerCache:
 class KVCache:
     """Of one batch of sequences of equal length. Each stage may have its own, with only its layers.
 
-    With a `window`, each token of the built-in decoder attends only to so many tokens, itself included.
+    With a `window`, each token of the built-in decoder attends only to this many tokens, itself included.
     """
 
     def __init__(self, window: int = 0) -> None:
         self.layers: defaultdict[str, LayerCache] = defaultdict(partial(LayerCache, window))
-        """By the number that a layer has in the whole model."""
+        """The caches of the layers, by the number that a layer has in the whole model."""
         self.stages: dict[range, StageCache] = {}
         """What the stages of transformers' modules keep instead, by their layers."""

@@ -25,11 +25,11 @@ log = logging.getLogger("tessera.shards")
 SLICES = 3
 """Bytes of an element."""
 MAX_TERMS = (1 << 17) - 1
-"""Of a sum. int32 holds so many products of two bytes."""
+"""The maximum number of terms in a sum. int32 holds this many products of two bytes."""
 TILE = 32
 """cuBLAS multiplies int8 only in some sizes; all multiples of this are among them."""
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
-"""Of the Newton-Schulz iteration, as `torch.optim.Muon` has them."""
+"""The coefficients of the Newton-Schulz iteration, as `torch.optim.Muon` has them."""
 ITERATIONS = 5
 SMALLEST_NORM = 1e-7
 """Matrices with a smaller norm are not scaled up to norm 1."""
@@ -37,7 +37,7 @@ FLOAT64_DIGITS = 53
 MAX_DIGITS = 22
 """The most binary digits of a rounded element: three bytes hold them, with the sign."""
 FEW_COLUMNS = 32
-"""So many are orthogonalised one after the other, which is quicker than many small exact products."""
+"""This many are orthogonalised one after the other, which is quicker than many small exact products."""
 
 
 def sliced_product(a: Tensor, b: Tensor) -> Tensor:

@@ -1,4 +1,4 @@
-"""The arithmetic that local steps add to an optimizer: the outer step, and moments for a replica that has none."""
+"""What local steps (DiLoCo) add to an optimizer: the outer step, and moments for a replica that has none."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def second_moment_from(gradient: Tensor, beta2: float, count: float) -> Tensor:
 
     With zeros, a late bias correction makes updates several times too large. With this estimate and a first moment
     of zero, they grow to their usual size within a few steps. One small element says little, so none counts less than
-    the mean. That is rounded to a power of two, because devices sum in unlike orders and must get the same bits.
+    the mean. That is rounded to a power of two, because devices sum in different orders and must get the same bits.
 
     Args:
         gradient: fp32.

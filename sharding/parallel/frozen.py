@@ -27,7 +27,7 @@ from sharding.pretrained.published import NO_BITSANDBYTES, has_bitsandbytes
 from sharding.pretrained.value_types import BLOCK, BYTE_VALUES, LEVELS, QUANTIZED, Items, code_kind
 
 DECODED_ROWS = 512
-"""Up to so many rows, bitsandbytes decides by the card and the shape whether its fused 4-bit product is faster."""
+"""Up to this many rows, bitsandbytes decides by the card and the shape whether its fused 4-bit product is faster."""
 ALWAYS_FUSED_ROWS = 4
 """With more rows it may widen all that it is given instead, so it gets one tile at a time."""
 

@@ -26,7 +26,7 @@ class TensorParallelGroup:
     weights: tuple[float, ...] = (1.0,)
     """Share of the work of each rank, in any unit: equal values, or measured speeds of dissimilar devices."""
     processes: dist.ProcessGroup | None = None
-    """For collective calls; None with one rank."""
+    """The process group for collective calls; None with one rank."""
     sequence_parallel: bool = False
     """Whether each rank has only some of the tokens between the layers; see `sharding.parallel.sequence`."""
 
@@ -46,7 +46,7 @@ class TensorParallelGroup:
 
 
 ALONE = TensorParallelGroup()
-"""Without tensor parallelism."""
+"""The group of a shard without tensor parallelism."""
 
 
 def copy_to_ranks(x: Tensor, group: TensorParallelGroup) -> Tensor:

@@ -63,7 +63,7 @@ class SlicedWeight:
 def parameter_slices(module: nn.Module, *, splits_tokens: bool = False) -> dict[str, ParameterSlice]:
     """Return the slice of each parameter, by name, in the order of the parameters.
 
-    splits_tokens: whether the ranks have unlike tokens between the layers.
+    splits_tokens: whether the ranks have different tokens between the layers.
     """
     parts = {name: part for name, part in module.named_modules() if isinstance(part, SlicedWeight)}
     sliced = {f"{name}.bias": part.bias_slice for name, part in parts.items()}

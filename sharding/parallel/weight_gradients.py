@@ -22,7 +22,8 @@ from sharding.parallel.frozen import FrozenMatrix
 Key = tuple[int, int]
 """(step, index) of a microbatch."""
 HEAD = "head.weight"
-"""Its gradient is computed at once: it needs those of all logits, which take more memory than all other layers."""
+"""The name of the head's weight. Its gradient is computed at once: it needs those of all logits, which take more memory
+than all other layers."""
 MIN_IN_PLACE = 1 << 17
 """A gradient with fewer elements stays in the cache, so adding it in place would save nothing."""
 Record = Callable[[Tensor, Tensor], None]
@@ -51,9 +52,9 @@ class RecordingLinear(nn.Linear):
 
     record: Record | None = None
     take: Callable[[Tensor], None] | None = None
-    """Is set with `record`, for a layer that has computed its weight's gradient by itself."""
+    """A function, set with `record`, that takes the weight's gradient if the layer has computed it by itself."""
     may_record = True
-    """False in a custom block, which may use the weight in other ways, or not at all."""
+    """Whether the layer may record. False in a custom block, which may use the weight in other ways, or not at all."""
     frozen: FrozenMatrix | None = None
     """With `model.frozen`, this takes the place of the weight, which is empty then."""
     may_quantize = True

@@ -1,6 +1,6 @@
 """The steps with which a run prepares its training. A pure function of the step. No torch.
 
-A run from a pretrained model may calibrate its codec, and a preference tuning then computes the reference's scores.
+A run from a pretrained model may calibrate its codec, and a preference-tuning run then computes the reference's scores.
 These steps come on top of `train.steps`. They change no weight, and use no sample up: the updates after them have the
 samples and the learning rates that they have without them.
 """
@@ -16,11 +16,11 @@ class Coding(StrEnum):
     """How the tensors of a microbatch cross the boundaries."""
 
     CODEC = "codec"
-    """As the settings say."""
+    """The tensors cross as the settings say."""
     CALIBRATION = "calibration"
-    """With 8 bits, from which both sides learn."""
+    """The tensors cross with 8 bits, from which both sides learn."""
     DENSE = "dense"
-    """Unchanged, for comparison."""
+    """The tensors cross unchanged, for comparison."""
 
 
 @dataclass(frozen=True)
@@ -28,9 +28,9 @@ class CodecSteps:
     """The steps that calibrate the codec, and those that check it. A run from scratch has none."""
 
     calibrating: tuple[int, ...] = ()
-    """In ascending order."""
+    """The steps that calibrate, in ascending order."""
     compared: int = 0
-    """A check sends so many validation microbatches through the codec, and then the same ones dense. 0: no checks."""
+    """A check sends this many validation microbatches through the codec, and then the same ones dense. 0: no checks."""
     advice: str = ""
     """Settings of a more accurate codec, for a check that fails."""
     scoring: tuple[range, ...] = ()
@@ -58,7 +58,7 @@ class CodecSteps:
         return bool(self.compared) and not self.calibrates(step) and (step == 0 or self.calibrates(step - 1))
 
     def total(self, updates: int) -> int:
-        """Return the steps of a run with so many updates."""
+        """Return the steps of a run with this many updates."""
         return updates + len(self.calibrating) + sum(map(len, self.scoring))
 
     def updates_before(self, step: int) -> int:

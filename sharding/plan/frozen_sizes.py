@@ -13,7 +13,7 @@ BYTES_PER_PARAMETER = {"bf16": 2.0, "int8": 1 + 4 / 64, "int6": 0.75 + 4 / 64, "
 ROUNDED = ("int8", "int6", "nf4")
 """The types that Tessera rounds weights to."""
 
-# So many values of a frozen matrix are widened at a time. A CPU keeps them in its cache, and a GPU needs few calls.
+# This many values of a frozen matrix are widened at a time. A CPU keeps them in its cache, and a GPU needs few calls.
 CPU_TILE = 1 << 21
 GPU_TILE = 1 << 25
 
@@ -23,9 +23,9 @@ class WeightBytes:
     """The bytes of a whole stage's weights, by the way in which they are held."""
 
     parameters: int
-    """These are torch's parameters, which ZeRO 3 can split."""
+    """The bytes of torch's parameters, which ZeRO 3 can split."""
     frozen: int = 0
-    """These are the matrices and the head in the type of `model.frozen`."""
+    """The bytes of the matrices and the head in the type of `model.frozen`."""
     embedding: int = 0
     """This is a frozen embedding, which stays in the machine's memory."""
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 FEW_LOGITS = 1 << 21
-"""So many are always computed at once: 8 MiB in fp32."""
+"""This many are always computed at once: 8 MiB in fp32."""
 ENOUGH_TOKENS = 512
-"""Each chunk reads the head's weight and writes its gradient. With so many tokens, a GPU does not wait for that."""
+"""Each chunk reads the head's weight and writes its gradient. With this many tokens, a GPU does not wait for that."""
 MAX_CHUNKS = 16
 """Each one rounds the sum of the weight's gradient, which matters in bf16."""
 

@@ -60,7 +60,7 @@ ALLOCATOR_GAPS = 0.05
 CHECKPOINT_SHARE = 0.35
 """The fraction of a block's activations, which a CPU's heap keeps in spite of activation checkpointing."""
 FINAL_NORM_COPIES = 6
-"""The last norm keeps at most so many times the bytes of its input, since it computes in fp32."""
+"""The last norm keeps at most this many times the bytes of its input, since it computes in fp32."""
 LOGIT_COPIES = 3
 """fp32 copies of a chunk's logits in the loss and its gradient, at most."""
 UPDATE_COPIES = {0: (3.2, 0.0), 1: (1.3, 2.6), 2: (1.3, 2.6), 3: (2.4, 0.0)}
@@ -124,9 +124,9 @@ class MemoryEstimate:
     """What one shard needs at most; the largest one, if the tensor parallel ranks are unequal."""
 
     machine: MemoryParts
-    """In the machine's memory."""
+    """What the shard needs in the machine's memory."""
     gpu: MemoryParts
-    """On the GPU; nothing if the shard computes on a CPU."""
+    """What the shard needs on the GPU; nothing if the shard computes on a CPU."""
 
 
 def estimate_memory(

@@ -1,4 +1,4 @@
-"""Which pairs of answers each microbatch of a preference tuning has. Pure functions without torch.
+"""Which pairs of answers each microbatch of a preference-tuning run has. Pure functions without torch.
 
 Rows 2i and 2i + 1 of a microbatch are the chosen and the rejected answer of one pair. The pairs of a run are numbered,
 first those to train on and then the held-out ones. The member with the data and the last stage both compute these
@@ -21,7 +21,7 @@ from sharding.train_config import TrainConfig
 REFERENCE_LOSS = math.log(2)
 """The loss of the reference itself, whose margins are all zero."""
 NO_PAIR = -1
-"""Fills a microbatch after the last pair. It counts in no loss."""
+"""The value that fills a microbatch after the last pair. It counts in no loss."""
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class PassId:
     step: int
     index: int
     trains: bool = True
-    """False for a microbatch of a validation."""
+    """Whether the pass trains; False for a microbatch of a validation."""
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ class PairTally:
         return PairTally(self.pairs + other.pairs, self.correct + other.correct, self.margins + other.margins)
 
     def is_plausible(self, most: int) -> bool:
-        """Whether this can be a tally of at most so many pairs."""
+        """Whether this can be a tally of at most this many pairs."""
         return 0 <= self.correct <= self.pairs <= most
 
     def figures(self) -> dict[str, float]:

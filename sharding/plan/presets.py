@@ -13,7 +13,7 @@ from sharding.dtypes import DTYPES
 _LLAMA_VOCAB: Final = 128_256
 _SMALL_VOCAB: Final = 32_000
 ALL_LINEAR: Final = "all-linear"
-"""In model.lora_targets: all matrices of a block."""
+"""The value of model.lora_targets that means all matrices of a block."""
 
 
 def _preset(

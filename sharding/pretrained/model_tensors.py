@@ -42,7 +42,7 @@ class ModelTensors:
         self._files = WeightFiles.of(model.pretrained, model.revision)
         self._headers: dict[str, dict[str, StoredTensor]] = {}
         self._remote: dict[str, HubFile] = {}
-        """These files were not on this machine as a whole when they were opened."""
+        """The files that were not on this machine as a whole when they were opened."""
 
     def find(self, name: str) -> StoredTensor | None:
         """Return a tensor, after downloading it if necessary; None if the model has no such tensor."""

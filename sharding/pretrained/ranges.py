@@ -27,9 +27,9 @@ from sharding.pretrained.retries import is_broken_connection, retried
 Span = tuple[int, int]
 """The first byte of a range, and the one after its last."""
 Advance = Callable[[int], None]
-"""Is told each number of bytes that has arrived. It may raise PretrainedError to end the download."""
+"""A function that is told each number of bytes that has arrived. It may raise PretrainedError to end the download."""
 
-# A request asks for one of so many pieces of what is missing. A kill loses at most that piece.
+# A request asks for one of this many pieces of what is missing. A kill loses at most that piece.
 PIECES = 32
 MIN_PIECE = 1 << 16
 MAX_PIECE = 1 << 26
@@ -65,7 +65,7 @@ class Stated:
 
     size: int
     etag: str
-    """For all but very small files, this is their SHA-256."""
+    """The file's ETag. For all but very small files, it is the SHA-256."""
 
 
 class HubFile:

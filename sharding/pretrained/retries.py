@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 Result = TypeVar("Result")
 RATE_LIMITED = 429
 PATIENCE_S = {RATE_LIMITED: 330.0} | dict.fromkeys((408, 500, 502, 503, 504), 30.0)
-"""For so long a request is repeated after each status. A rate limit may last for five minutes."""
+"""For this long a request is repeated after each status. A rate limit may last for five minutes."""
 BROKEN_PATIENCE_S = 30.0
 REFUSED_PATIENCE_S = 60.0
 """The Hub's download servers sometimes answer a valid request with the status 403."""

@@ -70,7 +70,7 @@ class ScaledMatrix(TensorSource):
     kind: str
     """The format of its codes: FP8, MXFP4, INT4 or INT8."""
     codes: StoredTensor
-    """As bytes."""
+    """The matrix's codes, as bytes."""
     scales: StoredTensor
     zeros: StoredTensor | None
     grid: Grid
@@ -198,7 +198,7 @@ def _grid(shape: tuple[int, ...], scales: tuple[int, ...]) -> Grid:
 
 
 def _cell(values: int, cells: int) -> int:
-    """Return the side of a cell. The config's is a power of two, and only one of those gives so many cells."""
+    """Return the side of a cell. The config's is a power of two, and only one of those gives this many cells."""
     if cells == 1:
         return values
     side = 1 << (-(-values // max(1, cells)) - 1).bit_length()

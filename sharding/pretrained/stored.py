@@ -27,7 +27,7 @@ from sharding.pretrained.value_types import (
 )
 
 PIECE_VALUES = 1 << 20
-"""About so many values of a tensor are in memory together."""
+"""About this many values of a tensor are in memory together."""
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class TensorSource(ABC):
     """A tensor whose values are read when they are needed. Reading raises PretrainedError."""
 
     dtype: str
-    """Only the keys of ITEM_TYPES can be read."""
+    """The type of the values. Only the keys of ITEM_TYPES can be read."""
     shape: tuple[int, ...]
 
     @abstractmethod

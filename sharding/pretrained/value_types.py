@@ -62,7 +62,7 @@ LEVELS = {
 }
 """The value of each code, as a share of its block's scale."""
 ROUNDED_AT_ONCE = 1024
-"""So many blocks stay in the processor's cache while they are compared with all levels."""
+"""This many blocks stay in the processor's cache while they are compared with all levels."""
 
 
 def _e4m3() -> Floats:
@@ -107,12 +107,12 @@ def powers_of_two(exponents: Items) -> Floats:
 
 
 def item_count(dtype: str, values: int) -> int:
-    """Return the number of items that hold so many values."""
+    """Return the number of items that hold this many values."""
     return -(-values // BLOCK) if dtype in QUANTIZED else values
 
 
 def stored_bytes(dtype: str, values: int) -> int:
-    """Return the number of bytes that hold so many values."""
+    """Return the number of bytes that hold this many values."""
     return item_count(dtype, values) * ITEM_TYPES[dtype].itemsize
 
 

@@ -6,7 +6,7 @@ import heapq
 from dataclasses import dataclass
 
 MAX_BROADCASTS = 8192
-"""Above this, the most sent statement is dropped; push-pull still carries it."""
+"""Above this many broadcasts, the most sent statement is dropped; push-pull still carries it."""
 
 
 @dataclass(slots=True)

@@ -33,7 +33,7 @@ class Unreachable:
     """A message could not be sent, because no connection formed."""
 
     peer: str
-    """Empty when only an address was known."""
+    """The peer id; empty when only an address was known."""
     refused: bool
     """The machine answered that no process listens there."""
 
@@ -112,14 +112,14 @@ class MemberChange(enum.StrEnum):
 
     JOINED = "joined"
     UPDATED = "updated"
-    """It published another record."""
+    """The member published another record."""
     SUSPECT = "suspect"
     REFUTED = "refuted"
-    """It was suspected and published a higher incarnation."""
+    """The member was suspected and published a higher incarnation."""
     DEAD = "dead"
     LEFT = "left"
     BACK = "back"
-    """It had been dead or had left."""
+    """The member had been dead or had left."""
     REVOKED = "revoked"
     """The run's owner has revoked the invitation of this member, which therefore has to end."""
 

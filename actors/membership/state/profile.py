@@ -72,7 +72,7 @@ class MembershipProfile:
 
     rejoin_s: float = 3.0
     """Seconds between attempts to reach a dead member or an unused join address, up to 32 members. Above that they are
-    rarer, so that the whole mesh makes at most `32 / rejoin_s` attempts a second."""
+    rarer, so that the whole mesh makes at most `32 / rejoin_s` attempts per second."""
 
     diverged_s: float = 30.0
     """A view hash that stays different for this many seconds is reported to the user."""

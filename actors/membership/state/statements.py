@@ -65,9 +65,9 @@ class Evidence(enum.IntEnum):
     """Why a member is suspected."""
 
     SILENT = 0
-    """It answered neither directly nor through others."""
+    """The member answered neither directly nor through others."""
     REFUSED = 1
-    """Its machine refused the connection, so the process is not running."""
+    """The member's machine refused the connection, so the process is not running."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -67,7 +67,7 @@ class KeptFolder:
             self.path, lambda one: one in finished or (one.count("/") == 2 and one.startswith(f"{TEXTS}/"))
         )
         self.files: dict[str, Blob] = {}
-        """Those that this process has verified."""
+        """The files that this process has verified."""
         self.damaged: list[str] = []
         """The files that were deleted because they were wrong. The caller reports them, and empties the list."""
         self._manifests: dict[CheckpointId, tuple[Manifest, str]] = {}
@@ -225,7 +225,7 @@ class KeptFolder:
                     (self.path / path).parent.rmdir()
 
     def mark_handed_over(self, *, is_done: bool) -> None:
-        """Tell the command with which this member leaves whether others have her files. All have to be listed."""
+        """Tell the command with which this member leaves whether others have its files. All have to be listed."""
         if is_done and self._scanned is not None:
             self.store.create(HANDED_OVER, b"1")
         else:

@@ -11,17 +11,17 @@ from checkpoint.storage.user_folders import checked_name, user_folder
 
 OWNER_FILES = ("owner.key", "ca.pem")
 KEPT = "kept.checkpoints"
-"""In a `joined_folder`. No participant's name has a dot."""
+"""The folder of the checkpoints that a member keeps, in a `joined_folder`. No participant's name has a dot."""
 NOTICE = "notice.json"
-"""In a `joined_folder`: the host's signed statement of how the run starts."""
+"""The file in a `joined_folder` with the host's signed statement of how the run starts."""
 CORRECTIONS = "corrections.notices"
 """A folder beside it. For each member that has shown a later notice, it has a file that the command reads."""
 CORRECTION = b"correction\n"
-"""Begins the request with which a member shows one."""
+"""The mark that begins the request with which a member shows a later notice."""
 MAILBOX = "club.mail"
-"""In a `joined_folder` without `KEPT`: has the files of the club's log."""
+"""The folder with the files of the club's log, in a `joined_folder` without `KEPT`."""
 REMOVED = "removed.machines"
-"""In a `joined_folder`: the command lists there whom the log has removed, a name or a peer id on each line."""
+"""The file in a `joined_folder` where the command lists whom the log has removed, a name or a peer id on each line."""
 HEARD = "heard.members"
 """A folder in a `joined_folder`. Until its run has begun, a participant leaves a file for each member who calls."""
 

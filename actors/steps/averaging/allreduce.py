@@ -53,9 +53,9 @@ class _Role:
     """What one replica does with a chunk."""
 
     parent: str
-    """Gets its values or its sum, and returns the result; empty for the owner."""
+    """The replica that gets this one's values or sum, and returns the result; empty for the owner."""
     terms: tuple[str, ...]
-    """Those whose parts it adds, in this order, itself among them; none if it only sends its own."""
+    """The replicas whose parts it adds, in this order, itself among them; none if it only sends its own."""
 
 
 class AllReduce:
@@ -289,7 +289,7 @@ class AllReduce:
 
     @cached_property
     def _is_finite(self) -> bool:
-        """Whether the own gradient is; if the run has diverged, it is not. Only finite sums have replaced any of it."""
+        """Whether the local gradient is finite: not in a diverged run. Only finite sums have replaced any of it."""
         return math.isfinite(self._values.min()) and math.isfinite(self._values.max())
 
 

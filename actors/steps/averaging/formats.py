@@ -37,7 +37,7 @@ class AverageFormat(Protocol):
         """Return the array for a chunk's values. Rounding errors under different keys are independent."""
 
     def fits(self, chunk: int, array: Chunk, terms: int = 1) -> bool:
-        """Whether an array can be decoded as this chunk, being the sum of at most so many encoded ones."""
+        """Whether an array can be decoded as this chunk, being the sum of at most this many encoded ones."""
 
     def values(self, chunk: int, array: Chunk) -> Float32:
         """Return the values for an array that fits; read only."""
@@ -177,7 +177,7 @@ class RoundedFormat:
 
 
 def average_format(layout: GradientLayout, bits: int, replicas: int) -> AverageFormat:
-    """Return the format of an average of so many replicas. A single one sends nothing, so it rounds nothing."""
+    """Return the format of an average of this many replicas. A single one sends nothing, so it rounds nothing."""
     if bits == 32 or replicas < 2:
         return ExactFormat(layout.length, replicas)
     return RoundedFormat(layout, bits, replicas)

@@ -83,7 +83,7 @@ class Grid:
 
 
 def grid_of(context: StepContext, replicas: int) -> Grid | None:
-    """Return the grid for a round of so many replicas; None where a single level keeps within the bound on links."""
+    """Return the grid for a round of this many replicas; None where a single level keeps within the bound on links."""
     setup = context.setup
     return grid_for(replicas, setup.averaging_links or (int(LINK_SHARE * setup.max_links) if context.is_large else 0))
 

@@ -48,6 +48,6 @@ class GradientSlice(StepMessage):
     chunk: int
     """Number of the chunk of the flat vector."""
     signed: SignedSum | None = None
-    """With a sum in a signed round."""
+    """The signature that comes with a sum in a signed round."""
     part: PartSize | None = field(default=None, metadata=ADDED)
-    """In a run that checks work: of the sender."""
+    """The size of the sender's part, in a run that checks work."""

@@ -42,7 +42,7 @@ HISTORY = 8
 MIN_KNOWN = 3
 """Parts, own earlier ones included, from which a replica of a grid estimates the largest possible sum."""
 MEASURED_STEPS = 100
-"""For how long rounded slices are measured after an average was larger than its parts."""
+"""The number of steps for which rounded slices are measured after an average was larger than its parts."""
 
 
 def steps_of(work: Iterable[int], num_microbatches: int) -> int:
@@ -83,13 +83,13 @@ class PartSizes:
         self._group: tuple[str, ...] = ()
         self._on_grid = False
         self._counts: dict[str, int] = {}
-        """Of the group's microbatches, if the leader's order has all."""
+        """The number of microbatches of each replica of the group, if the leader's order has all."""
         self._steps: dict[str, int] = {}
-        """In how many steps each of these replicas has worked."""
+        """The number of steps in which each replica in `_counts` has worked."""
         self._total = 0
         self._length = 1
         self._parts: dict[str, PartSize] = {}
-        """The parts of the round under way, the own one included."""
+        """The parts of the round under way, this replica's included."""
         self._measured: dict[tuple[str, bool], float] = defaultdict(float)
         """(Sender, whether they are sums) -> squares of its slices in that round."""
         self._chunks: set[tuple[str, bool, int]] = set()
@@ -103,14 +103,14 @@ class PartSizes:
         self._refused: dict[str, float] = {}
         """Replica -> norm of its refused part."""
         self._accepted: dict[str, tuple[PartSize, float]] = {}
-        """Digest of an average -> the own part of it, and its norm."""
+        """Digest of an average -> this replica's part of it, and its norm."""
         if with_history:
             self._history.clear()
 
     # One round
 
     def begin(self, group: tuple[str, ...], own: PartSize, work: Work, total: int, *, on_grid: bool = False) -> None:
-        """The own part is exported, for a round with `total` microbatches. `work` may leave other replicas out."""
+        """This replica's part is exported, for a round of `total` microbatches. `work` may omit other replicas."""
         me = self._context.me.peer_id
         counts = {peer: len(work[peer]) for peer in group if peer in work}
         self._counts = counts if sum(counts.values()) == total else {}

@@ -36,8 +36,8 @@ MAX_SLICE_S = 16.0
 """A round whose slices take longer than this for 1 MiB of the vector gets no more time than the leader's timeout."""
 
 HOP_TIMEOUTS = 1 / 3
-"""In a grid, a replica waits this much longer for each hop before the one that it misses. So those next to a replica
-that withholds its part report first, and name it alone."""
+"""The additional time, in timeouts, that a replica in a grid waits for each hop before the one that it misses. So those
+next to a replica that withholds its part report first, and name it alone."""
 
 MAX_AVERAGES = 4
 """Complete averages that are kept of one step."""
@@ -59,11 +59,11 @@ class CompletedAverage:
     """The hashes of the chunks in which the replicas have added it."""
     replicas: int
     sums: tuple[SignedSum, ...] = ()
-    """Of a signed round."""
+    """The signed sums, in a signed round."""
     length: int = 1
     """Steps that it stands for."""
     codes: tuple[Chunk, ...] = ()
-    """Of a rounded average: the bytes of its chunks, from which `average` was decoded."""
+    """The bytes of a rounded average's chunks, from which `average` was decoded."""
 
 
 class ReplicaRound(Part):

@@ -31,7 +31,8 @@ SEED_BYTES = 8
 GROUP = 2064
 """Blocks that are computed together. They fit into a processor's cache; a power of two would transpose slowly."""
 PARTS = 8
-"""Of a group, for look-ups in tables: their large temporary arrays would be fresh memory each time."""
+"""The number of parts into which a group is split for look-ups in tables: their large temporary arrays would be fresh
+memory each time."""
 LEVEL_UNIT = 4096
 """A level of one standard deviation, as an integer. The sum of 64 levels stays below 2^24."""
 

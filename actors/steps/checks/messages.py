@@ -128,6 +128,6 @@ class Dispute(Message):
     peer: str
     others: tuple[str, ...]
     of_parts: bool = False
-    """In the size of their parts of the average, and not about a microbatch."""
+    """Whether they disagree about the size of their parts of the average, and not about a microbatch."""
     in_round: bool = False
     """Whether it is about local steps, whose weights no twin has."""

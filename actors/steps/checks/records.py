@@ -60,7 +60,7 @@ class Record:
     """The stage's input."""
     sent: Crossing = field(default_factory=Crossing)
     gradient: Crossing = field(default_factory=Crossing)
-    """Of what was sent."""
+    """The gradient of what was sent."""
     returned: Crossing = field(default_factory=Crossing)
     """The gradient of the input."""
     waiting: list[CheckOrder] = field(default_factory=list)

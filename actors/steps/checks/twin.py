@@ -45,7 +45,7 @@ class _Task:
     inner_steps: int = 0
     """The inner steps of the weights for the first request."""
     findings: list[tuple[SignedAnswer, TwinFinding]] = field(default_factory=list)
-    """After the first request; not signed."""
+    """The findings after the first request; not signed."""
 
     def tensors(self, kind: tuple[int, bool]) -> Tensors:
         payload = self.payloads.get(kind, ())
@@ -208,7 +208,7 @@ class Twin(Part):
 
     @on_event(Recomputed)
     def recomputed(self, event: Recomputed) -> None:
-        """Answer. If the results differ, first find out how much the own one depends on rounding."""
+        """Answer. If the results differ, first find out how much the twin's own depends on rounding."""
         task = next((one for one in self._tasks.values() if one.request and one.request.number == event.number), None)
         if task is None or task.request is None:
             return

@@ -36,7 +36,7 @@ LOCAL_FACTOR = 10.0
 SPREADS = 2.0
 """A result may also be this many times as far away as the twin's own moves with other rounding."""
 STEPS_APART = 2
-"""In old evidence, a twin's inner steps may differ from the member's by so many, and a quarter."""
+"""In old evidence, a twin's inner steps may differ from the member's by this many, and a quarter."""
 
 # In old evidence, these distances count with any inner steps: opposite directions, and a factor of 50 in size.
 OPPOSITE = (1.8, 2.1)

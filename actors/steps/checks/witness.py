@@ -39,7 +39,7 @@ WATCHED_STEPS = 20
 MAX_FIRST_SHARE = 0.5
 """Half of a round's checks are made in its first step, which has the common weights; but not more than this share."""
 UNRELATED_IN_A_ROW = 16
-"""The owner is told after so many checks of a member's later local steps that all point elsewhere than the twin's."""
+"""The owner is told after this many checks of a member's later local steps that all point elsewhere than the twin's."""
 MAX_OPEN = 16
 """Checks at a time; further ones are counted and not made."""
 SPARE_TWINS = 2
@@ -58,7 +58,7 @@ class _Check:
     """Twins; the answer of the last one is awaited."""
     disagreeing: list[str] = field(default_factory=list)
     findings: dict[SignedAnswer, list[TwinFinding]] = field(default_factory=dict)
-    """Those that differ."""
+    """The twins' findings that differ."""
 
 
 class Witness(Part, PassWatch):

@@ -42,6 +42,6 @@ class AcceptorState:
     removals: tuple[RemoveVoters, ...] = ()
     """The owner's messages that say so."""
     proof: Proof = field(default_factory=Proof)
-    """Of the decision."""
+    """The proof of the decision."""
     view_changes: tuple[ProvenDecision, ...] = ()
     """The last ones before it, for participants that missed them."""

@@ -98,7 +98,7 @@ class StepProfile:
     peak_memory: int = 0
     """Most bytes that one shard had at any time."""
     timeline: StepTimeline | None = None
-    """Only some steps have one."""
+    """The timeline of the step. Only some steps have one."""
     up_bytes_per_s: float = field(default=0.0, metadata=ADDED)
     """Rate of the uplink while tensors waited for it, or `limits.up_mbps` if that is lower; 0 if neither is known."""
 
@@ -162,7 +162,7 @@ class LocalSteps:
     counted: dict[str, bytes]
     """Participant name -> bitmap of the microbatches that it counted, numbered through the round."""
     packed: PackedWork | None = field(default=None, metadata=ADDED)
-    """In a long round, this takes the place of `counted`."""
+    """The packed work that takes the place of `counted` in a long round."""
 
 
 @dataclass(frozen=True)
@@ -174,7 +174,7 @@ class CommitRecord:
     commit: int
     """Number of the parameters after the decision was applied. A validation-only closing step keeps the number."""
     loss: float | None
-    """Mean training loss in nats a token over all microbatches; None when the step only validates."""
+    """Mean training loss in nats per token over all microbatches; None when the step only validates."""
     grad_norm: float | None
     """Global gradient norm before clipping. Of a round, that of the averaged difference; its steps have none."""
     clip_factor: float
@@ -212,15 +212,15 @@ class CommitRecord:
     era: int = 0
     """Rollbacks of the run before this commit, that is, its timeline counted from the run's first one."""
     work_seconds: float = 0.0
-    """Of `seconds`, the part until every stage had counted every microbatch; the rest is averaging and agreement."""
+    """The part of `seconds` until every stage had counted every microbatch; the rest is averaging and agreement."""
     profiles: dict[str, StepProfile] = field(default_factory=dict)
     """Participant name -> what it spent its time on; of many participants only those with the highest load."""
     local_steps: LocalSteps | None = field(default=None, metadata=ADDED)
-    """Only in the record of a whole round, whose `counted` is empty."""
+    """The single steps; only in the record of a whole round, whose `counted` is empty."""
     round: tuple[int, int] | None = field(default=None, metadata=ADDED)
-    """Only in a single step of a round: the round's first step, and the commit that ends it."""
+    """The round's first step, and the commit that ends it; only in a single step of a round."""
     tally: PairTally = field(default=NO_TALLY, metadata=ADDED)
-    """The margins of a preference tuning. Those of a whole round are in its last step."""
+    """The margins of a preference-tuning run. Those of a whole round are in its last step."""
     validation_tally: PairTally = field(default=NO_TALLY, metadata=ADDED)
     """The margins that belong to `validation_loss`."""
     set_losses: tuple[float, ...] = field(default=(), metadata=ADDED)

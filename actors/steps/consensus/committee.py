@@ -21,7 +21,7 @@ COMMITTEE_SIZE = 9
 
 
 def seats(size: int, liars: int) -> int:
-    """Return the seats of a committee: more than `size` if so many cannot tolerate the liars."""
+    """Return the seats of a committee: more than `size` if this many cannot tolerate the liars."""
     return size if size > 3 * liars else 3 * liars + 3
 
 

@@ -29,7 +29,7 @@ from checkpoint.format.best_step import BestStep
 from checkpoint.format.holdings import Holding, Holdings
 
 NO_CHECKPOINT = (-1, -1)
-"""Before every (timeline, commit) of a checkpoint."""
+"""A (timeline, commit) that sorts before that of every checkpoint."""
 REFERENCE = re.compile(r"([0-9]{1,18}:[0-9a-f]{64})?")
 """The form of `Decision.reference`, or nothing."""
 NamedManifest = tuple[int, int, bytes]
@@ -50,8 +50,8 @@ ROSTER = (
 )
 """Fields of a decision that grow with the mesh, or with the run, and change rarely."""
 FEW = 32
-"""A decision travels whole while its roster has at most so many entries, and all members get its details while they are
-at most so many."""
+"""A decision travels whole while its roster has at most this many entries, and all members get its details while they
+are at most this many."""
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,7 @@ class Thin:
     """What the head of a decision has in place of the fields that grow."""
 
     roster: bytes
-    """Its digest."""
+    """The digest of the roster."""
     roster_bytes: int
     holders: bytes
     """A bit for each member. The head's own `holders` are those that are no members."""
@@ -140,7 +140,7 @@ class Decision:
     leader: str = field(default="", metadata=ADDED)
     """The voter that leads the next slot first; empty if the voters take turns."""
     manifests: tuple[NamedManifest, ...] = field(default=(), metadata=ADDED)
-    """Of the newest checkpoints of a sealed run, the newest last."""
+    """The manifests of the newest checkpoints of a sealed run, the newest last."""
     groups: tuple[tuple[str, str], ...] = field(default=(), metadata=ADDED)
     """Peer id and group of the assigned participants whose certificates name a site or a delegate, in order."""
     held_before: tuple[Holding, ...] = field(default=(), metadata=ADDED)
@@ -151,17 +151,19 @@ class Decision:
     convicted: tuple[str, ...] = field(default=(), metadata=ADDED)
     """Peer ids of those whose work was proven wrong, the newest last. Only a pardon lets them take part again."""
     evidence: tuple[Evidence, ...] = field(default=(), metadata=ADDED)
-    """Against those that this decision adds to `convicted`. All work of the step under way is discarded then."""
+    """The evidence against the members that this decision adds to `convicted`. All work of the step under way is
+    discarded then."""
     omitted_details: bytes = field(default=b"", metadata=ADDED)
     """Digest of the details, if they are not here: `record` is then their `summary`, and there are no receipts."""
     thin: Thin | None = field(default=None, metadata=ADDED)
-    """Only in a head. No part of the protocol acts on one."""
+    """What stands for the fields that grow; only in a head. No part of the protocol acts on one."""
     signed_whole: bool = field(default=False, metadata=ADDED)
-    """Set when it is read from a file of a release whose voters signed all fields at once. It always travels whole."""
+    """Whether the decision was read from a file of a release whose voters signed all fields at once. It always travels
+    whole."""
     level: int = field(default=FIRST_LEVEL, metadata=ADDED)
     """The level of the protocol from the next slot on. It fixes what members send, sign, store and compute."""
     level_order: LevelOrder | None = field(default=None, metadata=ADDED)
-    """Only the decision that raises the level has it."""
+    """The order to raise the level. Only the decision that raises the level has it."""
     best: BestStep | None = field(default=None, metadata=ADDED)
     """The step with the lowest validation loss, with `train.keep_best` or `train.patience`; see `best_rules.py`."""
     pardons: tuple[Pardon, ...] = field(default=(), metadata=ADDED)
@@ -356,7 +358,7 @@ class UnusableCheckpoint:
 
     reason: str
     damaged: bool = True
-    """False: the store failed, so the checkpoint itself may be whole."""
+    """Whether the checkpoint is damaged. False: the store failed, so the checkpoint itself may be whole."""
 
 
 @dataclass(frozen=True)
@@ -370,7 +372,7 @@ class MemberReport:
     """Training microbatches of the step whose gradient its shards hold -> loss."""
     tokens_per_s: float
     data_ok: bool
-    """Its corpus and tokenizer are the run's."""
+    """Whether the participant's corpus and tokenizer are the run's."""
     config_hash: str
     """Hash of what all participants of a run must agree on."""
     last_order: int = -1
@@ -384,17 +386,17 @@ class MemberReport:
     newest_checkpoint: tuple[int, int] = NO_CHECKPOINT
     """Timeline and commit of the newest checkpoint that it knows of."""
     restoring: bool = False
-    """It is loading the step's state from its disk or a checkpoint."""
+    """Whether the participant is loading the step's state from its disk or a checkpoint."""
     unusable_checkpoints: dict[str, UnusableCheckpoint] = field(default_factory=dict)
     """Timeline/commit of checkpoints that it could not read -> why."""
     spare: bool = False
-    """It gets no microbatches as long as other replicas of its stage do."""
+    """Whether the participant is a spare, which gets no microbatches as long as other replicas of its stage do."""
     timeline: int = 0
     """The newest one that it knows of."""
     last_plan: PlanNumber = (0, 0, 0)
     """The newest plan of the step that it has followed."""
     routes: RouteTable = field(default_factory=RouteTable)
-    """By that plan. A new leader continues with the newest one that a member knows."""
+    """The routes of `last_plan`. A new leader continues with the newest plan that a member knows."""
     held_before: tuple[Holding, ...] = field(default=(), metadata=ADDED)
     """In view 0: what it knows to have been held in the runs that this one resumes."""
     earlier: PackedWork | None = field(default=None, metadata=ADDED)

@@ -40,11 +40,11 @@ class TwinFinding:
     claimed: bytes
     """Projections of the answer, float32."""
     own: bytes
-    """Those of the twin's result."""
+    """The projections of the twin's result."""
     spread: float
     """How far the twin's result moves if its values are rounded in another way; 0 if there was no need to find out."""
     inner_steps: int
-    """As in `SignedAnswer`, of the weights that the twin has used."""
+    """The inner steps, as in `SignedAnswer`, of the weights that the twin has used."""
     signature: bytes = b""
 
 

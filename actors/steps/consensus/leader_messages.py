@@ -70,7 +70,7 @@ class Plan(SlotMessage):
     idle: bytes | None = field(default=None, metadata=ADDED)
     """In a member's part of a plan (`cut_orders.py`), in place of `workers`: a bitmap of the other members."""
     rows: PackedRows | None = field(default=None, metadata=ADDED)
-    """In a member's part, in place of the rows of `routes`."""
+    """The packed rows that a member's part has in place of the rows of `routes`."""
     opens_round: bool = field(default=False, metadata=ADDED)
     """Whether it is the first plan of a round of local steps, so that its routes meet only the common weights."""
 
@@ -100,7 +100,7 @@ class StartAveraging(SlotMessage):
     absent: bytes | None = field(default=None, metadata=ADDED)
     """In a member's part (`cut_orders.py`), in place of `groups`: a bitmap of the other replicas of its stage."""
     packed: PackedWork | None = field(default=None, metadata=ADDED)
-    """In a long round, this takes the place of `bitmaps`."""
+    """The packed work that takes the place of `bitmaps` in a long round."""
 
     @property
     def has_local_steps(self) -> bool:
@@ -131,7 +131,7 @@ class ReadyToCommit(SlotMessage):
     ballot: int
     number: int
     average_hash: str
-    """Empty in a closing step."""
+    """The hash of the average; empty in a closing step."""
     sum_of_squares: float
     """The sum of squares of the stage's averaged gradient; equal on all replicas."""
     parameter_hash: str
@@ -143,9 +143,9 @@ class ReadyToCommit(SlotMessage):
     profile: StepProfile = field(default_factory=StepProfile)
     """What it has spent its time on since then."""
     receipt: bytes = b""
-    """For the work that the order names; empty if the sender has seen something else."""
+    """The receipt for the work that the order names; empty if the sender has seen something else."""
     sums: tuple[SignedSum, ...] = ()
-    """In a signed round: one for each chunk of the average."""
+    """One signed sum for each chunk of the average, in a signed round."""
     snapshots: tuple[int, ...] = ()
     """In a signed round: commits of its stage that are on its disk."""
     signed: SignedSum | None = None
@@ -154,9 +154,9 @@ class ReadyToCommit(SlotMessage):
     """With local steps: a sum of checksums of the counted microbatches, each with the plan that sent it. Stages have
     equal totals if all have counted the same pass of each microbatch."""
     tally: PairTally = field(default=NO_TALLY, metadata=ADDED)
-    """The margins of the counted microbatches, on the last stage of a preference tuning."""
+    """The margins of the counted microbatches, on the last stage of a preference-tuning run."""
     packed: PackedWork | None = field(default=None, metadata=ADDED)
-    """In a long round, this takes the place of `counted`."""
+    """The packed work that takes the place of `counted` in a long round."""
 
     @property
     def all_counted(self) -> tuple[int, ...]:

@@ -86,7 +86,7 @@ class RequestDenied(Message):
 
     reason: str
     final: bool = False
-    """It will always be denied."""
+    """Whether the request will always be denied."""
 
 
 @dataclass(frozen=True)
@@ -104,7 +104,7 @@ class Abort(Message):
     damaged_checkpoint: tuple[int, int] | None = None
     """Timeline and commit of the checkpoint that the run cannot begin with because it is damaged."""
     alone: bool = False
-    """Only the sender cannot continue. The run can, if its stage has other replicas."""
+    """Whether only the sender cannot continue. The run can, if its stage has other replicas."""
 
 
 @dataclass(frozen=True)

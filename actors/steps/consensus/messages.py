@@ -40,7 +40,7 @@ class Promise(SlotMessage):
     seen: SignedProposal | None = field(default=None, compare=False)
     """If voters may lie: the newest proposal that this member has seen in the slot."""
     signature: bytes = field(default=b"", compare=False, metadata=ADDED)
-    """From a voter of a committee, for `Prepare.mandate`."""
+    """The signature of a committee's voter, for `Prepare.mandate`."""
 
 
 @dataclass(frozen=True)
@@ -51,7 +51,7 @@ class Accept(SlotMessage):
     ballot: int
     decision: Decision
     removed: tuple[str, ...] = ()
-    """As in `Prepare`."""
+    """The removed voters, as in `Prepare`."""
     endorsement: Proof | None = None
     """If voters may lie: a quorum has endorsed the decision, with this ballot or with an earlier one."""
     signed: SignedProposal | None = field(default=None, compare=False)
@@ -86,7 +86,7 @@ class Accepted(SlotMessage):
     ballot: int
     generation: int
     signature: bytes = field(default=b"", compare=False)
-    """Of the vote, as `DecisionProofs` signs it."""
+    """The signature of the vote, as `DecisionProofs` signs it."""
 
 
 @dataclass(frozen=True)
@@ -131,4 +131,5 @@ class DecisionRequest(Message):
     has_store: bool | None = None
     """Whether the sender can use the run's checkpoint store. It says so when a link forms."""
     view_number: int | None = None
-    """Asks for a page of the decisions that this view leads to. -1: a newcomer, whose ticket names the next slot."""
+    """The number of a view, to ask for a page of the decisions that it leads to. -1: a newcomer, whose ticket names the
+    next slot."""

@@ -44,7 +44,7 @@ class RouteTable:
     """Microbatch -> row."""
     validate: dict[int, tuple[int, ...]] = field(default_factory=dict)
     losses: tuple[float, ...] = field(default=(), metadata=ADDED)
-    """With local steps: of the round's steps that were complete when the plan was made."""
+    """With local steps, the losses of the round's steps that were complete when the plan was made."""
     validated: tuple[float, ...] = field(default=(), metadata=ADDED)
     """The same of the round's validation. It cannot be repeated later, when replicas have other weights."""
     first: int = field(default=-1, metadata=ADDED)

@@ -105,13 +105,13 @@ class DecisionProofs:
         self._signatures = signatures
         self.owner_signed = owner_signed
         self.newest = Proof()
-        """Of the newest decision that is known."""
+        """The proof of the newest decision that is known."""
         self.view_changes: tuple[ProvenDecision, ...] = ()
         """The last decisions that changed the view, the newest last."""
         self.recent: tuple[ProvenDecision, ...] = ()
         """The last decisions, the newest last, so that others learn what the steps that they missed did."""
         self.removals: tuple[RemoveVoters, ...] = ()
-        """By which the run's owner has removed voters of the present view."""
+        """The orders by which the run's owner has removed voters of the present view."""
 
     # Votes
 

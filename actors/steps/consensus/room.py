@@ -29,7 +29,7 @@ PROFILE = Size(2000, 10)
 MAX_PROFILES = 64
 
 RESERVE = Size(32 << 10, 2048)
-"""For a roster that travels whole, and for evidence."""
+"""The room that is reserved for a roster that travels whole, and for evidence."""
 
 # Entries of a roster, so that it stays below `MAX_ROSTER_BYTES`. A key takes one, and more with a ticket or a group.
 # Newcomers leave the rest for the rollbacks and returns of those that take part.

@@ -33,7 +33,7 @@ class Edit:
     """How the entries of one field change."""
 
     dropped: tuple[int, ...] = ()
-    """Their places before."""
+    """The former places of the dropped entries."""
     added: dict[int, bytes] = field(default_factory=dict)
     """Place afterwards -> entry."""
 

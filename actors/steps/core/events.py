@@ -111,7 +111,7 @@ class Computed:
     turn: float = -1.0
     """1 less the cosine between that activation's mean over its tokens and those before it; negative likewise."""
     tally: PairTally = NO_TALLY
-    """The margins of the microbatch, on the last stage of a preference tuning."""
+    """The margins of the microbatch, on the last stage of a preference-tuning run."""
 
 
 @dataclass(frozen=True)
@@ -121,7 +121,7 @@ class Recomputed:
     number: int
     """The number of the request that this answers."""
     claimed: Any
-    """Of what the other replica has sent."""
+    """The projections of what the other replica has sent."""
     own: Any
 
 
@@ -190,7 +190,7 @@ class Applied:
 
     step: int
     parameter_hash: str
-    """Empty if it would delay the next step; see `HashParameters`."""
+    """The hash of the parameters; empty if it would delay the next step; see `HashParameters`."""
 
 
 @dataclass(frozen=True)
@@ -226,7 +226,7 @@ class CheckpointUnusable:
     commit: int
     reason: str
     damaged: bool = True
-    """False: the store failed, so the checkpoint itself may be whole."""
+    """Whether the checkpoint is damaged. False: the store failed, so the checkpoint itself may be whole."""
 
 
 @dataclass(frozen=True)
@@ -241,7 +241,7 @@ class CheckpointsListed:
     found: tuple[tuple[int, int], ...]
     """(Timeline, commit) of the complete ones."""
     manifests: tuple[tuple[int, int, bytes], ...] = ()
-    """Those of them that are sealed, each with the hash of its manifest."""
+    """The sealed checkpoints, each with the hash of its manifest."""
 
 
 @dataclass(frozen=True)
@@ -270,7 +270,7 @@ class CheckpointCommitted:
     timeline: int
     commit: int
     manifest: bytes = b""
-    """Its hash, if the checkpoint is sealed."""
+    """The hash of the manifest, if the checkpoint is sealed."""
 
 
 @dataclass(frozen=True)
@@ -301,7 +301,7 @@ class PeerUp:
 
     peer: str
     name: str = ""
-    """For messages; empty if it is not known."""
+    """The participant's name, for messages; empty if it is not known."""
     ticket: str = ""
     """The ticket with which it has joined, by its certificate; empty if the run's owner has invited it directly."""
     presumed: bool = False
@@ -323,7 +323,7 @@ class PeerLost:
     gone: bool = False
     """The mesh holds it dead, or it left: it should lose its vote."""
     said_goodbye: bool = False
-    """It left the mesh. The decision that lets it leave may arrive later."""
+    """Whether the peer has left the mesh. The decision that lets it leave may arrive later."""
 
 
 @dataclass(frozen=True)

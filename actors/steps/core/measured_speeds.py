@@ -21,7 +21,7 @@ class MeasuredSpeeds:
         self._speeds: dict[str, float] = {}
         self._uplinks: dict[str, float] = {}
         self.slow_links: tuple[SlowLink, ...] = ()
-        """As the newest plan has named them."""
+        """The slow links, as the newest plan has named them."""
 
     def avoided_links(self, step: int) -> tuple[SlowLink, ...]:
         """Return the slow links that routes avoid in a step."""

@@ -1,4 +1,4 @@
-"""Where rounds of local steps meet checkpoints, validations and snapshots. Pure functions.
+"""Where rounds of local steps (DiLoCo) meet checkpoints, validations and snapshots. Pure functions.
 
 Replicas have common weights only between two rounds. A checkpoint always ends a round. A validation does if it is
 rare; a frequent one, like a snapshot, moves to the beginning of the round in which it is due.
@@ -12,7 +12,7 @@ from actors.steps.core.setup import StepSetup
 from sharding.plan.rounds import Rounds
 
 RARE_ROUNDS = 2
-"""Validations that are at least so many rounds apart end a round, which makes at most half as many rounds more."""
+"""Validations that are at least this many rounds apart end a round, which makes at most half as many rounds more."""
 
 
 def has_local_steps(setup: StepSetup, step: int) -> bool:

@@ -95,11 +95,11 @@ class StepSetup(StepSections):
     few: int = FEW
     """See `FEW`. Simulations lower it, so that small worlds send decisions as large runs do."""
     codec_steps: CodecSteps = field(default_factory=CodecSteps)
-    """Those of `steps` that calibrate the codec, or check it."""
+    """The steps among `steps` that calibrate the codec, or check it."""
     calibration_lengths: tuple[int, ...] = ()
     """Elements that each stage averages in a step that calibrates."""
     gradient_layouts: tuple[GradientLayout, ...] = ()
-    """Of the vector that each stage averages in other steps; empty: single tensors."""
+    """The layout of the vector that each stage averages in other steps; empty: single tensors."""
     committee_size: int = COMMITTEE_SIZE
     """Voters of a run with more members; see `committee.py`."""
     max_links: int = 64
@@ -107,7 +107,7 @@ class StepSetup(StepSections):
     averaging_links: int = 0
     """Replicas with which one exchanges slices at most; 0: a share of `max_links`, if there are more members."""
     layer_shares: LayerShares | None = None
-    """None: each stage is one layer."""
+    """The layers in which shares are counted. None: each stage is one layer."""
     held_before: tuple[Holding, ...] = ()
     """What this site knows to have been held in the runs that this one resumes."""
     group: str = ""
@@ -120,7 +120,8 @@ class StepSetup(StepSections):
     """The newest protocol level of this release. What a participant sends and computes depends only on
     `Decision.level`."""
     trains: bool = True
-    """False in a run that only answers requests: its leaders decide changes of view, and plan no step."""
+    """Whether the run trains. False in a run that only answers requests: its leaders decide changes of view, and plan
+    no step."""
     wished_stage: int = -1
     """The stage that this participant asks for if it has none."""
     plain_work_bytes: int = 16 << 10

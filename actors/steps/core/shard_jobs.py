@@ -79,7 +79,7 @@ class Job:
     purpose: Purpose
     payload: Payload
     number: int = 0
-    """Differs from that of all other jobs of this participant."""
+    """A number that differs from that of all other jobs of this participant."""
 
 
 def tokens_sent(forward: Tensors) -> int:

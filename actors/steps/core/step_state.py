@@ -190,7 +190,8 @@ class SavedStates:
     manifests: dict[tuple[int, int], bytes] = field(default_factory=dict)
     """The newest sealed checkpoints that members have announced -> hash of the manifest."""
     older_manifests: dict[tuple[int, int], bytes] = field(default_factory=dict, kw_only=True)
-    """Those before them that this member keeps in its own folder. A rollback can name one of them again."""
+    """The checkpoints before those of `manifests` that this member keeps in its own folder. A rollback can name one of
+    them again."""
     validated: tuple[int, float] = field(default=(-1, math.inf), kw_only=True)
     """The `step_id` and the loss of the newest validation that the leader has told of."""
     announced: tuple[int, int] = field(default=NO_CHECKPOINT, kw_only=True)
@@ -262,7 +263,7 @@ class StepContext:
     ignored: Counter[str] = field(default_factory=Counter)
     """Messages that changed nothing, by reason."""
     kept_details: KeptDetails = field(default_factory=KeptDetails)
-    """Written by `DecisionLog`."""
+    """The kept details of decisions, written by `DecisionLog`."""
     evidence: dict[str, Evidence] = field(default_factory=dict)
     """Participants whose work is proven wrong, and that no decision has convicted yet. Written by `Convictions`."""
     disputes: dict[str, tuple[int, tuple[str, ...]]] = field(default_factory=dict)

@@ -26,7 +26,8 @@ class HashTree:
 
     def __init__(self, count: int, first: int, leaves: Sequence[bytes], proof: bytes = b"") -> None:
         self._levels: list[tuple[int, list[bytes]]] = []
-        """From the leaves upwards: place of the first known node, and the known ones with their siblings."""
+        """The levels from the leaves upwards, each with the place of the first known node, and the known ones with
+        their siblings."""
         if not 0 <= first <= count - len(leaves):
             raise ValueError("the leaves are not among those of the tree")
         self.root = proof

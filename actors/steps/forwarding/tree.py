@@ -35,9 +35,9 @@ class Branch:
     """A range of the members without a vote."""
 
     span: tuple[bytes, bytes]
-    """Its lowest tag, and the lowest of the next range."""
+    """The range's lowest tag, and the lowest of the next range."""
     candidates: tuple[str, ...]
-    """Its members, in the order in which they become its forwarder."""
+    """The range's members, in the order in which they become its forwarder."""
 
     def forwarder(self, usable: Usable, attempt: int = 0) -> str:
         """Return its forwarder, or for a later attempt one that follows on it; empty if no member is usable."""

@@ -29,7 +29,8 @@ from actors.steps.view_change.view_change import next_view
 MAX_ORDERS = 1 << 32
 """The most orders of one process in one slot."""
 SILENT_HEARTBEATS = 1.1
-"""So members of a large mesh hear from the leader about every second heartbeat."""
+"""The least time, in heartbeats, since the leader has last spread a message. So members of a large mesh hear from the
+leader about every second heartbeat."""
 STEP_DOWN_HEARTBEATS = 4
 """A leader that is stuck for this many heartbeats steps down, if another member may do better."""
 

@@ -8,7 +8,7 @@ from collections import Counter
 from actors.steps.core.step_state import StepContext
 
 BYTES = 4 << 20
-"""For one peer within one heartbeat."""
+"""The maximum number of bytes sent to one peer within one heartbeat."""
 
 
 class Allowance:

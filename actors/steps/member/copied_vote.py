@@ -50,7 +50,7 @@ class CopiedVote(Part):
         self._quorum = quorum
         self._self_report = self_report
         self._stuck_since = math.inf
-        """Since when all voters have been here with the same decision, and yet without a quorum."""
+        """The time since which all voters have been here with the same decision, and yet without a quorum."""
 
     def slot_begun(self) -> None:
         """Keep looking for as long as the view has the earlier generation of this participant."""

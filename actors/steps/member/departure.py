@@ -32,7 +32,7 @@ class Departure(Part):
         super().__init__(context)
         self._self_report = self_report
         self._leaving_since = math.inf
-        """Since when no member needs this participant."""
+        """The time since which no member needs this participant."""
         self._confirmed: set[str] = set()
         """Members that know since then that this participant leaves."""
         self._gone = False

@@ -13,7 +13,7 @@ from actors.steps.core.step_state import StepContext
 from actors.steps.member.allowance import Allowance
 
 ANSWER_HEARTBEATS = 2
-"""After so many, the next voter is asked."""
+"""After this many heartbeats without an answer, the next voter is asked."""
 PATIENCE = 3
 """Minimum timeouts after which details are given up, if some voters have not answered."""
 

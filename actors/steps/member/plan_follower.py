@@ -70,7 +70,7 @@ class PlanFollower(Part):
         self._profile = profile
         self._ready: ReadyToCommit | None = None
         self._heartbeats = 0
-        """With which the leader has still waited in the round of `_ready`."""
+        """The number of heartbeats with which the leader has still waited in the round of `_ready`."""
 
     def shards_lost(self) -> None:
         """The average that was reported cannot be applied here."""

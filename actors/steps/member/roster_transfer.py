@@ -18,7 +18,7 @@ from actors.steps.state_transfer.download import PAGE_BYTES, Download, page
 from actors.steps.state_transfer.messages import ChunkPage, ChunkRequest, TransferKind
 
 PAGE_HEARTBEATS = 2
-"""After so many without a page, the next peer is asked."""
+"""After this many heartbeats without a page, the next peer is asked."""
 
 # Rosters that are fetched at once, and peers whose message waits for one. Others are asked again later.
 MAX_FETCHES = 4

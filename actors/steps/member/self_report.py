@@ -27,7 +27,8 @@ REVIEW_HEARTBEATS = 0.25
 ASKED = 3
 """Replicas that a joiner asks besides a committee, and other participants if it knows of no voter that it can reach."""
 FEW_PEERS = 8
-"""Among more, a joiner does not ask all again whenever a link forms, which would ask each once for every other."""
+"""Among more peers than this, a joiner does not ask all again whenever a link forms, which would ask each once for
+every other."""
 
 
 def packed_report(context: StepContext, report: MemberReport) -> MemberReport:

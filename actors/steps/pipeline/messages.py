@@ -62,7 +62,7 @@ class PipelineDone(StepMessage):
     loss: float
     route: PlannedRoute
     tally: PairTally = field(default=NO_TALLY, metadata=ADDED)
-    """The margins of a validation microbatch in a preference tuning."""
+    """The margins of a validation microbatch in preference tuning."""
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,7 @@ class MicrobatchDone(StepMessage):
     loss: float
     route: PlannedRoute
     tally: PairTally = field(default=NO_TALLY, metadata=ADDED)
-    """The margins of a validation microbatch in a preference tuning."""
+    """The margins of a validation microbatch in preference tuning."""
 
 
 @dataclass(frozen=True)

@@ -36,7 +36,8 @@ class MicrobatchOrigin(Part):
         self._flying: dict[Key, PlannedRoute] = {}
         self._done: dict[Key, MicrobatchDone] = {}
         self._untold: dict[Key, MicrobatchDone] = {}
-        """In a large mesh, the leader hears of several at once, since each envelope costs it a signature."""
+        """The finished microbatches that the leader has not been told of. In a large mesh, the leader hears of several
+        at once, since each envelope costs it a signature."""
         self._backoff = Backoff()
         self._unsent: dict[TokensOf, Key] = {}
         """Flying microbatches that wait for their tokens."""

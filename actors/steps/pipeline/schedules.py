@@ -52,13 +52,13 @@ ONE_F_ONE_B: Final = PipelineSchedule(
 """Backward passes go first, so that few activations are stashed (Narayanan et al., PipeDream). A bound on the
 microbatches in flight replaces PipeDream's bound for each stage, which leaves devices idle if messages take long."""
 ZERO_BUBBLE: Final = replace(ONE_F_ONE_B, name="zero-bubble", weights_apart=True)
-"""As 1F1B, but the gradient of a stage's input leaves before weight gradients are computed, and these fill the time in
-which the stage would wait (Qi et al., ZB-H1, arXiv 2401.10241)."""
+"""A schedule like 1F1B, in which the gradient of a stage's input leaves before weight gradients are computed, and these
+fill the time in which the stage would wait (Qi et al., ZB-H1, arXiv 2401.10241)."""
 GPIPE: Final = PipelineSchedule("gpipe", backward_first=False, queued=MAX_RUNNING, loss_is_one_pass=True)
 """Forward passes go first, and nothing limits how many activations are stashed (Huang et al., arXiv 1811.06965)."""
 
 SCHEDULES: Final = {ScheduleName(one.name): one for one in (ZERO_BUBBLE, ONE_F_ONE_B, GPIPE)}
-"""Those that runs can have."""
+"""The schedules that runs can have."""
 
 
 def schedule_of(train: TrainConfig) -> PipelineSchedule:

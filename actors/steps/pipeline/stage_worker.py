@@ -100,7 +100,7 @@ class _Entry:
     """Number of its last job."""
     loss: float = 0.0
     tokens: int = 0
-    """In each row of the activation that was sent on."""
+    """The number of tokens in each row of the activation that was sent on."""
 
 
 class StageWorker(Part):
@@ -135,7 +135,7 @@ class StageWorker(Part):
         self.passes = 0
         """With local steps: a checksum of the counted microbatches and their plans; see `ReadyToCommit`."""
         self.tally = NO_TALLY
-        """The sums of a preference tuning over the counted microbatches."""
+        """The sums of a preference-tuning run over the counted microbatches."""
         self._told_speed = 0.0
         self._tokens = 0
         self._busy = self._uploading = self._downloading = 0.0

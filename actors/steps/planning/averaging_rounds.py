@@ -195,7 +195,7 @@ class AveragingRounds:
             validated: losses of the validation microbatches.
             closing: nothing was trained in this step.
             step_losses: with local steps, the loss of each.
-            held_out: the margins of the validation, in a preference tuning.
+            held_out: the margins of the validation, in preference tuning.
         """
         context = self._context
         member_reports = self._member_reports

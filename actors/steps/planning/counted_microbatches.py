@@ -19,7 +19,7 @@ class CountedMicrobatches:
         self._stages = stages
         self._stage_of = stage_of
         self.workers: frozenset[str] = frozenset()
-        """Only what these have counted can be averaged."""
+        """The workers of the step. Only what these have counted can be averaged."""
         self.counted: dict[str, dict[int, float]] = {}
         """Peer -> microbatch -> loss."""
         self.interrupted: set[str] = set()

@@ -72,9 +72,9 @@ class Planner:
         self.planned = False
         """Whether the last plan is still valid."""
         self._open: set[Key] = set()
-        """Its microbatches that are not done."""
+        """The last plan's microbatches that are not done."""
         self._active: list[list[str]] = []
-        """Its workers, by stage."""
+        """The last plan's workers, by stage."""
 
     @property
     def step(self) -> int:

@@ -18,7 +18,7 @@ MAX_FIGURE = 1e30
 MAX_TEXT = 128
 """Length of a name, a hash or a signature."""
 MAX_SENDERS = 64
-"""In a profile."""
+"""The maximum number of senders in a profile."""
 
 # Of a timeline.
 MIN_SLICE_S = 1e-6

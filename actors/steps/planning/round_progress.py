@@ -1,4 +1,4 @@
-"""The leader's view of a round of local steps: which step it plans, when the round ends, and whom it waits for.
+"""The leader's view of a round of local steps (DiLoCo): which step it plans, when the round ends, whom it waits for.
 
 The microbatches of a round are numbered through: number n is microbatch n % M of its step n // M. A plan has those of
 one step, so plans stay small. The step under way is completed first, as only the plan remembers who may have counted

@@ -27,7 +27,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 Unreachable = Mapping[str, Collection[str]]
 """Worker -> peers that it cannot reach, as it reports."""
 MANY_REPORTS = 3
-"""A worker that so many others cannot reach, and that reports nobody itself, is taken for dead."""
+"""A worker that this many others cannot reach, and that reports nobody itself, is taken for dead."""
 
 
 def find_route(stages: Sequence[Collection[str]], unreachable: Unreachable) -> tuple[str, ...]:

@@ -18,13 +18,13 @@ class Channel(Enum):
     """How a message travels."""
 
     CONTROL = "control"
-    """Without tensors; never waits behind them."""
+    """A message without tensors, which never waits behind them."""
     BOUNDARY = "boundary"
-    """With an activation or its gradient."""
+    """A message with an activation or its gradient."""
     AVERAGING = "averaging"
-    """With a slice of a gradient."""
+    """A message with a slice of a gradient."""
     CATCH_UP = "catch-up"
-    """With a part of a state for a replica that is behind; gives way to all other messages."""
+    """A message with a part of a state for a replica that is behind. It gives way to all other messages."""
 
     @property
     def tensors(self) -> int:

@@ -22,7 +22,7 @@ PACKING_LEVEL = 12
 MAX_CELLS = 1 << 22
 """Stages times microbatches of a round. The leader needs about 100 bytes of memory for each."""
 MAX_BYTE_NAMES = 127
-"""Up to so many replicas in a stage, a cell takes one byte before it is compressed; else two."""
+"""Up to this many replicas in a stage, a cell takes one byte before it is compressed; else two."""
 MAX_NAMES = (1 << 15) - 1
 GOLDEN = (math.sqrt(5) - 1) / 2
 

@@ -73,7 +73,7 @@ class ChunksInMemory:
         self._values = values
         self._chunking = Chunking(len(values), size)
         self.hashes = hashes or self._chunking.hashes(values)
-        """Of each chunk."""
+        """The hash of each chunk."""
 
     def read(self, chunk: int) -> Float32:
         """Return a chunk; a view."""

@@ -41,7 +41,7 @@ class Download(ChunkRequests):
         self._patience_s = patience_s
         self._chunks: dict[int, bytes] = {}
         self.senders: set[str] = set()
-        """Those who have sent the chunks that are here."""
+        """The peers that have sent the chunks that are here."""
         self._refused: set[str] = set()
         self.due = 0.0
         """When the provider that is asked counts as silent."""

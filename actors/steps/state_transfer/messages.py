@@ -45,7 +45,7 @@ class StateOffer(Message):
     part: TransferKind
     commit: int
     timeline: int
-    """On which the commit was made."""
+    """The timeline on which the commit was made."""
     chunks: tuple[bytes, ...]
     """Hash of each chunk; see `actors.steps.core.arrays.digest`."""
     proof: str

@@ -46,9 +46,9 @@ class ViewChange:
     """A change of view or of assignments that is due."""
 
     decision: Decision | None
-    """None if no change is due."""
+    """The decision to propose; None if no change is due."""
     events: tuple[RunEvent, ...] = ()
-    """To report when it is proposed."""
+    """The events to report when it is proposed."""
     denied: Mapping[str, StageDenial] = field(default_factory=dict)
     """Participants without a stage that cannot be given any."""
 
@@ -74,7 +74,7 @@ class _Draft:
         self.liars = dict(context.decision.liars_removed)
         self.denied: dict[str, StageDenial] = {}
         self.shares = self._first_shares() if view.number == 0 else context.decision
-        """Has the next `groups`, `held_before` and `above_share`."""
+        """The shares, with the next `groups`, `held_before` and `above_share`."""
         self.tickets = dict(self.shares.tickets)
 
     def _first_shares(self) -> Decision:

@@ -27,7 +27,7 @@ from actors.transport.connections.sockets import set_options
 from actors.transport.wire.values import Path
 
 HANDSHAKES_PER_S = 128.0
-"""TLS handshakes a second, shared by all unknown source addresses; about a tenth of a core. With more, a flood takes
+"""TLS handshakes per second, shared by all unknown source addresses; about a tenth of a core. With more, a flood takes
 time from training; with less, a large mesh on one machine takes longer to form."""
 CONNECTS_PER_S = 512.0
 """The same for connections that wait for their first byte. Others are closed at once, which costs a tenth."""
@@ -90,7 +90,7 @@ class FairRate:
     """Decides whether a source may begin something now.
 
     Args:
-        per_s: how often all sources together may begin it in a second.
+        per_s: how often all sources together may begin it per second.
         members: sources that do not share the rate with others.
     """
 

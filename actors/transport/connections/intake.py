@@ -46,7 +46,7 @@ class Intake:
         self._reader = reader
         self._loop = asyncio.get_running_loop()
         self._work = CONNECTION_WORK
-        """Not counted yet."""
+        """The work that is not counted yet."""
         self._requested = False
         """This participant has asked for the message under way, so it does not wait for room."""
         self._waits = self._refuses = False

@@ -18,7 +18,7 @@ class KnownAddresses:
     def __init__(self) -> None:
         self._peer_at: dict[str, str] = {}
         self.shared: set[str] = set()
-        """Those of the club's relays, at which another member answers while the host is off."""
+        """The addresses of the club's relays, at which another member answers while the host is off."""
 
     def add(self, address: str, peer_id: str) -> None:
         """Note that a peer is at `host:port`. Its certificate or this site's driver must have shown that."""

@@ -30,7 +30,8 @@ class Hello:
     lane: Lane
     name: str
     session: str
-    """Random. It changes whenever the sender starts the link from zero, so that the peer notices a restart."""
+    """A random id of the session. It changes whenever the sender starts the link from zero, so that the peer notices a
+    restart."""
     received: int
     """Messages of `peer_session` received over this lane. The peer continues after them."""
     peer_session: str
@@ -83,7 +84,7 @@ class RelayCall:
     token: str
     """The token of the call, for the answer."""
     addresses: tuple[str, ...]
-    """From which the caller has called: outside its router, and inside."""
+    """The addresses from which the caller has called: outside its router, and inside."""
 
 
 @dataclass(frozen=True)
@@ -92,7 +93,7 @@ class RelayAnswer:
 
     token: str
     addresses: tuple[str, ...]
-    """From which the other one has answered: outside its router, and inside."""
+    """The addresses from which the other one has answered: outside its router, and inside."""
 
 
 @dataclass(frozen=True)
@@ -139,7 +140,7 @@ class Observed:
     """What a participant sees of a gossip connection."""
 
     address: str
-    """From which it comes."""
+    """The address from which the connection comes."""
     time: float
     """Unix time at the participant."""
 

@@ -27,7 +27,7 @@ DECODED_SIZE = 16
 _ROOM = 0.75
 """Reading continues when the messages take less than this share of the limit."""
 
-# Messages of one peer that are handled in a second over long times, and additional ones at once; about 50 us each. With
+# Messages of one peer that are handled per second over long times, and additional ones at once; about 50 us each. With
 # more, a peer that floods takes time from others; with less, a busy leader is heard late.
 WORK_PER_S = 1000.0
 WORK_AT_ONCE = 5000.0

@@ -27,7 +27,7 @@ NONCE_BYTES = 16
 DIAL_BACK_S = 3.0
 """Time limit, enough for one lost packet. A machine that cannot be reached waits this long before it joins."""
 MAX_DIAL_BACKS = 16
-"""At the same time, and one for each peer. Further requests get no answer."""
+"""The maximum number of dial-backs at the same time, and one for each peer. Further requests get no answer."""
 MAX_OBSERVERS = 1024
 FRAME_BYTES = 32 << 10
 

@@ -90,7 +90,7 @@ class GossipConnection(asyncio.BufferedProtocol):
         """The peer's identity, verified by TLS."""
         self.dialled = dialled
         self.accepted = False
-        """Its hello was accepted."""
+        """Whether the connection's hello was accepted."""
         self.closed_orderly = False
         """One side announced the close, or refused the connection."""
         self.used_at = self.heard_at = 0.0
@@ -102,7 +102,7 @@ class GossipConnection(asyncio.BufferedProtocol):
         self._asked = False
         """The peer was asked what it observes, and has not answered."""
         self._free_bytes = 0
-        """Of speed tests, which have their own limit."""
+        """The bytes of speed tests, which have their own limit."""
         self._owner = owner
         self._hello = hello
         self._handshake_s = handshake_s

@@ -122,7 +122,8 @@ class GossipLinks:
         self._dial_backs = DialBacks()
         self.speed_tests = SpeedTests()
         self.notice: Callable[[str, bytes], bytes] = lambda peer_id, request: b""
-        """In a hosted run, answers a machine that asks how to start. Takes its peer id and its request."""
+        """The function that, in a hosted run, answers a machine that asks how to start. Takes its peer id and its
+        request."""
         self.outside: OutsideHost | None = None
         """Learns what peers see of the connections to them."""
         self._closing = False

@@ -33,7 +33,7 @@ class LinkLane:
         self.pending: Connection | None = None
         """One that was dialled here and whose hello is not answered yet."""
         self.changing = asyncio.Lock()
-        """Held while a connection is made, and while another one replaces it."""
+        """A lock that is held while a connection is made, and while another one replaces it."""
         self.received = 0
         """Messages received in the current session."""
         self.sent_bytes = 0
@@ -44,7 +44,7 @@ class LinkLane:
         self.heard_at = 0.0
         """When bytes arrived last."""
         self._waiting_since: float | None = None
-        """Since when an ordinary message waits for the socket; None if none does."""
+        """The time since which an ordinary message has waited for the socket; None if none does."""
         self._last_piece = 0
         """Bytes that were written then."""
         self._peer_id = peer_id

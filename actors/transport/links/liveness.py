@@ -30,7 +30,7 @@ class Liveness:
         self._standby = False
         self._redial_s = profile.redial_s
         self.up = False
-        """Both lanes work."""
+        """Whether both lanes work."""
         self.lost = False
         """The loss was reported; False again when the link forms."""
 

@@ -43,7 +43,7 @@ class Surplus:
     """The links that a member has too many."""
 
     closing: list[str] = field(default_factory=list)
-    """They close unless either side needs them."""
+    """The links that close unless either side needs them."""
     refused: list[str] = field(default_factory=list)
     """These members are to hear that this relay is full."""
     staying: int = 0
@@ -65,7 +65,8 @@ class KeptLinks:
         self._kept = round(max_links * (1 - GOSSIP_SHARE))
         self._most = round(max_links * FULL_SHARE)
         self._avoided_until: dict[str, float] = {}
-        """Of members to which no link is kept because one side is full; the one that was full last comes last."""
+        """The time until which no link is kept to each member, because one side is full; the one that was full last
+        comes last."""
         self._refused_at: dict[str, float] = {}
 
     def permanent(self, overlay: Overlay, silent: Set[str]) -> set[str]:

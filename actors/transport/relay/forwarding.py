@@ -41,7 +41,7 @@ class RelayBudget:
     bytes_per_s: float = 125e6
     bytes_per_day: float = 10e12
     relayed_bytes: int = 0
-    """Since the beginning."""
+    """The bytes relayed since the beginning."""
     _connections: Counter[str] = field(default_factory=Counter)
     """Caller -> relayed connections."""
     _free_at: dict[str, float] = field(default_factory=dict)

@@ -82,7 +82,7 @@ class RelayedCall:
     relay: Peer
     sock: socket.socket
     local: tuple[str, int]
-    """From where it was made."""
+    """The local address from which the connection was made."""
     answer: asyncio.Future[tuple[str, ...]]
     """Where the other side may be reached directly, once it has answered."""
 
@@ -125,7 +125,7 @@ class RelayedConnections:
         self.tunnels: set[str] = set()
         """The address of each `tessera relay` to which this participant is attached now."""
         self.adopt: Adopt | None = None
-        """Set while this participant accepts connections."""
+        """The function that adopts a connection; set while this participant accepts connections."""
         self._seconds = seconds
         self._identity = identity
         self._run_id = run_id

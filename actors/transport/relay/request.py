@@ -19,7 +19,8 @@ TOKEN_BYTES = 16
 SIGNATURE_BYTES = 64
 MAX_BODY = 256
 TO_TUNNEL = b"T1" + (3).to_bytes(16, "big")
-"""Goes before a request that is meant for a `tessera relay` itself, and not for the member behind its port."""
+"""The mark that goes before a request that is meant for a `tessera relay` itself, and not for the member behind its
+port."""
 
 
 @dataclass(frozen=True)
@@ -32,7 +33,7 @@ class RelayRequest:
     to: str
     """Peer id of who is called; empty in an answer."""
     token: str
-    """Random, 32 hex digits: the answer names that of its call."""
+    """A random token of 32 hex digits: the answer names that of its call."""
     inside: str = ""
     """`host:port` of the sender without its NAT: by IPv6 if it has that, else for others behind the same router."""
 

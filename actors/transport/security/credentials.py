@@ -19,7 +19,7 @@ from actors.transport.wire.errors import IdentityError
 
 _MAX_CACHED = 4096
 _CONSTRAINTS = [x509.BasicConstraints(length is not None, length) for length in (None, 0, 1)]
-"""Of the certificates of a participant, its voucher, and the delegate that has made this."""
+"""The basic constraints of the certificates of a participant, its voucher, and the delegate that has made this."""
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,7 @@ class _Certificate:
     peer_id: str
     name: str
     begin: datetime
-    """Its validity."""
+    """The beginning of the certificate's validity."""
     end: datetime
     ticket: str = ""
     """The ticket of the voucher that has signed it; empty if the run's owner has."""

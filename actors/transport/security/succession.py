@@ -1,7 +1,7 @@
 """What a member knows of the earlier authorities of a club whose host has changed.
 
 Members keep the certificates that they have, so that one who was away can still reach the others and hear of the
-change. But an earlier authority's certificate counts only for the machines that had a seat when she was succeeded.
+change. But an earlier authority's certificate counts only for the machines that had a seat when it was succeeded.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from actors.transport.wire.errors import IdentityError
 from checkpoint.storage.atomic_file import atomic_write
 
 FILE = "succession.json"
-"""In a participant's folder, beside `ca.pem`, which has the present authority."""
+"""The file of the succession, in a participant's folder, beside `ca.pem`, which has the present authority."""
 
 
 @dataclass(frozen=True)

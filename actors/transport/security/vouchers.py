@@ -38,7 +38,7 @@ from actors.transport.wire.errors import IdentityError
 
 _NAME = re.compile("[a-z][a-z0-9]{0,15}")
 SEPARATE = "separate"
-"""In place of a holder in a delegate's certificate: its tickets do not have one share together."""
+"""What a delegate's certificate has in place of a holder if its tickets do not have one share together."""
 
 
 class Delegate:

@@ -8,7 +8,7 @@ which carries lines of text:
     relay: `call` or `answer`, TOKEN and addresses, for a `RelayCall` or a `RelayAnswer`
     member: an empty line every `PING_S`, which the relay returns
 
-Whoever simply connects to the relay's port reaches the host, or while she is off the member that has attached first.
+Whoever simply connects to the relay's port reaches the host, or, while it is off, the member that has attached first.
 That one answers the token with a new connection, and the relay joins the two. With the token `CALL`, a `RelayRequest`
 follows, and the relay introduces any two members as a member with an open port would.
 

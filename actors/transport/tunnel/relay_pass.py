@@ -14,7 +14,7 @@ from actors.transport.tunnel.protocol import signed_text
 from checkpoint.storage.atomic_file import atomic_write
 
 FILE = "relay.pass"
-"""In a participant's folder."""
+"""The file of the pass, in a participant's folder."""
 
 
 def _issued_text(public: str) -> bytes:
@@ -23,7 +23,7 @@ def _issued_text(public: str) -> bytes:
 
 @dataclass(frozen=True)
 class RelayPass:
-    """A key that all members share, signed by the club's first host. It outlasts her, and opens nothing else."""
+    """A key that all members share, signed by the club's first host. It outlasts that host, and opens nothing else."""
 
     issuer: str
     """The host's peer id, which is the `KEY` of `tessera relay`."""

@@ -50,8 +50,8 @@ class MessageKind:
     """Number of tensors in each message, or the smallest one."""
     max_tensors: int
     background: bool
-    """Sent only while no ordinary message waits in its lane, so later ones may overtake it. For about a second it also
-    yields to ordinary messages for other peers."""
+    """Whether the message is sent only while no ordinary message waits in its lane, so later ones may overtake it. For
+    about a second it also yields to ordinary messages for other peers."""
     converter: Converter
 
 

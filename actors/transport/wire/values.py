@@ -61,17 +61,17 @@ class LinkState(StrEnum):
     """
 
     DIALING = "dialing"
-    """It has not formed yet."""
+    """The link has not formed yet."""
     DIRECT = "direct"
     PUNCHED = "punched"
     RELAYED = "relayed"
-    """Up; see `Path`."""
+    """The link is up through a relay; see `Path`."""
     DEGRADED = "degraded"
-    """Up, but the peer does not answer. Another connection is tried."""
+    """The link is up, but the peer does not answer. Another connection is tried."""
     BROKEN = "broken"
-    """Without a connection. Messages wait for the next one."""
+    """The link has no connection. Messages wait for the next one."""
     STANDBY = "standby"
-    """Without a connection until the next message. Only in a large mesh."""
+    """The link has no connection until the next message. Only in a large mesh."""
     LOST = "lost"
     """The peer was given up, and its messages were dropped."""
 
@@ -83,7 +83,7 @@ class LinkInfo:
     peer_id: str
     name: str
     up: bool
-    """Both lanes are connected and their hellos accepted."""
+    """Whether both lanes are connected and their hellos accepted."""
     rtt_s: float | None
     """Smoothed round trip of pings in seconds; None before the first one."""
     sent_bytes: int
@@ -97,7 +97,7 @@ class LinkInfo:
     loss: float | None = None
     """Share of the packets that were sent again, by this participant; None if the system does not say it."""
     bytes_per_s: float = 0.0
-    """Sent and received in the last seconds."""
+    """The bytes per second that were sent and received in the last seconds."""
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 ANSWERS_FROM = "from:"
-"""Begins a `data.field` that names the person, or several with commas between them."""
+"""The prefix of a `data.field` that names the person, or several with commas between them."""
 
 PAUSE_S = 3 * 3600
 """After a longer silence, people begin another subject."""

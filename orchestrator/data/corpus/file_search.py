@@ -27,9 +27,9 @@ class FoundFile:
     """One file of a source."""
 
     path: str
-    """Absolute, without the protocol."""
+    """The absolute path, without the protocol."""
     size: int
-    """Bytes."""
+    """The size of the file in bytes."""
     mark: str
     """Changes whenever the content does; empty if the file system has nothing reliable."""
 
@@ -44,7 +44,7 @@ class Listing:
     names: list[str]
     """The rest of each path, sorted."""
     remote: dict[str, FoundFile] | None = None
-    """By path; None on this machine."""
+    """The remote files by path; None on this machine."""
 
     def describe(self, name: str) -> FoundFile:
         """Return one of the files. Raises OSError."""

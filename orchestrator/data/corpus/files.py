@@ -44,7 +44,7 @@ class TextFiles:
         self._reading = reading or Reading()
         listing = listing or selected_files(source, self._reading)
         self._names = "\0".join(listing.names)
-        """In one string, as a list takes 60 bytes more for each."""
+        """The names of the files in one string, as a list takes 60 bytes more for each."""
         self._listing = dataclasses.replace(listing, names=[])
         for name in listing.names:
             self._check_name(listing.folder + name)

@@ -56,7 +56,7 @@ class Format:
     name: str
     endings: tuple[str, ...]
     beginning: re.Pattern[bytes] | None = None
-    """With which every file of the format begins; None for formats without such a mark."""
+    """The bytes with which every file of the format begins; None for formats without such a mark."""
     unpack: Callable[[BinaryIO], Any] | None = None
     """Returns the decompressed stream. Raises ImportError without the format's package."""
     read: Callable[[BinaryIO, str, str, Reading], Iterator[Document]] | None = None
@@ -141,7 +141,7 @@ FORMATS = (
     Format("an Arrow file", (".arrow", ".feather"), _begins(rb"ARROW1"), advice="save its table as Parquet"),
 )  # fmt: skip
 _CHOSEN = {"text": TEXT, "json": JSON, "csv": TABLE}
-"""By `data.format`."""
+"""The formats, by `data.format`."""
 _BY_ENDING = {ending: each for each in FORMATS for ending in each.endings}
 _MARKED = [(each, each.beginning) for each in FORMATS if each.beginning is not None]
 _ANY_MARK = _begins(b"|".join(beginning.pattern for _, beginning in _MARKED))

@@ -20,7 +20,7 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
 
 _LIST_NAMES = frozenset({"data", "rows", "records", "items", "examples", "documents", "texts", "train"})
-"""Under which an object holds the rows."""
+"""The keys under which an object holds the rows."""
 _SMALL_OBJECT = 4 * 2**20
 """Bytes of a file's first object up to which it is parsed whole, to see whether it is a row or holds the rows."""
 _MAX_MEMBERS = 10_000
@@ -31,7 +31,7 @@ _LONG_TEXT = 200
 _LONGEST_TOKEN = 32
 """A number, word or escape that ends this near the end of what has been read may go on."""
 _SPACE = re.compile(r"[ \t\n\r\v\f\ufeff\x1a\x1e]*")
-"""With what joined files have between their rows."""
+"""White space, including what joined files have between their rows."""
 _BEGINS_LIKE_ROWS = re.compile(rb"""\s*(\[\s*)?\{\s*["']""")
 _BEGINS_LIKE_JSON = re.compile(_BEGINS_LIKE_ROWS.pattern + rb'|\s*\[\s*"')
 _MANY_VALUES = re.compile(rf'(?:[^",\[{{]*+(?:"(?:[^"\\]++|\\.)*+"|[,\[{{])){{{MAX_VALUES}}}+', re.DOTALL)
@@ -244,7 +244,7 @@ def _check_nesting(row: object, place: str) -> None:
 
 
 def _may_go_on(error: json.JSONDecodeError) -> bool:
-    """Whether more text could mend the error."""
+    """Whether more text could fix the error."""
     return error.msg.startswith("Unterminated string") or error.pos > len(error.doc) - _LONGEST_TOKEN
 
 

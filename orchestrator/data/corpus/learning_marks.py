@@ -24,9 +24,9 @@ LEARNS = frozenset(
 )
 """These keys say with a false value or 0 that something is not to be learned."""
 SKIPS = frozenset(("mask", "masked"))
-"""These say it with a true value."""
+"""The keys whose true value says that a turn is not learned."""
 DETAILS = frozenset(("train_detail", "train_details", "training_detail"))
-"""These have a list of such marks for ranges of a turn's characters."""
+"""The keys that have a list of such marks for ranges of a turn's characters."""
 MEDIA = frozenset(
     f"{medium}{ending}"
     for medium in ("image", "video", "audio")

@@ -21,14 +21,14 @@ from orchestrator.data.corpus.turns import BadRowError, Turn, ignored
 from orchestrator.data.errors import DataError
 
 PAIR_FIELD = "chosen and rejected"
-"""Takes the place of `data.field` in a preference tuning."""
+"""The value that takes the place of `data.field` in preference tuning."""
 _PROMPTS = ("prompt", "conversations", "conversation", "messages", "instruction", "question", "input")
 _CONTEXT = BESIDE_TURNS - {"label"}
 """The label of a pair often says which answer was shown first."""
 _MORE = ("input", "context", "history")
 _TEXTS = ("input", "context", "system", "system_prompt")
 _SPEAKER = re.compile(r"\n\n(Human|Assistant): ?")
-"""Begins a turn in transcripts like those of the data set hh-rlhf."""
+"""The mark that begins a turn in transcripts like those of the data set hh-rlhf."""
 _PRINTED_OBJECTS = re.compile(r"\s*\[\s*\{\s*'")
 _Said = list[tuple[str, str]]
 """The role and the text of each turn."""

@@ -9,7 +9,7 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
 
 END_OF_TEXT = "<|endoftext|>"
-"""Ends a document with every tokenizer, as corpora such as TinyStories are shipped with it."""
+"""The mark that ends a document with every tokenizer, as corpora such as TinyStories are shipped with it."""
 MAX_ROW_BYTES = 64 * 2**20
 """A row is parsed whole, which takes up to six times its size."""
 MAX_VALUES = 2_000_000
@@ -29,13 +29,13 @@ class Reading:
     split_at_marks: bool = False
     """`data.split_at_marks`."""
     notes: Notes = field(default_factory=Notes)
-    """Receives what is left out or changed."""
+    """The notes that receive what is left out or changed."""
     rated_down: RatedDown = field(default_factory=dict)
     """What the file beside an export of ChatGPT says about its answers."""
 
 
 def row_too_large(place: str, cause: str = "") -> DataError:
-    """Return the error for a row above the limit. `cause` is another possible mend."""
+    """Return the error for a row above the limit. `cause` is another possible fix."""
     return DataError(
         f"{place} begins a row of more than {MAX_ROW_BYTES >> 20} MiB, which is the limit; {cause}divide it into "
         "several rows, or save its text as a text file."

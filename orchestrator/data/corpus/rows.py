@@ -211,7 +211,7 @@ def text_in(row: object, field: str, place: str) -> bytes:
 
 
 def no_field(place: str, field: str, names: Collection[Any], more: str = "") -> DataError:
-    """Return the error for a row or table with these names of fields. `more` is another possible mend."""
+    """Return the error for a row or table with these names of fields. `more` is another possible fix."""
     if field == PAIR_FIELD:
         return no_pair(place)
     if fields := preference_fields(names):

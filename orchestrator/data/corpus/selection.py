@@ -16,7 +16,7 @@ OWN = "Tessera's own"
 OWN_BEGINNING = re.compile(rb"\s*tessera1-[\w-]{40}|Tokenising .*, once on this machine|Training data: [\d,]+ \w+, \d")
 """A ticket, which is a secret, or what a run has printed."""
 HELD_OUT_SPLITS = ("test", "testing", "validation", "valid", "val", "dev", "eval", "evaluation")
-"""As the Hugging Face Hub names them."""
+"""The held-out splits, as the Hugging Face Hub names them."""
 
 SHARDS_MANIFEST = "tessera-shards.json"
 SHARD_FILE = re.compile(r"shard-\d{5,}\.(tokens|receipt)|(index|repeats)-\d{5,}\.table")

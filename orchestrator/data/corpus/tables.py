@@ -27,7 +27,7 @@ _MAX_HEADER = 2**16
 _LIKE_NAMES = re.compile(rb"(?=[^,;\t|\r\n]{0,60}+[,;\t|][^ ])([^\r\n]{3,1024}+)[\r\n]")
 _COLUMN_NAME = re.compile(r"([\w.#:()-]{1,40}( [\w.#:()-]{1,20}){0,3})?")
 _FENCE = "```"
-"""Ends a table that was copied out of Markdown."""
+"""The fence that ends a table that was copied out of Markdown."""
 _HAS_DIGIT = re.compile(r"\d")
 
 

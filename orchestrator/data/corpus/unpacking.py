@@ -11,7 +11,7 @@ from orchestrator.data.errors import DataError
 MAX_RATIO = 200
 """Text shrinks 3 to 10 times and logs up to 100 times, but one repeated character 1,000 times and more."""
 FREE_BYTES = 128 * 2**20
-"""By which a file may exceed that ratio."""
+"""The bytes by which a file may exceed `MAX_RATIO`."""
 MAX_LAYERS = 3
 _COUNTED_BLOCK = 2**12
 

@@ -15,7 +15,7 @@ from orchestrator.data.errors import DataError
 
 NAME = "a Word document"
 MAX_XML_BYTES = 32 * 2**20
-"""About 2,000 pages. The library holds all of it, in up to 40 times its size."""
+"""The maximum size of a document's XML: about 2,000 pages. The library holds all of it, in up to 40 times its size."""
 
 _PICTURES = "embedded pictures"
 _DAMAGE = (zipfile.BadZipFile, zlib.error, ExpatError, EOFError, OSError, ValueError, LookupError, RuntimeError)

@@ -1,4 +1,4 @@
-"""Decides how often a tuning sees each row and in which order, and on which rows it is scored. Pure functions.
+"""Decides how often a fine-tuning run sees each row and in which order, and on which rows it is scored. Pure functions.
 
 The unit is the *answer*: a correction with one wording is repeated as often as a fact with ten.
 """
@@ -29,14 +29,15 @@ SOURCE_ROWS = 3000
 MIN_REPLAYED = 120
 """The earlier rows of a lesson, if it has fewer new ones than that. Otherwise there are as many of each."""
 DISTILLED_EVERY = 4
-"""One of so many microbatches has ordinary conversations."""
+"""One in this many microbatches has ordinary conversations."""
 MIN_STEPS = 20
 LEARNED_LOSS = 0.005
-"""In nats a token. At 0.02 a model has the answers by heart, but misses many questions in other words."""
+"""The loss at which a row counts as learned, in nats per token. At 0.02 a model has the answers by heart, but misses
+many questions in other words."""
 MIN_WORDINGS = 3
-"""Of an answer with so many questions, one is held out for the score."""
+"""Of an answer with this many questions, one is held out for the score."""
 HELD_OUT_EVERY = 10
-"""One of so many ordinary conversations is held out."""
+"""One in this many ordinary conversations is held out."""
 
 
 @dataclass(frozen=True)
@@ -61,7 +62,7 @@ class LessonPlan:
     """The earlier rows in one pass, with their repeats."""
     ordinary: int
     steps: int
-    """Those of one pass."""
+    """The steps of one pass."""
 
 
 class Lesson:
@@ -188,7 +189,7 @@ def _has_many_questions(wordings: Sequence[Tokens]) -> bool:
 
 
 def _repeated(wordings: Sequence[Tokens], answers: int) -> list[Tokens]:
-    """Return the rows that teach one answer of a source that has so many."""
+    """Return the rows that teach one answer of a source that has this many."""
     repeats = min(TEXT_REPEATS if is_text(wordings[0]) else REPEATS, SOURCE_ROWS // answers)
     return [wordings[at % len(wordings)] for at in range(max(repeats, MIN_PASSES * len(wordings)))]
 

@@ -8,16 +8,16 @@ from dataclasses import dataclass
 from typing import Any
 
 MAX_FORGOTTEN = 0.25
-"""In nats a token: about one wrong answer among three short ones."""
+"""The most that may be forgotten, in nats per token: about one wrong answer among three short ones."""
 MAX_DRIFT = 0.5
-"""The KL divergence, in nats a token. Models up to here have answered sensibly, and those above 1 have not."""
+"""The KL divergence, in nats per token. Models up to here have answered sensibly, and those above 1 have not."""
 SMALL_DRIFT = 0.3
 FIGURES = ("new_loss", "earlier_loss", "drift")
 
 
 @dataclass(frozen=True)
 class Scores:
-    """The losses of a lesson's sets before and after a tuning, in nats a token. A set without rows has 0."""
+    """The losses of a lesson's sets before and after fine-tuning, in nats per token. A set without rows has 0."""
 
     new_before: float
     new: float

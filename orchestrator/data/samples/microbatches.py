@@ -20,7 +20,7 @@ from orchestrator.data.tokens.id_store import Tokens
 MAX_WASTE = 0.02
 """Microbatches that were read ahead in vain, as a share of those that were used. Above it, none is read ahead."""
 _VALIDATION = -1
-"""In place of a step."""
+"""The number that stands for validation in place of a step."""
 
 
 @dataclass(frozen=True)

@@ -30,7 +30,7 @@ _HEADER_BYTES = 1024
 _LLM_C = {(20240520, 1): "<u2", (20240801, 7): "<u4"}
 """Magic number and version -> type of the ids: GPT-2's and Llama 3's."""
 _LLM_C_DATES = range(20240101, 20300101)
-"""Its other files, such as weights, begin with a date, too."""
+"""The range of llm.c's magic numbers. Its other files, such as weights, begin with a date, too."""
 _HASHED_TOKENS = 2**20
 """Up to this many, the fingerprint is that of all."""
 _SAMPLES = 64

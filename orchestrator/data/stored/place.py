@@ -16,7 +16,8 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 READ_S = 60.0
-"""For a read with its retries. Longer: a store that hangs is noticed later. Shorter: a busy one is given up."""
+"""The time limit for a read with its retries. Longer: a store that hangs is noticed later. Shorter: a busy one is given
+up."""
 SLOWEST_BYTES_PER_S = 1 << 16
 """Large reads get more time, by this rate."""
 AT_ONCE = 16

@@ -28,7 +28,7 @@ from orchestrator.data.tokens.id_store import Tokens
 
 VERSION = 1
 BLOCK = 64
-"""Tokens. More make the checksums a smaller share; fewer waste less at the ends of a range."""
+"""The tokens of a block. More make the checksums a smaller share; fewer waste less at the ends of a range."""
 TABLE_BYTES = 2**25
 """The bytes of each file of a table but the last."""
 _CRC_BYTES = 4

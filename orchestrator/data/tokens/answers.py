@@ -44,9 +44,9 @@ class _Frame:
     """What a template writes around an answer."""
 
     prompt: str = ""
-    """Between a question and the place where the model begins to write."""
+    """The text between a question and the place where the model begins to write."""
     lead: str = ""
-    """From there to the answer's content: a space, or an empty block of reasoning."""
+    """The text from the end of `prompt` to the answer's content: a space, or an empty block of reasoning."""
     closing: str = ""
     """After the content, up to and with the token that ends the turn."""
 

@@ -17,7 +17,7 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 from orchestrator.data.errors import DataError
 
 Message = Mapping[str, Any]
-"""Has `role` and `content`, and may have more, such as `tool_calls`."""
+"""A message of a chat. It has `role` and `content`, and may have more, such as `tool_calls`."""
 
 TODAY = datetime.datetime(2024, 7, 26)
 """The date for templates that write one. The real one would give other tokens at each site and on each day. This is

@@ -27,7 +27,7 @@ PLAIN_TEMPLATE = (
     "{% endfor %}"
     "{% if add_generation_prompt %}{{ 'Assistant:\\n' }}{% endif %}"
 )
-"""For tokenizers without a template. It needs no token but the one that ends a text."""
+"""The chat template for tokenizers that have none. It needs no token but the one that ends a text."""
 _PROBE = ({"role": "user", "content": "QUESTION"}, {"role": "assistant", "content": "ANSWER"})
 
 

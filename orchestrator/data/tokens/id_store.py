@@ -77,7 +77,7 @@ class CorpusRecord:
     repeats: int = 0
     """Documents that have an equal one. At its very end, the file has a `repeats.REPEAT` for each."""
     copies: int = 0
-    """Those of them that come after an equal one."""
+    """The number of documents that come after an equal one."""
     notes: dict[str, Any] = field(default_factory=dict)
     """`Notes.counts` of reading and encoding."""
     has_given_ids: bool = False

@@ -26,7 +26,7 @@ _FIRST_WORD = re.compile(r"(?<![/\w])\w+|\S(?=\s*\Z)")
 _WORD = re.compile(r"[a-z0-9]+")
 _NUMBER_DIGITS = 7
 _ESCAPED = 12
-"""So many characters may stand for one."""
+"""This many characters may stand for one."""
 
 
 @dataclass(frozen=True)

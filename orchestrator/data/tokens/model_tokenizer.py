@@ -36,10 +36,10 @@ ReadFile = Callable[[str], bytes | None]
 """Name of a model's file -> its content, or None if the model lacks it."""
 
 MAX_TEMPLATE = 1 << 20
-"""Bytes. The longest templates of real models have about 30 kB."""
+"""The maximum size of a template, in bytes. The longest templates of real models have about 30 kB."""
 _TEMPLATE_FOLDER = "additional_chat_templates"
 _NAMED_TOKENS = tuple(f"{kind}_token" for kind in ("bos", "eos", "unk", "sep", "pad", "cls", "mask"))
-"""In the order in which transformers adds them."""
+"""The named special tokens, in the order in which transformers adds them."""
 _KEPT_SETTINGS = ("model_max_length", "clean_up_tokenization_spaces", "padding_side", TOOL_TEMPLATE, FURTHER_TEMPLATES)
 _HAS_MODEL = re.compile(r'"model"\s*:\s*\{')
 _CONVERT = (
@@ -58,7 +58,7 @@ class TokenizerFiles:
     """A tokenizer before it is parsed, which takes a second with a large vocabulary."""
 
     name: str
-    """Its source, for error messages."""
+    """The tokenizer's source, for error messages."""
     definition: str
     """Content of tokenizer.json."""
     settings: dict[str, Any]

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from orchestrator.data.errors import DataError
 
 PIECE = 2**15
-"""Characters. Shorter pieces spend more on trying cuts, longer ones leave cores idle."""
+"""The length of a piece, in characters. Shorter pieces spend more on trying cuts, longer ones leave cores idle."""
 MAX_PIECE = 4 * 2**20
 _CONTEXT = 128
 """Characters on either side of a cut: more than a token has, or a word of WordPiece."""

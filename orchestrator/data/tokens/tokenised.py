@@ -46,14 +46,14 @@ class Tokenised:
     ids: id_store.TokenSequence
     """Shape [tokens]; a read-only memory map if it is in the cache."""
     index: id_store.Tokens | None = None
-    """Of conversations, shape [documents, 2]: the length of each, and the place of its first counted token, which is
-    the length if it has none."""
+    """The index of conversations, shape [documents, 2]: the length of each, and the place of its first counted token,
+    which is the length if it has none."""
     repeats: id_store.Tokens = field(default_factory=lambda: np.empty(0, REPEAT))
     """The documents that have an equal one, in order."""
     notes: Notes = field(default_factory=Notes)
     """What was taken, left out and changed."""
     key: str = ""
-    """In the cache."""
+    """The key of the corpus in the cache."""
     is_remote: bool = False
     """Whether reading ids takes a request."""
 

@@ -1,4 +1,4 @@
-"""A club as other commands find it on a member's machine, whether or not her command is running."""
+"""A club as other commands find it on a member's machine, whether or not its command is running."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class ClubFolder:
 
     @staticmethod
     def at(folder: Path) -> ClubFolder | None:
-        """Return the club of a member's folder; None until she has heard of a run. Raises ConfigError."""
+        """Return the club of a member's folder; None until it has heard of a run. Raises ConfigError."""
         if not _changed_at(folder):
             return None
         notice = current_notice(folder, (folder / folder.name / "ca.pem").read_bytes())
@@ -153,7 +153,7 @@ class ClubFolder:
         return folders
 
     def training_records(self, number: int) -> Path:
-        """Return the folder of `records` that has the training of a version. Raises ConfigError."""
+        """Return the folder of `records` that has the training run of a version. Raises ConfigError."""
         version = self.version(number)
         folders = self.records()
         last = checkpoint_of(version).timeline if version.checkpoint else version.first_timeline

@@ -1,4 +1,4 @@
-"""What the host's machine keeps of a training beyond its processes: the authority, the port, and the tickets' names."""
+"""What the host's machine keeps of a training run beyond its processes: authority, port, and tickets' names."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def free_name(person: str, taken: Iterable[str]) -> str:
 
 
 def hosted_here(run_id: str) -> Training | None:
-    """Return the hosted training that a command means. Without an id, a run under way goes before one that rests."""
+    """Return the club that a command means. Without an id, a run under way goes before one that rests."""
     training = Training.find(run_id)
     if training is not None and running_join(training.folder) is None:
         with contextlib.suppress(ConfigError):  # no run is under way
@@ -73,11 +73,11 @@ def person_group(name: str) -> str:
 
 @dataclass(frozen=True)
 class Training:
-    """A training that this machine hosts. Its methods raise OSError."""
+    """A training run that this machine hosts. Its methods raise OSError."""
 
     run_id: str
     name: str
-    """Of the host's participant."""
+    """The name of the host's participant."""
     port: int = DEFAULT_PORT
     address: str = ""
     """The address that the host's person has named for others; empty to find it at each start."""
@@ -89,7 +89,7 @@ class Training:
     is_relayed: bool = False
     """Whether `address` is that of a `tessera relay`, with its port."""
     further_relays: tuple[str, ...] = ()
-    """Those of `mesh.relays`, with their ports."""
+    """The relays of `mesh.relays`, with their ports."""
 
     @property
     def relays(self) -> tuple[str, ...]:
@@ -103,7 +103,7 @@ class Training:
 
     @staticmethod
     def find(run_id: str, name: str = "") -> Training | None:
-        """Return the training of this id, or for an empty id the one that was started last. Raises ConfigError.
+        """Return the training run of this id, or for an empty id the one that was started last. Raises ConfigError.
 
         If this machine has hosted several clubs of one name, the host's `name` or an id such as `club/Ada` chooses.
         """

@@ -34,12 +34,12 @@ DEFAULTS = {
     "layout.replicas": 1,
     "train.on_stage_lost": "rollback",
 }
-"""Of `tessera host`, where they differ from those of other commands."""
+"""The defaults of `tessera host`, where they differ from those of other commands."""
 KEEPERS = 2
 
 
 def check_hostable(config: RunConfig) -> None:
-    """Raise ConfigError for a setting that has no meaning in a hosted training."""
+    """Raise ConfigError for a setting that has no meaning in a club."""
     unusable = {
         "mesh.invitation_dir": (config.mesh.invitation_dir, "friends come with tickets"),
         "checkpoint.resume": (
@@ -55,7 +55,7 @@ def check_hostable(config: RunConfig) -> None:
 
 
 def check_new_store(config: RunConfig) -> None:
-    """Raise ValueError if the trustees or the store cannot serve a new training, before anybody has come."""
+    """Raise ValueError if the trustees or the store cannot serve a new training run, before anybody has come."""
     check_hosted_trustees(config.checkpoint)
     store = Store.open(config.checkpoint.url)
     check_writable(store, config.run_id)
@@ -79,7 +79,7 @@ def with_own_store(config: RunConfig, folder: Path) -> RunConfig:
 
 
 def asked_settings(config: RunConfig) -> dict[str, Any]:
-    """Return the settings of a config that cannot change once its training has begun."""
+    """Return the settings of a config that cannot change once its training run has begun."""
     found = {key: value for key, value in flat(as_dict(config)) if is_decided(key) and key not in MEASURED_SETTINGS}
     plain: dict[str, Any] = json.loads(json.dumps(found | {"checkpoint.url": config.checkpoint.url}))
     return plain
@@ -102,13 +102,13 @@ def settings_hash(asked: Mapping[str, Any]) -> str:
 
 
 def changed_settings(training: Training, asked: Mapping[str, Any]) -> list[str]:
-    """Return the keys of the `asked_settings` that differ from those of the club's first training."""
+    """Return the keys of the `asked_settings` that differ from those of the club's first training run."""
     first = asked_settings(RunConfig()) | training.asked if training.asked else {}
     return [key for key, value in first.items() if asked.get(key, value) != value]
 
 
 def check_unchanged(training: Training, asked: Mapping[str, Any]) -> None:
-    """Raise ConfigError if a repeated command asks for another training than the one that has begun."""
+    """Raise ConfigError if a repeated command asks for another training run than the one that has begun."""
     changed = [key for key in changed_settings(training, asked) if key in training.asked]
     if "model.transformers_version" in changed and (version := training.asked["model.transformers_version"]):
         raise ConfigError(

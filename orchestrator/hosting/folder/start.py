@@ -110,7 +110,7 @@ def start_lines(
 ) -> Iterator[str]:
     """Yield what a member should know at each start: who holds what, who can open the model, and how to go away.
 
-    A command that `is_restarted` for the club's next run says only what may be new. `charters` are all that she knows,
+    A command that `is_restarted` for the club's next run says only what may be new. `charters` are all that it knows,
     since the trustees may have changed during the run.
     """
     if len(charters) > len(notice.charters):

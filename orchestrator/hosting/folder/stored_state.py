@@ -1,4 +1,4 @@
-"""What a member's folder says about where she stands in the life of her club, and the marks that change that."""
+"""What a member's folder says about where it stands in the life of its club, and the marks that change that."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from orchestrator.hosting.formats.versions import Phase, Version, VersionState
 from orchestrator.hosting.log.head import stored_head
 
 FINISHED = "finished.notice"
-"""In a member's folder: the number of the notice whose training this machine has seen to its end."""
+"""The file in a member's folder with the number of the notice whose training run this machine has seen to its end."""
 CONFIRMED = "confirmed.charter"
-"""In a founder's folder: the hash of the first charter, once her person has confirmed it."""
+"""The file in a founder's folder with the hash of the first charter, once its person has confirmed it."""
 GIVEN_UP = "given-up.notice"
-"""In the host's folder: the number of the notice whose run has not begun, because a founder has gone."""
+"""The file in the host's folder with the number of the notice whose run has not begun, because a founder has gone."""
 DAMAGED = "damaged.checkpoints"
 """A folder in the host's. It has a file for each checkpoint that a run could not load."""
 
@@ -46,14 +46,14 @@ class StoredState:
     has_finished: bool = False
     """Whether that run has trained to its end."""
     settled: tuple[Version, ...] = ()
-    """The host's view of the versions, if her store says more than the notice: see `version_results.py`."""
+    """The host's view of the versions, if its store says more than the notice: see `version_results.py`."""
     manifests: frozenset[str] = frozenset()
     """The checkpoints whose manifests the host can read."""
 
     amended: tuple[Charter, ...] = ()
     """The notice's charters and those that have followed, if there are any."""
     is_unconfirmed: bool = False
-    """Whether the club's first training waits for this person to confirm its founders."""
+    """Whether the club's first training run waits for this person to confirm its founders."""
     members: Mapping[str, str] = field(default_factory=dict)
     """The others who have taken part in that run at last, as names by peer id. Only the host needs them."""
     entry: int = 0
@@ -74,12 +74,12 @@ class StoredState:
 
     @property
     def has_history(self) -> bool:
-        """Whether the club's first training has made a decision, so that no other can take its place."""
+        """Whether the club's first training run has made a decision, so that no other can take its place."""
         return bool(self.entry) or self.has_decided or any(x.state is not VersionState.TRAINING for x in self.versions)
 
     @property
     def has_new_host(self) -> bool:
-        """Whether a member has become the host, and her first notice has yet to come."""
+        """Whether a member has become the host, and its first notice has yet to come."""
         charters = self.notice.charters if self.notice else ()
         return bool(charters) and self.charters[-1].authority != charters[-1].authority
 
@@ -162,7 +162,7 @@ def last_members(participant: Path, run_id: str) -> dict[str, str]:
 
 
 def newest_timeline(folder: Path) -> int:
-    """Return the highest timeline among a member's kept checkpoints, or -1 if she has none. Raises StoreError."""
+    """Return the highest timeline among a member's kept checkpoints, or -1 if it has none. Raises StoreError."""
     return max((id.timeline for id in checkpoint_ids(Store.open(str(folder / KEPT)))), default=-1)
 
 

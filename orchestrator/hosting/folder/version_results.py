@@ -1,4 +1,4 @@
-"""What a store says about the versions of a club: whether a training has ended, with which checkpoint, and how well."""
+"""What a store says about a club's versions: whether a training run has ended, with which checkpoint, and how well."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def _fallen_back(
 
 
 def with_losses(version: Version, manifest: Manifest, runs: StoredRuns, parent: Version | None = None) -> Version:
-    """Return the version with the losses and the scores in the store's records of its training. Raises StoreError."""
+    """Return the version with the losses and scores in the store's records of its training run. Raises StoreError."""
     naming = None
     with contextlib.suppress(DamagedError):
         naming = runs.naming(manifest)
@@ -136,9 +136,9 @@ def with_losses(version: Version, manifest: Manifest, runs: StoredRuns, parent: 
 
 
 def delete_rival_manifests(store: Store, versions: Iterable[Version]) -> None:
-    """Delete each manifest of a member that is not the one which the log names, so that she fetches that one.
+    """Delete each manifest of a member that is not the one which the log names, so that the member fetches that one.
 
-    She has such a one if she has completed a checkpoint just before she went off, and another member did so again.
+    The member has such a one if it has completed a checkpoint just before it went off, and another member did so again.
     Raises StoreError.
     """
     for id, named in {checkpoint_of(one): one.manifest for one in versions if one.is_usable}.items():

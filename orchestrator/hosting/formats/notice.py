@@ -4,7 +4,7 @@ A guest sends an `Application`, and gets the host's newest `Notice`, which descr
 
 1. Until the club's log has its first entry, the notice is all that members have, so it lists every version and
    charter. That is so for the founding, and for a club of an earlier release. A guest who then gets an older notice
-   than her own answers with a `Correction`.
+   than its own answers with a `Correction`.
 2. Afterwards a notice counts only as an entry of the log. It names the entry that it follows, and has only the versions
    that its run needs. `ClubState.notice` fills in the rest.
 """
@@ -44,7 +44,7 @@ LEVEL_OF_FIRST_NOTICES = 11
 
 @dataclass(frozen=True)
 class Fallback:
-    """What the host has signed in advance, so that the members can serve a version without her; see `fallback.py`."""
+    """What the host has signed in advance, so that the members can serve a version without it; see `fallback.py`."""
 
     settings: dict[str, Any]
     foundings: dict[str, str]
@@ -53,7 +53,7 @@ class Fallback:
 
 @dataclass(frozen=True)
 class Ending:
-    """What a member adds to the notice of a training that has ended, to make the one that serves it."""
+    """What a member adds to the notice of a training run that has ended, to make the one that serves it."""
 
     checkpoint: str
     manifest: str
@@ -74,7 +74,7 @@ class Notice:
 
     run_id: str
     number: int
-    """Counts how often the host has gathered people: for each training, after a failed start, and for serving."""
+    """Counts how often the host has gathered people: for each training run, after a failed start, and for serving."""
     host: str
     """The name of the host's participant."""
     settings: dict[str, Any]
@@ -101,9 +101,9 @@ class Notice:
     versions: tuple[Version, ...] = ()
     """All that the club has begun, the oldest first. While it trains, the last one is under way."""
     answering: int = 0
-    """The number of the version that answers requests; 0 during the first training."""
+    """The number of the version that answers requests; 0 during the first training run."""
     report: str = ""
-    """Follows the run id in the name of the report's folder, so that each run has its own records."""
+    """The suffix that follows the run id in the name of the report's folder, so that each run has its own records."""
     level: int = NEWEST_LEVEL
     """The newest level of the protocol that the host has spoken when it wrote this."""
     charters: tuple[Charter, ...] = ()
@@ -115,7 +115,7 @@ class Notice:
     """The `RelayPass` with which members attach to them."""
     fallback: Fallback | None = None
     chat_tokens: int = 0
-    """The host's `serve.chat_tokens`, for the time in which she is off."""
+    """The host's `serve.chat_tokens`, for the time in which the host is off."""
     club: str = ""
     """In format 2, the hash of the club's first charter."""
     charter: str = ""
@@ -142,11 +142,11 @@ class Notice:
 
     @property
     def is_first(self) -> bool:
-        """Whether it is about the club's first training, for which the stages are cut."""
+        """Whether it is about the club's first training run, for which the stages are cut."""
         return len(self.versions) == 1 and self.in_training is not None
 
     def continues(self, earlier: Notice, *, has_decided: bool) -> bool:
-        """Whether a member who goes from an earlier notice to this one loses no training. Both are of format 1.
+        """Whether a member who goes from an earlier notice to this one loses no training run. Both are of format 1.
 
         Args:
             earlier: the notice that the member has.
@@ -228,14 +228,14 @@ class Application:
     """What a machine that waits for the start says about itself."""
 
     credential: str
-    """Its certificates, in hex."""
+    """The machine's certificates, in hex."""
     trustee: str
     """The public key with which its person would be a trustee."""
     offer: Offer
     timeline: int = 0
     """The highest one of its checkpoints and of its last run. The next run begins above it."""
     room: int | None = None
-    """The bytes that it has for the checkpoints of a training; None if that is not known."""
+    """The bytes that it has for the checkpoints of a training run; None if that is not known."""
 
     def to_bytes(self) -> bytes:
         """Return the application as it is sent."""
@@ -260,7 +260,7 @@ class Correction:
     has_decided: bool
     """Whether the member has seen a decision of its run."""
     failure: str = ""
-    """Why the member could not start her stage in that run. A host of an earlier release ignores it."""
+    """Why the member could not start its stage in that run. A host of an earlier release ignores it."""
 
     def to_bytes(self) -> bytes:
         """Return the correction as it is sent."""
@@ -279,7 +279,7 @@ _CORRECTION = TypeAdapter(Correction)
 
 
 def run_hash(notice: Notice) -> str:
-    """Return `Version.run` for the training that a notice founds."""
+    """Return `Version.run` for the training run that a notice founds."""
     return digest(json.dumps([notice.settings, notice.founding], sort_keys=True).encode())[:16]
 
 
@@ -301,7 +301,7 @@ def _first_charter(notice: Notice, authority: bytes) -> Charter:
 
 
 def _served(notice: Notice, ending: Ending) -> Notice:
-    """Return the notice that serves the model of a training, as its `Fallback` allows. Raises ValueError, KeyError."""
+    """Return the notice that serves a training run's model, as its `Fallback` allows. Raises ValueError, KeyError."""
     fallback = notice.fallback
     training = notice.in_training
     id = CheckpointId.parse(ending.checkpoint)
@@ -363,7 +363,7 @@ def stored_notice(folder: Path, authority: bytes) -> Notice | None:
         return None
     participant = folder / folder.name
     present = [(participant / "ca.pem").read_bytes()] if (participant / "ca.pem").exists() else []
-    # A new host's first notice has yet to come, or this machine has hosted before her.
+    # A new host's first notice has yet to come, or this machine has hosted before that host.
     for signer in (authority, *present, *(one.encode() for one in Succession.load(participant).authorities)):
         with contextlib.suppress(ValueError):
             return Notice.parse(data, signer)

@@ -32,9 +32,9 @@ class VersionState(StrEnum):
     TRAINING = "training"
     FINISHED = "finished"
     ABANDONED = "abandoned"
-    """The host has given its training up."""
+    """The host has given its training run up."""
     DIVERGED = "diverged"
-    """Its training has ended without a good checkpoint."""
+    """The version's training run has ended without a good checkpoint."""
     DAMAGED = "damaged"
     """No checkpoint of it is whole on the members' disks."""
     FORGOTTEN = "forgotten"
@@ -48,27 +48,27 @@ class Source:
     person: str
     name: str
     tokens: int
-    """Its weight in the mix."""
+    """The source's weight in the mix."""
     code: str = ""
-    """Of a contribution. The host's own data have none."""
+    """The code of the contribution. The host's own data have none."""
 
 
 @dataclass(frozen=True)
 class Version:
-    """One training of a club, and the model at its end. Release 0.5.0 has stored only some of these fields."""
+    """One training run of a club, and the model at its end. Release 0.5.0 has stored only some of these fields."""
 
     number: int
-    """From 1. The number of an abandoned version is not used again."""
+    """The version's number, from 1. The number of an abandoned version is not used again."""
     state: VersionState = VersionState.TRAINING
     parent: int = 0
     """The version from which it has started, or 0 for the base model."""
     run: str = ""
-    """The hash that tells its training from any other one with this number. Empty if it is not known."""
+    """The hash that tells its training run from any other one with this number. Empty if it is not known."""
     first_timeline: int = 0
-    """Its checkpoints have this timeline or a later one, below that of the next version."""
+    """The version's checkpoints have this timeline or a later one, below that of the next version."""
     first_commit: int = 0
     last_commit: int = 0
-    """With which its training ends, unless it stops early."""
+    """The commit with which the training run ends, unless it stops early."""
     steps: int = 0
     """The updates that were asked for."""
     data: str = ""
@@ -84,7 +84,7 @@ class Version:
     manifest: str = ""
     """The hash of that checkpoint's manifest."""
     damaged: tuple[str, ...] = ()
-    """Later checkpoints of its training that were not whole. They stay, since a backup may bring the rest."""
+    """Later checkpoints of its training run that were not whole. They stay, since a backup may bring the rest."""
     loss: float | None = None
     """The validation loss of its checkpoint."""
     first_loss: float | None = None
@@ -92,7 +92,7 @@ class Version:
     validation: str = ""
     """Names the validation set. Only losses on the same one can be compared."""
     sources: tuple[Source, ...] = ()
-    """Whose data it learns."""
+    """The people whose data the version learns."""
     tokens: Bundle | None = None
     """The copy of them that the members keep while it is being trained."""
     scores: Scores | None = None
@@ -117,7 +117,7 @@ class Version:
         return self.state is VersionState.FINISHED
 
     def is_same_training(self, other: Version) -> bool:
-        """Whether both are records of one training, perhaps from different days."""
+        """Whether both are records of one training run, perhaps from different days."""
         return self.number == other.number and (self.run == other.run or not self.run or not other.run)
 
 

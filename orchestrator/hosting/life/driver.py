@@ -18,7 +18,7 @@ TICK_S = 1.0
 JOIN_S = 6.0
 """A thread that has not ended after this time waits for an address that does not answer."""
 Repeat = Callable[[Callable[[], object], float, str], AbstractContextManager[None]]
-"""Has the arguments of `repeating`."""
+"""A function with the arguments of `repeating`."""
 
 
 def logging_failures(work: Callable[Given, object], name: str) -> Callable[Given, None]:

@@ -77,7 +77,7 @@ class Answered:
 
     answers: tuple[Answer, ...]
     standing: StoredState | None = None
-    """What her folder says after she has exchanged mail with those who have answered."""
+    """What this machine's folder says after it has exchanged mail with those who have answered."""
 
 
 @dataclass(frozen=True)
@@ -116,9 +116,9 @@ class Corrected:
     signed: bytes
     has_decided: bool
     failure: str = ""
-    """Why she could not start her stage in the run of that notice."""
+    """Why the guest could not start its stage in the run of that notice."""
     peer_id: str = ""
-    """Hers."""
+    """The guest's peer id."""
 
 
 @dataclass(frozen=True)
@@ -144,14 +144,14 @@ class Keep:
 
     notice: Notice
     signed: bytes = b""
-    """Empty for one that this host has yet to sign."""
+    """The signed notice; empty for one that this host has yet to sign."""
     has_begun: bool = False
-    """Also store that its run has begun, so that this machine joins it and does not found it again."""
+    """Whether to store also that its run has begun, so that this machine joins it and does not found it again."""
 
 
 @dataclass(frozen=True)
 class MarkFinished:
-    """Store that the training of a notice has ended."""
+    """Store that the training run of a notice has ended."""
 
     notice: Notice
 
@@ -176,7 +176,7 @@ class StartRun:
 
     notice: Notice
     answer: Answer | None = None
-    """By which a guest has heard of it just now."""
+    """The answer by which a guest has heard of it just now."""
 
 
 @dataclass(frozen=True)
@@ -231,7 +231,7 @@ class Confirm:
 
 @dataclass(frozen=True)
 class ServeWithoutHost:
-    """Ask the club to serve a training which has ended; see `fallback.py`. `Derived` answers, if that is possible."""
+    """Ask the club to serve a training run which has ended; see `fallback.py`. `Derived` answers, if possible."""
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""What a host does next, given what her folder says and what her command asks for. Pure functions."""
+"""What a host does next, given what its folder says and what its command asks for. Pure functions."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ class HostRequest:
     serves: int = 0
     """`--serve`: the version that is to answer, or 0 for no change."""
     abandons: bool = False
-    """`--abandon`: give up a training that is under way with other settings."""
+    """`--abandon`: give up a training run that is under way with other settings."""
     is_restarted: bool = False
     """Whether the command has started itself again. Its files may have changed since its person typed it."""
     relays: tuple[str, ...] = ()
-    """Those of the club. Members learn new ones with the next notice."""
+    """The relays of the club. Members learn new ones with the next notice."""
 
 
 @dataclass(frozen=True)
@@ -43,19 +43,19 @@ class Goal:
     """A run for which the host has to gather people."""
 
     number: int
-    """Of its notice."""
+    """The number of the run's notice."""
     versions: tuple[Version, ...]
-    """As in its notice. If the last one is in training, the run trains it."""
+    """The versions, as in the run's notice. If the last one is in training, the run trains it."""
     answering: int = 0
     """The number of the version that answers requests, or 0 for none."""
     first_timeline: int = 0
     """The lowest one that it may have. A timeline is part of a checkpoint's name, so no two runs may share one."""
     report: str = ""
-    """Follows the run id in the name of its report, such as `-v2-serve`."""
+    """The suffix that follows the run id in the name of its report, such as `-v2-serve`."""
     note: str = ""
     """A sentence for the host's person."""
     charters: tuple[Charter, ...] = ()
-    """There are none for the first training, whose founders confirm the first one."""
+    """There are none for the first training run, whose founders confirm the first one."""
     entry: int = 0
     """The last one of the log."""
 
@@ -77,7 +77,7 @@ class Resume:
 
 @dataclass(frozen=True)
 class NoRoom(Shortfall):
-    """The members' disks cannot take the checkpoints of another training. The club then serves on."""
+    """The members' disks cannot take the checkpoints of another training run. The club then serves on."""
 
 
 @dataclass(frozen=True)
@@ -88,9 +88,9 @@ class Refusal:
 
 
 def next_goal(standing: StoredState, wish: HostRequest) -> Goal | Resume | Refusal:
-    """Return what the host does at the start of her command.
+    """Return what the host does at the start of its command.
 
-    A training that the host may have voted in (`has_begun`) goes on, unless the command asks for another. If it has
+    A training run that the host may have voted in (`has_begun`) goes on, unless the command asks for another. If it has
     also made a decision (`has_decided`), only `--abandon` gives it up. A run that the log has counts as both, since
     this folder may be older than the run, unless the host has seen its start fail.
     """
@@ -163,7 +163,7 @@ def _new_version(number: int, parent: int, wish: HostRequest) -> Version:
 def _later_goal(
     notice: Notice, versions: tuple[Version, ...], standing: StoredState, wish: HostRequest
 ) -> Goal | Resume | Refusal:
-    """Return what follows when no training is under way."""
+    """Return what follows when no training run is under way."""
     usable = [one.number for one in versions if one.is_usable]
     if not usable:
         return Refusal("No version of this club has a good checkpoint. Begin a new club with another run_id.")
@@ -197,7 +197,7 @@ def _later_goal(
         )
     is_same = (notice.answering, notice.versions, notice.relays) == (answering, versions, wish.relays)
     is_same &= notice.phase is Phase.SERVING and not needs_new_run(standing)
-    is_same &= any(one.name == notice.host for one in notice.founders)  # else she could only join it, as a guest does
+    is_same &= any(one.name == notice.host for one in notice.founders)  # else it could only join it, as a guest does
     # A serving run at a level of the protocol that has ended is replaced, since nothing is lost by that.
     if is_same and standing.has_begun and speaks(NEWEST_LEVEL, min(notice.level, NEWEST_LEVEL)):
         return Resume(note)
@@ -217,7 +217,7 @@ def needs_new_run(standing: StoredState) -> bool:
     notice = standing.notice
     if notice is None or not notice.charters or standing.has_new_host:
         return notice is not None and standing.has_new_host
-    if not notice.serves:  # a training is not given up for a rule
+    if not notice.serves:  # a training run is not given up for a rule
         return False
     charter = standing.charters[-1]
     staying = [peer for peer, name in standing.members.items() if not charter.has_removed(peer, name)]

@@ -15,15 +15,15 @@ WATCH_S = 10.0
 SLOW_WATCH_S = 120.0
 """The same while it does. A host who is back with an old folder waits to be shown the newest notice."""
 UNFINISHED_S = 60.0
-"""If the others go on for this long with a training that has ended here, this machine rejoins it to help them."""
+"""If the others go on for this long with a training run that has ended here, this machine rejoins it to help them."""
 LOBBY_S = 60.0
-"""After the host's lobby has closed, she has this time to tell of her new run."""
+"""After the host's lobby has closed, the host has this time to tell of its new run."""
 HOST_S = 45.0
-"""The time that the host has to begin serving a training that has ended. Then the members begin without her."""
+"""The time that the host has to begin serving a training run that has ended. Then the members begin without it."""
 REPORT_S = 120.0
-"""For so long a founder who could not start tries to tell the host, whose participant may not listen yet."""
+"""For this long a founder who could not start tries to tell the host, whose participant may not listen yet."""
 APPLY_S = 5.0
-"""For so long, what the host says is missing may not count this machine yet."""
+"""For this long, what the host says is missing may not count this machine yet."""
 FOLLOWS = "The club goes on with its next run. This machine follows by itself."
 ORDER_S = 15.0
 """If the log has not ordered the members' own serving run by then, they begin it all the same. Behind routers, they
@@ -37,17 +37,17 @@ class State(Enum):
     """What a guest waits for."""
 
     INSPECTING = auto()
-    """What her folder says."""
+    """What this machine's folder says."""
     ASKING = auto()
-    """A notice whose run she can take part in."""
+    """A notice whose run the guest can take part in."""
     RUNNING = auto()
-    """The end of her run."""
+    """The end of this machine's run."""
     STOPPING = auto()
-    """The end of a run that she has stopped, because the club is in another one."""
+    """The end of a run that this machine has stopped, because the club is in another one."""
     FAILED = auto()
-    """Answers that show whether her run has failed only because the club is in another one."""
+    """Answers that show whether the guest's run has failed only because the club is in another one."""
     REPORTING = auto()
-    """That the host gathers people again, after she has told why she could not start."""
+    """The host's call to gather people again, after the guest has told why it could not start."""
     ENDED = auto()
 
 
@@ -69,7 +69,7 @@ class GuestLife:
         self._draft: life.Answer | None = None
         """The host's notice to which this machine applies."""
         self._heard_since = math.inf
-        """The time since which others have offered the notice whose training has ended here."""
+        """The time since which others have offered the notice whose training run has ended here."""
         self._progress = 0
         self._watch_at = math.inf
         self._asks_at = math.inf
@@ -81,10 +81,10 @@ class GuestLife:
         self._failure = ""
         self._report_until = math.inf
         self._run_notice: Notice | None = None
-        """That of her run."""
+        """The notice of the guest's run."""
         self._derived: life.Derived | None = None
         self._derived_from: Notice | None = None
-        """The log's notice of the training that it serves."""
+        """The log's notice of the training run that it serves."""
         self._unordered_at = math.inf
 
     def handle(self, now: float, event: life.Event) -> list[life.Effect]:
@@ -146,21 +146,22 @@ class GuestLife:
         return [life.Ask(self._draft)]
 
     def _is_behind(self) -> bool:
-        """Whether the log has gone on to another run than hers, or without her."""
+        """Whether the log has gone on to another run than the guest's, or without it."""
         notice = self._standing.notice
         is_other = notice is not None and self._run_notice is not None and notice.run != self._run_notice.run
         is_ahead = self._awaits_order() and self._derived is not None and self._run_notice is self._derived.notice
         return (is_other and not is_ahead) or self._standing.is_removed
 
     def _awaits_order(self) -> bool:
-        """Whether the log is still at the training whose serving run she has derived."""
+        """Whether the log is still at the training run whose serving run the guest has derived."""
         notice = self._standing.notice
         return notice is not None and self._derived_from is not None and notice.run == self._derived_from.run
 
     def _may_follow(self, answer: life.Answer) -> bool:
         """Whether the host gathers people for a later run, or, before the log has begun, has founded one.
 
-        Afterwards only the log says which run there is. Until then a notice must lose no training of the stored one.
+        Afterwards only the log says which run there is. Until then a notice must lose no training run of the
+        stored one.
         """
         own = self._standing.notice
         offered = answer.notice
@@ -184,7 +185,7 @@ class GuestLife:
         return max(later, key=lambda one: one.rank, default=None)
 
     def _corrections(self, answers: tuple[life.Answer, ...]) -> list[life.Effect]:
-        """Before the log has begun, show the own notice to those who have an older one. Later the mail does that."""
+        """Before the log has begun, show this machine's notice to those with an older one. Later the mail does that."""
         own = self._standing.notice
         earlier = (one for one in answers if one.notice.version == 1 and not self._standing.entry)
         behind = [one for one in earlier if one.notice != own and not self._may_follow(one)]
@@ -199,8 +200,8 @@ class GuestLife:
     def _answered(self, now: float, answers: tuple[life.Answer, ...]) -> list[life.Effect]:
         """Start the run of a later notice, or else apply to one without founders, or else go on with the stored one.
 
-        A stored run waits for a founder's confirmation. One whose training has ended waits for the host to serve it,
-        and after `HOST_S` tries without her.
+        A stored run waits for a founder's confirmation. One whose training run has ended waits for the host to serve
+        it, and after `HOST_S` tries without the host.
         """
         own = self._standing.notice
         newest = self._newest(answers)
@@ -243,12 +244,12 @@ class GuestLife:
         return [*prepared, *self._run(now, own, same)]
 
     def _behind_until(self, now: float) -> float:
-        """Return how long she waits for the entry of a run that another member has shown. A start takes longer."""
+        """Return how long the guest waits for the entry of a run that another member showed. A start takes longer."""
         self._fetches_until = min(self._fetches_until, now + LOBBY_S)
         return self._fetches_until
 
     def _give_up_draft(self, now: float) -> list[life.Effect]:
-        """The lobby has closed. Return to the stored run, unless the host soon tells of her new one."""
+        """The lobby has closed. Return to the stored run, unless the host soon tells of its new one."""
         self._draft_ends_at = min(self._draft_ends_at, now + LOBBY_S)
         if now >= self._draft_ends_at:
             self._draft = None
@@ -282,7 +283,7 @@ class GuestLife:
         return [life.StartRun(notice, answer)]
 
     def _report(self, now: float, answers: tuple[life.Answer, ...]) -> list[life.Effect]:
-        """Tell the host of the failure until she gathers people again. This machine does not apply again by itself."""
+        """Tell the host of the failure until it gathers people again. This machine does not apply again by itself."""
         newest = self._newest(answers)
         if newest is not None or now >= self._report_until or any(one.decision for one in answers):
             self.state = State.ENDED

@@ -19,11 +19,11 @@ TELL_S = 10.0
 """The time that the founders have to fetch their notice. Whoever misses it gets it from the host's run, later."""
 RETURN_S = 30.0
 """After the first guest, the other members of the last run have this time to come, and so to be founders of the next.
-Only its founders can serve the result of a training while the host is off."""
+Only its founders can serve the result of a training run while the host is off."""
 INSPECT_S = 5.0
 """The time between two looks at the folder, for a new charter or for a manifest that the host lacks."""
 SILENT_S = 60.0
-"""A run's first decision needs every founder. If others have called for this long and one has not, she has gone."""
+"""A run's first decision needs every founder. If others have called for this long and one has not, it has gone."""
 FORKED = (
     "A member has a training of this club that this machine does not know, and this machine has one that the member "
     "does not know. Nothing is deleted, and that member stays out. To go on with hers, restore a later backup here."
@@ -34,19 +34,19 @@ class State(Enum):
     """What the host waits for."""
 
     INSPECTING = auto()
-    """What her folder says."""
+    """What this machine's folder says."""
     DRAFTING = auto()
     """The config of the next run."""
     GATHERING = auto()
     """Enough machines."""
     PROPOSING = auto()
-    """That the trustees' programs order her notice."""
+    """The log's entry for the host's notice, which the trustees' programs order."""
     TELLING = auto()
-    """That the founders fetch their notice."""
+    """The founders, who have to fetch their notice."""
     RUNNING = auto()
-    """The end of her run."""
+    """The end of this machine's run."""
     STOPPING = auto()
-    """The end of a run that she has stopped, because the club is in another one."""
+    """The end of a run that this machine has stopped, because the club is in another one."""
     ENDED = auto()
 
 
@@ -80,15 +80,15 @@ class HostLife:
         self._adopted: life.Keep | None = None
         """The notice to store once the run has ended. Until then the participant must keep handing out the old one."""
         self._shown: life.Corrected | None = None
-        """A member's notice, or her report of a failure, that waits for the next look at the folder."""
+        """A member's notice, or its report of a failure, that waits for the next look at the folder."""
         self.is_provisional = False
         """See `Resume`."""
         self._has_warned = False
         self._draft: Notice | None = None
         self._proposed: set[tuple[int, str]] = set()
-        """The runs that she has proposed since the log's last entry."""
+        """The runs that the host has proposed since the log's last entry."""
         self._heard_at: dict[str, float] = {}
-        """When each member has last called her participant."""
+        """When each member has last called the host's participant."""
         self._calls_since = math.inf
 
     def handle(self, now: float, event: life.Event) -> list[life.Effect]:
@@ -215,7 +215,7 @@ class HostLife:
         return self._planned(now, Shortfall(share_present, f"{names(missing)} may still come."))
 
     def _plan(self) -> list[life.Effect]:
-        """Guests bring their mail before they apply. It may show a later end of a training than the draft has."""
+        """Guests bring their mail before they apply. It may show a later end of a training run than the draft has."""
         assert self._draft is not None
         return [life.Plan(self._present) if self._draft.version == 1 else life.Inspect()]
 

@@ -9,11 +9,11 @@ only the newest state, with the votes that prove it, so nothing grows with the n
     rules.py        whose signatures a change needs, and the fold
     messages.py     signed statements, promises and votes, as files
     ballots.py      a trustee's part in Paxos: `handle(now, event) -> effects`
-    voter_file.py   what she must remember, and how a restored copy is noticed
-    head.py         the newest state on a member's disk, and how she checks a later one
+    voter_file.py   what it must remember, and how a restored copy is noticed
+    head.py         the newest state on a member's disk, and how it checks a later one
     first_entry.py  reads a club that has no log yet: a new one, or one of an earlier release
     club_log.py     one member's view: the state, the open requests, and signing
-    ordering.py     what her command does for the log while it runs
+    ordering.py     what its command does for the log while it runs
 
 Steps, periodic checkpoints and key shares stay outside, and going on with a run needs no entry.
 """

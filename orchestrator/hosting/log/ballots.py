@@ -4,8 +4,8 @@ Messages are files that reach everybody sooner or later, so nothing is sent twic
 the votes. The caller has two duties: store each `Save` before the effects that follow it, and call again with the next
 state once `decision` has returned one.
 
-A voter whose record is a restored copy may have forgotten votes. She begins a ballot of her own, and votes again once
-*all* others have promised it: no earlier ballot can then get further votes, and she has learned what may be decided.
+A voter whose record is a restored copy may have forgotten votes. It begins a ballot of its own, and votes again once
+*all* others have promised it: no earlier ballot can then get further votes, and it has learned what may be decided.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from orchestrator.hosting.log.rules import NotReadyError, fold
 from orchestrator.hosting.log.state import ClubState
 
 TURN_S = 4.0
-"""While nobody has begun a ballot, each voter waits this much longer than the one before her."""
+"""While nobody has begun a ballot, each voter waits this much longer than the one before it."""
 PATIENCE_S = 20.0
 """The time that a ballot has once a quorum has answered it. It grows with the round, so that two voters cannot keep
 each other from finishing."""
@@ -38,10 +38,10 @@ class VoterRecord:
     accepted: Ballot = NO_BALLOT
     entry: Entry | None = None
     begun: Ballot = NO_BALLOT
-    """Her own newest ballot."""
+    """The voter's own newest ballot."""
     is_recovering: bool = False
     votes_from: int = 0
-    """While she recovers: the first entry for which she cannot have voted before, if she knows one."""
+    """While the voter recovers: the first entry for which it cannot have voted before, if it knows one."""
 
 
 @dataclass(frozen=True)
@@ -52,9 +52,9 @@ class Look:
     record: VoterRecord
     promises: Sequence[Promise]
     votes: Sequence[Vote]
-    """Like the promises, only those that `of_voters` returns."""
+    """The votes; like the promises, only those that `of_voters` returns."""
     wanted: Entry | None
-    """What she would propose."""
+    """What the voter would propose."""
 
 
 @dataclass(frozen=True)
@@ -105,7 +105,7 @@ class Voter:
     """One trustee's acceptor and proposer.
 
     Args:
-        key: hers. It has to be among the voters of each state that she is shown.
+        key: the voter's. It has to be among the voters of each state that it is shown.
         nonce: returns a text that it has never returned, also before a restore.
     """
 
@@ -113,13 +113,13 @@ class Voter:
         self._key = key
         self._nonce = nonce
         self._waits: tuple[object, float] | None = None
-        """What she has seen when she has begun to wait for others, and the time."""
+        """What the voter has seen when it has begun to wait for others, and the time."""
 
     def handle(self, now: float, look: Look) -> list[Effect]:
-        """Return what she stores and posts now."""
+        """Return what the voter stores and posts now."""
         record = look.record
         number = look.state.entry + 1
-        if record.number > number:  # her log is older than her record, and catches up first
+        if record.number > number:  # the voter's log is older than its record, and catches up first
             return []
         if record.number < number:
             is_recovering = record.is_recovering and not 0 < record.votes_from <= number
@@ -132,7 +132,7 @@ class Voter:
         return [*[Save(record)] * (record != look.record), *self._messages(look, record)]
 
     def _others_promises(self, look: Look, ballot: Ballot) -> list[Promise]:
-        """Return one of each voter. Who has recovered since her first one has sent a second."""
+        """Return one of each voter. A voter that has recovered since its first one has sent a second."""
         others = (one for one in look.promises if one.ballot == ballot and one.signer != self._key.public)
         return list({one.signer: one for one in sorted(others, key=lambda one: not one.is_recovering)}.values())
 
@@ -147,7 +147,7 @@ class Voter:
             if last is not None and last.accepted > record.accepted:
                 return replace(record, accepted=last.accepted, entry=last.entry)
         elif sum(not one.is_recovering for one in promises) > len(voters) - quorum and not record.votes_from:
-            # One of these is in every quorum. So she has at most seen this entry decided, and voted for the next.
+            # One of these is in every quorum. So this voter has at most seen this entry decided and voted for the next.
             return replace(record, votes_from=record.number + 2)
         return record
 
@@ -183,7 +183,7 @@ class Voter:
         return replace(record, promised=ballot, begun=ballot)
 
     def _wait_s(self, look: Look, record: VoterRecord) -> float | None:
-        """Return how long she leaves things as they are before she begins a ballot; None for no limit."""
+        """Return how long the voter leaves things as they are before it begins a ballot; None for no limit."""
         voters, quorum = look.state.voters()
         place = voters.index(self._key.public)
         patience_s = PATIENCE_S * (1 + place / len(voters)) * min(max(1, record.promised.round), 100)
@@ -193,7 +193,7 @@ class Voter:
             return None
         answered = {one.signer for one in look.promises if one.ballot == record.promised and not one.is_recovering}
         answered |= {one.signer for one in look.votes if one.ballot == record.promised}
-        if record.is_recovering:  # somebody who has promised a higher ballot would never answer hers
+        if record.is_recovering:  # somebody who has promised a higher ballot would never answer this voter's ballot
             return patience_s
         if look.wanted is None and record.entry is None:
             return None
@@ -205,7 +205,7 @@ class Voter:
         return patience_s if len(answered | {self._key.public}) >= quorum else None
 
     def _messages(self, look: Look, record: VoterRecord) -> list[Promise | Vote]:
-        """Return those that follow from her record and are not posted, also because a crash has come in between."""
+        """Return those that follow from the voter's record and are not posted, perhaps because of a crash."""
         me = self._key.public
         state = look.state
         promised = [(one.signer, one.ballot, one.is_recovering) for one in look.promises]

@@ -53,14 +53,14 @@ class ClubFile:
     """The `data.field` with which it is read."""
     bundle: Bundle
     serial: int = 1
-    """Of its owner's statements about it, the highest counts."""
+    """The number of the owner's statement about the file; the highest counts."""
     is_withdrawn: bool = False
     is_accepted: bool | None = None
     """The host's verdict; None while the file waits for one."""
     verdicts: int = 0
-    """Of the host's verdicts, the highest counts."""
+    """The number of the host's verdict; the highest counts."""
     tokens: int = 0
-    """Its weight in the newest version that has learned it."""
+    """The file's weight in the newest version that has learned it."""
     versions: Spans = ()
     """The numbers of the versions that have learned it, as ranges."""
 
@@ -91,7 +91,7 @@ class Admit:
     """A machine may have the trained weights of some layers."""
 
     machine: str
-    """Its `machine_code`, which a trustee can sign before the machine has called."""
+    """The machine's `machine_code`, which a trustee can sign before the machine has called."""
     name: str
     person: str
     """The group in which all machines of its person have one share."""
@@ -164,7 +164,7 @@ class BeginRun:
     """The members take part in the run of a notice."""
 
     notice: str
-    """As the host has signed it."""
+    """The notice, as the host has signed it."""
     learns: tuple[tuple[str, int], ...] = ()
     """The code and the tokens of each member's file that its version learns."""
     attempt: int = 0
@@ -174,7 +174,7 @@ class BeginRun:
 
 @dataclass(frozen=True)
 class ServeWithoutHost:
-    """The members end a training and begin the run that serves it, which the host has signed in advance."""
+    """The members end a training run and begin the run that serves it, which the host has signed in advance."""
 
     ending: Ending
     kind: Literal["serve"] = "serve"
@@ -255,7 +255,7 @@ class Signature:
     signer: str
     """A person's public key, or a machine's peer id."""
     value: str
-    """In hex."""
+    """The signature in hex."""
 
     @staticmethod
     def text(club: str, intention: Intention, word: Word, entry: int) -> bytes:

@@ -1,4 +1,4 @@
-"""A club's log as one member's commands use it: the state, the requests that are open, and her signatures."""
+"""A club's log as one member's commands use it: the state, the requests that are open, and its signatures."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Request:
 
     intention: Intention
     signatures: tuple[Signature, ...]
-    """Those that count."""
+    """The signatures that count."""
 
     def has_word(self, signer: str, *words: Word) -> bool:
         """Whether a key or a machine has said one of these words."""

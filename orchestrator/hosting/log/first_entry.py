@@ -101,7 +101,7 @@ class EarlierClub:
     """One member's files. All methods raise ValueError and OSError.
 
     Args:
-        folder: hers.
+        folder: the member's.
         notice: the stored one, of format 1 and with founders.
         store: of the club.
     """
@@ -124,7 +124,7 @@ class EarlierClub:
         )
 
     def first_entry(self) -> Intention | None:
-        """Return what this member would sign; None until she has the records of a run."""
+        """Return what this member would sign; None until it has the records of a run."""
         state = self.state
         if not state.model.shares:
             return None
@@ -227,9 +227,9 @@ class EarlierRequest(NamedTuple):
 
     intention: Intention
     code: str
-    """By which people have known it."""
+    """The code by which people have known the request."""
     signers: set[PublicKey]
-    """Those who had agreed."""
+    """The keys of those who had agreed."""
 
 
 def waiting_requests(store: Store, state: ClubState) -> Iterator[EarlierRequest]:

@@ -1,6 +1,6 @@
 """The newest state of a club that a member knows, with the votes that prove it.
 
-    club.json              in her folder, with all charters. She trusts it
+    club.json              in the member's folder, with all charters; it is trusted
     log/e<entry>-head      in the store, for those who are behind. They check its votes and its charters
 
 So a member who was away for years needs one state and the charters, and none of the entries in between.
@@ -35,7 +35,7 @@ _HEAD_PATH = re.compile(rf"{mailbox.LOG}/e(\d{{10}})-head")
 @dataclass(frozen=True)
 class _Stored:
     state: str
-    """Its `ClubState.text`, whose hash the votes name."""
+    """The state's `ClubState.text`, whose hash the votes name."""
     charter: str
     ballot: Ballot
     signatures: tuple[tuple[str, str], ...]
@@ -53,7 +53,7 @@ class Head:
     state: ClubState
     ballot: Ballot
     signatures: tuple[tuple[str, str], ...]
-    """Pairs of a voter and her signature."""
+    """Pairs of a voter and its signature."""
 
     @staticmethod
     def decided(state: ClubState, votes: Sequence[Vote]) -> Head:
@@ -88,7 +88,7 @@ class Head:
 
         Args:
             folder: of the member.
-            store: her mail.
+            store: the member's mail.
             paths: the files that the log has there.
         """
         state = self.state
@@ -120,7 +120,7 @@ def _own(data: bytes) -> Head | None:
 
 
 def stored_head(folder: Path) -> Head | None:
-    """Return a member's own; None if her club has no log yet. A damaged one is fetched again. Raises OSError."""
+    """Return a member's own; None if its club has no log yet. A damaged one is fetched again. Raises OSError."""
     with contextlib.suppress(FileNotFoundError):
         return _own((folder / FILE).read_bytes())
     return None
@@ -135,13 +135,13 @@ def current_notice(folder: Path, authority: bytes) -> Notice | None:
 
 
 def later_head(store: Store, paths: Sequence[str], known: ClubState | None, authorities: Sequence[str]) -> Head | None:
-    """Return the newest proven head in a member's mail, if it is later than hers. Raises StoreError.
+    """Return the newest proven head in a member's mail, if it is later than the member's own. Raises StoreError.
 
     Args:
-        store: her mail.
+        store: the member's mail.
         paths: the files that the log has there.
-        known: her own state. With None, she takes any club whose present run one of the `authorities` has signed.
-        authorities: the certificates that she trusts, in PEM.
+        known: the member's state. With None, it takes any club whose present run one of the `authorities` has signed.
+        authorities: the certificates that it trusts, in PEM.
     """
     found = (match for match in map(_HEAD_PATH.fullmatch, paths) if match)
     later = sorted((one[0] for one in found if int(one[1]) > (known.entry if known else 0)), reverse=True)

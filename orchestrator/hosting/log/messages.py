@@ -40,7 +40,7 @@ class Ballot(NamedTuple):
     owner: str = ""
     """The fingerprint of the voter who proposes."""
     nonce: str = ""
-    """So a voter who has lost her memory cannot take earlier promises for new ones."""
+    """A unique text, so that a voter that has lost its memory cannot take earlier promises for new ones."""
 
 
 NO_BALLOT = Ballot(-1)
@@ -71,14 +71,14 @@ class Promise:
 
     club: str
     number: int
-    """Of the entry."""
+    """The number of the entry."""
     ballot: Ballot
     accepted: Ballot
-    """The highest one in which she has voted."""
+    """The highest ballot in which the voter has voted."""
     entry: Entry | None
-    """What she has voted for in that one."""
+    """What the voter has voted for in that one."""
     is_recovering: bool
-    """Whether she may have lost earlier votes, so that it counts only for others who have."""
+    """Whether the voter may have lost earlier votes, so that the promise counts only for others that have."""
     voter: str = ""
     signature: str = ""
     kind: Literal["promise"] = "promise"
@@ -99,7 +99,7 @@ class Promise:
 
     @cached_property
     def signer(self) -> PublicKey | None:
-        """The voter, if her signature is valid."""
+        """The voter, if its signature is valid."""
         return next(iter(valid_signers([(self.voter, self.signature)], self._text)), None)
 
 
@@ -135,7 +135,7 @@ class Vote:
 
     @cached_property
     def signer(self) -> PublicKey | None:
-        """The voter, if her signature is valid. It covers the result, so whoever folds the entry compares that."""
+        """The voter, if its signature is valid. It covers the result, so whoever folds the entry compares that."""
         return next(iter(valid_signers([(self.voter, self.signature)], vote_text(self.name, self.charter))), None)
 
 
@@ -144,7 +144,7 @@ class Hello:
     """A machine has run a release that keeps the log."""
 
     machine: str
-    """Its peer id."""
+    """The machine's peer id."""
     level: int
     """The newest level of the protocol that it speaks."""
     signature: str

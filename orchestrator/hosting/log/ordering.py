@@ -27,7 +27,8 @@ from orchestrator.hosting.log.voter_file import VoterFile
 from orchestrator.trustee.key_folder import KeyFolder, local_keys
 
 MAX_STEPS = 16
-"""Of one look. Each is a vote or an entry, so that a quorum on one machine need not wait for the next look."""
+"""The maximum number of steps in one look. Each is a vote or an entry, so that a quorum on one machine need not wait
+for the next look."""
 
 
 def next_entry(state: ClubState, requests: Sequence[Request], machines: Callable[[], Sequence[str]]) -> Entry | None:
@@ -78,11 +79,11 @@ class Ordering:
         self._published: object = None
         self._wanted: tuple[object, Entry | None] = None, None
         self._at_rest: object = None
-        """What she had at the last look, if only a new file can give her work."""
+        """What this member had at the last look, if only a new file can give it work."""
         self._awaits_machine = False
         self._has_greeted = False
         self.messages: list[Message] = []
-        """Those of the last look."""
+        """The messages of the last look."""
         self.is_busy = False
         """Whether an entry was under way at the last look."""
 

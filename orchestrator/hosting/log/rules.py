@@ -1,7 +1,7 @@
 """The rules of a club: whose signatures a change needs, and what it does to the state. Pure functions.
 
 `fold` is the only place where trustees, host, seats, removals, versions and files change. Every voter calls it before
-she votes, and votes for its result.
+it votes, and votes for its result.
 """
 
 from __future__ import annotations
@@ -361,7 +361,7 @@ def _begun(state: ClubState, begin: log.BeginRun) -> ClubState:
     answering = _usable(state, state.answering)
     if (named := version_of(notice.versions, answering.number)) is None or named.manifest != answering.manifest:
         raise RuleError(f"Its notice has another model as version {answering.number}.")
-    # A training that no `EndRun` has closed has never made a step, so its number is used again.
+    # A training run that no `EndRun` has closed has never made a step, so its number is used again.
     versions = tuple(one for one in state.versions if one.state is not VersionState.TRAINING)
     number = versions[-1].number + 1
     files = [replace(one, versions=_spans_before(one.versions, number)) for one in state.files]

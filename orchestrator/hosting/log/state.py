@@ -21,7 +21,7 @@ class Settled:
     """What has become of an intention. The state keeps it for as long as a signature of it could count."""
 
     intention: str
-    """Its hash."""
+    """The intention's hash."""
     entry: int
     problem: str = ""
     """Why it has changed nothing, as a sentence; empty if it was carried out."""
@@ -32,7 +32,7 @@ class ClubState:
     """All that the members have agreed on. Equal entries give equal bytes at every member."""
 
     entry: int
-    """The number of entries so far. With 0, it is what one member makes of her own files; see `first_entry.py`."""
+    """The number of entries so far. With 0, it is what one member makes of its own files; see `first_entry.py`."""
     run: str
     """The notice of the present run, as its host has signed it."""
     versions: tuple[Version, ...]
@@ -44,7 +44,7 @@ class ClubState:
     is_ordered_by_host: bool = False
     """Whether the trustees are people outside the club, who run no program of it. The host's program then orders."""
     charters: Annotated[tuple[Charter, ...], Field(exclude=True)] = ()
-    """From the first one. They are stored apart, since their signatures differ between members."""
+    """All charters, from the first one. They are stored apart, since their signatures differ between members."""
 
     @property
     def club(self) -> str:

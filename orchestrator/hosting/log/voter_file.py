@@ -1,4 +1,4 @@
-"""A trustee's `VoterRecord` of each club. It lies beside her key, and notices when it has been copied or restored."""
+"""A trustee's `VoterRecord` of each club. It lies beside the key, and notices when it has been copied or restored."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ FILE = "votes.json"
 @dataclass(frozen=True)
 class _Records:
     clubs: dict[str, VoterRecord] = field(default_factory=dict)
-    """By the hash of the first charter."""
+    """The voter's records, by the hash of the first charter."""
     is_restored: bool = False
-    """Whether she may have voted in a club that is not listed."""
+    """Whether the voter may have voted in a club that is not listed."""
     version: Literal[1] = 1
 
 
@@ -78,7 +78,7 @@ class VoterFile:
         return _Records(clubs, is_restored=True)
 
     def read(self, club: str) -> VoterRecord:
-        """Return her record of a club."""
+        """Return the voter's record of a club."""
         records = self._records()
         return records.clubs.get(club) or VoterRecord(is_recovering=records.is_restored)
 

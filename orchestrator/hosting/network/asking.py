@@ -82,7 +82,7 @@ def ask_all(
 
 
 def correct(greeter: Greeter, address: str, correction: Correction, network: Network = NETWORK) -> None:
-    """Show the own notice to a member that has an older one."""
+    """Show this machine's notice to a member that has an older one."""
     with contextlib.suppress(ConfigError):  # a host of version 0.5.0 takes it for a faulty application
         _ask(greeter, address, correction.to_bytes(), network=network)
 

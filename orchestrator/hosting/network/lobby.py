@@ -31,13 +31,13 @@ from orchestrator.planning.offers import Shortfall
 
 log = logging.getLogger("tessera.hosting")
 MAX_FAILURE = 400
-"""So many characters of a member's reason are shown to the host."""
+"""This many characters of a member's reason are shown to the host."""
 ABSENT_S = 10.0
 """A machine that has not reported for this long has gone, and the run does not begin with it."""
 LOOK_S = 0.2
 MAX_WAITING = 256
 REFUSED = b"refused\n"
-"""Begins an answer that has a reason in place of a notice."""
+"""The mark that begins an answer that has a reason in place of a notice."""
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,7 @@ class Lobby:
     def __init__(self, crypto: RunCrypto) -> None:
         self._crypto = crypto
         self._waiting: dict[str, _Waiting] = {}
-        """By the name of the ticket."""
+        """The machines that wait, by the name of the ticket."""
         self.revoked: Collection[str] = ()
         """Names of tickets and delegates that the host has taken back."""
 
@@ -111,7 +111,7 @@ class LobbyPort:
     ) -> None:
         self._clock = clock
         self._entry = 0
-        """That which has the founded notice, if the log has it."""
+        """The number of the entry that has the founded notice, if the log has it."""
         self._entries: dict[str, int] = {}
         """How far the log of each guest has come."""
         self._wishes: dict[str, tuple[str, ...]] = {}

@@ -1,4 +1,4 @@
-"""Takes a member's mail to the others: by courier to every address that she knows, and through the club's bucket."""
+"""Takes a member's mail to the others: by courier to every address that it knows, and through the club's bucket."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from orchestrator.doctor.greeting import Greeter
 from orchestrator.hosting.network.asking import Network
 
 DEAD_WAIT = 8
-"""An address that has not answered is tried only in every so many rounds, since each try takes seconds."""
+"""An address that has not answered is tried only once in this many rounds, since each try takes seconds."""
 
 
 class Courier:
@@ -31,7 +31,7 @@ class Courier:
         self._network = network
         self._visits = itertools.count()
         self._silent: dict[str, int] = {}
-        """For how many more rounds each address is skipped."""
+        """The number of further rounds for which each address is skipped."""
         self._lock = threading.Lock()
 
     def reached(self, address: str) -> None:
@@ -59,7 +59,7 @@ class Courier:
 
 
 def exchange_with_bucket(folder: Path, bucket: Store, entry: int) -> None:
-    """Copy the files of the log between a member's folder and her club's bucket. Raises StoreError."""
+    """Copy the files of the log between a member's folder and its club's bucket. Raises StoreError."""
     own = Store.open(str(mail_folder(folder)))
     listings = [set(mailbox.listed(one, mailbox.LOG)) for one in (own, bucket)]
     for source, target, lacking in ((bucket, own, listings[1] - listings[0]), (own, bucket, listings[0] - listings[1])):

@@ -43,9 +43,9 @@ class Question:
     """Something that waits for this person's consent."""
 
     code: str
-    """Which she compares with the person who asks."""
+    """The code that she compares with the person who asks."""
     lines: tuple[str, ...]
-    """The last one tells her to do so."""
+    """The lines of the question. The last one tells her to compare the code."""
     agree: Callable[[], None]
     """Gives her consent. It raises ValueError and OSError."""
     refuse: Callable[[], None] | None = None
@@ -228,7 +228,7 @@ class Governance:
                         yield self._question(code, (f"It is proposed: {lines[0]}", *lines[1:], asks), intention)
 
     def _after_restore(self) -> Iterator[Question]:
-        if not self.log.ready():  # until something waits for her vote, the others have time to come
+        if not self.log.ready():  # until something waits for its vote, the others have time to come
             return
         for key, unheard in unheard_voters(self._club.folder, self._state, self.log.messages):
             who = names([trustee_name(self.charters, one) for one in unheard])

@@ -67,7 +67,7 @@ def what_is_left(club: ClubFolder, since: float = math.inf) -> str:
             f"Nobody else has stage {lacking[0]}. Ask {rules.charter.host} for a ticket for a newcomer, who adds "
             f"mesh.stage={lacking[0]} to her command. This command waits for her."
         )
-    first = club.notice.charters[-1]  # a training seals its checkpoints for the trustees with whom it has begun
+    first = club.notice.charters[-1]  # a training run seals its checkpoints for the trustees with whom it has begun
     if club.notice.in_training is not None and len(set(first.trustees) & set(proposal.trustees)) < first.threshold:
         return "The training under way needs your trustee key. This command waits for its end."
     if club.notice.settings.get("checkpoint.keepers"):

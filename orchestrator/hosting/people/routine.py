@@ -47,7 +47,7 @@ def sign_routine(club: ClubFolder, club_log: ClubLog, store: Store, earlier: Ear
 
 
 def ask_to_serve(club: ClubFolder, club_log: ClubLog) -> ClubState | None:
-    """Sign that the training has ended as this member's store says, and is to be served. Raises ValueError, OSError.
+    """Sign that the training run has ended as the member's store says, and is to be served. Raises ValueError, OSError.
 
     Returns the state that this entry would give, or None if the members cannot serve it.
     """

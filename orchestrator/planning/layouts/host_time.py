@@ -7,7 +7,8 @@ from sharding.sections import Sections
 GPU_UPDATE_S = 0.15e-9
 """AdamW's kernels move 150 bytes, at 1 TB/s. Not measured."""
 COPY_S = 0.7e-9
-"""To copy a value between the pinned block and the shared buffer, measured on a CPU core. The bus works meanwhile."""
+"""The time to copy a value between the pinned block and the shared buffer, measured on a CPU core. The bus works
+meanwhile."""
 HOST_UPDATE_S = 1.5e-9
 """An update in the machine's memory: a third of that on one core, measured, as four threads share the memory's bus."""
 AVERAGING_S = 15e-9

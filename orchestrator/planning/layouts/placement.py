@@ -25,7 +25,7 @@ Groups = tuple[tuple[int, ...], ...]
 """Numbers of the participants of each stage."""
 
 TOO_LARGE = -1e12
-"""Instead of the tokens/s of a participant in a stage for which it does not have the memory."""
+"""The value that replaces the tokens/s of a participant in a stage for which it does not have the memory."""
 MAX_ROUNDS = 4
 """Participants are assigned to stages, and layers to the stages of these participants, this often in turn."""
 EXCHANGE_BUDGET = 10_000
@@ -39,7 +39,7 @@ class StageCost:
     flops: float
     """The FLOPs of one token, forward and backward."""
     memory: float
-    """Bytes; infinite for a stage that nobody may hold."""
+    """The memory in bytes; infinite for a stage that nobody may hold."""
     sent: float
     """Bytes of one token that a participant sends to other stages."""
     received: float
@@ -47,7 +47,7 @@ class StageCost:
     microbatch_s: float = 0.0
     """Seconds that each microbatch takes in addition, whatever its size."""
     gpu_memory: float = 0.0
-    """In the place of `memory` for a participant with GPUs."""
+    """The memory that counts in the place of `memory` for a participant with GPUs."""
 
 
 @dataclass(frozen=True)

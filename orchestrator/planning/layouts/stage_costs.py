@@ -39,7 +39,7 @@ from sharding.plan.presets import PRESETS
 from sharding.sections import Sections
 from sharding.train_config import TrainConfig
 
-# So many rounds are looked at, of a run with this many steps.
+# The number of rounds that are looked at, and the steps of the run that they are taken from.
 SAMPLED = 100
 ENDLESS = 10**9
 
@@ -51,11 +51,11 @@ SUBWORD_IDS = 32_000
 SUM_BYTES = 4
 """The bytes of one of the sums from which `transform` learns, when replicas average."""
 ROUNDING_S = 25e-9
-"""To encode a value of a rounded average and to decode two, measured on a CPU core."""
+"""The time to encode a value of a rounded average and to decode two, measured on a CPU core."""
 CODEC_FLOPS = 150.0
 """Encoding or decoding a value as int8 takes as long as this many FLOPs of a matrix product, measured on a CPU core."""
 TRANSFORM_PRODUCTS = 10
-"""Each side of a boundary with `transform` multiplies a token by about so many K x K matrices."""
+"""Each side of a boundary with `transform` multiplies a token by about this many K x K matrices."""
 
 # `transform` for pretrained weights: the same for a value, and the D x D matrices that a calibration adds.
 ALL_CHANNELS_FLOPS = 2000.0
@@ -64,7 +64,7 @@ CALIBRATED_PRODUCTS = 3
 UPDATE_FLOPS = 200.0
 """Exporting the gradient of a parameter and updating it takes as long as this many FLOPs of a matrix product."""
 MUON_COST = 3.0
-"""An exact FLOP of Muon takes about as long as so many of training. A CPU computes in float64; a GPU computes seven
+"""An exact FLOP of Muon takes about as long as this many of training. A CPU computes in float64; a GPU computes seven
 products of int8, which its data sheet has at two to four times the speed of bf16."""
 LEARNING_SHARE = 0.25
 """`transform` learns in float64, at this share of the speed at which a CPU trains."""
@@ -149,7 +149,7 @@ class StageCosts:
         )
 
     def flops_per_s(self, stage: StageSpec, tokens_per_s: float) -> float:
-        """Return the FLOP/s of a device that trains so many tokens per second in a stage, with the run's
+        """Return the FLOP/s of a device that trains this many tokens per second in a stage, with the run's
         microbatches."""
         cost = self.of(stage)
         tokens = self._train.microbatch_size * self._train.seq_len
@@ -157,7 +157,7 @@ class StageCosts:
         return tokens * cost.flops / max(seconds - cost.microbatch_s, seconds / 2)
 
     def mean_flops_per_s(self, stages: int, tokens_per_s: float) -> float:
-        """Return the same for a device that served one of so many stages."""
+        """Return the same for a device that served one of this many stages."""
         cut = partition(self.model, min(stages, self.model.num_layers))
         return fmean(self.flops_per_s(stage, tokens_per_s) for stage in cut)
 

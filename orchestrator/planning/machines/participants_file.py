@@ -119,7 +119,7 @@ def read_participants(
 
     Args:
         path: of the file: a YAML list with the settings of `ParticipantEntry`.
-        flops_per_s: returns the speed in FLOP/s of a device that trains so many tokens per second.
+        flops_per_s: returns the speed in FLOP/s of a device that trains this many tokens per second.
         bf16: whether GPUs that have this type compute with it.
     """
     entries = list(_entries(path))

@@ -30,7 +30,7 @@ OLDEST_4_BIT_CARD = (6, 0)
 
 
 def measured_flops(model: ModelConfig, seq_len: int, participants: int) -> float:
-    """Return the FLOP/s that each of so many participants reaches on this machine, with one thread each."""
+    """Return the FLOP/s that each of this many participants reaches on this machine, with one thread each."""
     import torch
 
     from sharding.model.stage import build_stage

@@ -15,7 +15,7 @@ Content = TypeVar("Content")
 
 @dataclass(frozen=True)
 class HomeConnection:
-    """Rates are in bytes of tensors a second; `of_mbps` converts what providers sell."""
+    """Rates are in bytes of tensors per second; `of_mbps` converts what providers sell."""
 
     up: float = math.inf
     """Uplink, bytes/s."""

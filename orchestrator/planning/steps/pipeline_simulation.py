@@ -79,13 +79,13 @@ class PipelineTimes:
     """What a simulated step took. Lists have one entry for each replica."""
 
     seconds: float
-    """From the first pass to the last one."""
+    """The time from the first pass to the last one."""
     computed_s: list[float]
     """Time in which the device computed."""
     sent: list[float]
-    """Bytes."""
+    """The bytes that each replica has sent."""
     received: list[float]
-    """Bytes."""
+    """The bytes that each replica has received."""
     passes: list[ComputedPass] = field(default_factory=list)
     """The timeline, if it was recorded."""
     link_uses: list[LinkUse] = field(default_factory=list)

@@ -116,7 +116,7 @@ class PlannedStep:
         return StepForecast(self._pipeline(record), averaging, agreement + self.update_s)
 
     def _speed(self, replica: StageReplica) -> float:
-        """Return the microbatches a second that its device, its uplink and its downlink allow."""
+        """Return the microbatches per second that its device, its uplink and its downlink allow."""
         nothing = BoundaryBytes(0, 0)
         before, after = (nothing, *self.boundaries, nothing)[replica.stage : replica.stage + 2]
         sent = before.backward + after.forward

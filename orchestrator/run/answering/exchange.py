@@ -47,7 +47,7 @@ class Exchange:
         self._writing = threading.Lock()
         self._has_warned = False
         self.vocabulary = b""
-        """Packed, once this site has it."""
+        """The packed tokenizer, once this site has it."""
 
     async def run(self) -> None:
         """Go on until it is cancelled. A dead participant delays no revocation."""

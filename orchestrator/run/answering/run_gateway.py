@@ -43,7 +43,8 @@ from orchestrator.trustee.members import FURTHER_MACHINE
 
 log = logging.getLogger("tessera.gateway")
 NOTE = "gateway.json"
-"""In the report's folder while the gateway listens: its URL and the model's name, for programs."""
+"""A file in the report's folder while the gateway listens. It has the gateway's URL and the model's name, for
+programs."""
 LOOPBACK = "127.0.0.1"
 PORT = 8000
 READY_S = 1.0
@@ -93,7 +94,7 @@ class RunGateway:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._gateway: Gateway | None = None
         self.proxy: PageProxy | None = None
-        """For the live page; None without an API."""
+        """The proxy for the live page; None without an API."""
         listener = None if config.serve.listen == NO_API else _bound(config.serve.listen)
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="gateway", daemon=True)

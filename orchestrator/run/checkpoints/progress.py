@@ -13,9 +13,9 @@ class Progress:
     """Where a run begins."""
 
     updates: int = 0
-    """Those before its checkpoint. `train.steps` includes them."""
+    """The number of updates before the run's checkpoint. `train.steps` includes them."""
     samples: int = 0
-    """Those of its present data that lie behind it. With new data there are none."""
+    """The number of samples of the run's present data that lie behind it. With new data there are none."""
 
     def samples_after(self, train: TrainConfig) -> int:
         """Return how many samples of the present data lie behind the run at its end."""

@@ -1,4 +1,4 @@
-"""Whether a preference tuning that resumes has the reference's scores in its checkpoint, or computes them anew."""
+"""Whether a preference-tuning run that resumes has the reference's scores in its checkpoint, or computes them anew."""
 
 from __future__ import annotations
 

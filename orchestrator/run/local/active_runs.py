@@ -23,7 +23,7 @@ class ActiveRun:
     address: str
     """The address of the run's Ray cluster."""
     token: str
-    """For that cluster; empty if it needs none."""
+    """The token for the run's Ray cluster; empty if it needs none."""
     driver: int
     """Process id of the driver."""
     is_guest: bool = False

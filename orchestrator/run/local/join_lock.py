@@ -18,7 +18,7 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.run.local.run_claim import is_locked
 
 LOCK = "join.lock"
-"""Contains the id of the process, and after a space why it waits."""
+"""The lock file. It contains the id of the process, and after a space why it waits."""
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class RunningJoin:
     folder: Path
     process: str
     why_waiting: str
-    """Empty while it works."""
+    """Why the command waits; empty while it works."""
 
     @property
     def sentence(self) -> str:

@@ -49,7 +49,7 @@ Ray may not have found the room yet."""
 MAX_BOOTSTRAP_ADDRESSES = 16
 """Addresses that a participant gets to find the mesh. Any one that answers is enough."""
 ANSWER_TIMEOUT_S = 180.0
-"""For each step of the launch."""
+"""The time limit for each step of the launch."""
 LOOK_INTERVAL_S = 2.0
 """The seconds between two looks at who is still awaited."""
 
@@ -60,7 +60,7 @@ class LaunchedParticipant:
 
     spec: ParticipantSpec
     actor: Any
-    """Its MeshActor."""
+    """The participant's MeshActor."""
 
     def kill(self) -> None:
         """End its process at once."""

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from itertools import islice, product
 
 PREFIX = "tessera1-"
-"""Says what the text is, and its format."""
+"""The prefix that says what the text is, and its format."""
 MAX_CHARACTERS = 20_000
 MAX_PASTED = 10 * MAX_CHARACTERS
 MAX_BYTES = 200_000

@@ -27,9 +27,9 @@ from orchestrator.run.participants.invitations import first_participants
 from orchestrator.telemetry.telemetry import Telemetry
 
 LIBRARY_LOG = "libraries.log"
-"""In the report's folder: what Ray and other libraries of the driver print."""
+"""The file in the report's folder with what Ray and other libraries of the driver print."""
 PROBE_BYTES = 1 << 16
-"""Written to the report folder before the run. A full disk refuses this many."""
+"""The bytes that are written to the report folder before the run. A full disk refuses this many."""
 Watch = Callable[[RunConfig, Path, Telemetry], None]
 """Takes the resolved config, the report folder and the telemetry of a run that begins, to add an output."""
 

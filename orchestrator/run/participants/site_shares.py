@@ -62,7 +62,7 @@ def held_before(config: RunConfig, report: Callable[[RunEvent], None] = lambda e
     try:
         store = Store.open(settings.resume)
         found = from_marks(stored_marks(store))
-        with contextlib.suppress(NoCheckpointError):  # the same command begins a training, and continues it
+        with contextlib.suppress(NoCheckpointError):  # the same command begins a training run, and continues it
             found += in_manifest(load_manifest(store, settings.resumed) if settings.resumed else newest_good(store)[0])
     except CheckpointError as error:
         raise ConfigError(f"checkpoint.resume={settings.resume}: {error}") from None

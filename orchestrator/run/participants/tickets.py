@@ -75,7 +75,7 @@ class Ticket:
     renews: bool = False
     """Whether it only gives new certificates to the machine that has its name already."""
     earlier_authorities: tuple[str, ...] = ()
-    """Those of a club's former hosts, in PEM. Its members still show their certificates."""
+    """The authorities of a club's former hosts, in PEM. Its members still show their certificates."""
 
     @property
     def expiry(self) -> datetime:

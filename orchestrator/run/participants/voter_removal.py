@@ -22,7 +22,7 @@ from orchestrator.run.participants.calls import answers_in_time
 
 ENDED = ("finished", "failed", "stopped", "left")
 ANSWER_S = 1.0
-"""For the status of all participants that can be reached from here."""
+"""The time to wait for the status of all participants that can be reached from here."""
 
 
 def send_removal(owner: Owner, run_id: str, view_number: int, voters: Mapping[str, int], actors: Iterable[Any]) -> None:

@@ -50,7 +50,7 @@ def size(value: float | None) -> str:
 
 
 def flops(value: float | None) -> str:
-    """Floating-point operations a second: 1234567890 -> `1.23 GFLOP/s`."""
+    """Floating-point operations per second: 1234567890 -> `1.23 GFLOP/s`."""
     units = (" FLOP/s", " kFLOP/s", " MFLOP/s", " GFLOP/s", " TFLOP/s", " PFLOP/s")
     return "–" if value is None else scaled(value, 1000, units)
 
@@ -115,14 +115,14 @@ def split(values: Sequence[T], parts: int) -> list[Sequence[T]]:
 
 
 def margins(figures: Mapping[str, float], before: str = "") -> str:
-    """Return the margin and the accuracy of a preference tuning after `before`, or nothing without them."""
+    """Return the margin and the accuracy of a preference-tuning run after `before`, or nothing without them."""
     return f"{before}margin {figures['margin']:.3f}, accuracy {figures['accuracy']:.0%}" if figures else ""
 
 
 def loss_unit(config: dict[str, object]) -> str:
     """`nats/byte` for the byte tokenizer, whose tokens are bytes; `nats/token` for every other.
 
-    The loss of a preference tuning is that of a pair.
+    The loss of a preference-tuning run is that of a pair.
     """
     if isinstance(train := config.get("train"), dict) and train.get("objective") == "dpo":
         return "nats/pair"

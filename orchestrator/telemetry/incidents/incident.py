@@ -20,11 +20,11 @@ class Incident:
     """Unix time in seconds, as all times here."""
     severity: Severity
     participant: str = ""
-    """Empty if it is about the whole run or several participants."""
+    """The participant's name; empty if the incident is about the whole run or several participants."""
     ended: float | None = None
-    """None while it goes on."""
+    """When the incident has ended; None while it goes on."""
     is_settled: bool = False
-    """Its sentence does not change any more."""
+    """Whether the incident's sentence does not change any more."""
     cut_short: bool = False
     """The run has ended first."""
     told: int = 0

@@ -54,7 +54,7 @@ SUBJECTS = ("participant", "peer", "name", "leader")
 WAITS = ("TrusteesAwaited", "KeepersAwaited")
 """The events that hold only until their participant has its state."""
 USUAL_IN_A_CLUB = ("CorpusMissing", "CorpusReadable", "CodecChecked")
-"""Its members see these events only with `--verbose`."""
+"""The events that a club's members see only with `--verbose`."""
 MIN_PAUSE_S = 5.0
 """Shorter pauses are part of what caused them."""
 FOLLOWED: dict[str, type[RunEvent]] = {
@@ -71,7 +71,8 @@ REORDER_S = 1.0
 """Events wait this long for earlier ones of other participants. Less: causes come after their effects. More: the user
 reads everything later."""
 MAX_WAITING = 4096
-"""Beyond this, the earliest do not wait any longer: a journal that is read brings a whole run at once."""
+"""Beyond this many waiting ones, the earliest do not wait any longer: a journal that is read brings a whole run at
+once."""
 
 
 class Notices:

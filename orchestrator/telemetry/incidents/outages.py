@@ -36,15 +36,15 @@ class Outage(Incident):
 
     cause: str = SILENT
     needs_state: bool = False
-    """Its process or its shards are new, so it is back when it has the state of its stage."""
+    """Whether the participant's process or shards are new, so that it is back when it has the state of its stage."""
     until: float | None = None
     """When a scheduled fault ends by itself, unless others notice it."""
     seen_by_mesh: bool = True
-    """False while only the driver misses it."""
+    """Whether the mesh has noticed the outage; False while only the driver misses the participant."""
     source: str = ""
     effect: str = ""
     has_restarted: bool = False
-    """Its new process runs, and lacks only the state."""
+    """Whether the participant's new process runs, and lacks only the state."""
 
     @property
     def sentence(self) -> str:
@@ -66,11 +66,11 @@ class Outages:
         self._history = history
         self._open: dict[str, Outage] = {}
         self._unsettled: list[Outage] = []
-        """They have ended, and the step under way is not committed yet."""
+        """The outages that have ended, while the step under way is not committed yet."""
         self._alive: dict[str, int] = {}
         """Incarnation of a participant that has returned: reports of earlier deaths are late."""
         self._restarted: set[str] = set()
-        """These meet everybody as if for the first time."""
+        """The restarted participants, which meet everybody as if for the first time."""
 
     def take(self, at: float, reporter: str, event: RunEvent) -> None:
         """Take an event."""

@@ -9,7 +9,8 @@ from actors.run_events.driver import ValidationRising
 RISES = 2
 """Validations in a row with a higher loss than the one before."""
 MARGIN = 0.02
-"""Above the lowest loss, as a share of it. Less would report the noise of a training run that has converged."""
+"""The margin above the lowest loss, as a share of it. Less would report the noise of a training run that has
+converged."""
 
 
 class RisingValidation:

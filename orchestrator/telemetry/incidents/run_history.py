@@ -77,7 +77,7 @@ class RunHistory:
         self.incidents: deque[Incident] = deque(maxlen=MAX_INCIDENTS)
         self.dropped = 0
         self._untold: deque[Incident] = deque(maxlen=MAX_INCIDENTS)
-        """Those that may still be news."""
+        """The incidents that may still be news."""
         self.steps = StepTimes()
         self.joining: set[str] = set()
         """Participants that have no vote yet."""

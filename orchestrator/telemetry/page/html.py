@@ -24,7 +24,7 @@ PREFERENCES = {
     "margin": ("How much more the chosen answer has gained than the rejected one, times beta.", "{:.3g}"),
     "accuracy": ("The fraction of pairs with a positive margin.", "{:.0%}"),
 }
-"""The explanation and the format of each figure of a preference tuning."""
+"""The explanation and the format of each figure of a preference-tuning run."""
 MAX_DEVICE_KINDS = 8
 MAX_INCIDENTS = 500
 MAX_RANGES = 5

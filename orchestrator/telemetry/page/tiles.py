@@ -12,7 +12,7 @@ from orchestrator.telemetry.format.text import count, duration, loss, loss_unit,
 from orchestrator.telemetry.page.markup import Markup, join, tag
 
 MAX_TILES = 6
-"""So many fit into one row."""
+"""This many fit into one row."""
 
 
 def tiles(report: Mapping[str, Any]) -> Markup:

@@ -40,7 +40,8 @@ class Bottleneck:
 
     limit: Limit
     participants: tuple[str, ...]
-    """Whose shards, line or machine it is; for a link the sender and the receiver. Empty if it is nobody's."""
+    """The participants whose shards, line or machine it is; for a link the sender and the receiver. Empty if it is
+    nobody's."""
     stage: int | None
     """The stage of the participants that are the bottleneck; for a link, the sender's."""
     share: float

@@ -15,7 +15,7 @@ from orchestrator.telemetry.profile.bottleneck import Bottleneck, find_bottlenec
 ACTIVITIES = (*WORK, *WAITS, "idle")
 """What the whole time of a participant consists of."""
 MAX_SENDERS = 64
-"""Of a participant's sums by sender, the largest stay: in a long run, senders come and go."""
+"""The number of a participant's sums by sender that stay, the largest ones: in a long run, senders come and go."""
 MIN_SHORTAGE = 0.3
 """A machine that was short of processors for less of the run does not limit it."""
 

@@ -66,7 +66,7 @@ class Pace:
         return tokens / seconds if seconds > 0 else None
 
     def seconds_for(self, steps: int) -> float | None:
-        """Return how long so many further steps take; None until the second step, as the first includes the start."""
+        """Return how long this many further steps take; None until the second step, as the first includes the start."""
         if steps > 0 and sum(one.steps for one in self._recent) < 2:
             return None
         measured, _, seconds = self._measured()

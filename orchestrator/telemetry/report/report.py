@@ -52,7 +52,7 @@ SHARED_FACTS = frozenset(
 ) | {one.__name__ for one in (MemberConvicted, PartDisputed, RoundDisputed, WorkDisputed, StoppedEarly, LessonLearned)}
 """Events that every participant reports."""
 SAME_FACT_S = 60.0
-"""Those with equal content are the same within this time."""
+"""Events with equal content are the same within this time."""
 OUTCOMES = ("finished", "failed", "stopped")
 
 
@@ -75,7 +75,8 @@ class ParticipantTimeline:
     max_share: float = 0.0
     segments_merged: int = 0
     is_watched: bool = True
-    """False if the segments are those of an earlier process, so that nothing is known about the time since."""
+    """Whether the participant is being watched. False if the segments are those of an earlier process, so that nothing
+    is known about the time since."""
 
     @classmethod
     def from_dict(cls, entry: Mapping[str, Any]) -> ParticipantTimeline:
@@ -197,7 +198,7 @@ class Report:
         self.newest: CommitRecord | None = None
         """The last step that was committed."""
         self.waiting = ""
-        """For what the run waits now; empty while it works."""
+        """What the run waits for now; empty while it works."""
         self._checkpoint: tuple[int, int] | None = None
         self.served = (0, 0)
         """The number of requests, and of the tokens that were written for them."""
@@ -210,7 +211,7 @@ class Report:
         self._data: list[str] = []
         self._convicted: dict[str, dict[str, Any]] = {}
         self._disputed: dict[str, dict[str, Any]] = {}
-        """By peer id and by name. They outlast the events that have told them."""
+        """The disputes, by name. Like the convictions, they outlast the events that have told them."""
         self._largest_share: tuple[float, str] | None = None
         self._heard: dict[int, None] = {}
         """Hashes of the keys of the newest events, those that are not kept included."""

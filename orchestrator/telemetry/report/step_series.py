@@ -20,7 +20,7 @@ from sharding.plan.pairs import NO_TALLY, PairTally
 
 PAGE_STEPS = 256
 CACHED_PAGES = 5
-"""So a run of up to 1,024 steps needs no file."""
+"""The number of cached pages. With these, a run of up to 1,024 steps needs no file."""
 Timed = tuple[CommitRecord, float]
 """A record and the Unix time at which it was received."""
 STEP_PEAKS: tuple[Measure[Timed], ...] = (

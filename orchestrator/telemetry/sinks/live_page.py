@@ -92,7 +92,7 @@ class LivePage:
         self._clock = clock
         self._asked = threading.Event()
         self._is_current = threading.Event()
-        """Set while the page has all that the report knows."""
+        """An event that is set while the page has all that the report knows."""
         self._content = b""
         self._proxy: PageProxy | None = None
         self._render()

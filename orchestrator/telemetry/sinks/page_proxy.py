@@ -23,7 +23,7 @@ class PageProxy:
     host: str
     port: int
     key: str = field(repr=False)
-    """With which the page gets in; empty if its user needs an API key."""
+    """The key with which the page gets in; empty if its user needs an API key."""
 
     def forward(self, request: BaseHTTPRequestHandler) -> None:
         """Answer a request as the gateway does. If the browser hangs up, so does this at the next token."""

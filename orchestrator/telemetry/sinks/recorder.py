@@ -65,7 +65,7 @@ class Recorder:
         """What the report said when a status last had it written."""
         self._run: RunIdentity | None = None
         self._own_events = deque[Event](maxlen=MAX_EVENTS)
-        """Those of this process before the run has begun. They stay if the files turn out to be of another run."""
+        """The events of this process before the run has begun. They stay if the files turn out to be of another run."""
         self._next = clock() + MIN_REPORT_INTERVAL_S
         self._open(resume, report.events())
 

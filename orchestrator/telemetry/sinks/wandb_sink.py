@@ -28,7 +28,7 @@ INIT_S = 20
 MAX_QUEUED_STEPS = 10_000
 """Steps beyond this are dropped; their number is logged at the end."""
 IDS = ".wandb-ids"
-"""Beside the folders of runs. It has wandb's id of the last training in each checkpoint folder."""
+"""A folder beside those of runs. It has wandb's id of the last training run in each checkpoint folder."""
 
 
 class WandbSink:

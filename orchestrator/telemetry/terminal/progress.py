@@ -25,7 +25,7 @@ from orchestrator.telemetry.terminal.progress_stats import ProgressStats
 from orchestrator.telemetry.terminal.weight_bars import WeightBars
 
 SYMBOLS = {Severity.INFO: "·", Severity.WARNING: "!", Severity.ERROR: "✗"}
-"""Before a line. They alone distinguish the severities."""
+"""The symbols that begin a line. They alone distinguish the severities."""
 WAIT_INTERVAL_S = 20.0
 """The seconds between lines that say for whom a run waits."""
 WAIT_TOLD_S = 3.0

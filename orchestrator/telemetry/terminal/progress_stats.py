@@ -17,7 +17,7 @@ from orchestrator.telemetry.report.report import Report
 RECENT_STEPS = RECENT
 """Steps over which speed and remaining time are measured."""
 MAX_LOSSES = 1000
-"""Beyond this, every second one is dropped."""
+"""Beyond this many losses, every second one is dropped."""
 
 
 class ProgressStats:
@@ -38,7 +38,7 @@ class ProgressStats:
         self.last: CommitRecord | None = None
         self.validation: float | None = None
         self.margins = ""
-        """The margin and the accuracy of the newest validation, in a preference tuning."""
+        """The margin and the accuracy of the newest validation, in preference tuning."""
         self.losses: list[float] = []
         """The loss of every `_stride`-th step."""
         self.uncommitted: dict[int, float] = {}

@@ -49,7 +49,7 @@ class Calibration:
         self._parts = calibration_sums(vocab_size, width)
         self._width = width
         self.sums_shape = torch.Size([sum(self._parts)])
-        """Of what `observe` returns."""
+        """The shape of what `observe` returns."""
         self.state = torch.zeros(1 + sum(self._parts))
         """Whether it is finished, then the sums or the result. Zeros have learned nothing. Do not write to it."""
         self._tables: tuple[Tensor, ...] = ()

@@ -20,7 +20,7 @@ from sharding.codecs.coefficients.fixed_random import fixed_signs
 from sharding.codecs.coefficients.table_size import LISTED
 
 WEIGHTS = (1.0, 0.7, 0.5)
-"""Of the vectors for a token itself and for those before it."""
+"""The weights of the vectors for a token itself and for those before it."""
 
 
 def filling(ids: Tensor, channels: int) -> Tensor:

@@ -49,7 +49,7 @@ class Prediction:
         self._basis_KK = torch.eye(kept)
         self._parts = learned_sums(vocab_size, kept)
         self.sums_shape = torch.Size([sum(self._parts)])
-        """Of what `observe` returns."""
+        """The shape of what `observe` returns."""
 
     def observe(self, z_BTK: Tensor, ids: Tensor) -> Tensor:
         """Return sums over the tokens of a message: counts of ids, coefficients for each id, products of coefficients.

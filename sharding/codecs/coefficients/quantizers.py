@@ -45,7 +45,7 @@ CELLS_PER_UNIT = 64
 CELLS = 1024
 """Half of them are below zero. The outermost ones are beyond all thresholds."""
 CODES = 256
-"""As many as fit into a byte."""
+"""The number of codes: as many as fit into a byte."""
 ONE = 128
 """Logarithmic size of values whose root mean square is 1. Rows of size 0 are decoded as zeros."""
 TINY = torch.finfo(torch.float32).tiny
