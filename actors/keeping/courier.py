@@ -23,6 +23,7 @@ from pydantic import Field, TypeAdapter
 
 from actors.keeping.folder_tree import FolderTree
 from actors.keeping.listing import MAX_FILE_BYTES, Kind, place_of
+from actors.unpacking import unpack_untrusted
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import WISHES
 from checkpoint.sealing.mailbox import LOG, REACHED, is_past, reached_entry
@@ -97,7 +98,7 @@ def read_call(request: bytes) -> Call:
 
 def _unpacked(data: bytes) -> object:
     try:
-        return msgpack.unpackb(data[len(MAIL) :]) if data.startswith(MAIL) else None
+        return unpack_untrusted(data[len(MAIL) :]) if data.startswith(MAIL) else None
     except (TypeError, msgpack.exceptions.UnpackException):
         raise ValueError("it is no mail") from None
 

@@ -17,6 +17,7 @@ import msgpack
 from blake3 import blake3
 
 from actors.steps.schema.message import Channel
+from actors.unpacking import unpack_untrusted
 from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.mailbox import ASKING, LOG, REACHED
 from checkpoint.storage.bundles import HASH, TEXTS, WISH
@@ -154,7 +155,7 @@ def _listing_of(path: str) -> str:
 def read_listing(data: bytes) -> Files:
     """Return the entries of a listing. Raises ValueError."""
     try:
-        entries = {name: Blob(*entry) for name, entry in msgpack.unpackb(data).items()}
+        entries = {name: Blob(*entry) for name, entry in unpack_untrusted(data).items()}
     except (TypeError, AttributeError, msgpack.exceptions.UnpackException):
         raise ValueError("it is no listing") from None
     for name, (digest, size) in entries.items():

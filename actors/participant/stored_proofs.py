@@ -12,6 +12,7 @@ import msgpack
 from actors.steps.consensus.proof import ProvenDecision
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.fields import Budget, converter_for
+from actors.unpacking import unpack_untrusted
 from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.strict_json import MalformedError
@@ -33,7 +34,7 @@ def packed(proven: ProvenDecision, *, details: bool = False) -> bytes:
 def unpacked(data: bytes) -> ProvenDecision:
     """Read what `packed` has returned. Raises MalformedError."""
     try:
-        plain = msgpack.unpackb(zlib.decompressobj().decompress(data, MAX_DECISION_BYTES), strict_map_key=False)
+        plain = unpack_untrusted(zlib.decompressobj().decompress(data, MAX_DECISION_BYTES), strict_map_key=False)
         proven: ProvenDecision = _CONVERTER.unpack(plain, Budget(MAX_ENTRIES))
     except (ValueError, TypeError, zlib.error, msgpack.exceptions.UnpackException, WireError):
         raise MalformedError("it has no decision") from None

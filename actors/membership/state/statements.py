@@ -15,6 +15,8 @@ from typing import Any, Protocol
 
 import msgpack
 
+from actors.unpacking import unpack_untrusted
+
 MAX_STATEMENT_BYTES = 4096
 """Bytes of one statement on the wire."""
 MAX_CREDENTIAL = 2048
@@ -95,15 +97,15 @@ class MemberRecord:
     wire: bytes = field(repr=False)
     """The signed bytes, with the signature and the certificate that the run's owner issued."""
     digest: int = field(repr=False)
-    """64-bit hash of the signed body; their sum is the view hash."""
+    """64-bit hash of the signed body. The view hash sums those of the live members and of the revocations."""
     ticket: str = ""
-    """The ticket with which it has joined, by its certificate; empty if the run's owner has invited it directly."""
+    """Id of the ticket with which it has joined, from its certificate; empty if the owner has invited it directly."""
     devices: str = ""
     """What its shards compute on, for people; empty until they are built."""
     group: str = ""
     """The site or delegate in its certificate; empty for none."""
     level: int = 0
-    """The newest level that its release speaks; 0 if it does not say."""
+    """The highest protocol version that its software supports; 0 if the record has none."""
 
     @property
     def credential(self) -> bytes:
@@ -126,7 +128,7 @@ class FailureStatement:
 
 @dataclass(frozen=True, slots=True)
 class AnswerStatement:
-    """One member reports that another one has answered it while it was supposed to be silent."""
+    """Contradicts a report that `subject` is dead: `reporter` has heard from it during the alleged silence."""
 
     subject: str
     incarnation: int
@@ -179,7 +181,7 @@ class Crypto(Protocol):
         """Return the ticket by which a valid certificate was made; empty if the run's owner has made it."""
 
     def group(self, credential: bytes) -> str:
-        """Return the site or delegate for which the run's owner lets a valid certificate count; empty for none."""
+        """Return the site or delegate toward whose `max_model_share` a valid certificate counts; empty for none."""
 
     def owner_signed(self, body: bytes, signature: bytes) -> bool:
         """Return whether the run's owner signed `body`."""
@@ -187,7 +189,7 @@ class Crypto(Protocol):
 
 @dataclass(frozen=True)
 class LocalMember:
-    """The content of this member's record, without its counters."""
+    """The content of this member's record, without generation and incarnation."""
 
     peer_id: str
     name: str
@@ -299,7 +301,7 @@ def unpack_list(data: bytes) -> list[Any]:
     """Return the array in msgpack bytes. Raises RefusedError for anything else."""
     size = len(data)
     try:
-        plain = msgpack.unpackb(
+        plain = unpack_untrusted(
             data,
             raw=False,
             max_str_len=min(size, MAX_ADDRESS),

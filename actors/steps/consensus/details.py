@@ -13,6 +13,7 @@ from actors.steps.consensus.roster import UNREADABLE
 from actors.steps.schema.digest import digest
 from actors.steps.schema.size import MAX_BYTES
 from actors.transport.wire.fields import Budget, converter_for
+from actors.unpacking import unpack_untrusted
 
 # Commits whose details a voter keeps: about 200 with 1,000 members.
 MAX_KEPT = 1024
@@ -56,7 +57,7 @@ class DetailsReader:
         try:
             data = zlib.decompressobj().decompress(packed, max(1, self._bytes_left))
             self._bytes_left -= len(data)
-            details: Details = _CONVERTER.unpack(msgpack.unpackb(data, strict_map_key=False), self._entries)
+            details: Details = _CONVERTER.unpack(unpack_untrusted(data, strict_map_key=False), self._entries)
         except (*UNREADABLE, zlib.error) as error:
             raise DetailsError(f"the details of a commit cannot be read: {error!r}") from None
         return details

@@ -17,6 +17,7 @@ from blake3 import blake3
 
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.fields import Budget, converter_for
+from actors.unpacking import unpack_untrusted
 
 MAX_ROSTER_BYTES = 64 << 20
 """The most bytes of all entries. `room.py` refuses newcomers before that."""
@@ -71,7 +72,7 @@ class _Entries:
 
     def decode(self, entry: bytes) -> Any:
         """Each item has one encoding. With another, a roster would change its digest when it is encoded again."""
-        item = self._converter.unpack(msgpack.unpackb(entry, strict_map_key=False), Budget())
+        item = self._converter.unpack(unpack_untrusted(entry, strict_map_key=False), Budget())
         if self._encode(item) != entry:
             raise ValueError("an entry is encoded in another way")
         return item

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import msgpack
 
 from actors.transport.connections.acceptor import RELAY_BYTE
+from actors.unpacking import unpack_untrusted
 
 KEY_BYTES = 32
 TOKEN_BYTES = 16
@@ -79,7 +80,7 @@ async def read_exactly(sock: socket.socket, count: int) -> bytes:
 
 def _parse(body: bytes) -> RelayRequest | None:
     try:
-        run_id, sender, to, token, inside = msgpack.unpackb(body)
+        run_id, sender, to, token, inside = unpack_untrusted(body)
     except (ValueError, TypeError, msgpack.exceptions.UnpackException, RecursionError):
         return None
     if (

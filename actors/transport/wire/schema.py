@@ -11,6 +11,7 @@ import msgpack
 
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.fields import MAX_ENTRIES, MAX_TEXT, Budget, Converter, converter_for
+from actors.unpacking import unpack_untrusted
 
 MAX_HEADER = 1 << 20
 """Maximum bytes of an encoded message without its tensors."""
@@ -155,7 +156,7 @@ def unpack(data: bytes | bytearray | memoryview) -> dict[Any, Any]:
     if size > MAX_HEADER:
         raise WireError("oversized-header", f"a header of {size} bytes, at most {MAX_HEADER}")
     try:
-        plain = msgpack.unpackb(
+        plain = unpack_untrusted(
             data,
             raw=False,
             strict_map_key=False,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import tracemalloc
 from dataclasses import replace
 from pathlib import Path
 
@@ -226,6 +227,16 @@ def test_huge_claimed_lengths_are_refused_without_allocating() -> None:
     for data in (deep, *claims, bytes(600 << 10), random.Random(1).randbytes(1000)):
         with pytest.raises(RefusedError):
             decode(data)
+
+
+def test_nested_arrays_that_each_claim_the_whole_message_take_no_memory() -> None:
+    tracemalloc.start()
+    try:
+        with pytest.raises(RefusedError):
+            decode(b"\xdc\xea\x60" * 500 + bytes(60_000))
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()
 
 
 def test_a_failure_statement_names_its_reporter(tmp_path: Path) -> None:
