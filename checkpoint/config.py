@@ -47,7 +47,7 @@ class CheckpointConfig:
     first_timeline: Annotated[int, Interval(ge=0, le=MAX_TIMELINE)] = 0
     """Timeline that this run begins with, above all others in its checkpoint folder. The launcher sets it."""
     keep_model: bool = False
-    """Without `url`, write checkpoints to a folder of this training in `models/` of telemetry.output. The same command
+    """Without `url`, write checkpoints to a folder of this run in `models/` of telemetry.output. The same command
     continues a training run that was stopped; any other run gets a new folder."""
     held_out: str = ""
     """Ranges of tokens that stay held out after resuming with a corpus that has changed. The launcher sets it."""
@@ -62,7 +62,7 @@ class CheckpointConfig:
     owner: str = ""
     """Public key by which trustees know the owner of a sealed run. The launcher sets it."""
     training: str = ""
-    """Id of the first sealed run of this training, under which trustees count shares. The launcher sets it."""
+    """Id of the first sealed run of this model, under which trustees count shares. The launcher sets it."""
     resume_manifest: str = ""
     """Hash of the manifest that a sealed run resumes from. The launcher sets it."""
     keepers: Annotated[int, Interval(ge=0, le=64)] = 0

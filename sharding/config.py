@@ -88,7 +88,7 @@ class ModelConfig:
     block_sizes: list[Annotated[int, Interval(ge=1, le=10**12)]] = field(default_factory=list, hash=False)
     """Values of each of its parameters."""
     block_flops: Annotated[int, Interval(ge=0, le=10**15)] = 0
-    """Of its forward pass, for a token."""
+    """The FLOPs of its forward pass, for one token."""
     block_activations: Annotated[int, Interval(ge=0, le=10**12)] = 0
     """Bytes that it keeps of a token for the backward pass, in fp32."""
     frozen: FrozenType = "model"

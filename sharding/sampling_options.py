@@ -29,7 +29,7 @@ class SamplingOptions:
     temperature: Annotated[float, Interval(ge=0, lt=math.inf), Meaning("0 is greedy")] = 1.0
     top_p: Annotated[float, Interval(ge=0, le=1), Meaning("choose among the likeliest tokens with this share")] = 1.0
     seed: Annotated[int | None, Meaning("repeat a text (default: another one each time)")] = None
-    top_k: Annotated[int, Interval(ge=-1, lt=1 << 31), Meaning("choose among so many tokens; 0 is all")] = 0
+    top_k: Annotated[int, Interval(ge=-1, lt=1 << 31), Meaning("choose among this many tokens; 0 is all")] = 0
     min_p: Annotated[float, Interval(ge=0, le=1), Meaning("the least share of the likeliest token's odds")] = 0.0
     frequency_penalty: Annotated[float, Interval(ge=-2, le=2), Meaning("for each time the answer has a token")] = 0.0
     presence_penalty: Annotated[float, Interval(ge=-2, le=2), Meaning("for a token that the answer has")] = 0.0

@@ -73,9 +73,9 @@ class TrainConfig:
     patience: Annotated[int, Interval(ge=0, le=1_000_000), Unit("validations")] = 0
     """Stop early after this many validations in a row without a new lowest loss. It implies `keep_best`. 0: never."""
     objective: Literal["next-token", "dpo", "teach"] = "next-token"
-    """`teach` lets a LoRA tuning learn new rows however few they are, replay `data.replay`, and stay close to the base
+    """`teach` lets LoRA learn new rows however few they are, replay `data.replay`, and stay close to the base
     model on `data.ordinary`. It ends with a score for each. `dpo` is preference tuning on rows with a `chosen` and a
-    `rejected` answer. A pair takes two sequences of a microbatch. The model with which the tuning begins is the
+    `rejected` answer. A pair takes two sequences of a microbatch. The model with which the run begins is the
     reference; further steps at the start compute its scores."""
     dpo_beta: Annotated[float, Interval(gt=0, le=1000)] = 0.1
     """`dpo`: the higher it is, the closer the model stays to the reference."""

@@ -13,11 +13,11 @@ from pathlib import Path
 from actors.limits.config import LimitsConfig
 from checkpoint.storage.atomic_file import atomic_write
 
-# Names in the folder of a run: `tessera pause` makes the first, and participants write the second.
+# Files in a run's folder: `tessera pause` creates the marker PAUSE; participants count today's bytes in USAGE.
 PAUSE = "paused"
 USAGE = "usage.json"
 
-# `tessera leave` makes the first. A participant makes the second, so that `tessera join` lets it come back.
+# Marker files: `tessera leave` creates LEAVE. A participant creates LEFT_FOR_LIMIT, so that `tessera join` rejoins.
 LEAVE = "leave"
 LEFT_FOR_LIMIT = "left-for-limit"
 
@@ -85,7 +85,7 @@ class Allowance:
 
 
 async def keep_limits(allowance: Allowance, sent: Callable[[], int], leave: Callable[[str], None]) -> None:
-    """Ask to leave when no more work is allowed. Runs until it is cancelled: the run may need it for longer.
+    """Ask to leave when no more work is allowed. Counts traffic until cancelled, as leaving can take a while.
 
     Args:
         allowance: of the participant.

@@ -58,14 +58,14 @@ _FORGET_INTERVAL_S = 60.0
 
 
 class Membership:
-    """One member's gossip view of the mesh: who is present, suspected, dead or gone.
+    """One member's gossip view of the mesh: who is alive, is suspected, is dead or has left.
 
     `GossipDriver` drives it in a run, and the simulator in virtual time. The caller gives `handle` one event at a time,
     carries out the effects, and sends a `Tick` by `next_deadline`. A call that comes much later is taken for a stall of
     this process, for which no peer is blamed. Statements that are invalid change nothing, and are counted in `refused`.
 
     Views differ between members, and each side of a partition drops the other. So this view only says whom to talk to.
-    Votes are counted in the step protocol's committed view.
+    Quorums use the committed view instead: the member list that the step protocol has agreed on by consensus.
 
     Args:
         member: what this member's record says.
@@ -169,7 +169,7 @@ class Membership:
 
     @property
     def refused(self) -> Counter[str]:
-        """Messages and statements that changed nothing, by reason."""
+        """Counts of rejected messages and statements (invalid, stale or over a limit), by reason."""
         return self._context.refused
 
     def preload(self, records: Iterable[MemberRecord]) -> None:

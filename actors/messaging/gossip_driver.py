@@ -50,7 +50,7 @@ class GossipTransport(Protocol):
 
 @runtime_checkable
 class KnowsLinks(Protocol):
-    """A `GossipTransport` over which some members are nearer than others."""
+    """A `GossipTransport` that knows to which members it has a direct connection open."""
 
     def linked(self) -> Sequence[str]:
         """Return the members to which a message costs no new connection and no relay."""
@@ -140,7 +140,7 @@ class GossipDriver:
         self.update()
 
     def report_throughput(self, tokens_per_s: float) -> None:
-        """Publish the measured throughput, if it changed enough and a record can have it."""
+        """Publish the measured throughput, if it changed enough and is in the valid range; rate-limited."""
         now = self._loop.time()
         published = self.core.record.throughput
         changed = abs(tokens_per_s - published) > MIN_THROUGHPUT_CHANGE * published
@@ -244,7 +244,7 @@ class GossipDriver:
             self._save()
 
     def _save(self) -> None:
-        """Save the incarnation, and addresses of other members, so that a restart needs no founder of the mesh."""
+        """Save the incarnation, and addresses of other members, so that a restart needs no bootstrap peer."""
         self._saved_at = self._loop.time()
         self._changed_since_save = False
         if self._folder is None:

@@ -1,4 +1,4 @@
-"""Three send queues for each peer: a plan does not wait behind a tensor, nor an activation behind a state transfer."""
+"""Three send queues for each peer, against head-of-line blocking: control messages, tensors and state transfers."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class SendLimits:
 
     @classmethod
     def of(cls, activation_bytes: int, microbatches: int) -> SendLimits:
-        """Return the limits for a step whose activations may all wait for one peer, each with a repeat."""
+        """Return the limits for a step whose activations may all wait for one peer, each sent twice."""
         queued = max(MAX_QUEUED_BYTES, 2 * microbatches * activation_bytes)
         return cls(queued, max(MAX_SEND_S, activation_bytes / SLOWEST_BYTES_PER_S))
 
@@ -167,10 +167,10 @@ class SendQueues:
     async def _drain(self, to: str, priority: Priority, queue: SendQueue) -> None:
         while (waiting := await queue.get()) is not None:
             await self._send(to, priority, *waiting)
-            del waiting  # the last chunk of an average would keep its whole vector until the next message
+            del waiting  # a chunk is a view that would keep the whole averaged vector alive until the next message
 
     async def _send(self, to: str, priority: Priority, message: object, payload: Payload) -> None:
-        # a busy link delays background messages for long, and a gap in a state transfer costs a new one
+        # no deadline in the background: a busy link is slow, and a dropped chunk costs a timeout and a new request
         deadline = Deadline.never() if priority is Priority.BACKGROUND else Deadline.after(self._limits.send_s)
         try:
             await self._transport.send(to, message, await self._tensors(payload), deadline=deadline)

@@ -1,4 +1,4 @@
-"""Drives `Accounts` of one participant in real time, and answers what its site's driver asks of them."""
+"""Runs a participant's usage accounting (`Accounts`) in real time, and answers the driver process's calls to it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class AccountsDriver:
 
     Args:
         spec: the participant.
-        peer_id: its own.
+        peer_id: the participant's id.
         crypto: signs for it.
         peers: its links.
         clock: of the process.
@@ -56,7 +56,7 @@ class AccountsDriver:
     def exchange(
         self, cursor: tuple[str, int] = ("", 0), keys: KeyList | None = None, vocabulary: bytes = b""
     ) -> AccountsNews:
-        """Take what a driver brings, and return the records that it lacks."""
+        """Store the driver's API keys and tokenizer, if given; return the usage records added since `cursor`."""
         if keys is not None:
             self._send(self._accounts.take_keys(self._now(), keys))
         if vocabulary:
@@ -64,11 +64,11 @@ class AccountsDriver:
         return self._accounts.news(cursor)
 
     def api_keys(self, known: int) -> KeyList:
-        """Return the list of keys if its number is higher, else an empty one. From now on it is kept up to date."""
+        """Return the API key list if its version is above `known`, else an empty one. Subscribes to its updates."""
         self._send(self._accounts.want_keys(self._now()))
         return self._accounts.keys if self._accounts.keys.number > known else KeyList()
 
     def vocabulary(self) -> bytes:
-        """Return the packed tokenizer; nothing while it is still fetched."""
+        """Return the serialized, compressed tokenizer; empty until it has been fetched from a peer."""
         self._accounts.vocabulary.is_wanted = True
         return self._accounts.vocabulary.packed

@@ -116,7 +116,7 @@ class MeshActor:
         self._wait(self._process.start(bootstrap, site_addresses))
 
     def poll(self, era: int, step: int, event: int, slot: int) -> PollAnswer:
-        """Return news for a driver that lives; see `ParticipantProcess.poll`."""
+        """Return new commits, events and decisions. Also the driver's heartbeat; see `ParticipantProcess.poll`."""
         answer: PollAnswer = self._call(lambda: self._process.poll(era, step, event, slot))
         return answer
 
@@ -149,11 +149,11 @@ class MeshActor:
         self._call(lambda: self._process.send_renewals(certificates))
 
     def pardon(self, pardon: Pardon) -> None:
-        """Give the voters a pardon that the run's owner has signed."""
+        """Send the voters the owner's signed pardon, which readmits a member that was convicted of wrong work."""
         self._call(lambda: self._process.pardon(pardon))
 
     def raise_level(self, order: LevelOrder) -> None:
-        """Give the voters an order that the run's owner has signed."""
+        """Send the voters the owner's signed permission to raise the run's protocol version."""
         self._call(lambda: self._process.raise_level(order))
 
     def remove_voters(self, view_number: int, voters: dict[str, int], signature: str) -> None:
@@ -166,7 +166,7 @@ class MeshActor:
         return status
 
     def gateway_access(self, node: str) -> GatewayAccess | None:
-        """Return how a gateway on this node of the Ray cluster asks for tokens; None if it cannot, or not yet."""
+        """Return how a gateway on Ray node `node` connects for inference; None if this participant does not serve."""
         access: GatewayAccess | None = self._wait(self._process.gateway_access(node))
         return access
 
@@ -185,7 +185,7 @@ class MeshActor:
         return bytes(self._call(self._process.vocabulary))
 
     def processor_wait(self) -> float:
-        """Return the share of the time that it waits for a processor; 0 unless its machine is short of them."""
+        """Return the fraction of time that it waits for a CPU (run queue or throttling); 0 without contention."""
         return self._process.processors.share
 
     def config_text(self) -> str:

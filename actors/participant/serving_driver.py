@@ -43,7 +43,7 @@ class ServingParts:
     shards: ShardSupervisor
     log: EventLog
     count: Callable[[RouteEnded], None]
-    """Takes what this participant has done for a route."""
+    """Records this participant's work on a finished route, for usage accounting."""
     tokenizer: Callable[[], bytes] = bytes
     """See `ServingContext`."""
 
@@ -52,8 +52,8 @@ class ServingDriver:
     """Feeds events to the serving protocol in real time, and gives its replies to the gateways that wait for them.
 
     `ParticipantRuntime` makes one if the run answers requests. It passes on messages, runs `keep_time` as a task, and
-    calls `follow` whenever the step protocol has settled, so that answers know which weights the shards hold. The
-    gateway's socket calls `ask` and `cancel`. A receiver may be called before `ask` returns, and is forgotten after its
+    calls `follow` whenever the step protocol's event queue is empty, so that serving knows the shards' weights. The
+    gateway's socket calls `ask` and `cancel`. `receive` may be called before `ask` returns, and is dropped after its
     last reply.
 
     Everything runs in one event loop, and the protocol is never re-entered. If it or an effect raises, `broken` is told
@@ -124,7 +124,7 @@ class ServingDriver:
         Args:
             context: of the step protocol.
             published: the weights that answer in place of the last commit, if any.
-            others: those that answer on request.
+            others: further model versions that a client can select (`serve.versions`).
         """
         held = context.held
         member = context.view.member(context.me.peer_id)

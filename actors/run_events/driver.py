@@ -222,7 +222,9 @@ class ReferenceChosen(RunEvent):
     """A preference-tuning run resumes from a checkpoint that has no scores of its pairs."""
 
     commit: int
-    template = "the model of commit {commit} is the reference of this preference tuning; its scores are computed first"
+    template = (
+        "the model of commit {commit} is the reference of this preference fine-tuning; its scores are computed first"
+    )
 
 
 @event("checkpoint", Severity.WARNING)

@@ -107,7 +107,7 @@ class PeerSlowed(RunEvent):
     sender: str
     messages_per_s: int
     """Messages that are handled per second."""
-    template = "{sender} sends more than {messages_per_s:,} messages a second, so they are read more slowly"
+    template = "{sender} sends more than {messages_per_s:,} messages per second, so they are read more slowly"
 
 
 @event("broken", Severity.WARNING)

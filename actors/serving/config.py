@@ -87,7 +87,7 @@ class ServeConfig:
     Empty: guesses only repeat earlier parts of the text."""
     codec: Literal["dense", "run", "int8", "int4"] = "dense"
     """How activations travel. `dense`: exactly. `int8` and `int4` let a prompt cross a slow link in about a half or a
-    quarter of the time of bf16, and change answers slightly. `run`: as in the training, with int8 for `transform`."""
+    quarter of the time of bf16, and change answers slightly. `run`: as in training, with int8 for `transform`."""
     published: str = ""
     """The checkpoint that answers in place of the last commit, with `while_training`. A club sets it to its finished
     version."""

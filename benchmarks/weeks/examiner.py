@@ -61,7 +61,7 @@ class Examiner:
 
     @torch.no_grad()
     def drift(self, questions: Sequence[str], answers: Sequence[list[int]]) -> float:
-        """Return the KL divergence from the base model on the tokens of these answers, in nats a token."""
+        """Return the KL divergence from the base model on the tokens of these answers, in nats per token."""
         total = 0.0
         for question, answer in zip(questions, answers, strict=True):
             ids = torch.tensor([self._words(self._prompt(question)).input_ids + answer[:-1]])

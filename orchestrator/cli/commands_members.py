@@ -189,7 +189,7 @@ def _add_pause_and_resume(commands: Subcommands) -> None:
         (
             "resume",
             _resume,
-            "Let this machine work again after `tessera pause`. To continue a training, repeat its command.",
+            "Let this machine work again after `tessera pause`. To continue a training run, repeat its command.",
         ),
     ):
         command = add_command(commands, name, handler, text, f"tessera {name}")

@@ -213,7 +213,7 @@ def _add_write(commands: Subcommands) -> None:
         commands,
         "write",
         _write,
-        "Let a model write questions on a document, or rewordings of corrections, from which a tuning learns them.",
+        "Let a model write questions on a document, or rewordings of corrections, as data for fine-tuning.",
         "tessera write handbook.pdf",
         "tessera write my-prompts.txt --prompts --model HuggingFaceTB/SmolLM2-135M-Instruct",
     )

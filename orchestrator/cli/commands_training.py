@@ -51,7 +51,7 @@ def _add_training_commands(commands: Subcommands) -> None:
         commands,
         "reference",
         _reference,
-        "Run the same training in one process, for comparison.",
+        "Train the same way in one process, for comparison.",
         "tessera reference --config my-runs/quickstart.yaml",
     )
     add_config_arguments(reference)

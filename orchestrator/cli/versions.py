@@ -66,7 +66,7 @@ def _remarks(versions: Sequence[Version], sets: Sequence[str]) -> list[str]:
     if len(sets) > 1:
         lines.append("The number in brackets is that of the validation set. Only losses on one set can be compared.")
     if pairs := [str(one.number) for one in versions if one.validation.startswith("pairs") and one.loss is not None]:
-        lines.append(f"Version {', '.join(pairs)} has the loss of a preference tuning, which begins at 0.6931.")
+        lines.append(f"Version {', '.join(pairs)} has the loss of preference fine-tuning, which begins at 0.6931.")
     lines += [whose_data(one.number, one.people) for one in versions if one.people]
     if earlier := [one.number for one in versions if one.is_usable][-2:-1]:
         back = f"`tessera host --serve {earlier[0]}`"

@@ -41,7 +41,7 @@ def check_local(config: RunConfig) -> None:
             raise ConfigError(f"{key}.tensor_parallel={local.tensor_parallel}: {error}") from None
         if len(local.tensor_shares) > most_ranks:
             raise ConfigError(
-                f"{key}.tensor_shares has {len(local.tensor_shares)} numbers, but no participant has so many tensor "
+                f"{key}.tensor_shares has {len(local.tensor_shares)} numbers, but no participant has this many tensor "
                 f"parallel ranks. Set {key}.tensor_parallel={len(local.tensor_shares)}."
             )
         if model.block and local.zero_stage == 3:

@@ -70,7 +70,9 @@ def _absolute_corpus(source: str) -> str:
     """Return `data.source` with an absolute path."""
     if source in ("", *NAMED_SOURCES) or source.startswith(("hf:", "file:///")) or (path := local_path(source)) is None:
         return source
-    return path if os.path.isabs(path) else os.path.normpath(os.path.join(absolute_path(".", "working folder"), path))
+    return (
+        path if os.path.isabs(path) else os.path.normpath(os.path.join(absolute_path(".", "working directory"), path))
+    )
 
 
 def _absolute_model(source: str) -> str:
@@ -106,6 +108,6 @@ def _check_outside_job(key: str, given: str, path: str, reason: str) -> None:
     """Raise ConfigError if a path is in the working directory of a Ray job, which `reason` describes."""
     if JOB_FILES in Path(path).parts:
         raise ConfigError(
-            f"{key}={given} is in the working folder of a Ray job, which {reason}. Use an absolute path, or one that "
-            "begins with ~/."
+            f"{key}={given} is in the working directory of a Ray job, which {reason}. Use an absolute path, or one "
+            "that begins with ~/."
         )

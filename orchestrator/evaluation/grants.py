@@ -71,7 +71,7 @@ def grant_command(options: argparse.Namespace, console: Console) -> int:
     lines = [f"You have signed {path} for {_terms(grant)}."]
     model = saved_settings(manifest)["model"]
     if grant.tokens > LARGEST_SHARE * (head := model["vocab_size"] * model["hidden_size"]):
-        lines.append(f"Warning: so many scores can give away much of the head, which has {head:,} parameters.")
+        lines.append(f"Warning: this many scores can give away much of the head, which has {head:,} parameters.")
     if (missing := seal.threshold - grant.signers(seal.trustees)) > 0:
         lines.append(f"It needs {missing} more of the trustees: send them the file, and they run the same command.")
     else:

@@ -71,7 +71,7 @@ def export_model(
         saved: from `open_saved_model`.
         folder: new or empty.
         adapter: write only LoRA's matrices. Otherwise they are merged.
-        dtype: a key of DTYPES. `auto`: that of the pretrained model if it loses nothing, and else fp32.
+        dtype: a key of DTYPES. `auto`: that of the pretrained model if the cast is lossless, and else fp32.
             `original`: that of the pretrained model in any case.
         overwrite: replace the model in a folder that is not empty.
         shard_bytes: of a file of weights at most, unless one tensor is larger.
@@ -179,7 +179,7 @@ def _adapter_config(saved: SavedModel) -> dict[str, Any]:
 
 
 def _target_modules(model: ModelConfig) -> list[str]:
-    """Short names would also match the layers of an encoder of images, and the matrices of experts."""
+    """Return peft's `target_modules`. Generic models get full paths: suffixes would match vision and MoE layers too."""
     if not (found := model.generic):
         return adapted_matrices(model)
     matrices = ((layer, one) for layer in range(model.num_layers) for one in found.kind(layer).matrices)
@@ -194,7 +194,7 @@ def _computes_otherwise(saved: SavedModel, original: dict[str, Any]) -> bool:
 def _tokenizer_files(saved: SavedModel) -> dict[str, str]:
     files = saved.tokenizer.files()
     settings = json.loads(files[SETTINGS_FILE])
-    if not saved.is_chat:  # programs take a template as a sign that the model can talk
+    if not saved.is_chat:  # programs take a template as a sign of a chat model
         del settings["chat_template"]
     if "eos_token" in settings:
         settings.setdefault("pad_token", settings["eos_token"])
@@ -206,7 +206,7 @@ def _tokenizer_files(saved: SavedModel) -> dict[str, str]:
 
 
 def _as_trained(definition: str, beginning: int | None) -> str:
-    """Return a tokenizer.json that neither cuts nor pads a text, and adds no token but the model's first one."""
+    """Return a tokenizer.json that neither truncates nor pads, and adds no special token but BOS, if there is one."""
     library: Any = tokenizers.Tokenizer.from_str(definition)
     library.no_truncation()
     library.no_padding()

@@ -46,9 +46,9 @@ def model_card(saved: SavedModel, parameters: int, dtype: str, *, adapter: bool)
     if model.published_format:
         facts.append(f"Base weights: published in {model.published_format}" + ("" if adapter else ", and widened here"))
     if model.frozen in ROUNDED:
-        facts.append(f"Base weights during the training: quantised to {model.published_4bit or model.frozen}")
+        facts.append(f"Base weights during training: quantised to {model.published_4bit or model.frozen}")
     if manifest.loss is not None:
-        facts.append(f"Training loss: {manifest.loss:.4f} nats a token")
+        facts.append(f"Training loss: {manifest.loss:.4f} nats per token")
     parts = [
         f"---\n{yaml.safe_dump(metadata, sort_keys=False)}---",
         f"# {_code(manifest.run)}",

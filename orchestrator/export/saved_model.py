@@ -94,7 +94,7 @@ def with_saved_model(
     found = find_checkpoint(place, commit)
     while True:
         for newer in found.passed_over:
-            say(f"Passing over {newer.id.folder}: {newer.problems[0]}")
+            say(f"Skipping {newer.id.folder}: {newer.problems[0]}")
         if found.newest is not None:
             say(
                 f"Taking step {found.manifest.id.commit:,}, the checkpoint with the lowest validation loss. "
@@ -107,7 +107,7 @@ def with_saved_model(
             damaged |= {id, *(newer.id for newer in found.passed_over)}
             if (older := _older(place, commit, damaged)) is None:
                 raise
-            say(f"Passing over {id.folder}: {error}")
+            say(f"Skipping {id.folder}: {error}")
             found = older
 
 

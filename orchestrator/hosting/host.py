@@ -145,7 +145,7 @@ def training_of(config: RunConfig, options: HostOptions) -> Training:
     if options.name and checked_person(options.name) != training.name:
         raise ConfigError(
             f"This machine hosts {config.run_id} as {training.name}: leave --name out to go on, or choose another "
-            "run_id for a new training."
+            "run_id for a new training run."
         )
     return with_port(training, config.mesh, options.port, options.address, options.relay)
 

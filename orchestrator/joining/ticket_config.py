@@ -92,8 +92,8 @@ def prepare(ticket: Ticket) -> Path:
         return folder
     elif ticket.is_hosted and identity.ca_path.read_bytes() != authority:  # people's names repeat, unlike random ones
         raise ConfigError(
-            f"This machine is already {ticket.name} in another training called {ticket.run_id}: ask for a ticket with "
-            f"another name, or move {folder} away if that training is over."
+            f"This machine is already {ticket.name} in another run called {ticket.run_id}: ask for a ticket with "
+            f"another name, or move {folder} away if that run is over."
         )
     elif ticket.renews and identity.expiry < ticket.voucher.expiry - timedelta(days=1):
         ticket.voucher.redeem(identity, authority)

@@ -13,10 +13,10 @@ class SharesConfig:
     """How `tessera shares` weighs work: tokens x the stage's part of the model x a weight. All participants sign it."""
 
     training_weight: Annotated[float, Interval(ge=0, le=1_000_000)] = 3.0
-    """Of a token that was trained. With its backward pass, it costs three times as much as one that was served."""
+    """The credit for a trained token. With its backward pass, it costs three times as much as a served one."""
     serving_weight: Annotated[float, Interval(ge=0, le=1_000_000)] = 1.0
-    """Of a token of a prompt or an answer."""
+    """The credit for a token of a prompt or an answer."""
     stage_cost: Literal["parameters", "compute", "equal"] = "parameters"
     """A stage's part of the model: by its `parameters`, by `compute` (those without the embedding), or `equal`."""
     data_weight: Annotated[float, Interval(ge=0, le=1_000_000)] = 0.0
-    """Of a token that a club has trained on, for the member whose data it was."""
+    """The credit for a token that a club has trained on, for the member whose data it was."""

@@ -35,7 +35,7 @@ EFFECTS = {
     "local.dtype": "GPUs compute in bf16",
     "model.frozen": "the frozen weights take less memory",
     "local.activation_checkpointing": "activations are computed again instead of kept",
-    "train.max_in_flight": "so many microbatches are under way at once",
+    "train.max_in_flight": "this many microbatches are under way at once",
     "train.microbatch_size": "a step has more and smaller microbatches",
     "codec.name": "half the traffic of 8 bits, at nearly the same loss",
     "codec.bits": "both directions get equally many bits, since each machine of two stages sends in only one",

@@ -31,8 +31,8 @@ LOST_PINGS = 60
 MAX_ENTRIES = 4
 """The most entry participants that a request tries without a token coming."""
 UNREACHABLE = (
-    "No participant of the run answers on this machine. It may still be starting, or have ended. A training answers "
-    "only with serve.while_training=true."
+    "No participant of the run answers on this machine. It may still be starting, or have ended. A training run "
+    "answers only with serve.while_training=true."
 )
 
 Message = tuple[Any, ...]

@@ -29,7 +29,7 @@ class TelemetryConfig:
     wandb_project: str = "tessera"
     """Project name in wandb."""
     callbacks: list[str] = field(default_factory=list, hash=False)
-    """Names of own callbacks, installed or registered, that watch the run."""
+    """Names of custom callbacks, installed or registered, that watch the run."""
     prompts: list[str] = field(default_factory=list, hash=False)
     """A run that finishes and keeps its model prints what it writes for these, and what a pretrained model wrote
     before. The driver loads the whole model for that, as `tessera generate` does."""

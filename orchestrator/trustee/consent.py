@@ -259,4 +259,4 @@ def export_requests(store: Store) -> Iterator[ExportRequest | str]:
         except StoreError:
             raise
         except ValueError as error:
-            yield f"Passing over request {request.code}: {str(error).rstrip('.')}."
+            yield f"Skipping request {request.code}: {str(error).rstrip('.')}."

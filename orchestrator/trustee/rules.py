@@ -49,7 +49,7 @@ def run_refusal(policy: Policy, terms: SealTerms, run: CheckpointConfig, model: 
     if owner not in policy.owners:
         return Refusal(f"it does not serve the runs of the owner {owner.fingerprint}; --owner names those that it does")
     if len(model.shares) != len(terms.layer_shares) or run.training != terms.training:
-        return Refusal("the run is of another training than the checkpoint")
+        return Refusal("the checkpoint belongs to another training run")
     if not policy.allows_changes:
         if owner != PublicKey.parse(terms.owner):
             return Refusal("the run has another owner than the checkpoint, which needs --allow-changes")

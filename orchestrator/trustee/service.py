@@ -159,7 +159,7 @@ class Trustee:
             self._early[path] = request.checkpoint.folder
             return
         except ValueError as error:
-            self._say(f"Passing over {path}: {str(error).rstrip('.')}.")
+            self._say(f"Skipping {path}: {str(error).rstrip('.')}.")
             return
         if answer is not None:
             mailbox.post(

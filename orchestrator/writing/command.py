@@ -113,6 +113,6 @@ def _summary(written: Written, output: Path, *, are_prompts: bool) -> list[str]:
         lines += [f"  {' '.join(question['content'].split())}", f"    {' '.join(answer['content'].split())}"]
     if are_prompts:
         setting = f"data.ordinary=[example:ordinary, {json.dumps(str(output), ensure_ascii=False)}]"
-        return [*lines, f"Add this setting to a tuning: {shlex.quote(setting)}"]
+        return [*lines, f"Add this setting when you fine-tune: {shlex.quote(setting)}"]
     command = shlex.join(["tessera", "contribute", str(output)])
     return [*lines, f"Read the file, and delete the rows that are wrong. To offer it to your club: {command}"]

@@ -94,7 +94,7 @@ class Adapter:
         if not self.finds_base:
             raise PretrainedError(
                 f"{self._source} is a LoRA adapter, and its base model ({name!s:.200}) is not here. Name that with "
-                f"--base, or for a training in model.pretrained, with model.adapter={self._source}."
+                f"--base, or, to train it, in model.pretrained, with model.adapter={self._source}."
             )
         return str(name), str(self._config.get("revision") or "")
 

@@ -22,7 +22,7 @@ MAX_BATCH_BYTES = 48 << 10
 """Bytes of statements in one MissingStatements message."""
 MAX_BATCH_STATEMENTS = 512
 DIGEST_ENTRY_BYTES = 17
-"""8 bytes of the identity, 8 of the incarnation, 1 for departed."""
+"""8 bytes of the peer id, 8 of the incarnation, and a flag byte: whether the member is dead or has left."""
 _MAX_INT = 1 << 64
 
 
@@ -34,7 +34,7 @@ class Ping:
     view_hash: int
     """The sender's view hash."""
     updates: tuple[bytes, ...] = ()
-    """Broadcasts, or the statement that the receiver has to refute."""
+    """Piggybacked gossip, or the failure statement about the receiver, for it to refute."""
 
 
 @dataclass(slots=True)
@@ -66,7 +66,7 @@ class Nack:
 
 @dataclass(slots=True)
 class Gossip:
-    """Broadcasts."""
+    """Spreads statements in a message of their own, not piggybacked on a probe."""
 
     updates: tuple[bytes, ...]
 
@@ -122,7 +122,7 @@ def encode(message: Message) -> bytes:
 
 
 def decode(data: bytes) -> Message:
-    """Return the message in bytes from a peer. Raises RefusedError; allocates no more memory than the bytes have."""
+    """Return the message in bytes from a peer. Raises RefusedError; lengths that they only claim take no memory."""
     if len(data) > MAX_MESSAGE_BYTES:
         raise RefusedError("oversized", f"a message of {len(data)} bytes, at most {MAX_MESSAGE_BYTES}")
     values = unpack_list(data)

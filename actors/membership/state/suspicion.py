@@ -64,7 +64,7 @@ class Suspicion:
         """When the subject last got the statement to refute."""
 
     def add(self, reporter: str, evidence: Evidence) -> bool:
-        """Add a reporter. Returns False if it adds nothing."""
+        """Add a reporter. Returns False if it has already reported this evidence, or stronger evidence."""
         if self.reporters.get(reporter) in (evidence, Evidence.REFUSED):
             return False
         self.reporters[reporter] = evidence

@@ -2,7 +2,8 @@
 
 To *count* a microbatch is to add its gradient to the step's sum.
 
-The run's schedule decides the order of jobs, see `schedules.py`. The origins bound how many microbatches are in flight,
+The run's schedule decides the order of jobs, see `schedules.py`. The origins (the participants that have the data
+and start microbatches) bound how many are in flight,
 and thereby stashed.
 
 A microbatch whose route changes starts again at its origin. A stage that has counted it computes it again, but does not
@@ -60,7 +61,7 @@ class InnerSteps:
         self._has_gradient = False
         self._taken = 0
         self.was_exported = False
-        """Whether averaging has begun. The shards then take the open inner step, to export the change of weights."""
+        """Whether averaging has begun. The shards then take the pending inner step, to export the weight delta."""
 
     @property
     def taken(self) -> int:
@@ -110,7 +111,7 @@ class StageWorker(Part):
     hop of the route. Messages of an outdated route are ignored, and a missing gradient is reported to the leader.
 
     `counted` must always name exactly the microbatches whose gradient the shards hold, because the leader plans from
-    it. So a microbatch is entered even if its route has changed meanwhile, and never twice. `reset` and `shards_lost`
+    it. So a microbatch is added to it even if its route has since changed, and never twice. `reset` and `shards_lost`
     empty it together with the shards' sum. Between `pause` and `resume`, while the replicas average, no job that would
     be counted is started.
     """
@@ -120,7 +121,7 @@ class StageWorker(Part):
         self.watch = PassWatch()
         self._entries: dict[Key, _Entry] = {}
         self._unplanned: dict[tuple[str, Key], tuple[Forward, Payload]] = {}
-        """If voters may lie: (sender, microbatch) -> what has come before its plan, which may never be made."""
+        """With Byzantine fault tolerance: (sender, microbatch) -> input that waits for its plan, which may not come."""
         self._queue = ShardQueue(context)
         self._backoff = Backoff()
         self._losses: dict[int, float] = {}

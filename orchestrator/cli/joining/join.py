@@ -59,7 +59,7 @@ def join_run(text: str, settings: Sequence[str], how: How, command_line: str, co
 
     `tessera join` calls it for every run but a club's, which goes through `orchestrator/hosting/runner.py`. It locks
     the participant's folder, checks the machine and the connection, waits for the allowed hours, and starts a driver.
-    If the participant is to come back, as after a limit or a sleep, the command starts itself again and this does not
+    To rejoin, as after a usage limit or a failure on waking from suspend, the process re-executes itself and does not
     return.
 
     Raises ConfigError for a ticket or a setting that cannot be used, and if another command runs with the same ticket.
@@ -67,10 +67,10 @@ def join_run(text: str, settings: Sequence[str], how: How, command_line: str, co
     Args:
         text: the ticket.
         settings: this machine's own, as `key=value`.
-        how: in this terminal, or without one.
-        command_line: for the report.
+        how: in this terminal; in the background (returns once started); or only print a systemd unit.
+        command_line: recorded in the run's report.
         console: for progress.
-        block: the name of a custom block that the run may use on this machine.
+        block: from `--allow-block`: the custom model block whose code the user allows to run on this machine.
     """
     ticket = Ticket.decode(text, is_renewed)
     folder = joined_folder(ticket.run_id, ticket.name)

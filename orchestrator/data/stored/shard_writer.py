@@ -98,7 +98,7 @@ def write_shards(
         return _Job(config, corpus, notes, Place(Store.open(url, PATIENT), url), progress).run(shard_tokens)
     except StoreError as error:
         raise DataError(
-            f"'{url}' cannot hold the shards ({str(error).rstrip('.')}); when that is mended, the same command goes on."
+            f"'{url}' cannot hold the shards ({str(error).rstrip('.')}); when that is fixed, the same command goes on."
         ) from error
 
 

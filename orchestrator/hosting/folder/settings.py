@@ -44,7 +44,7 @@ def check_hostable(config: RunConfig) -> None:
         "mesh.invitation_dir": (config.mesh.invitation_dir, "friends come with tickets"),
         "checkpoint.resume": (
             config.checkpoint.resume,
-            "the same command continues a hosted training, and --continue trains its next version",
+            "the same command continues a club's training run, and --continue trains its next version",
         ),
         "serve.only": (config.serve.only, "the model is served when its training has ended"),
         "data.source=none": (config.data.source == NO_CORPUS, "the host needs the text"),
@@ -60,7 +60,9 @@ def check_new_store(config: RunConfig) -> None:
     store = Store.open(config.checkpoint.url)
     check_writable(store, config.run_id)
     if checkpoint_ids(store):
-        raise ConfigError(f"{config.checkpoint.url} has the checkpoints of another training. Choose an empty folder.")
+        raise ConfigError(
+            f"{config.checkpoint.url} has the checkpoints of another training run. Choose an empty folder."
+        )
 
 
 def kept_url(folder: Path) -> str:
@@ -118,7 +120,7 @@ def check_unchanged(training: Training, asked: Mapping[str, Any]) -> None:
     if "model.architecture" in changed:
         raise ConfigError(
             f"The training {training.run_id} has begun with another model, or another config.json of it: set "
-            "model.pretrained and model.implementation back to go on, or choose another run_id for a new training."
+            "model.pretrained and model.implementation back to go on, or choose another run_id for a new training run."
         )
     if changed:
         key = min(changed, key=lambda one: one.startswith("optimizer."))  # some of those follow from others

@@ -11,13 +11,13 @@ from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.life import events as life
 
 WATCH_S = 10.0
-"""The time between two questions of a guest whose run makes no progress."""
+"""How often a guest polls the others for their notices (signed announcements of a run) while her run is stalled."""
 SLOW_WATCH_S = 120.0
 """The same while it does. A host who is back with an old folder waits to be shown the newest notice."""
 UNFINISHED_S = 60.0
 """If the others go on for this long with a training run that has ended here, this machine rejoins it to help them."""
 LOBBY_S = 60.0
-"""After the host's lobby has closed, the host has this time to tell of its new run."""
+"""How long a guest waits for the new run's notice after the host has stopped taking applications (the lobby)."""
 HOST_S = 45.0
 """The time that the host has to begin serving a training run that has ended. Then the members begin without it."""
 REPORT_S = 120.0
@@ -26,11 +26,11 @@ APPLY_S = 5.0
 """For this long, what the host says is missing may not count this machine yet."""
 FOLLOWS = "The club goes on with its next run. This machine follows by itself."
 ORDER_S = 15.0
-"""If the log has not ordered the members' own serving run by then, they begin it all the same. Behind routers, they
+"""If the log has not committed the members' own serving run by then, they begin it anyway. Behind routers, they
 reach each other only within a run."""
-CUT_AGAIN = "The club cuts its stages again. Mend the cause and repeat this command to take part."
+CUT_AGAIN = "The club cuts its stages again. Fix the cause and repeat this command to take part."
 REMOVED = "the club has removed it. `tessera leave` ends this command"
-OLD_FOLDER = "{host} offers a notice that lacks a training which this machine knows, probably from an old backup."
+OLD_FOLDER = "{host} offers a notice that lacks a training run which this machine knows, probably from an old backup."
 
 
 class State(Enum):
@@ -174,7 +174,7 @@ class GuestLife:
         hosts = [one.authority for one in self._standing.charters]
         if offered.charters and offered.charters[-1].authority in set(hosts) - set(hosts[-1:]):
             return False  # a former host has signed it
-        # A lower number counts if its run has a decision and ours has none: the host founded ours from an old folder.
+        # An older notice wins if only its run has a consensus decision: the host founded ours from a stale backup.
         has_gone_back = bool(answer.decision) and offered != own and not self._standing.has_decided
         if own.founders and offered.number <= own.number and not has_gone_back:
             return False
@@ -185,7 +185,7 @@ class GuestLife:
         return max(later, key=lambda one: one.rank, default=None)
 
     def _corrections(self, answers: tuple[life.Answer, ...]) -> list[life.Effect]:
-        """Before the log has begun, show this machine's notice to those with an older one. Later the mail does that."""
+        """Before the log has begun, show this machine's notice to those with an older one. Later, the mail does."""
         own = self._standing.notice
         earlier = (one for one in answers if one.notice.version == 1 and not self._standing.entry)
         behind = [one for one in earlier if one.notice != own and not self._may_follow(one)]
@@ -193,7 +193,7 @@ class GuestLife:
         if own is not None and not self._has_warned and any(one.notice.number > own.number for one in behind):
             self._has_warned = True
             effects.append(
-                life.Say(f"{OLD_FOLDER.format(host=own.host)} This machine keeps what it has, and tells her.")
+                life.Say(f"{OLD_FOLDER.format(host=own.host)} This machine keeps what it has, and tells the host.")
             )
         return effects
 
@@ -244,7 +244,7 @@ class GuestLife:
         return [*prepared, *self._run(now, own, same)]
 
     def _behind_until(self, now: float) -> float:
-        """Return how long the guest waits for the entry of a run that another member showed. A start takes longer."""
+        """Return the deadline for fetching the log entry of a newer run that another member has announced."""
         self._fetches_until = min(self._fetches_until, now + LOBBY_S)
         return self._fetches_until
 

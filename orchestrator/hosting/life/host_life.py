@@ -25,8 +25,9 @@ INSPECT_S = 5.0
 SILENT_S = 60.0
 """A run's first decision needs every founder. If others have called for this long and one has not, it has gone."""
 FORKED = (
-    "A member has a training of this club that this machine does not know, and this machine has one that the member "
-    "does not know. Nothing is deleted, and that member stays out. To go on with hers, restore a later backup here."
+    "A member has a training run of this club that this machine does not know, and this machine has one that the "
+    "member does not know. Nothing is deleted, and that member stays out. To continue the member's run, restore a "
+    "later backup here."
 )
 
 

@@ -114,7 +114,7 @@ def _check_free(store: Store, config: RunConfig, claims: dict[str, RunClaim], sa
         raise _refusal(config, f"run {config.run_id} has resumed from a checkpoint. {continue_it}")
     found = [one for one in catalog(store) if one.state is not CheckpointState.UNFINISHED]
     if found and not invited and not _continues(store, config.checkpoint):
-        continue_it = f"To continue that training, set checkpoint.resume={config.checkpoint.url}"
+        continue_it = f"To continue that run, set checkpoint.resume={config.checkpoint.url}"
         raise _refusal(config, f"{_described(found[0])}. {continue_it}")
 
 
@@ -159,7 +159,7 @@ def _described(one: CatalogEntry) -> str:
 
 def _refusal(config: RunConfig, why: str) -> ConfigError:
     url = config.checkpoint.url
-    return ConfigError(f"checkpoint.url={url} is not free: {why}. For another training, choose another folder.")
+    return ConfigError(f"checkpoint.url={url} is not free: {why}. For another run, choose another folder.")
 
 
 def _continues(store: Store, settings: CheckpointConfig) -> bool:

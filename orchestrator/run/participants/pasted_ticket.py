@@ -1,6 +1,6 @@
 """Finds a ticket in what a user has pasted: wrapped by mail, quoted, in a sentence, or with invisible characters.
 
-Whatever is not of the ticket's alphabet is dropped. That is safe, because its checksum decides what is a ticket.
+Characters outside the base64url alphabet are dropped. That is safe, because a checksum validates the result.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ def wrapped(packed: bytes) -> str:
 
 
 def version_in(text: str) -> int | None:
-    """Return the format of the first ticket that begins in a text, whole or not."""
+    """Return the format version in the first ticket prefix of a text, even if that ticket is truncated."""
     found = _BEGINNING.search(next(_readings(text)))
     return int(found[1][:9]) if found else None
 
 
 def packed_tickets(text: str) -> list[bytes]:
-    """Return the compressed content of each different whole ticket in a text."""
+    """Return the compressed content of each distinct ticket in a text whose checksum is valid."""
     found = (
         _packed(reading[beginning.end() :][:MAX_CHARACTERS])
         for reading in _readings(text)
@@ -49,7 +49,7 @@ def packed_tickets(text: str) -> list[bytes]:
 
 
 def with_clean_ticket(arguments: Sequence[str]) -> list[str]:
-    """Return a command's arguments with its ticket as one of them, clean if it is whole.
+    """Return a command's arguments with the ticket's pieces joined into one, in canonical form if it is valid.
 
     The shell has split a wrapped ticket into several. Options and settings inside a pasted line become arguments.
     """
@@ -71,7 +71,7 @@ def with_clean_ticket(arguments: Sequence[str]) -> list[str]:
 
 
 def _begins_at(arguments: Sequence[str], number: int) -> bool:
-    """Whether a ticket begins in an argument. Its prefix may be broken, too."""
+    """Whether a ticket begins in an argument. Even its prefix may be split across arguments."""
     if _OPTION.fullmatch(arguments[number]) or (number and arguments[number - 1] == "--config"):
         return False
     following = "".join(arguments[number + 1 : number + 3])[: len(PREFIX)]

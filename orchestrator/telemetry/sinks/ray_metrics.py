@@ -19,8 +19,8 @@ from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.profile.run_profile import time_shares
 
 GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
-    "tessera_loss": ("Training loss of the newest step, nats a token", ()),
-    "tessera_validation_loss": ("Newest held-out loss, nats a token", ()),
+    "tessera_loss": ("Training loss of the newest step, nats per token", ()),
+    "tessera_validation_loss": ("Newest held-out loss, nats per token", ()),
     "tessera_grad_norm": ("Global gradient norm before clipping", ()),
     "tessera_step_seconds": ("Duration of the newest step", ()),
     "tessera_last_commit_timestamp_seconds": ("Unix time of the newest commit; before the first, of the start", ()),

@@ -100,7 +100,7 @@ def test_a_part_of_the_samples_is_held_out_but_not_more_than_half(share: float) 
         ),
         (
             ["local.tensor_parallel=2", "local.tensor_shares=[3,2,1]"],
-            "local.tensor_shares has 3 numbers, but no participant has so many tensor parallel ranks",
+            "local.tensor_shares has 3 numbers, but no participant has this many tensor parallel ranks",
         ),
         (["local.tensor_shares=[2,0]"], "must be a list of numbers above 0 and at most 1,000,000: [2, 1]"),
         (["faults=[nonsense]"], "faults: "),

@@ -79,13 +79,15 @@ def test_outputs_that_ray_deletes_after_a_job_are_refused(folder: Path, monkeypa
     unpacked = folder / "session_1/runtime_resources/working_dir_files/_ray_pkg_0123"
     unpacked.mkdir(parents=True)
     monkeypatch.chdir(unpacked)
-    with pytest.raises(ConfigError, match=r"^telemetry\.output=outputs is in the working folder of a Ray job, which "):
+    with pytest.raises(
+        ConfigError, match=r"^telemetry\.output=outputs is in the working directory of a Ray job, which "
+    ):
         absolute()
     kept = f"telemetry.output={folder}"
-    with pytest.raises(ConfigError, match=r"^checkpoint\.url=kept is in the working folder of a Ray job"):
+    with pytest.raises(ConfigError, match=r"^checkpoint\.url=kept is in the working directory of a Ray job"):
         absolute(kept, "checkpoint.url=kept")
     with pytest.raises(
-        ConfigError, match=r"^mesh\.invitation_dir=keys is in the working folder of a Ray job, which others "
+        ConfigError, match=r"^mesh\.invitation_dir=keys is in the working directory of a Ray job, which others "
     ):
         absolute(kept, "mesh.invitation_dir=keys")
     assert absolute(kept, "data.source=a.txt").data.source == f"{unpacked}/a.txt"

@@ -62,7 +62,7 @@ def test_a_store_with_another_training_is_refused(store_url: str) -> None:
         start(config(store_url))
     assert str(refusal.value) == (
         f"checkpoint.url={store_url} is not free: it has checkpoints of run a-run, the newest of commit 20. To "
-        f"continue that training, set checkpoint.resume={store_url}. For another training, choose another folder."
+        f"continue that run, set checkpoint.resume={store_url}. For another run, choose another folder."
     )
     with pytest.raises(ConfigError, match="it has checkpoints of run a-run"):
         start(config(store_url, run_id="a-run"))  # the same id again, but from the beginning
