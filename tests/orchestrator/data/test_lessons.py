@@ -162,3 +162,8 @@ def test_a_run_that_cannot_teach_learns_the_next_token_and_odd_microbatches_get_
     assert "an even number" in " ".join(data_lines(OpenTokens(odd.data, odd.train)().description, odd))
     with pytest.raises(ConfigError, match="must be a multiple of 4"):
         teaching(model, path, "local.data_parallel=2")
+
+
+def test_a_version_that_improves_earlier_answers_earns_no_right_to_forget_them():
+    better = Scores.of((3.0, 2.0, 0.1), (0.01, 0.1, 0.1))
+    assert Scores.of((3.0, 0.1, 0.1), (0.01, 1.5, 0.1), better).problem

@@ -17,6 +17,7 @@ from orchestrator.hosting.log import changes as log
 from orchestrator.hosting.log.ballots import Look, Save, Voter, VoterRecord, decision, of_voters
 from orchestrator.hosting.log.changes import ClubFile, Entry, Intention, Model, Signature, Word
 from orchestrator.hosting.log.head import Head
+from orchestrator.hosting.log.messages import NO_BALLOT, Ballot, Promise, Vote
 from orchestrator.hosting.log.rules import REFUSED, NotReadyError, fold, with_file_change
 from orchestrator.hosting.log.state import ClubState
 from orchestrator.hosting.log.voter_file import FILE, VoterFile, mark_restored
@@ -173,6 +174,17 @@ def test_rival_entries_get_one_decision_also_if_a_voter_is_restored(count):
 @pytest.mark.slow
 def test_the_race_finds_a_fork_if_a_restore_goes_unnoticed():
     assert any(len({x.digest for x, _ in race(seed, 3, notices_restores=False)[1]}) > 1 for seed in range(200))
+
+
+@pytest.mark.parametrize("is_recovering", [False, True])
+def test_the_promise_of_a_voter_who_may_have_forgotten_votes_makes_no_quorum(is_recovering):
+    state = club()
+    ballot = Ballot(1, KEYS["Ada"].public.fingerprint, "a")
+    promise = Promise(state.club, 2, ballot, NO_BALLOT, None, is_recovering).signed(KEYS["Bo"])
+    wanted = signed(state, log.Revoke("Di"), "owner")
+    look = Look(state, VoterRecord(2, promised=ballot, begun=ballot), [promise], [], wanted)
+    effects = Voter(KEYS["Ada"], str).handle(0.0, look)
+    assert any(isinstance(one, Vote) for one in effects) != is_recovering
 
 
 def test_a_copied_damaged_or_restored_record_is_noticed(tmp_path):

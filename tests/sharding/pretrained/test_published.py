@@ -30,6 +30,7 @@ from sharding.pretrained.formats import quantization_settings
 from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.model_tensors import ModelTensors
 from sharding.pretrained.published import published_tensor
+from sharding.pretrained.scaled_matrices import Grid
 from sharding.pretrained.stage_tensors import StageBytes, file_header, held_types, stage_shapes
 from sharding.pretrained.value_types import BYTE_VALUES
 from tests.integration.tuning import LORA, in_one_process, losses, resolved, trained
@@ -212,3 +213,8 @@ def compressed(**weights):
 def test_another_format_is_named_with_those_that_are_read(given, named):
     with pytest.raises(ValueError, match=f"{named}.*reads FP8.*base_model"):
         quantization_settings({"quantization_config": given})
+
+
+def test_each_expert_has_a_row_of_scales_for_its_last_incomplete_block():
+    rows, columns = Grid(outputs=3, inputs=1, rows=2, columns=1).cells(np.arange(9))
+    assert (rows.tolist(), set(columns)) == ([0, 0, 1, 2, 2, 3, 4, 4, 5], {0})

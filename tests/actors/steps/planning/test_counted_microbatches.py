@@ -164,3 +164,13 @@ def test_missing_and_counted_microbatches_are_the_whole_step(counted: dict[str, 
         everywhere = all(any(index in counted.get(peer, ()) for peer in stage) for stage in ("ab", "cde"))
         assert (index in book.missing(range(8))) is not everywhere
         assert ("" in book.holders(index)) is not everywhere
+
+
+def test_a_smaller_report_counts_as_a_removal_as_a_lost_member_does() -> None:
+    book = ledger(a=(0, 1), c=(0, 1))
+    book.report("a", dict.fromkeys((0, 1, 2), 1.0))
+    assert book.removals == 0
+    book.report("a", {0: 1.0})
+    assert book.removals == 1
+    book.forget("c")
+    assert book.removals == 2
