@@ -1,7 +1,7 @@
 """The caller's side of a call: starts the process that does the work (`worker.py`), and listens to it until it ends.
 
-A driver sets environment variables, signal handlers and file descriptors, and so do Ray, DeepSpeed and wandb. In a
-process of its own, none of that reaches the caller, who may have a Ray driver and packages called `checkpoint`.
+Tessera's `Driver` sets environment variables, signal handlers and file descriptors, as do Ray, DeepSpeed and wandb.
+In a process of its own, none of that reaches the caller, who may use Ray or have a package called `checkpoint`.
 
 The two exchange lines of JSON over a socket. If it closes, because the caller has died, the run stops.
 """
@@ -35,7 +35,7 @@ ROOT = Path(__file__).resolve().parents[1]
 FOLDER_PREFIX = "tessera-call-"
 POLL_S = 0.25
 END_S = 900.0
-"""How long a child has to stop. Its own limits are lower, unless its last checkpoint is very large."""
+"""Seconds from `stop` until the child is killed. Its own timeouts are shorter, unless its checkpoint is very large."""
 KILL_AFTER = 3
 """This many KeyboardInterrupts kill the child: the first one stops the run, the second one skips its checkpoint."""
 LOG_BYTES = 4000
@@ -108,7 +108,7 @@ class _Child:
         channel.settimeout(POLL_S)
 
     def wait(self) -> None:
-        """Pass its news on until it has ended. Whatever interrupts the wait stops the child, and is kept for later."""
+        """Relay the child's output and events until it ends. An exception stops the child; `value` raises it later."""
         handled = 0
         while True:
             try:
@@ -124,7 +124,7 @@ class _Child:
         self._end()
 
     def _end(self) -> None:
-        """Kill what is left: all its processes if it has not answered, else what a library has left in its group."""
+        """Kill the child's process group and, if the job has sent no answer, all its descendants."""
         if self._answer is None:
             with contextlib.suppress(psutil.Error):
                 for process in psutil.Process(self._process.pid).children(recursive=True):

@@ -26,7 +26,8 @@ from checkpoint.storage.bundles import HASH, TEXTS, WISH
 MAX_FILE_BYTES = 256 << 20
 MAX_LISTING_BYTES = 16 << 20
 
-# A member that leaves for good writes the first file. Its participant writes the second while nobody needs its disk.
+# Marker files. A member that leaves for good writes `LEAVING`. Its participant writes `HANDED_OVER` once other members
+# have its files, and deletes it if that is no longer so.
 LEAVING = "wishes/leaving"
 HANDED_OVER = "handed-over"
 
@@ -64,7 +65,7 @@ class Kind(IntEnum):
 
     TOKENIZER = 0
     RECORD = 1
-    """A proof, a mark of a holding, or decisions."""
+    """A checkpoint's proof, a marker of the layers that a key was assigned (`holding_marks.py`), or decisions."""
     INDEX = 2
     MANIFEST = 3
     MAIL = 4
@@ -73,7 +74,7 @@ class Kind(IntEnum):
     WISH = 6
     """A file that says what its member needs, or that the member leaves for good. It is listed, but never copied."""
     TEXT = 7
-    """A piece of a `Bundle`."""
+    """A chunk of the files that one member offers to the others: see `Bundle` in `checkpoint/storage/bundles.py`."""
 
 
 class Place(NamedTuple):
@@ -145,7 +146,10 @@ def listings(files: Files) -> tuple[Blob, dict[Blob, bytes]]:
 
 
 def _listing_of(path: str) -> str:
-    """The root travels with every change. So the many bundles of a club share a few listings, which seldom change."""
+    """Return the name of the listing that contains a path.
+
+    Peers fetch the root listing after every change. To keep it small, bundles are grouped by their hash's first digit.
+    """
     for prefix in (f"{TEXTS}/", WISH):
         if path.startswith(prefix):
             return path[: len(prefix) + 1]

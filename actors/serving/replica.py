@@ -33,7 +33,7 @@ from actors.steps.core.effects import RestartShards
 from sharding.generation.batch import Array, Batch, BatchResult, NewSequence
 
 LEASE_TICKS = TIMEOUT_TICKS // 2
-"""Without a word from an entry, after which its caches and the copies that it wanted are freed."""
+"""Ticks without a status request from an entry, after which its KV caches and the weight copies for it are freed."""
 
 # A batch is stuck after this many ticks, if it also has taken this many times as long as any before.
 STUCK_TICKS = 8
@@ -42,7 +42,7 @@ STUCK_FACTOR = 10
 SMOOTHING = 0.2
 """Weight of the newest batch in the measured time."""
 DRAFTING_ROUTES = 3
-"""With more answers under way, the stages are busy, and the rows of wrong drafts would take time from the others."""
+"""The most open routes with which speculative decoding is used. With more, rejected drafts would slow the others."""
 
 
 @dataclass
@@ -88,7 +88,7 @@ class Replica:
         self._drafts = DraftPolicy(has_model=context.setup.has_draft_model)
         self._pace = PromptPace()
         self._has_tokenizer = False
-        """Whether the shards have got it."""
+        """Whether the tokenizer was sent to the shards, which need it for constrained decoding."""
         self._running: RunningBatch | None = None
         self._slots = self._batches = 0
         self._batch_s = self._longest_s = 0.0
@@ -167,7 +167,7 @@ class Replica:
         return next((opened.route[one] for one in places if not self._context.serves(opened.route[one], one)), "")
 
     def close(self, route: HostedRoute, ending: Ending, *, parks: bool = False, tokens: int = 0) -> None:
-        """Free or park a cache; see `CloseRoute`."""
+        """Free a route's KV cache or, with `parks`, keep it as a prefix cache for a later turn; see `CloseRoute`."""
         del self.routes[route.entry, route.opened.number]
         route.waiting.clear()
         self.room.release(route, parks=parks)
@@ -188,7 +188,7 @@ class Replica:
             route.waiting.extend((ids[at : at + PIECE],) for at in range(first, len(ids), PIECE))
 
     def _begin(self, route: HostedRoute, first: int) -> bool:
-        """Return whether a route can begin. Its grant pays only now, as a request that waits opens many routes."""
+        """Return whether a route can begin. Only now is its score grant charged: a queued request opens many routes."""
         context = self._context
         setup = self._context.setup
         if not setup.rolls_back and first not in (0, route.cached):

@@ -84,7 +84,8 @@ class StepProtocol:
         signatures: signs the votes of this participant, and checks those of others.
         owner_signed: whether the run's owner has signed a removal of voters.
         memory: bytes that this machine has for a stage, 0 where it is not known.
-        vote: what an earlier process had on disk; `me` has the same generation, or a later one if it is a copy.
+        vote: the Paxos acceptor state that an earlier process had on disk. `me` has its generation, or a later one if
+            that state is a copy, such as a restored backup.
         spare: whether this participant follows a stage without working, as long as others work.
         arrange: see `Dispatcher`.
         profile: returns what this participant has spent its time on since it was last called.
@@ -169,7 +170,7 @@ class StepProtocol:
 
     @property
     def step(self) -> int:
-        """The step under way; within a round of local steps, the single step."""
+        """The number of the current step. Within a round of local steps (DiLoCo), each inner step counts."""
         context = self._context
         planned = (context.plan.first_index or 0) // context.setup.num_microbatches
         return max(0, context.step) + max(planned, len(context.plan.losses) - 1)
@@ -259,9 +260,9 @@ class StepProtocol:
     def _acceptor_state_to_save(self) -> list[Effect]:
         """If this event led to a promise or a vote, save it before its message is sent.
 
-        A new view or level is saved at once, too. If all voters forgot a view, they would wait for the one before it.
-        A member without a vote saves a decision only with another committee or entry of its own, and with a state from
-        which the run could go on.
+        A new view or protocol level is saved at once, too: voters that all forgot a view would wait for the one before.
+        For a member without a vote, a view counts as new only if the committee, its own `Voter` record, its snapshots,
+        the newest checkpoint or the timeline has changed.
         """
         context = self._context
         paxos = self._context.paxos

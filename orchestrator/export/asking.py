@@ -39,7 +39,7 @@ PROGRESS_S = 10.0
 
 
 class RequestWritten(Exception):  # noqa: N818
-    """The command has done what it was to do, and exports nothing yet."""
+    """Not an error: the file of `--request` is written, so the command ends without an export."""
 
 
 @dataclass
@@ -57,7 +57,7 @@ class Consent:
     _kept: Store | None = None
     """The store, if members keep it."""
     _is_connected: bool = False
-    """Whether a participant of this machine copies its files."""
+    """Whether a participant runs on this machine, which syncs the store's files with the other members."""
     founder: str = OWNER
     """The name of a club's first host, whose key is called `owner`."""
     names_version: bool = False
@@ -122,7 +122,7 @@ class Consent:
         return re.sub(rf"(?<![\w-]){OWNER}(?![\w-])", self.founder, str(about_trustees))
 
     def _wish_for(self, store: Store, manifest: Manifest) -> KeyFolder | None:
-        """Let the other members' files come while the trustees decide. Return this person's key in that club."""
+        """Have the checkpoint downloaded from its keepers while trustees decide. Return the user's key in the club."""
         self._kept = store
         wish_for(store, manifest.id)
         for key, url in kept_here(manifest.run):

@@ -50,9 +50,10 @@ def conversation_ids(body: ChatBody, vocabulary: Vocabulary, context: int) -> li
 
 
 def _fitting(turns: list[Turn], form: ChatFormat, render: Callable[[Messages], str]) -> Messages:
-    """Return the first form of which the template writes all texts. Raises ApiError if it always leaves one out.
+    """Return the first variant of the messages (see `message_forms.py`) whose texts the template renders in full.
 
-    If it refuses every form, they are returned as they are, so that the client gets the template's reason.
+    Raises ApiError if it drops a text of every variant that it accepts. If it accepts none, the first is returned, so
+    that the client gets the template's error.
     """
     marked = [one.model_copy(update={"content": one.content and mark_of(number)}) for number, one in enumerate(turns)]
     tried: list[Messages] = []
@@ -109,7 +110,7 @@ def _with_calls(turn: Turn) -> dict[str, Any]:
 
 
 def _with_tools(turns: list[Turn], form: ChatFormat) -> list[dict[str, Any]]:
-    """Bring whatever the gateway has returned into a form that the template takes."""
+    """Convert the turns, which may repeat the gateway's earlier tool calls and reasoning, for a template with tools."""
     if not form.has_text_beside_reasoning:
         turns = list(map(_with_one_text, turns))
     return list(map(_with_calls, turns if form.has_parallel_calls else _one_call_each(turns)))

@@ -41,7 +41,7 @@ OF_THE_CLUB = ("model.", "layout.", "checkpoint.keepers", "data.tokenizer")
 
 
 def is_succeeded(training: Training) -> bool:
-    """Whether another member has become the host of a training run that this machine has hosted. Raises ValueError."""
+    """Whether another member has become the host of a club that this machine has hosted. Raises ValueError."""
     club = ClubFolder.at(training.folder)
     if club is None or not club.notice.charters:
         return False

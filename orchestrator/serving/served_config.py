@@ -26,7 +26,7 @@ from sharding.pretrained.hub import CONFIG, hub_name_in
 
 NO_TRAINING = ("serve.only=true", "checkpoint.url=", "checkpoint.keep_model=false", "train.on_stage_lost=wait")
 NO_DATA = (f"data.source={NO_CORPUS}", "data.mix=[]", "codec.name=dense", "codec.overrides=[]")
-"""Settings that turn the data off, so that the config file of the training run can be used as it is."""
+"""Settings that turn the data and the codec off, so that the training run's config file can be used as it is."""
 TOKENIZER = ("tokenizer", "tokenizer_revision", "tokenizer_hash", "vocab_size", "num_ids", "fingerprint")
 NO_RESUME = {"resume": "", "resume_commit": None, "resume_timeline": None, "skip_steps": 0}
 SHORTEST = 2

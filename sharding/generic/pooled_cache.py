@@ -120,7 +120,7 @@ class PooledCache(StageCache):
         places_BS = np.empty((len(slots), cached + tokens), np.int64)
         for row, slot in zip(places_BS, slots, strict=True):
             own = self._places[slot] = np.concatenate((self._places[slot], self._take(tokens)))
-            row[:] = own[0]  # the padding repeats its own token, since masking does not remove another sequence's NaN
+            row[:] = own[0]  # pad with this sequence's token, since masking does not remove another sequence's NaN
             row[-len(own) :] = own
         on_device = self._on_device(places_BS)
         for layer in dict.fromkeys(self.inner.layers):  # the model makes masks for other stages' kinds of layers, too

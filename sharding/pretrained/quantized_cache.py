@@ -1,7 +1,7 @@
 """Quantises each matrix once on a machine, and keeps the result on disk. Does not import torch.
 
-An entry is named by the hash of the original values, so all runs and layouts of a model share it. It holds the blocks
-and then their hash, and is made again if these do not agree.
+An entry is named by the hash of the original values, so all runs and layouts of a model share it. It holds the
+quantised blocks and then their hash, and is made again if these do not agree.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def cache_folder() -> Path:
 
 
 def content_hash(tensor: TensorSource) -> bytes:
-    """Return the hash of a tensor's items. Raises PretrainedError."""
+    """Return the hash of a tensor's raw bytes. Raises PretrainedError."""
     digest = blake3()
     for _, items in tensor.pieces():
         digest.update(items.view("u1").data)
@@ -62,7 +62,7 @@ def quantized(original: TensorSource, dtype: str) -> TensorSource:
 
 
 def delete_unused() -> None:
-    """Delete the entries that no start has read for UNUSED_DAYS."""
+    """Delete the entries that no participant has loaded for `UNUSED_DAYS`, and cached hashes of that age."""
     oldest = time.time() - UNUSED_DAYS * 86_400
     for path in cache_folder().glob("*"):
         with contextlib.suppress(OSError):  # another process has deleted it
@@ -71,7 +71,7 @@ def delete_unused() -> None:
 
 
 def noted_hash(note: str | None, compute: Callable[[], bytes]) -> str:
-    """Return the first 128 bits of a hash. With the name of a note, it is computed only if that note is missing."""
+    """Return the first 128 bits of `compute()` in hex. Unless `note` is None, cache them in a file of that name."""
     if note is None:
         return compute()[:16].hex()
     path = cache_folder() / f"{note}.note"

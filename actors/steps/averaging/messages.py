@@ -48,6 +48,6 @@ class GradientSlice(StepMessage):
     chunk: int
     """Number of the chunk of the flat vector."""
     signed: SignedSum | None = None
-    """The signature that comes with a sum in a signed round."""
+    """The signed statement about a sum, which comes with that sum in a signed round."""
     part: PartSize | None = field(default=None, metadata=ADDED)
     """The size of the sender's part, in a run that checks work."""

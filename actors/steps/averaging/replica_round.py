@@ -30,7 +30,7 @@ MAX_AT_ONCE = 8
 """Chunks of a round that are begun, and slices that came early and are added, in one event. Each takes up to 2 ms. More
 of them delay this process's answers to others; fewer prolong the round."""
 MAX_ROUNDED_AT_ONCE = 2
-"""The same for rounded ones, which take four times as long."""
+"""The same for chunks that are quantised to 8 bits or fewer, which take four times as long."""
 
 MAX_SLICE_S = 16.0
 """A round whose slices take longer than this for 1 MiB of the vector gets no more time than the leader's timeout."""
@@ -85,9 +85,9 @@ class ReplicaRound(Part):
         super().__init__(context)
         self._none_behind = none_behind
         self.sizes: PartSizes | None = None
-        """Judges the replicas' parts, in a run that checks work."""
+        """Checks the norm of each replica's gradient against the others', in a run that checks work."""
         self._judged: tuple[PartSizes, AverageFormat] | None = None
-        """The part sizes and the format of the round under way, unless it calibrates."""
+        """The norm check and the format of this round; None without checks, or if the step only prepares the codec."""
         self.order: StartAveraging | None = None
         self._reduce: AllReduce | None = None
         self._reorder_buffer: list[tuple[str, GradientSlice, Any]] = []

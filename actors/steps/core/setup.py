@@ -107,7 +107,7 @@ class StepSetup(StepSections):
     averaging_links: int = 0
     """Replicas with which one exchanges slices at most; 0: a share of `max_links`, if there are more members."""
     layer_shares: LayerShares | None = None
-    """The layers in which shares are counted. None: each stage is one layer."""
+    """Each layer's share of the model, and the limit for one key or group. None: each stage is one layer."""
     held_before: tuple[Holding, ...] = ()
     """What this site knows to have been held in the runs that this one resumes."""
     group: str = ""

@@ -8,7 +8,7 @@ from collections import Counter
 from actors.steps.core.step_state import StepContext
 
 BYTES = 4 << 20
-"""The maximum number of bytes sent to one peer within one heartbeat."""
+"""The bytes of answers to one peer within one heartbeat after which its further requests are ignored."""
 
 
 class Allowance:

@@ -34,7 +34,7 @@ from actors.steps.state_transfer.weight_transfer import WeightFetcher
 LARGE_STAGE_PROVIDERS = 12
 REPLICAS_A_PROVIDER = 4
 MAX_AHEAD = 16
-"""Averages that are kept while their state is missing. With more of them, a newer state is requested."""
+"""The most averages that are buffered until they can be applied. With more, the fetch restarts with a newer state."""
 REQUEST_HEARTBEATS = 5
 """Heartbeats without an offer after which the request is repeated. The interval doubles each time."""
 
@@ -42,17 +42,17 @@ REQUEST_HEARTBEATS = 5
 class StateFetcher(Part):
     """Brings this participant's shards to the run's present commit, from the other replicas of its stage.
 
-    It starts by itself when parameters are missing: after a join, new shards or a missed commit. Snapshots and
-    checkpoints have their turn before it. It fetches one state in chunks from several replicas, loads it, and then
+    It starts by itself when parameters are missing: after a join, a restart of the shards or a missed commit. Snapshots
+    and checkpoints are tried first. It fetches one state in chunks from several replicas, loads it, and then
     applies the averages of the commits that were made meanwhile. The run does not wait for that.
 
     Each chunk is checked against the hash in its offer, and the loaded state against the offered hash of the
-    parameters. Damage is reported, and fetched again from others if there are any. It never gives up or raises: it asks
-    until the parameters are here.
+    parameters. Damage is reported and fetched again. Senders of a bad chunk or average are avoided if there are others;
+    those of a state with the wrong hash are not. It never gives up or raises: it asks until the parameters are here.
 
     Args:
         context: shared state.
-        weights: hears of new shards, and of parameters that differ from a replica's.
+        weights: is notified when the shards are ready, and when the parameters differ from a replica's.
     """
 
     def __init__(self, context: StepContext, weights: WeightFetcher | None = None) -> None:

@@ -74,7 +74,7 @@ class _Draft:
         self.liars = dict(context.decision.liars_removed)
         self.denied: dict[str, StageDenial] = {}
         self.shares = self._first_shares() if view.number == 0 else context.decision
-        """The shares, with the next `groups`, `held_before` and `above_share`."""
+        """A decision that has the next `groups`, `held_before` and `above_share`."""
         self.tickets = dict(self.shares.tickets)
 
     def _first_shares(self) -> Decision:

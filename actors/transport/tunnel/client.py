@@ -1,4 +1,4 @@
-"""A member's end of a tunnel: it stays attached to a relay, and fetches the connections that arrive there."""
+"""A member's end of a reverse tunnel: keeps a control connection to a relay, and dials back for each new caller."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from actors.transport.tunnel.relay_pass import RelayPass
 logger = logging.getLogger("tessera.transport")
 RETRY_S = 1.0
 Accept = Callable[[socket.socket, tuple[str, int]], None]
-"""Takes a guest's connection, with the host and port from which it comes."""
+"""Takes a connection that has come through the relay, with the caller's IP address and port."""
 
 
 class _GuestSocket(socket.socket):
@@ -39,7 +39,7 @@ async def attached(relay: str, identity: Identity, *, is_host: bool = True) -> A
         try:
             token = protocol.AS_HOST if is_host else protocol.AS_MEMBER
             reader = await stack.enter_async_context(_attached(relay, identity, token))
-        except (ConnectionResetError, ValueError):  # a relay of version 0.5.0, or one with a successor's own key
+        except (ConnectionResetError, ValueError):  # a relay of 0.5.0, or one started with a later host's key
             if not is_host:
                 raise
             reader = await stack.enter_async_context(_attached(relay, identity, protocol.ATTACH))

@@ -32,8 +32,8 @@ DISTILLED_EVERY = 4
 """One in this many microbatches has ordinary conversations."""
 MIN_STEPS = 20
 LEARNED_LOSS = 0.005
-"""The loss at which a row counts as learned, in nats per token. At 0.02 a model has the answers by heart, but misses
-many questions in other words."""
+"""The validation loss of all new rows below which the run stops, in nats per token. At 0.02 a model has the answers by
+heart, but misses many questions in other words."""
 MIN_WORDINGS = 3
 """Of an answer with this many questions, one is held out for the score."""
 HELD_OUT_EVERY = 10

@@ -1,4 +1,4 @@
-"""What the host's machine keeps of a training run beyond its processes: authority, port, and tickets' names."""
+"""What the host's machine keeps of a club beyond its processes: authority, port, and tickets' names."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def person_group(name: str) -> str:
 
 @dataclass(frozen=True)
 class Training:
-    """A training run that this machine hosts. Its methods raise OSError."""
+    """A club that this machine hosts. Its methods raise OSError."""
 
     run_id: str
     name: str
@@ -103,7 +103,7 @@ class Training:
 
     @staticmethod
     def find(run_id: str, name: str = "") -> Training | None:
-        """Return the training run of this id, or for an empty id the one that was started last. Raises ConfigError.
+        """Return the club of this id, or for an empty id the one that was started last. Raises ConfigError.
 
         If this machine has hosted several clubs of one name, the host's `name` or an id such as `club/Ada` chooses.
         """

@@ -55,7 +55,7 @@ def check_hostable(config: RunConfig) -> None:
 
 
 def check_new_store(config: RunConfig) -> None:
-    """Raise ValueError if the trustees or the store cannot serve a new training run, before anybody has come."""
+    """Raise ValueError if the trustees or the store cannot serve a new club, before anybody has come."""
     check_hosted_trustees(config.checkpoint)
     store = Store.open(config.checkpoint.url)
     check_writable(store, config.run_id)

@@ -28,10 +28,10 @@ READABLE = (CheckpointState.GOOD, CheckpointState.DIVERGED)
 def host_standing(
     standing: StoredState, runs: StoredRuns, last_commit: int, damaged: Collection[str] = ()
 ) -> StoredState:
-    """Return a member's standing with what only the host has to know. Raises StoreError.
+    """Return `standing` plus what the host needs from the store: each version's outcome. Raises StoreError.
 
     Args:
-        standing: by the folder.
+        standing: the state that `standing_of` has read from the member's folder.
         runs: in the club's store.
         last_commit: with which the training of the stored notice ends, unless it stops early.
         damaged: the checkpoints that a run could not load.
@@ -41,7 +41,7 @@ def host_standing(
         return standing
     readable = [one for one in catalog(runs.store) if one.state in READABLE]
     versions = list(notice.versions)
-    if not standing.entry:  # a bucket has those of version 0.6.0
+    if not standing.entry:  # no log yet: the store may have charters that Tessera 0.6.0 wrote
         standing = replace(standing, amended=followed(notice.charters, signed_charters(runs.store, notice.run_id)))
     if notice.phase is Phase.TRAINING:
         own = _proven_of(versions[-1], notice, readable, runs)
@@ -138,7 +138,7 @@ def with_losses(version: Version, manifest: Manifest, runs: StoredRuns, parent: 
 def delete_rival_manifests(store: Store, versions: Iterable[Version]) -> None:
     """Delete each manifest of a member that is not the one which the log names, so that the member fetches that one.
 
-    The member has such a one if it has completed a checkpoint just before it went off, and another member did so again.
+    This happens if the member completed a checkpoint just before it went offline, and another member wrote it again.
     Raises StoreError.
     """
     for id, named in {checkpoint_of(one): one.manifest for one in versions if one.is_usable}.items():

@@ -44,7 +44,7 @@ LEVEL_OF_FIRST_NOTICES = 11
 
 @dataclass(frozen=True)
 class Fallback:
-    """What the host has signed in advance, so that the members can serve a version without it; see `fallback.py`."""
+    """What the host has signed in advance, so that members can serve a version without the host; see `fallback.py`."""
 
     settings: dict[str, Any]
     foundings: dict[str, str]
@@ -146,7 +146,7 @@ class Notice:
         return len(self.versions) == 1 and self.in_training is not None
 
     def continues(self, earlier: Notice, *, has_decided: bool) -> bool:
-        """Whether a member who goes from an earlier notice to this one loses no training run. Both are of format 1.
+        """Whether a member who goes from an earlier notice to this one loses no training. Both are of format 1.
 
         Args:
             earlier: the notice that the member has.

@@ -92,7 +92,7 @@ class Version:
     validation: str = ""
     """Names the validation set. Only losses on the same one can be compared."""
     sources: tuple[Source, ...] = ()
-    """The people whose data the version learns."""
+    """The data that the version learns, each part with the person whose it is."""
     tokens: Bundle | None = None
     """The copy of them that the members keep while it is being trained."""
     scores: Scores | None = None

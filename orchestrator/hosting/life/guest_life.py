@@ -160,8 +160,7 @@ class GuestLife:
     def _may_follow(self, answer: life.Answer) -> bool:
         """Whether the host gathers people for a later run, or, before the log has begun, has founded one.
 
-        Afterwards only the log says which run there is. Until then a notice must lose no training run of the
-        stored one.
+        Afterwards only the log says which run there is. Until then a notice must lose no training of the stored one.
         """
         own = self._standing.notice
         offered = answer.notice
@@ -200,7 +199,7 @@ class GuestLife:
     def _answered(self, now: float, answers: tuple[life.Answer, ...]) -> list[life.Effect]:
         """Start the run of a later notice, or else apply to one without founders, or else go on with the stored one.
 
-        A stored run waits for a founder's confirmation. One whose training run has ended waits for the host to serve
+        A stored run waits for a founder's confirmation. One whose training has ended waits for the host to serve
         it, and after `HOST_S` tries without the host.
         """
         own = self._standing.notice

@@ -32,7 +32,7 @@ def upgrade_sentence(outdated: Sequence[str]) -> str:
 
 @dataclass(frozen=True)
 class Request:
-    """An intention that no entry has settled yet."""
+    """A proposed change (`Intention`) with its signatures, which no log entry has settled yet."""
 
     intention: Intention
     signatures: tuple[Signature, ...]
@@ -94,13 +94,13 @@ class ClubLog:
         return [one.key for one in local_keys(self._folder)]
 
     def requests(self) -> list[Request]:
-        """Return all that are open, also those that only wait to be ordered."""
+        """Return all open requests, including those that wait only for `Ordering` to append them to the log."""
         if self._requests is None:
             self._requests = open_requests(self.state, self.messages)
         return self._requests
 
     def ready(self) -> list[Request]:
-        """Return those that only wait for a quorum of the trustees' programs."""
+        """Return the approved, refused and withdrawn requests, which wait only for a quorum of trustees' machines."""
         waiting = self.waiting()
         return [one for one in self.requests() if one not in waiting]
 
@@ -136,7 +136,7 @@ class ClubLog:
                 self.say(intention, word, key)
 
     def say(self, intention: Intention, word: Word, key: PrivateKey | None = None) -> None:
-        """Sign a word with a person's key, or else with that of this machine."""
+        """Sign and post a `Word` (asks, agrees, refuses, withdraws) with a person's `key`, or else this machine's."""
         text = Signature.text(self.state.club, intention, word, self.state.entry)
         signer = str(key.public) if key else self.identity.peer_id
         value = (key or self.identity).sign(text).hex()

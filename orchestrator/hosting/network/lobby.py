@@ -103,7 +103,7 @@ class LobbyPort:
         host: to bind.
         signed: the notice with which it answers at first.
         charters: those that the host knows.
-        clock: says when a guest has last called.
+        clock: times the guests' applications, which expire after `ABSENT_S`.
     """
 
     def __init__(
@@ -111,7 +111,7 @@ class LobbyPort:
     ) -> None:
         self._clock = clock
         self._entry = 0
-        """The number of the entry that has the founded notice, if the log has it."""
+        """The number of the log entry with the notice that names the run's founders; 0 if there is none."""
         self._entries: dict[str, int] = {}
         """How far the log of each guest has come."""
         self._wishes: dict[str, tuple[str, ...]] = {}
@@ -190,7 +190,7 @@ class LobbyPort:
         return PostOffice(mail_folder(folder), removed_machines(folder)).answer(peer_id, request, passed_on)
 
     def publish(self, signed: bytes, *, is_founded: bool, entry: int = 0) -> None:
-        """Answer with this notice from now on. Founders have been told once their logs have come to its `entry`."""
+        """Answer with this notice from now on. If log entry `entry` has it, `Told` reports each guest that has that."""
         with self._lock:
             self._entry = entry
             self._signed = signed
@@ -226,7 +226,7 @@ def read_correction(
 
 
 def left_corrections(folder: Path, authority: bytes, charters: Sequence[Charter] = ()) -> list[life.Corrected]:
-    """Take those that members have left with the host's participant. Raises OSError."""
+    """Read and delete the `Correction` files that the host's participant has saved for members. Raises OSError."""
     events = []
     for path in (folder / CORRECTIONS).glob("[0-9a-f]*"):
         events.append(read_correction(path.read_bytes(), authority, charters, path.name))
@@ -235,7 +235,7 @@ def left_corrections(folder: Path, authority: bytes, charters: Sequence[Charter]
 
 
 def heard_members(folder: Path) -> list[life.Heard]:
-    """Take the marks of those who have called the host's participant. Raises OSError."""
+    """Read and delete the marker files of the members who have contacted the host's participant. Raises OSError."""
     paths = list((folder / HEARD).glob("[0-9a-f]*"))
     for path in paths:
         path.unlink()

@@ -51,8 +51,8 @@ def estimate_seconds(
 ) -> Floats:
     """Return about how long a step takes for each number of microbatches, by a formula instead of a simulation.
 
-    The busiest replica decides, or the round trip of microbatches if few are in flight. To this comes the way of one
-    microbatch through all stages, which no other microbatch hides, and the averaging of gradients.
+    The bottleneck is the busiest replica, or the round trip of microbatches if few are in flight. Added to it are the
+    pipeline bubble (one microbatch's latency through the stages) and the averaging of gradients.
 
     Args:
         participants: by number.
@@ -60,10 +60,10 @@ def estimate_seconds(
         costs: of each stage.
         gradients: bytes that the replicas of each stage average.
         tokens: of the step.
-        numbers: of microbatches.
+        numbers: the microbatch counts to estimate for.
         in_flight: microbatches that a replica of the first stage keeps in the pipeline.
         round_steps: steps that share one average.
-        rounding_s: least time of each stage's average.
+        rounding_s: for each stage, the CPU time to quantise or add up its average; no all-reduce is faster.
     """
     sizes = np.array([len(group) for group in groups])
     firsts = sizes.cumsum() - sizes
@@ -128,7 +128,7 @@ class RunLayout:
 
     @property
     def replicas(self) -> int:
-        """Participants of the stage that has fewest: `layout.replicas`. The others join."""
+        """The size of the smallest stage, used as `layout.replicas`. Further participants join after the start."""
         return min(map(len, self.groups))
 
 
@@ -203,7 +203,7 @@ class LayoutForecasts:
         )
 
     def _update_s(self, layers: Sequence[int], groups: Groups) -> float:
-        """Return the longest update of all participants, with their hosts' work."""
+        """Return the seconds of the slowest participant's optimizer step, including CPU work and copies to the GPU."""
         costs = self.costs
         run = self._sections
         longest = 0.0

@@ -1,7 +1,7 @@
 """What local steps and the codec cost a new model: the measured loss, and the further tokens that make up for it.
 
-All figures come from small models (benchmarks/STUDIES.md). Between them the table interpolates; beyond them it
-extrapolates, and says so.
+An excess is relative: 0.024 means 2.4 % more loss. All figures come from small models (benchmarks/STUDIES.md), and are
+interpolated. Those of local steps are also extrapolated (see `extrapolated`); the codec's stays flat above ratio 64.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ EXCESS: Final[dict[str, dict[int, float]]] = {
     "adamw": {1: 0.0, 2: 0.007, 4: 0.024, 32: 0.265},
     "muon": {1: 0.0, 2: 0.007, 4: 0.024, 16: 0.134, 32: 0.198},
 }
-"""Inner optimizer -> replicas -> loss above that of exact averaging, with this interval and 4 bits. The figures up to 4
-replicas are of `scripts/bench averaging`, with AdamW; the others are of `scripts/bench averaging --replicas`."""
+"""Inner optimizer -> replicas -> relative loss increase over exact averaging, at `MEASURED_INTERVAL` with averages
+quantised to 4 bits. The figures up to 4 replicas are from `scripts/bench averaging`, with AdamW; the others are from
+`scripts/bench averaging --replicas`."""
 SHORT_INTERVAL = 8
 INTERVAL_EXCESS = {SHORT_INTERVAL: 0.061, MEASURED_INTERVAL: 0.165}
 """Interval -> the same with Muon and 32 replicas, on another seed. Only their ratio is used."""

@@ -52,7 +52,7 @@ SHARED_FACTS = frozenset(
 ) | {one.__name__ for one in (MemberConvicted, PartDisputed, RoundDisputed, WorkDisputed, StoppedEarly, LessonLearned)}
 """Events that every participant reports."""
 SAME_FACT_S = 60.0
-"""Events with equal content are the same within this time."""
+"""Events of `SHARED_FACTS` with equal content, from different participants, are the same within this time."""
 OUTCOMES = ("finished", "failed", "stopped")
 
 
