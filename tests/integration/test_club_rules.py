@@ -157,6 +157,16 @@ def test_a_newcomer_who_has_yet_to_take_her_seat_is_not_planned_for_the_other_st
         player.until(lambda: has_said(player, bo, "for stage 1. Still to come: Ada."), "only Ada can have her stage")
 
 
+def test_a_newcomer_hears_that_the_trustees_have_refused_her():
+    with club() as player:
+        _, ada, bo = player.world.machines.values()
+        cy = player.invite("mesh.stage=0")
+        player.until(lambda: cy.peer and all(sees(one, machine_code(cy.peer)) for one in (ada, bo)), "they hear of Cy")
+        for one in (ada, bo):
+            typed(player, one, "refuse", code=machine_code(cy.peer))
+        player.until(lambda: has_said(player, cy, "has failed. The trustees have refused it."), "Cy is told")
+
+
 def test_a_removed_newcomer_is_put_out_of_the_run_also_if_her_program_ignores_that(monkeypatch):
     has_removed = Charter.has_removed
     monkeypatch.setattr(Charter, "has_removed", lambda *given: caller() != "Cy" and has_removed(*given))
@@ -428,6 +438,15 @@ def test_a_lost_key_is_replaced_within_the_run():
         player.until(lambda: len(olga.state.charters) > len(olga.notice.charters), "the log has the new key")
         player.until(player._is_resealed, "the new key opens version 1")
         assert bo.runtime is serving
+
+
+def test_a_host_who_has_replaced_her_lost_key_trains_on():
+    with club() as player:
+        olga, ada, bo = player.world.machines.values()
+        shutil.rmtree(olga.disk / "tessera" / "trustees")
+        approve(player, propose(olga, Governance.with_own_trustee), ada, bo)
+        player.until(lambda: len(olga.state.charters) > len(olga.notice.charters), "the log has the new key")
+        train(player, 2, olga, ada, bo)
 
 
 def test_members_without_an_open_port_serve_a_training_that_has_ended_without_the_host():

@@ -103,6 +103,8 @@ def _needed(state: ClubState, change: log.Change) -> list[tuple[set[PublicKey], 
             return [(set(voters), quorum)]
         case log.Admit() if charter.admission == "trustees":  # the host's ticket is her consent
             return [(trustees - host, max(1, charter.threshold - len(host & trustees)))]
+        case log.Remove() | log.Forget() if state.is_ordered_by_host:  # its trustees would never see the request
+            return [(host, 1)]
         case log.Remove() | log.AddTrustee() | log.SetAdmission() | log.Forget():
             return [(trustees, charter.threshold)]
         case log.SetHost():
@@ -226,7 +228,7 @@ def _amended(state: ClubState, change: log.PeopleChange, machine: str) -> Charte
         case log.Admit():
             return _admitted(state, change, machine)
         case log.Remove(name, person):
-            if name.lower() == FURTHER_MACHINE.sub("", charter.host).lower():
+            if name.lower() in (charter.host.lower(), FURTHER_MACHINE.sub("", charter.host).lower()):
                 raise RuleError(f"{name} is the host. Her successor first runs `tessera host --take-over`.")
             gone = [one for one in charter.seats if one.person == person or one.name == name]
             trustees = _trustees_but(state, name)
@@ -246,7 +248,9 @@ def _amended(state: ClubState, change: log.PeopleChange, machine: str) -> Charte
             if all(FURTHER_MACHINE.sub("", one.name).lower() != name.lower() for one in charter.seats):
                 raise RuleError(f"{name} can become a trustee once her machine has been admitted to a stage.")
             # One person with two keys could open the model with fewer others, so a new key replaces her lost one.
-            return _with_trustees(charter, (*_trustees_but(state, name), key))
+            others = _trustees_but(state, name)
+            is_hosts = charter.owner in charter.trustees and charter.owner not in others  # it also begins the runs
+            return replace(_with_trustees(charter, (*others, key)), owner=key if is_hosts else charter.owner)
         case log.SetAdmission(admission):
             if admission == charter.admission:
                 raise RuleError(f"{charter.training} has this rule already.")

@@ -177,6 +177,17 @@ class Governance:
                 if is_new and self._is_asked(intention) and crypto.certified(applicant.key, credential):
                     yield self._about_admission(intention, applicant.stage)
 
+    def own_refusal(self) -> str:
+        """Return why the log has not admitted this machine, if it has refused that; otherwise an empty text."""
+        machine = self.log.identity.peer_id
+        if self.charter.admission != "trustees" or self.charter.seat(machine) is not None:
+            return ""
+        crypto = RunCrypto(self.log.identity, self._run_id)
+        person = crypto.group(crypto.credential) or machine
+        stages = range(len(self._state.model.layer_shares.stages))
+        asked = (self._admission(self._name, person, machine_code(machine), stage) for stage in stages)
+        return next((one.problem for x in asked if (one := self._state.outcome(x.digest)) and one.problem), "")
+
     def in_advance(self, name: str, code: str, stage: int) -> Question:
         """Return the question about a machine whose request has not come here."""
         name = checked_person(name)

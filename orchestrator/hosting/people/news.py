@@ -34,7 +34,11 @@ class News:
         """Say what is new since the last call. Raises ValueError, OSError."""
         self._tell_entries(club_log.state)
         self._tell_outcomes(club, club_log)
-        for question in Governance(club, club_log).questions():
+        rules = Governance(club, club_log)
+        if (refusal := rules.own_refusal()) and refusal not in self._asked:
+            self._asked.add(refusal)
+            self._say(f"This machine's request for a stage has failed. {refusal} Ctrl+C ends the command.")
+        for question in rules.questions():
             if (asked := question.code + question.lines[0]) not in self._asked:
                 self._asked.add(asked)
                 self._say(

@@ -109,6 +109,20 @@ def test_the_state_forgets_settled_requests_and_never_the_version_that_answers()
     assert "Version 2 answers" in state.settled[-1].problem and len(state.settled) == LIFETIME + 1
 
 
+def test_a_host_with_the_name_of_a_further_machine_cannot_be_removed():
+    state = club()
+    state = replace(state, charters=(replace(state.charter, host="Ada-2"),))
+    after = fold(state, signed(state, log.Remove("Ada-2", "site-ada-2"), "Ada Bo"))
+    assert "is the host" in after.settled[-1].problem
+
+
+def test_with_trustees_outside_the_club_the_host_forgets_a_version_but_admits_nobody():
+    state = replace(club(), is_ordered_by_host=True)
+    assert fold(state, signed(state, log.Forget(1), "owner")).versions[0].state is VersionState.FORGOTTEN
+    with pytest.raises(NotReadyError):
+        fold(state, signed(state, admit(0), "owner", machine=CY))
+
+
 def test_a_verdict_covers_only_the_field_that_the_host_has_seen():
     file = ClubFile("Ada", "body.csv", "body", Bundle("ab" * 32, 10))
     files = with_file_change(with_file_change((), log.OfferFile(file)), log.JudgeFile(file.code, "body", True, 1))
