@@ -16,6 +16,9 @@ from orchestrator.member_page.formulas import FORMULA
 _ESCAPED = frozenset("*_`|$#~")
 """The characters that a backslash escapes. Before any other character a backslash stays, as in a path, a regular
 expression or a formula without marks."""
+_PATH = re.compile(r"(?<!\w)[A-Za-z]:(\\[^\s\\]+)*\Z")
+"""The beginning of a path on Windows, such as `C:\\Users`."""
+_NUMBER = re.compile(r"[-+*]? *\d[\d.,]* *")
 _OPENING = "([{\"'“‘„«»—–*_~"
 _DELIMITER_ROW = re.compile(r"[-:|][-:| \t]+")
 _CODE_OR_FORMULA = re.compile(rf"(?P<ticks>`+).+?(?<!`)(?P=ticks)(?!`) | {FORMULA.pattern}", re.VERBOSE)
@@ -43,7 +46,9 @@ def keep_characters(parser: MarkdownIt) -> None:
 
 def _backslash(state: StateInline, silent: bool) -> bool:
     pair = state.src[state.pos : min(state.pos + 2, state.posMax)]
-    if pair[0] != "\\" or pair[1:] in _ESCAPED:
+    if pair[0] != "\\":
+        return False
+    if pair[1:] in _ESCAPED and not _PATH.search(state.src, max(0, state.pos - 260), state.pos):
         return False
     kept = pair.rstrip("\n")
     if not silent:
@@ -99,10 +104,21 @@ def _line(state: StateBlock, number: int) -> tuple[int, str]:
 
 
 def _list(state: StateBlock, start: int, end: int, silent: bool) -> bool:
-    """A line such as `+ 3` belongs to a sum, and `42.` is an answer."""
+    """A line such as `+ 3`, or `- 3` under a number, belongs to a sum, and `42.` is an answer."""
     text = _line(state, start)[1]
     is_alone = len(text.split()) < 2 and state.parentType != "list"
-    return not (text.startswith("+") or is_alone) and rules_block.list_block(state, start, end, silent)
+    is_operand = text.startswith(("-", "*")) and _NUMBER.fullmatch(text) and _continues_a_number(state, start)
+    return not (text.startswith("+") or is_alone or is_operand) and rules_block.list_block(state, start, end, silent)
+
+
+def _continues_a_number(state: StateBlock, line: int) -> bool:
+    """Whether the lines above are a column of numbers, of which the first has no sign."""
+    for above in (_line(state, number)[1] for number in range(line - 1, max(-1, line - 40), -1)):
+        if not _NUMBER.fullmatch(above):
+            return False
+        if above[0].isdigit():
+            return True
+    return False
 
 
 def _quote(state: StateBlock, start: int, end: int, silent: bool) -> bool:
