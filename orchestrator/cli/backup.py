@@ -24,7 +24,8 @@ def backup_command(file: str, console: Console) -> int:
     places = "".join(f", and all that {one.name} has of {one.parent.name}" for one in clubs)
     console.print(
         f"Wrote {path} ({size(path.stat().st_size)}) with your keys{places}. Keep it like a password, and on another "
-        "disk. `tessera restore` brings it back, also on another machine.",
+        "disk. `tessera restore` brings it back, also on another machine. It has no folder of a base model, and none "
+        "of the files that a config names as its data.",
         highlight=False,
         markup=False,
         soft_wrap=True,
@@ -34,8 +35,9 @@ def backup_command(file: str, console: Console) -> int:
 
 def restore_command(file: str, console: Console) -> int:
     """Restore a backup, say how to go on, and return the exit code. Raises ValueError, OSError."""
+    end_with_terminal()  # or the keys that it has unpacked would stay
     try:
-        with _bar("Reading the backup", console) as progress:
+        with sigterm_raises(), _bar("Reading the backup", console) as progress:
             restored = backup.restore_backup(absolute_path(file, "FILE"), progress)
     except backup.PartlyRestoredError as error:
         _tell(error.restored, console)

@@ -66,7 +66,7 @@ def _add_backup_and_restore(commands: Subcommands) -> None:
         (
             "restore",
             _restore,
-            "Bring a backup back, on this machine or on another one. It replaces nothing that is here.",
+            "Bring a backup back, on this machine or on another one. It replaces only files that are damaged.",
         ),
     ):
         command = add_command(commands, name, handler, text, f"tessera {name} /media/usb/club.backup")

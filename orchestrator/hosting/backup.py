@@ -36,7 +36,7 @@ from orchestrator.hosting.folder.host_record import TICKETS
 from orchestrator.hosting.formats.notice import stored_notice
 from orchestrator.hosting.log.voter_file import mark_restored
 from orchestrator.hosting.versions.version_data import DATA
-from orchestrator.run.local.join_lock import running_join
+from orchestrator.run.local.join_lock import IN_PART, running_join
 from orchestrator.telemetry.report_folders import REBUILT
 from orchestrator.trustee.key_folder import KEY_FILE
 
@@ -69,6 +69,7 @@ TEMPORARY = ".*.tmp"
 KEY_FILES = (KEY_FILE, "identity.key", "owner.key")
 BY_TIME = "chat.conversations"
 """The files in this folder are shown in the order of their times, so a restore brings those back."""
+MAX_LISTINGS = 8
 FAT_BYTES = (1 << 32) - 1
 ENTRY_BYTES = 400
 """The approximate number of bytes that the archive needs for the two headers of a file."""
@@ -109,8 +110,12 @@ def write_backup(path: Path, progress: Progress = lambda done, total: None) -> l
     """
     state = state_folder()
     clubs = [one for one in joined_folders("") if (one / one.name).is_dir()]
-    files = [one for top in (*clubs, *(state / name for name in OTHER_STATE)) for one in _kept_files(top, state)]
-    if not files:
+    tops = (*clubs, *(state / name for name in OTHER_STATE))
+
+    def listed() -> list[Path]:
+        return [one for top in tops for one in _kept_files(top, state)]
+
+    if not (files := listed()):
         raise ConfigError(f"There is nothing to back up: {state} has no club and no key.")
     if path.is_dir() or path.resolve().parent in _folders_of(files) or state.resolve() in path.resolve().parents:
         raise ConfigError(f"{path} cannot be the backup. Name a file on another disk, such as /media/usb/club.backup.")
@@ -124,7 +129,7 @@ def write_backup(path: Path, progress: Progress = lambda done, total: None) -> l
         for left in path.parent.glob(f".{glob.escape(path.name)}.*.tmp"):  # by a backup that was killed
             left.unlink(missing_ok=True)
         _check_room(path, needed)
-        _write_archive(path, files, lambda done: progress(done, total))
+        _write_archive(path, files, listed, lambda done: progress(min(done, total), total))
     except OSError as error:
         if error.errno == errno.EFBIG:
             raise _too_large(path, needed) from None
@@ -134,15 +139,28 @@ def write_backup(path: Path, progress: Progress = lambda done, total: None) -> l
     return clubs
 
 
-def _write_archive(path: Path, files: Sequence[Path], progress: Callable[[int], None]) -> None:
+def _write_archive(
+    path: Path, files: Sequence[Path], listed: Callable[[], Sequence[Path]], progress: Callable[[int], None]
+) -> None:
+    """Write the files. If a newer checkpoint or snapshot has replaced one meanwhile, add what is new."""
     done = 0
+    written = set[Path]()
     with atomic_write(path) as file, zipfile.ZipFile(file, "w", strict_timestamps=False) as archive:
         archive.writestr(INDEX, json.dumps({"format": FORMAT}))
-        for one, size in _sizes(files):
-            with contextlib.suppress(FileNotFoundError):  # a newer checkpoint or snapshot has replaced it
-                archive.write(one, one.relative_to(state_folder()).as_posix())
-            done += size
-            progress(done)
+        for _ in range(MAX_LISTINGS):
+            for one, size in _sizes(files):
+                with contextlib.suppress(FileNotFoundError):
+                    archive.write(one, one.relative_to(state_folder()).as_posix())
+                    written.add(one)
+                done += size
+                progress(done)
+            if written.issuperset(files):
+                return
+            files = [one for one in listed() if one not in written]
+        raise ConfigError(
+            "The club writes its checkpoints faster than they can be copied. Back up to a faster disk, or when the "
+            "training has ended. No backup was made or replaced."
+        )
 
 
 def _kept_files(path: Path, state: Path, above: tuple[Path, ...] = ()) -> Iterator[Path]:
@@ -297,7 +315,9 @@ def restore_backup(path: Path, progress: Progress = lambda done, total: None) ->
         for saved in sorted(unpacked.glob(f"trustees/*/{KEY_FILE}")):
             restored.keys += _restore_key(saved.parent, state / "trustees")
         for saved, here in clubs.items():
-            if (here / here.name).is_dir():
+            if (here / IN_PART).exists():
+                restored.added[here] = _move_missing(saved, here)
+            elif (here / here.name).is_dir():
                 restored.added[here] = sum(_move_missing(saved / part, here / part) for part in ADDED)
                 keys = (one.relative_to(saved) for pattern in ("*/*.key", "*/*.pem") for one in saved.glob(pattern))
                 lost = [str(one) for one in keys if (here / one).parent.is_dir()]  # by a damaged backup
@@ -306,6 +326,8 @@ def restore_backup(path: Path, progress: Progress = lambda done, total: None) ->
             else:
                 _move_missing(saved, here)
                 restored.clubs.append(here)
+                if missing or not is_complete:
+                    (here / IN_PART).touch(0o600)
         for other in OTHER_STATE[1:]:
             _move_missing(unpacked / other, state / other)
     if missing or not is_complete:
@@ -313,7 +335,7 @@ def restore_backup(path: Path, progress: Progress = lambda done, total: None) ->
         lacks += ["Its end is missing, with an unknown number of files."] * (not is_complete)
         text = "\n".join([f"{path} is damaged. All that is whole in it was restored.", *lacks])
         raise PartlyRestoredError(
-            f"{text}\nRestore an older backup, too: it adds only what is missing.", restored, missing
+            f"{text}\nRestore an older backup, too, before you start: it adds what is missing.", restored, missing
         )
     return restored
 

@@ -18,6 +18,8 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.run.local.run_claim import is_locked
 
 LOCK = "join.lock"
+IN_PART = "restored-in-part.lock"
+"""Marks a folder from a damaged backup. Until its command has run, another backup may complete it."""
 """The lock file. It contains the id of the process, and after a space why it waits."""
 
 
@@ -84,7 +86,7 @@ def only_join(folder: Path, *, by_user: bool = True) -> Iterator[Callable[[str],
             lock.write(f"{os.getpid()} {why_waiting}")
 
     try:
-        for name in (LEAVE, LEFT_FOR_LIMIT) if by_user else (LEFT_FOR_LIMIT,):
+        for name in (LEAVE, LEFT_FOR_LIMIT, IN_PART) if by_user else (LEFT_FOR_LIMIT,):
             (folder / name).unlink(missing_ok=True)
         note("")
         yield note

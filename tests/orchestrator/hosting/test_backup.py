@@ -238,3 +238,39 @@ def test_a_share_without_permissions_keeps_the_backup(finished, capsys, monkeypa
     monkeypatch.setattr(os, "chmod", Mock(side_effect=OSError(errno.EOPNOTSUPP, "Operation not supported")))
     finished.run(capsys, "backup", file)
     assert zipfile.is_zipfile(file)
+
+
+def test_an_older_backup_completes_a_damaged_one(finished, capsys, tmp_path, file):
+    finished.at("Olga")
+    finished.run(capsys, "backup", file)
+    saved = contents()
+    data = (tmp_path / "club.backup").read_bytes()
+    (tmp_path / "damaged.backup").write_bytes(data[: len(data) // 2])
+    shutil.rmtree(state_folder())
+    finished.run(capsys, "restore", str(tmp_path / "damaged.backup"), code=2)
+    finished.run(capsys, "restore", file)
+    assert contents() == saved
+
+
+def test_a_file_that_is_replaced_during_a_backup_is_there_by_its_successor(finished, tmp_path):
+    folder = site_folder(finished.at("Ada"))
+    (folder / "z-1.state").write_text("old")
+
+    def replace_it(done, total):
+        if (folder / "z-1.state").exists():
+            (folder / "z-1.state").rename(folder / "z-2.state")
+
+    backup.write_backup(tmp_path / "club.backup", replace_it)
+    with zipfile.ZipFile(tmp_path / "club.backup") as archive:
+        names = archive.namelist()
+    assert len(set(names)) == len(names) and [one[-9:] for one in names if "/z-" in one] == ["z-2.state"]
+
+
+def test_a_backup_that_is_interrupted_leaves_the_earlier_one_and_nothing_else(finished, tmp_path):
+    finished.at("Ada")
+    (stick := tmp_path / "stick").mkdir()
+    backup.write_backup(stick / "club.backup")
+    earlier = (stick / "club.backup").read_bytes()
+    with pytest.raises(KeyboardInterrupt):
+        backup.write_backup(stick / "club.backup", Mock(side_effect=[None, KeyboardInterrupt]))
+    assert [one.read_bytes() for one in stick.iterdir()] == [earlier]
