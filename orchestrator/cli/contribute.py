@@ -24,8 +24,14 @@ from orchestrator.member_page.corrections import Corrections
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.telemetry.format.text import size
 
-_AS_FLAG = re.compile(r"(?<![\w/.-])data\.(field|encoding)\b(?![./]\w)")
-"""The readers advise settings, which this command has as flags."""
+_OWN_ADVICE = {
+    r"(?<![\w/.-])data\.(field|encoding)\b(?![./]\w)": r"--\1",
+    r"train\.seq_len=(\d+) tokens; raise it": r"\1 tokens; shorten them",
+    r"train\.seq_len=(\d+)": r"\1",
+    r"set data\.cache to": "set XDG_CACHE_HOME to",
+    r", which train\.objective=dpo needs(.*), or leave that setting out": r"\1",
+}
+"""The readers advise settings, which this command does not take. These patterns say what helps here."""
 
 
 def contribute_command(options: argparse.Namespace, console: Console) -> int:
@@ -84,7 +90,10 @@ def _offer(club: ClubFolder, known: Contributions, path: Path, options: argparse
         try:
             field = check_file(club, readable, options.field, options.samples, console)
         except ValueError as error:
-            raise ConfigError(_AS_FLAG.sub(r"--\1", str(error)).replace(str(readable), str(path))) from None
+            message = str(error)
+            for pattern, advice in _OWN_ADVICE.items():
+                message = re.sub(pattern, advice, message)
+            raise ConfigError(message.replace(str(readable), str(path))) from None
         readers = f"Every member of {club.notice.run_id} will be able to read this file, also those who join later."
         _say(console, f"\n{readers}")
         _say(console, "The model may repeat parts of it to anybody who asks.")
@@ -94,21 +103,29 @@ def _offer(club: ClubFolder, known: Contributions, path: Path, options: argparse
         one = Corrections(club.folder).offer(club, readable, field)
     if known.is_host:
         _say(console, f"{_next_version(club, one)} learns it. Its code is {one.code}.")
+    elif one.state is not State.WAITING:
+        _say(console, f"{known.charter.host} has {one.state.value} this file before. Its code is {one.code}.")
     else:
         _say(console, f"It goes to {known.charter.host} while both your machines are on. Its code is {one.code}.")
-    _say(console, f"`tessera contribute --withdraw {one.code}` takes it back.")
+    _say(console, f"`{_command(club, '--withdraw', one.code)}` takes it back.")
 
 
 def _next_version(club: ClubFolder, one: Contribution) -> str:
     remembered = RememberedHost.find(club.notice.run_id, club.folder.name)
     needs_dpo = one.has_pairs and not (remembered and remembered.teaches)
-    return f"The next `tessera host --continue{' train.objective=dpo' * needs_dpo}`"
+    which = ["--name", club.folder.name, f"run_id={club.notice.run_id}"] if ClubFolder.all()[1:] else []
+    return f"The next `{shlex.join(['tessera', 'host', '--continue', *which, *['train.objective=dpo'] * needs_dpo])}`"
+
+
+def _command(club: ClubFolder, *arguments: str) -> str:
+    which = ["--club", f"{club.notice.run_id}/{club.folder.name}"] if ClubFolder.all()[1:] else []
+    return shlex.join(["tessera", "contribute", *arguments, *which])
 
 
 def _list(club: ClubFolder, known: Contributions, samples: int, console: Console) -> None:
     found = known.all()
     for path in Corrections(club.folder).files():
-        command = shlex.join(["tessera", "contribute", str(path)])
+        command = _command(club, str(path))
         _say(console, f"What you have marked in the chat is not sent yet. Review it, and run: {command}")
     if not found:
         _say(console, f"Nobody has offered a file to {club.notice.run_id} yet. This command offers one that you name.")
@@ -129,5 +146,5 @@ def _list(club: ClubFolder, known: Contributions, samples: int, console: Console
     console.print(table)
     for one in found if known.is_host else ():
         if one.state is State.WAITING:
-            choices = f"`tessera contribute --accept {one.code}` or `tessera contribute --decline {one.code}`"
+            choices = f"`{_command(club, '--accept', one.code)}` or `{_command(club, '--decline', one.code)}`"
             _say(console, f"Decide on {one.file} with {choices}.")

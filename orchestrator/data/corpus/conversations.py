@@ -115,10 +115,13 @@ def preference_fields(names: Iterable[Any]) -> tuple[str, str] | None:
     return next(filter(set(map(field_name, names)).issuperset, PREFERENCES), None)
 
 
+IS_PREFERENCE = "is preference data"
+
+
 def is_preference(place: str, fields: tuple[str, str]) -> DataError:
     """Return the error for a row with two answers in a run that learns single ones."""
     return DataError(
-        f"{place} is preference data, with a '{fields[0]}' and a '{fields[1]}' answer; set train.objective=dpo, or to "
+        f"{place} {IS_PREFERENCE}, with a '{fields[0]}' and a '{fields[1]}' answer; set train.objective=dpo, or to "
         f"learn only the first, name the fields of the question and the answer, as in data.field=prompt,{fields[0]}."
     )
 

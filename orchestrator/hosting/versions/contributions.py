@@ -158,6 +158,11 @@ class Contributions:
         serial = 1 + max((other.verdicts for other in self._files() if other.code == one.code), default=0)
         self._log.ask(Intention((JudgeFile(one.code, one.field, is_accepted, serial),)))
 
+    def is_queued(self, one: Contribution) -> bool:
+        """Whether the host fetches a file only after she has decided on others of the same person."""
+        waiting = [other.code for other in self.all() if other.person == one.person and other.state is State.WAITING]
+        return one.code in waiting[MAX_WAITING:]
+
     def arrived(self, one: Contribution) -> float:
         """Return the share of a file that is on this machine."""
         return one.bundle.arrived(self._store)

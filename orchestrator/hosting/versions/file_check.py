@@ -12,6 +12,7 @@ from rich.console import Console
 
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import DataConfig
+from orchestrator.data.corpus.conversations import IS_PREFERENCE
 from orchestrator.data.corpus.pairs import PAIR_FIELD
 from orchestrator.data.corpus.portable import write_portable
 from orchestrator.data.errors import DataError
@@ -20,7 +21,7 @@ from orchestrator.data.samples.source import OpenTokens
 from orchestrator.export.sample_display import show_samples
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.start import printable
-from orchestrator.hosting.versions.contributions import MAX_BYTES, Contribution, Contributions, State
+from orchestrator.hosting.versions.contributions import MAX_BYTES, MAX_WAITING, Contribution, Contributions, State
 from orchestrator.hosting.versions.feedback import Feedback
 from orchestrator.run.data_summary import file_lines, reading_lines
 from orchestrator.saved.saved_tokenizer import stored_tokenizer
@@ -90,7 +91,7 @@ def _checked(club: ClubFolder, path: Path, field: str, samples: int, console: Co
         if (length := sent.stat().st_size) > MAX_BYTES:
             has = f"{path} has {size(length)}{' of text' * is_rewritten}, and a file may have {size(MAX_BYTES)}"
             raise ConfigError(f"{has}. {'Divide' if is_rewritten else 'Compress or divide'} it.")
-        field = PAIR_FIELD if not is_rewritten and _has_pairs(club, sent) else field
+        field = PAIR_FIELD if not is_rewritten and _has_pairs(club, sent, field) else field
         _show(club, sent, sent.name, field, samples, console)
         yield sent, field
 
@@ -110,15 +111,25 @@ def show_contribution(
     if one.state is State.WITHDRAWN:
         raise ConfigError(f"{one.person} has withdrawn {one.file}.")
     if (path := known.path(one)) is None and one.state is not State.DECLINED:
-        raise ConfigError(f"Only {known.arrived(one):.0%} of {one.file} is here. It comes while both machines are on.")
+        when = "while both machines are on"
+        if known.is_queued(one):
+            when = f"once the host has decided on others: only {MAX_WAITING} files of one person are fetched at a time"
+        raise ConfigError(f"Only {known.arrived(one):.0%} of {one.file} is here. It comes {when}.")
     if path is not None:  # a declined one was deleted, and is fetched again
         _show(club, path, one.file, one.field, samples, console)
 
 
-def _has_pairs(club: ClubFolder, path: Path) -> bool:
-    with contextlib.suppress(ValueError):  # reading it as text then says what is wrong, if anything
+def _has_pairs(club: ClubFolder, path: Path, field: str) -> bool:
+    """Raises ValueError for a file that begins with a pair, but cannot be read as pairs."""
+    try:
         return bool(OpenTokens(*_settings(club, path, PAIR_FIELD))().description.train_windows)
-    return False
+    except ValueError as as_pairs:
+        try:
+            OpenTokens(*_settings(club, path, field)).corpora(lambda: None)
+        except ValueError as as_text:  # any other error is raised when the file is shown
+            if IS_PREFERENCE in str(as_text):
+                raise as_pairs from None
+        return False
 
 
 def _settings(club: ClubFolder, path: Path, field: str) -> tuple[DataConfig, TrainConfig]:

@@ -91,6 +91,28 @@ def test_a_file_that_cannot_be_learned_is_refused_at_home_and_nothing_is_sent(fi
     assert Contributions(ClubFolder.find("club")).all() == []
 
 
+def test_a_refusal_names_the_broken_line_of_pairs_and_no_setting_that_the_command_lacks(finished, capsys):
+    home = finished.at("Ada")
+    pairs = [json.dumps({"prompt": f"Cook {n}?", "chosen": "A rake.", "rejected": "No."}) for n in range(6)]
+    (home / "pairs.jsonl").write_text("\n".join([*pairs, '{"prompt": "Cook 7?", "chos']) + "\n" + pairs[0])
+    turns = [{"role": "user", "content": "why " * 9000}, {"role": "assistant", "content": "So."}]
+    (home / "long.jsonl").write_text(json.dumps({"messages": turns}))
+    broken, long = (finished.run(capsys, "contribute", one, code=2) for one in ("pairs.jsonl", "long.jsonl"))
+    assert "line 7" in broken and "shorten" in long and "train." not in broken + long
+
+
+def test_the_host_hears_why_a_file_waits_and_the_member_that_it_was_declined(finished, capsys, monkeypatch):
+    monkeypatch.setattr("orchestrator.hosting.versions.contributions.MAX_WAITING", 0)
+    code = offer(finished, capsys)
+    (machines := Machines(finished)).settle(2)
+    finished.at("Olga")
+    assert "once the host has decided on others" in finished.run(capsys, "contribute", "--accept", code, code=2)
+    finished.run(capsys, "contribute", "--decline", code)
+    machines.settle(1)
+    finished.at("Ada")
+    assert "Olga has declined this file before" in finished.run(capsys, "contribute", "garden.jsonl")
+
+
 def test_an_offer_counts_once_and_can_be_made_again_after_its_withdrawal(finished, capsys):
     code = offer(finished, capsys, "[bold]garden plan.jsonl")
     finished.run(capsys, "contribute", "[bold]garden plan.jsonl")
