@@ -61,7 +61,7 @@ from orchestrator.hosting.life.driver import LifeDriver, logging_failures
 from orchestrator.hosting.life.events import Present
 from orchestrator.hosting.life.goals import Goal, HostRequest, Refusal, next_goal
 from orchestrator.hosting.life.host_life import HostLife
-from orchestrator.hosting.log.changes import Word
+from orchestrator.hosting.log.changes import BeginRun, Word
 from orchestrator.hosting.log.club_log import ClubLog, upgrade_sentence
 from orchestrator.hosting.log.head import current_notice
 from orchestrator.hosting.log.rules import NotReadyError, RuleError, changed
@@ -318,15 +318,20 @@ class HostCommand:
             self._training = replace(training, contacts=contacts, asked=asked)
             self._training.save()
             self._silence = SilentPort(self._training)
+            if not (self._wish.is_restarted or _has_history(standing)):  # the friends may take days to come
+                self._remember(["--expect", str(self._expect)] if self._expect else [])
             with self._lobby_stack:
                 self._driver.tell(life.Inspected(self._inspect()))
                 while self._started is None:
                     self._wait_in_lobby()
             if not self._wish.is_restarted and self._is_config_of(self._started):
-                remember_command(self._folder, ["host"], self._own_settings)
-                if self._from_files is not None:
-                    remember_files(self._folder, self._from_files)
+                self._remember([])
             yield self._site_config(self._started)
+
+    def _remember(self, options: list[str]) -> None:
+        remember_command(self._folder, ["host", *options], self._own_settings)
+        if self._from_files is not None:
+            remember_files(self._folder, self._from_files)
 
     def _is_config_of(self, notice: Notice) -> bool:
         """Whether this config is the one to remember: that of the newest version, or else any that goes on."""
@@ -536,12 +541,15 @@ class HostCommand:
     def _propose(self, notice: Notice) -> None:
         club_log = ClubLog(self._folder, self._club().state())
         if club_log.state.entry == notice.entry > 0:  # else the state machine drafts again with the next entry
-            self._proposals += 1
+            begins = (one.intention.changes[-1] for one in club_log.requests())  # also those of an earlier command
+            self._proposals = 1 + max([self._proposals, *(one.attempt for one in begins if isinstance(one, BeginRun))])
             intention = next_run(club_log.state, notice, notice.signed(self._owner), self._proposals)
             try:
                 changed(club_log.state, intention)
             except (RuleError, NotReadyError) as error:
                 self._say(f"The club's rules do not let the next run begin: {error}")
+            if not club_log.own_keys(intention):
+                self._say("This machine lacks the host's key. Restore a backup, or run `tessera trustee join`.")
             club_log.answer(intention, Word.AGREES)
             self._look(is_paced=True)
 

@@ -51,6 +51,14 @@ class RememberedHost:
         return RememberedHost(found[0], dict(from_file(str(found[0] / HOST_CONFIG))))
 
     @property
+    def expected(self) -> int:
+        """Her `--expect`, until the club has begun; 0 without one."""
+        match _arguments(self.folder):
+            case ["host", "--expect", count] if count.isdecimal():
+                return int(count)
+        return 0
+
+    @property
     def teaches(self) -> bool:
         """Whether her versions are lessons, also if the newest one has had another objective."""
         return self.settings.get("train.objective") == "teach" or bool(self.settings.get("data.ordinary"))
@@ -86,7 +94,7 @@ def remembered_join(run_id: str, settings: Sequence[str]) -> tuple[str, list[str
     if len(guests) > 1:
         choices = (shlex.join(["tessera", "join", f"{one.parent.name}/{one.name}"]) for one in guests)
         raise ConfigError(f"This machine is in several clubs. Choose one: `{'` or `'.join(choices)}`.")
-    if not guests and ["host"] in commands.values():
+    if not guests and any(words[:1] == ["host"] for words in commands.values()):
         raise ConfigError("This machine is the club's host, and `tessera host` starts it.")
     if not guests:
         raise ConfigError("This machine has not joined a club yet. Paste the whole command that you were sent.")

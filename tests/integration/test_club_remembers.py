@@ -15,7 +15,10 @@ from orchestrator.hosting.host import HostCommand, HostOptions, training_of
 from orchestrator.hosting.host_config import host_config, remembered_for
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.simulation.life.machine import CLUB
-from tests.integration.test_club_rules import club, off, on
+from orchestrator.simulation.life.player import Player
+from orchestrator.simulation.life.story import Chapter, Life, Plan
+from orchestrator.simulation.life.world import LifeWorld
+from tests.integration.test_club_rules import club, has_said, off, on
 
 pytestmark = pytest.mark.slow
 
@@ -76,6 +79,23 @@ def test_one_word_starts_everybody_and_the_next_version_keeps_what_is_not_named_
         )
         with olga.in_use(), pytest.raises(ConfigError, match="`tessera host` starts it"):
             join_command(argparse.Namespace(**vars(parse_arguments(["join"])), command_line=""), world.console(olga))
+
+
+def test_a_host_who_switches_off_before_her_friends_have_come_needs_one_word_too():
+    with LifeWorld(0) as world:
+        player = Player(world, Life(0, (Chapter(Plan.FOUND),)))
+        olga = player.host
+        world.type(olga, player._hosts(expect=3))
+        player.until(lambda: olga.lobby is not None, "the lobby opens")
+        off(player, olga)
+        olga.command = hosts(player)
+        on(player, olga)
+        player.until(lambda: olga.lobby is not None, "the lobby opens again")
+        ada = player.invite()
+        player.until(lambda: has_said(player, ada, "2 of the 3 expected"), "Ada waits for a third")
+        player.invite()
+        player.until(lambda: olga.notice and olga.notice.founders, "the club is founded")
+        assert olga.notice.versions[0].steps == 6
 
 
 @pytest.mark.parametrize("words", [[], ["local.device=cpu"], ["--lan"]])

@@ -33,6 +33,8 @@ def host_command(
     continues = asked.continues or bool(asked.start)
     remembered = None if takes_over else remembered_for(options.config, options.set, asked.name, continues=continues)
     asked = dataclasses.replace(asked, from_files=settings_in(options.config))
+    if remembered is not None and not asked.expect:
+        asked = dataclasses.replace(asked, expect=remembered.expected)
     config, given = host_config(options.config, options.set, asked.name, takes_over=takes_over, remembered=remembered)
     if options.verbose:
         config = dataclasses.replace(config, telemetry=dataclasses.replace(config.telemetry, verbose=True))
