@@ -42,7 +42,7 @@ def experts_forward(module: Any, hidden_states: Tensor, *routing: Tensor, **name
     """Take the place of the module's `forward`: return the weighted sum of each token's experts, [N, D]."""
     count = len(module.down_proj_0)
     if _takes_sorted_rows(module):
-        return _by_expert(module, hidden_states, [len(hidden_states) // count] * count)
+        return _of_sorted_rows(module, hidden_states, count)
     chosen_NK, weights_NK = sorted((*routing, *named.values()), key=torch.is_floating_point)
     experts_R, order_R = chosen_NK.flatten().sort(stable=True)
     # Costs are measured without values, and do not depend on which experts are chosen.
@@ -52,6 +52,18 @@ def experts_forward(module: Any, hidden_states: Tensor, *routing: Tensor, **name
         y_RD = module._apply_post_expert_norm(y_RD, experts_R)
     y_NKD = y_RD[order_R.argsort()].view(*chosen_NK.shape, -1)
     return (y_NKD * weights_NK[..., None]).sum(-2).to(hidden_states.dtype)
+
+
+def _of_sorted_rows(module: Any, x_RD: Tensor, count: int) -> Tensor:
+    """Each expert gets all tokens, as zeros where it is not chosen. Decoding skips those, and so their weights."""
+    tokens = len(x_RD) // count
+    if torch.is_grad_enabled() or x_RD.is_meta or tokens > ALWAYS_FUSED_ROWS:
+        return _by_expert(module, x_RD, [tokens] * count)
+    is_chosen_R = x_RD.any(-1)
+    y_RD = torch.zeros_like(x_RD)
+    if any(rows := is_chosen_R.view(count, tokens).sum(1).tolist()):
+        y_RD[is_chosen_R] = _by_expert(module, x_RD[is_chosen_R], rows).to(x_RD.dtype)
+    return y_RD
 
 
 def works_in_groups(x: Tensor) -> bool:

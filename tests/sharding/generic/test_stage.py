@@ -12,6 +12,7 @@ from benchmarks.families.equality import IDS, compare, relative_error
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.generation.generic_layers import ModuleLayers, ModuleWeights
 from sharding.generation.layers import Span
+from sharding.generic import experts
 from sharding.model.initial_values import InitialValues
 from sharding.model.interface import PassContext
 from sharding.model.loading import frozen_layers
@@ -102,3 +103,14 @@ def test_a_copied_cache_goes_back_beyond_its_window_and_the_base_model_has_no_ad
     assert error(weights.base(), 1, 5, torch.cat((IDS[0, :5], IDS[1]))) < 1e-5
     assert error(weights.base(), 0, 11, IDS[0]) < 1e-5
     assert error(weights, 2, 0, IDS[0]) > 0.01
+
+
+def test_llama_4_decodes_a_token_with_its_chosen_experts_alone(monkeypatch):
+    model = whole_model(model_of(write_model("llama4_text"), **LORA), 0)
+    expected = model(ids := torch.tensor([[7]]))
+    rows = []
+    usual = experts._by_expert
+    monkeypatch.setattr(experts, "_by_expert", lambda *given: rows.append(given[2]) or usual(*given))
+    with torch.no_grad():
+        torch.testing.assert_close(model(ids), expected)
+    assert rows and all(0 < sum(one) < len(one) for one in rows)
