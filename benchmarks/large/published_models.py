@@ -86,6 +86,7 @@ WRITERS: dict[str, Callable[[Tensors], Written]] = {
     "int8": partial(_compressed, layout="int-quantized", num_bits=8),
     "int8_packed": partial(_compressed, layout="pack-quantized", num_bits=8, group_size=64, symmetric=False),
     "int4": partial(_compressed, layout="pack-quantized", num_bits=4, group_size=128),
+    "int4_in_bytes": partial(_compressed, layout="int-quantized", num_bits=4, group_size=128),
     "int4_zero_points": partial(_compressed, layout="pack-quantized", num_bits=4, group_size=32, symmetric=False),
     "int4_groups_of_16": partial(_compressed, layout="pack-quantized", num_bits=4, group_size=16, symmetric=False),
 }

@@ -51,13 +51,15 @@ def _compressed(given: Mapping[str, Any]) -> dict[str, Any]:
         raise _refusal("compressed-tensors' sparse formats")
     if given.get("transform_config"):
         raise _refusal("compressed-tensors after rotations")
-    schemes = [one["weights"] for one in (given.get("config_groups") or {}).values() if one.get("weights")]
+    schemes = [one for one in (given.get("config_groups") or {}).values() if one.get("weights")]
     if not schemes:  # only its cache is quantised
         return {}
     if given.get("quantization_status", "compressed") != "compressed" and given.get("format", "dense") == "dense":
         raise _refusal("compressed-tensors, but saved uncompressed")
     held = []
-    for scheme in schemes:
+    for one in schemes:
+        scheme = one["weights"]
+        is_packed = (one.get("format") or given.get("format")) not in ("int-quantized", "naive-quantized")
         bits = scheme.get("num_bits", 8)
         is_float = scheme.get("type") == "float"
         group = _group(scheme.get("block_structure") or [1, max(0, scheme.get("group_size") or 0) or BLOCK], "groups")
@@ -67,7 +69,7 @@ def _compressed(given: Mapping[str, Any]) -> dict[str, Any]:
             raise _refusal(f"compressed-tensors' {scheme.get('type', 'int')}{bits}")
         if scheme.get("actorder") in (True, "group", "dynamic"):
             raise _refusal("compressed-tensors' actorder=group")
-        kind = ("FP8" if bits == 8 else "MXFP4") if is_float else f"INT{bits}"
+        kind = ("FP8" if bits == 8 else "MXFP4") if is_float else f"INT{bits if is_packed else 8}"
         held.append((_held_bytes(kind, group, has_zeros=not scheme.get("symmetric", True)), kind))
     size, kind = max(held)
     return _settings(kind, size)

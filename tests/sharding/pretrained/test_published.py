@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 
 from benchmarks.large.published_models import WRITERS, publish, widened_by_transformers
 from orchestrator.cli.main import main
@@ -218,3 +218,42 @@ def test_another_format_is_named_with_those_that_are_read(given, named):
 def test_each_expert_has_a_row_of_scales_for_its_last_incomplete_block():
     rows, columns = Grid(outputs=3, inputs=1, rows=2, columns=1).cells(np.arange(9))
     assert (rows.tolist(), set(columns)) == ([0, 0, 1, 2, 2, 3, 4, 4, 5], {0})
+
+
+@pytest.fixture
+def saved():
+    return published("int4_zero_points", hidden_size=256, intermediate_size=1024, num_hidden_layers=8)
+
+
+def test_a_stage_fetches_only_its_own_codes_and_scales_from_the_hub(saved, server):
+    local, remote = (resolved(*FACTS, *LORA, f"model.pretrained={one}").model for one in ("base", "owner/tiny"))
+    server.sent_bytes = 0
+    stage = partition(local, 8)[3]
+    hashes = set()
+    for model in (local, remote):
+        build_stage(model, stage, 0, values=(values := InitialValues(model, 0)))
+        hashes.add(values.frozen_hash())
+    assert len(hashes) == 1 and 0 < server.sent_bytes < sum(map(len, server.files.values())) / 4
+
+
+@pytest.mark.usefixtures("one_rank")
+@pytest.mark.parametrize("method", ["fp8", "fbgemm_fp8"])
+def test_scales_of_whole_matrices_are_read_and_those_of_activations_are_left_out(method):
+    folder = published("fp8", files=1)
+    tensors = load_file("original/model.safetensors")
+    widened = dict(tensors)
+    for name in [one for one in tensors if "_proj" in one]:
+        scale = tensors[name].abs().max() / 448
+        tensors |= {name: (tensors[name] / scale).to(torch.float8_e4m3fn), f"{name}_scale": scale}
+        tensors[name.replace(".weight", ".input_scale")] = torch.tensor(3.0)
+        widened[name] = tensors[name].float() * scale
+    save_file(tensors | {"model.layers.0.self_attn.k_scale": torch.tensor(2.0)}, folder / "model.safetensors")
+    save_file(widened, "original/model.safetensors", {"format": "pt"})
+    config = json.loads((folder / "config.json").read_text()) | {"quantization_config": {"quant_method": method}}
+    (folder / "config.json").write_text(json.dumps(config))
+    config = resolved(*FACTS, *LORA, "train.steps=1", "checkpoint.url=kept")
+    with torch.no_grad():
+        assert error(whole_model(config.model, 0)(IDS), loaded("original")(IDS).logits) < 1e-4
+    trained(config)
+    assert main(["export", "kept", "merged"]) == 0
+    assert load_file("merged/model.safetensors").keys() == widened.keys()
