@@ -135,6 +135,7 @@ def _of_checkpoint(found: Found, given_base: str, given: Collection[str]) -> dic
     if not {"layout.stages", "layout.layers_per_stage"} & set(given):
         stages |= {"stages": layout.stages, "layers_per_stage": layout.layers_per_stage}
     kept = [boundaries[layer].kept if layer in boundaries else 0 for layer in range(max(boundaries, default=-1) + 1)]
+    drafts = saved.get("serve", {}).get("draft_model") == "auto" and "serve.draft_model" not in given
     return {
         "model": served,
         "data": data | {"fingerprint": str(manifest.data_position.get("fingerprint") or data.get("fingerprint", ""))},
@@ -145,5 +146,5 @@ def _of_checkpoint(found: Found, given_base: str, given: Collection[str]) -> dic
             "resume_timeline": manifest.id.timeline,
             "resume_commit": manifest.id.commit,
         },
-        "serve": {"kept_channels": kept},
+        "serve": {"kept_channels": kept} | ({"draft_model": "auto"} if drafts else {}),
     }

@@ -110,3 +110,10 @@ def test_what_cannot_be_served_is_refused_in_one_line(arguments, word, capsys):
     assert main(arguments) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert word in line
+
+
+@pytest.mark.slow
+def test_a_checkpoint_is_served_with_the_drafts_that_its_config_has_left_to_the_plan():
+    train(*SMALL, "serve.draft_model=auto")
+    chosen = [served_config("kept", None, one).serve.draft_model for one in ([], ["serve.draft_model="])]
+    assert chosen == ["auto", ""]
