@@ -22,6 +22,7 @@ from safetensors.torch import save_file
 
 from actors.steps.checks.verdict import TOLERANCE
 from orchestrator.doctor.trial_result import TrialResult
+from orchestrator.planning.machines.this_machine import is_too_old_for_4_bits
 from sharding.accelerators import accelerator
 from sharding.codecs.base import Array, Arrays
 from sharding.config import AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
@@ -138,6 +139,9 @@ def _training(replica: Replica, result: TrialResult, dtype: ComputeType, limit: 
 def _lora(replica: Replica, result: TrialResult) -> None:
     if not has_bitsandbytes():
         result.skipped = NO_BITSANDBYTES.removesuffix(".")
+        return
+    if any(replica.exchange(not replica.is_reference and is_too_old_for_4_bits(replica.local.device))):
+        result.skipped = "bitsandbytes has no kernels for this card"
         return
     config = {name: getattr(MODEL, name) for name in ("vocab_size", "hidden_size", "intermediate_size")}
     config |= {"model_type": "llama", "num_hidden_layers": MODEL.num_layers, "max_position_embeddings": 256}

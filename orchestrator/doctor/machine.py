@@ -66,7 +66,8 @@ def check_wsl(*, lan: bool = False) -> Iterator[Finding]:
             yield good("WSL", f"drive C: has {size(free)} free, which is less than this Linux reports, so that counts")
     who = "Other devices at home reach the page" if lan else "Others can connect to this machine"
     text = f"{who} only with networkingMode=mirrored, which needs Windows 11, and a rule of the Hyper-V firewall"
-    yield Finding("WSL", Level.WARNING, text, f"For that, run in PowerShell as an administrator: {FIREWALL_RULE}")
+    remedy = f"For that, run in PowerShell as an administrator, with your ports if they differ: {FIREWALL_RULE}"
+    yield Finding("WSL", Level.WARNING, text, remedy)
 
 
 def check_memory() -> Iterator[Finding]:

@@ -90,18 +90,24 @@ def main(device: str, threads: int) -> None:
     sys.stdout.write(json.dumps((*found, *types)) + "\n")
 
 
+def is_too_old_for_4_bits(device: str) -> bool:
+    """Whether bitsandbytes would end the process on a device."""
+    from sharding.accelerators import NVIDIA, accelerator
+
+    kind = accelerator(device)
+    return kind is NVIDIA and (kind.properties().capability or OLDEST_4_BIT_CARD) < OLDEST_4_BIT_CARD
+
+
 def multiplies_4_bits(device: str, dtype: torch.dtype) -> bool:
     """Whether bitsandbytes' fused product and its widening run on a device, and give a CPU's results."""
     import torch
 
-    from sharding.accelerators import NVIDIA, accelerator
     from sharding.parallel.frozen import QuantizedMatrix
     from sharding.parallel.slices import ParameterSlice
     from sharding.pretrained.stored import MemoryTensor
     from sharding.pretrained.value_types import quantize
 
-    kind = accelerator(device)
-    if kind is NVIDIA and (kind.properties().capability or OLDEST_4_BIT_CARD) < OLDEST_4_BIT_CARD:
+    if is_too_old_for_4_bits(device):
         return False
     shape = (128, 128)
     values = torch.randn(shape, generator=torch.Generator().manual_seed(0))

@@ -48,7 +48,7 @@ def test_gguf_is_named_with_and_without_its_ending(name, is_file, capsys):
     Path("got").mkdir()
     Path("got", name).write_bytes(b"GGUF\x03\0\0\0" + bytes(99))
     source = f"got/{name}" if is_file else "got"
-    for arguments in (["generate", source], ["plan", f"model.pretrained=./{source}"]):
+    for arguments in (["generate", source], ["chat", source], ["plan", f"model.pretrained=./{source}"]):
         assert main(arguments) == 2 and "format GGUF" in capsys.readouterr().err
 
 
