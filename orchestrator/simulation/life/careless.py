@@ -54,6 +54,7 @@ class CarelessPlayer(Player):
     def __init__(self, world: LifeWorld, life: Life) -> None:
         super().__init__(world, life)
         self._rng = random.Random(f"careless {life.seed}")
+        self._flags = random.Random(f"flags {life.seed}")
         self._rates = itertools.count(2)
         self._has_departure = False
         """Whether anybody has asked for a removal. With a second one, both copies of a stage could go at once."""
@@ -112,8 +113,8 @@ class CarelessPlayer(Player):
             "trustee withdraw": (1, partial(self._trustee, club_rules.withdraw, code="")),
             "removal": (3, self._remove),
             "take-over": (3, self._take_over),
-            "next version": (2, lambda one: self._command_host(version=next(self._rates), continues=True)),
-            "going back": (1, lambda one: self._command_host(serves=1)),
+            "next version": (2, self._next_version),
+            "going back": (1, self._go_back_or_abandon),
             "newcomer": (3, self._invite),
             "contribution": (2, self._contribute),
             "export": (1, self._ask_for_export),
@@ -218,6 +219,16 @@ class CarelessPlayer(Player):
         machine = self._rng.choice(hosts)
         self.world.type(machine, self._hosts_at(machine, version, **options))
         machine.command = self._hosts_at(machine)  # what she types after a reboot
+
+    def _next_version(self, machine: Machine) -> None:
+        start = self._flags.choice([0, 0, 1])
+        self._command_host(version=next(self._rates), continues=True, start=start)
+
+    def _go_back_or_abandon(self, machine: Machine) -> None:
+        if self._state.notice.in_training is not None and self._flags.random() < 0.7:
+            self._command_host(abandons=True)
+        else:
+            self._command_host(serves=1)
 
     def _invite(self, machine: Machine, stage: int | None = None) -> None:
         if stage is None and len(self.world.machines) >= MAX_MACHINES:
