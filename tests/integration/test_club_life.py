@@ -78,7 +78,7 @@ def test_the_audit_needs_the_keys_and_the_files_of_the_members_themselves():
             check_versions(player)
 
 
-@pytest.mark.parametrize("seed", [4, 20, 930_008, *by_effort(quick=(), usual=(), long=(940_034, 950_288))])
+@pytest.mark.parametrize("seed", [4, *by_effort(quick=(), usual=(), long=(20, 930_008, 940_034, 950_288))])
 def test_a_drawn_life_holds(seed):
     """In seed 4, a founder of a serving run once took a decision from two members that were still in the run before.
 

@@ -44,7 +44,7 @@ def finish(world: MonthsWorld) -> None:
     audit(world)
 
 
-FRESH_SEEDS = range(480_180, by_effort(quick=480_184, usual=480_184, long=480_198))
+FRESH_SEEDS = range(480_180, by_effort(quick=480_181, usual=480_181, long=480_198))
 
 
 @pytest.mark.parametrize(

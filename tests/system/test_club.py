@@ -53,11 +53,11 @@ def check_daily_use(guest, report):
         assert bool(reply["usage"]["prompt_tokens_details"]["cached_tokens"]) == is_cached
 
 
-def test_friends_train_through_a_power_cut_and_then_serve_and_export_by_consent(tmp_path):
+def test_friends_train_through_a_power_cut_and_then_serve_and_export_by_consent(tmp_path, forking):
     source = tmp_path / "model"
     save_model(source, "llama 2", num_hidden_layers=LAYERS, vocab_size=512, tie_word_embeddings=True)
     model_folder(source)
-    with club(tmp_path, ["Olga", "Ada", "Bo"], up_mbps=20) as friends:
+    with club(tmp_path, ["Olga", "Ada", "Bo"], up_mbps=20, variables=forking) as friends:
         olga, ada, bo = friends.friends
         for one in friends.friends:
             shutil.copytree(source, one.folder / "model")

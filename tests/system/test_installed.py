@@ -97,13 +97,13 @@ PRINTS = {
     r"The run has stopped after \d\d? steps. Its model is in /\S+\n",
 }
 """Example -> all that it prints."""
-IN_CI = {("git URL", "README"), ("wheel", "own_block")}
+IN_CI = {("git URL", "README")}
 CASES = [
     pytest.param(source, example, marks=() if (source, example) in IN_CI else pytest.mark.large)
     for source in ("wheel", "git URL")
     for example in PRINTS
 ]
-"""CI runs each way to install, and `--long` each of them with every example."""
+"""CI runs each way to install, the wheel in the test above, and `--long` each of them with every example."""
 
 
 @pytest.mark.parametrize(("python", "example"), CASES, indirect=["python"], scope="module")
