@@ -28,6 +28,7 @@ _OWN_ADVICE = {
     r"(?<![\w/.-])data\.(field|encoding)\b(?![./]\w)": r"--\1",
     r"train\.seq_len=(\d+) tokens; raise it": r"\1 tokens; shorten them",
     r"train\.seq_len=(\d+)": r"\1",
+    r"data\.source (?=')": "",
     r"set data\.cache to": "set XDG_CACHE_HOME to",
     r", which train\.objective=dpo needs(.*), or leave that setting out": r"\1",
 }

@@ -143,9 +143,12 @@ def training_of(config: RunConfig, options: HostOptions) -> Training:
         config.run_id, checked_person(options.name or DEFAULT_NAME)
     )
     if options.name and checked_person(options.name) != training.name:
+        is_unused = not (training.invited() or training.revoked())
         raise ConfigError(
             f"This machine hosts {config.run_id} as {training.name}: leave --name out to go on, or choose another "
             "run_id for a new training run."
+            + f" Nobody was invited to that club, so you can also delete {training.folder}."
+            * is_unused
         )
     return with_port(training, config.mesh, options.port, options.address, options.relay)
 
@@ -319,16 +322,17 @@ class HostCommand:
             self._training.save()
             self._silence = SilentPort(self._training)
             if not (self._wish.is_restarted or _has_history(standing)):  # the friends may take days to come
-                self._remember(["--expect", str(self._expect)] if self._expect else [])
+                self._remember()
             with self._lobby_stack:
                 self._driver.tell(life.Inspected(self._inspect()))
                 while self._started is None:
                     self._wait_in_lobby()
             if not self._wish.is_restarted and self._is_config_of(self._started):
-                self._remember([])
+                self._remember()
             yield self._site_config(self._started)
 
-    def _remember(self, options: list[str]) -> None:
+    def _remember(self) -> None:
+        options = ["--expect", str(self._expect)] if self._expect else []  # the stages may be cut again
         remember_command(self._folder, ["host", *options], self._own_settings)
         if self._from_files is not None:
             remember_files(self._folder, self._from_files)

@@ -52,7 +52,7 @@ class RememberedHost:
 
     @property
     def expected(self) -> int:
-        """Her `--expect`, until the club has begun; 0 without one."""
+        """Her `--expect`; 0 without one."""
         match _arguments(self.folder):
             case ["host", "--expect", count] if count.isdecimal():
                 return int(count)

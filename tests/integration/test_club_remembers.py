@@ -88,6 +88,8 @@ def test_a_host_who_switches_off_before_her_friends_have_come_needs_one_word_too
         world.type(olga, player._hosts(expect=3))
         player.until(lambda: olga.lobby is not None, "the lobby opens")
         off(player, olga)
+        with olga.in_use(), pytest.raises(ConfigError, match="Nobody was invited to that club, so you can also delete"):
+            training_of(next_config(olga, None), HostOptions("Another"))
         olga.command = hosts(player)
         on(player, olga)
         player.until(lambda: olga.lobby is not None, "the lobby opens again")
@@ -95,7 +97,9 @@ def test_a_host_who_switches_off_before_her_friends_have_come_needs_one_word_too
         player.until(lambda: has_said(player, ada, "2 of the 3 expected"), "Ada waits for a third")
         player.invite()
         player.until(lambda: olga.notice and olga.notice.founders, "the club is founded")
-        assert olga.notice.versions[0].steps == 6
+        player.until(lambda: olga.runtime, "her run begins")
+        with olga.in_use():
+            assert (olga.notice.versions[0].steps, remembered_for(None, []).expected) == (6, 3)
 
 
 @pytest.mark.parametrize("words", [[], ["local.device=cpu"], ["--lan"]])
