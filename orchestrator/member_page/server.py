@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import io
 import json
 import logging
+import os
 import socket
 import sys
 import time
@@ -46,6 +48,9 @@ from orchestrator.trustee.members import FURTHER_MACHINE
 
 log = logging.getLogger("tessera.page")
 SCRIPTS = ("page.js", "commands.js", "chat.js", "exchange.js", "history.js", "models.js", "dom.js")
+PAGE_HEADER = "X-Tessera-Page"
+"""A tab sends back the id of the page that it has opened, since another club may get the port between two runs."""
+OTHER_CLUB = "Another club has this address now. Your terminal shows the new address of your page."
 STATIC = {"/": "index.html", **{f"/{name}": name for name in ("page.css", *SCRIPTS)}}
 TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
 HEADERS = {
@@ -105,6 +110,7 @@ class PageServer:
         commands: CommandRoutes | None = None,
     ) -> None:
         self._folder = folder
+        self._page_id = hashlib.sha256(os.fsencode(folder.resolve())).hexdigest()[:16]
         self._keys = keys
         self._run_now = run_now
         self._needs_key = needs_key
@@ -136,7 +142,7 @@ class PageServer:
         app.router.add_post("/api/files", self._decide)
         app.router.add_post("/api/approve", partial(self._answer_question, agrees=True))
         app.router.add_post("/api/refuse", partial(self._answer_question, agrees=False))
-        app.on_response_prepare.append(_add_headers)
+        app.on_response_prepare.extend([_add_headers, self._name_page])
         silent = logging.Logger("tessera.page.http", logging.CRITICAL)  # it would quote the keys of malformed requests
         runner = web.AppRunner(app, handler_cancellation=True, access_log=None, logger=silent, shutdown_timeout=0.5)
         await runner.setup()
@@ -152,12 +158,18 @@ class PageServer:
             await asyncio.wait([self._credit[1]])
         await self._stack.aclose()
 
+    async def _name_page(self, request: web.Request, response: web.StreamResponse) -> None:
+        if VISITOR in request:
+            response.headers[PAGE_HEADER] = self._page_id
+
     async def _guarded(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         if request.method == "OPTIONS" and request.path.startswith("/v1/"):
             return preflight(request)
         try:
             if request.path not in STATIC:  # those files have nothing of the club
                 request[VISITOR] = admit(request.headers, request.remote or "", self._keys, needs_key=self._needs_key)
+            if request.headers.get(PAGE_HEADER, self._page_id) != self._page_id:
+                raise ApiError(OTHER_CLUB, status=HTTPStatus.CONFLICT)
             return await handler(request)
         except ApiError as error:
             return refusal(error)

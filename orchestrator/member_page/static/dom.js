@@ -75,11 +75,15 @@ function takeKeyOfLink() {
 takeKeyOfLink();
 addEventListener('hashchange', () => takeKeyOfLink() && location.reload());
 
+let pageId = null; // Another club may get this port between two runs, and then refuses this tab.
+
 export async function call(path, {method, body, file, signal} = {}) {
   const key = localStorage.getItem('key');
   const headers = key ? {Authorization: `Bearer ${key}`} : {};
+  if (pageId) headers['X-Tessera-Page'] = pageId;
   const content = file ?? (body && JSON.stringify(body));
   const reply = await fetch(path, {method: method ?? (body ? 'POST' : 'GET'), body: content, headers, signal});
+  pageId ??= reply.headers.get('X-Tessera-Page');
   if (reply.ok) return reply;
   const message = (await reply.json().catch(() => null))?.error?.message ?? 'This machine has refused that.';
   if (reply.status === 401 && key === localStorage.getItem('key')) {

@@ -163,3 +163,10 @@ def test_a_backup_is_a_process_that_outlasts_the_page(finished, tmp_path, monkey
     with zipfile.ZipFile(finished.folders["Ada"] / "my club.backup") as archive:
         assert any(name.endswith("trustee.key") for name in archive.namelist())
         assert not any("page.jobs" in name for name in archive.namelist())
+
+
+def test_a_tab_of_another_club_can_see_and_do_nothing(host_page):
+    for route, body in (("/api/club", None), ("/api/commands/abandon", {})):
+        status, reply = host_page.call(route, body, X_Tessera_Page="0123456789abcdef")
+        assert status == 409 and "Another club" in reply["error"]["message"]
+    assert host_page.job("version") is None
