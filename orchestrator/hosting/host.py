@@ -143,7 +143,8 @@ def training_of(config: RunConfig, options: HostOptions) -> Training:
         config.run_id, checked_person(options.name or DEFAULT_NAME)
     )
     if options.name and checked_person(options.name) != training.name:
-        is_unused = not (training.invited() or training.revoked())
+        club = ClubFolder.at(training.folder)  # a damaged backup may have lost the names of the tickets
+        is_unused = not (training.invited() or training.revoked() or (club and club.notice.founders))
         raise ConfigError(
             f"This machine hosts {config.run_id} as {training.name}: leave --name out to go on, or choose another "
             "run_id for a new training run."
