@@ -158,6 +158,8 @@ NAMES = {
     "orchestrator.data.corpus.rows.read_parquet": "orchestrator.data.corpus.parquet.read_parquet",
     "orchestrator.hosting.duties.log": "orchestrator.hosting.life.driver.log",
     "orchestrator.hosting.goals.Wish": "orchestrator.hosting.life.goals.HostRequest",
+    "orchestrator.hosting.host.SucceededError": "orchestrator.hosting.host_site.SucceededError",
+    "orchestrator.hosting.host.loaded_for_host": "orchestrator.hosting.host_config.loaded_for_host",
     "orchestrator.hosting.membership.Membership": "orchestrator.hosting.folder.club_folder.ClubFolder",
     "orchestrator.hosting.standing.Standing": "orchestrator.hosting.folder.stored_state.StoredState",
     "orchestrator.member_page.answering.SHOW_S": "orchestrator.member_page.streaming.SHOW_S",

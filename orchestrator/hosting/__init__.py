@@ -14,6 +14,9 @@ starts nothing again. While the host gathers people, its port is the *lobby*, to
     runner.py            the one loop of `tessera host`, `tessera join`, `tessera.host` and the simulation
     system.py            what it is handed: clock, network, threads and participants
     host.py, guest.py    carry out the effects of the two state machines
+    host_drafts.py       the host's next run: its data, its notice, and its proposal to the log
+    host_lobby.py        her lobby while she gathers people
+    host_site.py         what her folder says, and the config of her participant
     duties.py            what every command does beside that: mail, log, keys and files
     succession.py        a member becomes the host; `host_config.py` gives her the club's settings
     remembered.py        the settings and the ticket of the last command

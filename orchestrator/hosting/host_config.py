@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -9,9 +10,9 @@ from actors.participant.storage.state_dir import joined_folders
 from orchestrator.config.given import config_files, from_argument, from_file, from_mapping, verbatim
 from orchestrator.config.loading import given_keys, load
 from orchestrator.config.run_config import RunConfig
-from orchestrator.hosting.folder.host_record import FILE
+from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.folder.host_record import FILE, Training
 from orchestrator.hosting.folder.settings import DEFAULTS
-from orchestrator.hosting.host import loaded_for_host
 from orchestrator.hosting.remembered import RememberedHost
 from orchestrator.hosting.succession import inherited_club, inherited_settings
 from orchestrator.run.participants.run_settings import is_decided
@@ -91,3 +92,40 @@ def host_config(
         )
 
     return loaded_for_host(loaded, name), given | recipe.keys()
+
+
+def loaded_for_host(load: Callable[[Mapping[str, Any]], RunConfig], name: str = "") -> RunConfig:
+    """Return a host's config with the revision of the model that her club has begun with. Raises ConfigError.
+
+    Args:
+        load: returns the config of the command, given the defaults of its settings.
+        name: hers, if the command has one.
+    """
+    try:
+        config = load(DEFAULTS)
+    except ValueError:  # the Hub's newest commit may be of a kind that Tessera refuses
+        if (pinned := _with_a_clubs_revision(load, name)) is None:
+            raise
+        return pinned
+    training = Training.find(config.run_id, name)
+    club = ClubFolder.at(training.folder) if training else None
+    if (
+        club is None
+        or not club.notice.founders
+        or club.notice.settings.get("model.pretrained") != config.model.pretrained
+    ):
+        return config
+    revision = club.notice.settings.get("model.revision", "")
+    # The Hub may have another config.json by now.
+    return load({**DEFAULTS, "model.revision": revision}) if revision not in ("", config.model.revision) else config
+
+
+def _with_a_clubs_revision(load: Callable[[Mapping[str, Any]], RunConfig], name: str) -> RunConfig | None:
+    for club in ClubFolder.all():
+        settings = club.notice.settings
+        if settings.get("model.revision") and (club.folder / FILE).exists() and name in ("", club.folder.name):
+            with contextlib.suppress(ValueError):
+                config = load({**DEFAULTS, "model.revision": settings["model.revision"]})
+                if (config.run_id, config.model.pretrained) == (club.notice.run_id, settings.get("model.pretrained")):
+                    return config
+    return None

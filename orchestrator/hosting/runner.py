@@ -21,7 +21,8 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.hosting.folder.host_record import FILE, Training
 from orchestrator.hosting.guest import HOSTED, GuestCommand
-from orchestrator.hosting.host import HostCommand, HostOptions, SucceededError, replace_command
+from orchestrator.hosting.host import HostCommand, HostOptions, replace_command
+from orchestrator.hosting.host_site import SucceededError
 from orchestrator.hosting.life.events import RunEnded
 from orchestrator.hosting.succession import is_succeeded
 from orchestrator.hosting.system import CommandSystem, Run

@@ -27,6 +27,7 @@ from orchestrator.hosting import host
 from orchestrator.hosting.duties import Duties
 from orchestrator.hosting.folder.clock import Clock
 from orchestrator.hosting.guest import GuestCommand
+from orchestrator.hosting.host_config import loaded_for_host
 from orchestrator.hosting.network.lobby import LobbyPort
 from orchestrator.hosting.system import System
 from orchestrator.joining.background import Waiting
@@ -85,7 +86,7 @@ class Homes:
         return self.output.getvalue()
 
     def host(self, *settings, **options):
-        config = prepared(host.loaded_for_host(lambda defaults: load("club.yaml", settings, defaults=defaults)))
+        config = prepared(loaded_for_host(lambda defaults: load("club.yaml", settings, defaults=defaults)))
         asked = host.HostOptions("Olga", port=self.port, address="127.0.0.1", **options)
         training = host.training_of(config, asked)
         given = given_keys("club.yaml", settings)

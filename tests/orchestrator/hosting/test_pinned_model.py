@@ -9,7 +9,7 @@ import pytest
 from benchmarks.testbed import hub
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.host import loaded_for_host
+from orchestrator.hosting.host_config import loaded_for_host
 from tests.sharding.pretrained.conftest import server  # noqa: F401 (a fixture)
 
 pytestmark = [pytest.mark.connected, pytest.mark.slow]
