@@ -27,7 +27,7 @@ MANY_UNKNOWN = 0.01
 
 def data_summary(found: DataDescription, seq_len: int) -> str:
     """Describe a corpus in one line, with its beginning."""
-    return f"{_size_line(found, seq_len)} {beginning(found)}"
+    return f"{_size_line(found, f'train.seq_len={seq_len}')} {beginning(found)}"
 
 
 def beginning(found: DataDescription) -> str:
@@ -54,7 +54,7 @@ def data_lines(
         more = "; train.validation_microbatches takes more" * (used * (1 + own.has_pairs) < own.train_windows)
         total = _many(own.train_windows // (1 + own.has_pairs), "pair" if own.has_pairs else "sample")
         shortened = (
-            "".join(f", {one}" for one in _shortened(own.conversations, train.seq_len)) if own.conversations else ""
+            "".join(f", {one}" for one in _shortened(own.conversations, _limit(config))) if own.conversations else ""
         )
         lines.append(f"Validation data: {total}{shortened}. Each validation uses {used:,}{more}.")
         lines += [f"  {line}" for line in reading_lines(own.notes, config.data.validation, own.tokens)]
@@ -62,7 +62,7 @@ def data_lines(
             lines.append(
                 f"Warning: the training data have {_many(found.shared, 'conversation')} of the validation, too."
             )
-    if asked is not None and asked.auto_seq_len:
+    if asked is not None and asked.auto_seq_len and not config.mesh.hosted:
         lines.append(f"train.seq_len=auto is {train.seq_len:,} tokens.")
     if asked is not None and asked.epochs:
         earlier = min(begun.updates, train.steps)
@@ -78,34 +78,44 @@ def _lesson_lines(
     steps = max(0, train.steps - begun.updates)
     passes = steps / plan.steps
     stops = ", or fewer if the new answers are learned sooner" * bool(train.learned_loss)
-    lines = [f"Training data: {_many(sum(one.rows for one in plan.new), 'new row')}, in {_many(steps, 'step')}{stops}."]
+    lines = [
+        f"Training data: {_many(sum(one.rows for one in plan.new), 'new example')}, in {_many(steps, 'step')}{stops}."
+    ]
     for (source, _, part), use in zip(found.parts, plan.new, strict=True):
         name = source.rpartition("/")[2]
         times = _many(max(1, round(passes * use.trained / max(1, use.answers))), "time")
         what = _many(use.answers, "answer" if part.conversations else "piece")
-        lines.append(f"{name}: {what} in {_many(use.rows, 'row')}, each learned about {times}.")
+        lines.append(f"{name}: {what} in {_many(use.rows, 'example')}, each learned about {times}.")
         more = [*_taken_and_left(part.notes, name), *_lacks(part), *_fit(part.notes, part.tokens)]
         if part.conversations is None:
             more.append("Plain text teaches few answers. `tessera write` makes questions of it.")
-        elif shortened := _shortened(part.conversations, train.seq_len):
+        elif shortened := _shortened(part.conversations, _limit(config)):
             advice = _length_advice(part.conversations.longest - 1, config, asked) * bool(part.conversations.cut)
             more.append(f"Warning: {', '.join(shortened)}. {advice}".strip())
         lines += [f"  {line}" for line in more]
     if plan.held_out:
         lines.append(f"Of {_many(plan.held_out, 'answer')}, one question each is held out for the score.")
     if plan.earlier:
-        lines.append(f"{_many(plan.earlier, 'earlier row')}: {round(passes * plan.replayed):,} are replayed.")
+        lines.append(_replay_line(plan.earlier, round(passes * plan.replayed)))
     if plan.ordinary:
         lines.append(f"On {_many(plan.ordinary, 'ordinary conversation')}, the model is kept close to its base.")
     else:
-        mend = "name data.ordinary=[example:ordinary], with a train.seq_len that holds its rows"
+        mend = "name data.ordinary=[example:ordinary], with a train.seq_len that holds its conversations"
         mend = "set train.microbatch_size to an even number" if train.microbatch_size % 2 else mend
         lines.append(f"Warning: nothing keeps the model close to its base, or measures its drift. For that, {mend}.")
     if len({one.weight for one in config.data.mix}) > 1:
         lines.append("train.objective=teach chooses the weights itself, in place of those of data.mix.")
-    if asked.auto_seq_len:
+    if asked.auto_seq_len and not config.mesh.hosted:
         lines.append(f"train.seq_len=auto is {train.seq_len:,} tokens.")
     return lines
+
+
+def _replay_line(earlier: int, replayed: int) -> str:
+    examples = _many(earlier, "earlier example")
+    if replayed < earlier:
+        return f"So that the model does not forget, it practises {replayed:,} of {examples} again."
+    times = _many(round(replayed / earlier), "time")
+    return f"So that the model does not forget, it practises {examples} again, about {times}{' each' * (earlier > 1)}."
 
 
 def _training_lines(found: DataDescription, config: RunConfig, asked: TrainConfig, begun: Progress) -> list[str]:
@@ -121,7 +131,7 @@ def _training_lines(found: DataDescription, config: RunConfig, asked: TrainConfi
 
 def file_lines(found: DataDescription, config: RunConfig, name: str) -> list[str]:
     """Return what is worth knowing of one source, whatever the length of a run."""
-    lines = [_size_line(found, config.train.seq_len), *_taken_and_left(found.notes, name)]
+    lines = [_size_line(found, f"{config.train.seq_len:,} tokens"), *_taken_and_left(found.notes, name)]
     lines += _copies(found.copies, "conversation" if found.conversations else "document")
     return [*lines, *_lacks(found), *_fit(found.notes, found.tokens)]
 
@@ -136,10 +146,10 @@ def _source_lines(
 ) -> list[str]:
     train = config.train
     passes = share * begun.samples_after(train) / found.samples
-    lines = [f"{_size_line(found, train.seq_len)} The run makes {_passes(passes)} over them."]
+    lines = [f"{_size_line(found, _limit(config))} The run makes {_passes(passes)} over them."]
     if found.packed_rows:
         lines.append(f"They are packed into {_many(found.packed_rows, 'sample')} of {train.seq_len:,} tokens.")
-    elif config.data.packing and found.conversations is not None and found.train_windows > 1:
+    elif config.data.packing and found.conversations is not None and found.train_windows > 1 and not config.mesh.hosted:
         wanted = 2 * found.conversations.longest - 1
         mend = f"; with train.seq_len={wanted}, any two do" if wanted <= longest_length(config) else ""
         lines.append(f"Each conversation has a row to itself, because no two fit into one{mend}.")
@@ -149,9 +159,10 @@ def _source_lines(
     if (counts := found.conversations) is not None:
         rows = found.documents // (1 + found.has_pairs)
         if counts.cut + counts.beyond > MANY_CUT * rows and counts.longest > train.seq_len + 1:
+            what = "examples" if config.mesh.hosted else "rows"
             lines.append(
-                f"Warning: {counts.cut + counts.beyond:,} of {rows:,} rows are cut or left out, and an answer that is "
-                f"cut does not teach the model to end. {_length_advice(counts.longest - 1, config, asked)}"
+                f"Warning: {counts.cut + counts.beyond:,} of {rows:,} {what} are cut or left out, and an answer that "
+                f"is cut does not teach the model to end. {_length_advice(counts.longest - 1, config, asked)}"
             )
     if passes > MAX_PASSES and source != EXAMPLE_FACTS:  # those are meant to be learned by heart
         left = int(MAX_PASSES * found.samples / share) - begun.samples
@@ -178,7 +189,13 @@ def _length_advice(needed: int, config: RunConfig, asked: TrainConfig) -> str:
     return f"The model reads at most {limit:,} tokens: divide or shorten the longer conversations{longer}."
 
 
-def _size_line(found: DataDescription, seq_len: int) -> str:
+def _limit(config: RunConfig) -> str:
+    """Return the length of a sample as people know it. A club's members know no settings."""
+    length = config.train.seq_len
+    return f"{length:,} tokens" if config.mesh.hosted else f"train.seq_len={length}"
+
+
+def _size_line(found: DataDescription, limit: str) -> str:
     amount = f"{size(found.bytes)}, {count(found.tokens)} tokens"
     if found.has_given_ids:
         amount = f"{count(found.tokens)} token ids"
@@ -187,32 +204,32 @@ def _size_line(found: DataDescription, seq_len: int) -> str:
     if found.conversations is None:
         return f"Training data: {_many(found.documents, 'document')}, {amount}."
     if found.has_pairs:
-        pairs = _pair_uses(found, found.conversations, seq_len)
+        pairs = _pair_uses(found, found.conversations, limit)
         return f"Training data: {_many(found.documents // 2, 'pair')}, {amount}: {pairs}."
     uses = [f"{found.train_windows:,} to train on", f"{found.validation_windows:,} held out"]
     return (
         f"Training data: {found.documents:,} conversations, {amount}: "
-        f"{', '.join(uses + _shortened(found.conversations, seq_len))} "
+        f"{', '.join(uses + _shortened(found.conversations, limit))} "
         f"(the longest has {found.conversations.longest:,} tokens)."
     )
 
 
-def _pair_uses(found: DataDescription, counts: ConversationCounts, seq_len: int) -> str:
+def _pair_uses(found: DataDescription, counts: ConversationCounts, limit: str) -> str:
     uses = (
         (found.train_windows // 2, "to train on"),
         (found.validation_windows // 2, "held out"),
         (counts.unanswered, "left out without two answers"),
-        (counts.beyond, f"left out because the answers do not differ within train.seq_len={seq_len}"),
-        (counts.cut, f"cut at train.seq_len={seq_len} (the longest has {counts.longest:,} tokens)"),
+        (counts.beyond, f"left out because the answers do not differ within {limit}"),
+        (counts.cut, f"cut at {limit} (the longest has {counts.longest:,} tokens)"),
     )
     return ", ".join(f"{number:,} {use}" for number, use in uses if number)
 
 
-def _shortened(counts: ConversationCounts, seq_len: int) -> list[str]:
+def _shortened(counts: ConversationCounts, limit: str) -> list[str]:
     reasons = (
         (counts.unanswered, "left out without an answer"),
-        (counts.beyond, f"left out for no answer within train.seq_len={seq_len}"),
-        (counts.cut, f"cut at train.seq_len={seq_len}"),
+        (counts.beyond, f"left out for no answer within {limit}"),
+        (counts.cut, f"cut at {limit}"),
     )
     return [f"{number:,} {reason}" for number, reason in reasons if number]
 

@@ -83,7 +83,7 @@ def with_replay(
     known = {one.name for one in before}
     for one, (source, _) in zip(given, data.sources(), strict=True):
         if count := knowledge.add(one.name, one.rows, insists=one.is_contributed and one.name not in known):
-            say(f"{Path(source.source).name} replaces the answer of {count:,} earlier row{'s' * (count > 1)}.")
+            say(f"{Path(source.source).name} replaces the answer of {count:,} earlier example{'s' * (count > 1)}.")
     holding = knowledge.by_source()
     new = holding[len(before) :]
     earlier = [row for rows in holding[: len(before)] for row in rows]

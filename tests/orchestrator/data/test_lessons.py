@@ -142,7 +142,7 @@ def test_a_single_conversation_or_line_is_a_lesson_whose_steps_follow_from_it(tm
     config = resolve_data(teaching(model, path))
     tokens = OpenTokens(config.data, config.train)()
     assert (config.train.steps, config.train.validation_microbatches) == (20, 9) and config.train.learned_loss
-    assert " in 1 row, each learned about " in data_lines(tokens.description, config)[1]
+    assert " in 1 example, each learned about " in data_lines(tokens.description, config)[1]
     samples = StepSamples(tokens, config.train)
     new, earlier, ordinary = (samples.counted(0, Purpose.VALIDATE, index) for index in range(3))
     assert earlier == 1 and new == 3 * (tokens.validation(0)[:, 1:] >= 0).sum() and ordinary > new
@@ -167,3 +167,19 @@ def test_a_run_that_cannot_teach_learns_the_next_token_and_odd_microbatches_get_
 def test_a_version_that_improves_earlier_answers_earns_no_right_to_forget_them():
     better = Scores.of((3.0, 2.0, 0.1), (0.01, 0.1, 0.1))
     assert Scores.of((3.0, 0.1, 0.1), (0.01, 1.5, 0.1), better).problem
+
+
+@pytest.mark.parametrize(
+    ("earlier", "replayed", "what"),
+    [(48, 90, "48 earlier examples again, about 2 times each"), (500, 120, "120 of 500 earlier examples again")],
+)
+def test_a_club_is_told_of_its_lesson_without_rows_and_settings(tmp_path, model, earlier, replayed, what):
+    write_chats(path := tmp_path / "one.jsonl", [1])
+    asked = teaching(model, path)
+    config = resolve_data(asked)
+    config = replace(config, mesh=replace(config.mesh, hosted=True))
+    found = OpenTokens(config.data, config.train)().description
+    plan = replace(found.lesson, earlier=earlier, replayed=replayed, steps=config.train.steps)
+    said = " ".join(data_lines(replace(found, lesson=plan), config, asked.train))
+    assert f"So that the model does not forget, it practises {what}." in said
+    assert " row" not in said and "train.seq_len" not in said

@@ -51,7 +51,7 @@ def test_versions_replay_their_ancestors_without_their_files(tmp_path, model):  
     write_chats(tmp_path / "second.jsonl", [3])
     write_chats(tmp_path / "fixes.jsonl", [2, 4], "ladle")
     assert train(1, "second", "fixes") == ({"3 spoon", "2 ladle", "4 ladle"}, {"1 spoon"})
-    assert said == ["fixes.jsonl replaces the answer of 1 earlier row."]
+    assert said == ["fixes.jsonl replaces the answer of 1 earlier example."]
     write_chats(tmp_path / "second.jsonl", [5])
     assert train(2, "second", "fixes") == ({"5 spoon"}, {"1 spoon", "3 spoon", "2 ladle", "4 ladle"})
     assert train(3, "second") == ({"3 spoon", "5 spoon"}, {"1 spoon", "2 spoon", "3 spoon", "5 spoon"})  # withdrawn
@@ -80,7 +80,7 @@ def test_a_released_club_learns_one_choice_between_two_answers_and_its_members_g
     finished.run(capsys, "contribute", "pairs.jsonl")
     config, (notice, _) = finished.gather(*LESSON, continues=True)
     assert "3 ladle" in answers(config)[0] and config.train.learned_loss and config.total_steps >= 40 + 20
-    assert "pairs.jsonl: 1 answer in 1 row, each learned about " in finished.said()
+    assert "pairs.jsonl: 1 answer in 1 example, each learned about " in finished.said()
     tokens = OpenTokens(config.data, config.train)()
     Machines(finished).settle(3)
     guest = finished.guest("Ada").config(notice)
