@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 
+from pydantic import TypeAdapter
+
+from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.formats.charters import change_lines
 from orchestrator.hosting.formats.versions import VersionState
-from orchestrator.hosting.log.changes import Intention, Word
+from orchestrator.hosting.log.changes import Word
 from orchestrator.hosting.log.club_log import ClubLog
 from orchestrator.hosting.log.state import ClubState
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.versions.contributions import Contributions, State
 from orchestrator.trustee.key_folder import local_keys
+
+OPEN_REQUESTS = "open-requests.json"
+"""The file in a member's folder with the open requests that she has made or agreed to, as codes by their hashes."""
+_CODES = TypeAdapter(dict[str, str])
 
 
 class News:
@@ -26,8 +34,8 @@ class News:
         self._say = say
         self._state: ClubState | None = None
         self._asked: set[str] = set()
-        self._own: list[Intention] = []
-        """The open requests that she has made or agreed to."""
+        self._own: dict[str, str] | None = None
+        """What `OPEN_REQUESTS` has, once it is read."""
         self._files: dict[str, State] | None = None
 
     def tell(self, club: ClubFolder, club_log: ClubLog) -> None:
@@ -62,12 +70,27 @@ class News:
         signers = [club_log.identity.peer_id, *(str(one.key.public) for one in local_keys(club.folder))]
         requests = (one for one in club_log.requests() if one.intention.after is None)
         own = [one.intention for one in requests if any(one.has_word(x, Word.ASKS, Word.AGREES) for x in signers)]
-        for intention in (one for one in self._own if one not in own):
-            settled = club_log.state.outcome(intention.digest)
-            problem = "It has waited too long. Ask again." if settled is None else settled.problem
-            if problem:
-                self._say(f"Request {intention.code} has changed nothing. {problem}")
-        self._own = own
+        codes = {one.digest: one.code for one in own}
+        is_first_look = self._own is None
+        if self._own is None:
+            self._own = {}
+            with contextlib.suppress(OSError, ValueError):
+                self._own = _CODES.validate_json((club.folder / OPEN_REQUESTS).read_bytes())
+        for digest in sorted(self._own.keys() - codes.keys()):
+            request = f"Request {self._own[digest]}"
+            settled = club_log.state.outcome(digest)
+            if settled is None and is_first_look:  # the log remembers only recent outcomes
+                self._say(f"{request} has ended while this machine was off. If it has changed nothing, ask again.")
+            elif settled is None:
+                self._say(f"{request} has changed nothing. It has waited too long. Ask again.")
+            elif settled.problem:
+                self._say(f"{request} has changed nothing. {settled.problem}")
+            elif is_first_look:  # otherwise `_tell_entries` has said what it has changed
+                self._say(f"{request} was carried out while this machine was off.")
+        if codes != self._own:
+            with contextlib.suppress(OSError), atomic_write(club.folder / OPEN_REQUESTS) as file:
+                file.write(_CODES.dump_json(codes))
+        self._own = codes
 
     def _tell_files(self, known: Contributions) -> None:
         files = known.all()

@@ -235,3 +235,19 @@ def test_the_members_derive_the_same_notice_to_serve_without_the_host_and_nothin
     for wrong in ({"founders": "Ada"}, {"checkpoint": "t0000-c0000000040"}, {"first_timeline": 9999}):
         with pytest.raises(ValueError, match=r"no notice|allowed no|cannot follow"):
             Notice.parse(replace(ending, **wrong).added_to(signed), authority)
+
+
+def test_a_member_hears_once_of_a_request_that_has_ended_while_she_was_off(finished, capsys):
+    order(finished)
+    finished.at("Bo")
+    code = finished.run(capsys, "trustee", "rule", "trustees").partition("Its code is ")[2].partition(".")[0]
+    order(finished)
+    for name in ("Ada", "Olga"):
+        finished.at(name)
+        finished.run(capsys, "trustee", "refuse", code)
+    order(finished, ["Olga", "Ada"])
+    copy_kept_files(finished)
+    for expected in ([f"Request {code} has changed nothing. The trustees have refused it."], []):
+        machines = Machines(finished)
+        machines.settle(2)
+        assert [line for line in machines.said["Bo"] if code in line] == expected
