@@ -33,6 +33,7 @@ from checkpoint.storage.free_space import free_bytes
 from checkpoint.storage.zip_entries import Entry, Listing, content, listing
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.host_record import TICKETS
+from orchestrator.hosting.folder.stored_state import RESTORED
 from orchestrator.hosting.formats.notice import stored_notice
 from orchestrator.hosting.log.voter_file import mark_restored
 from orchestrator.hosting.versions.version_data import DATA
@@ -94,11 +95,13 @@ def remember_command(folder: Path, arguments: Sequence[str], settings: Mapping[s
 
 
 def command_line(folder: Path) -> str:
-    """Return the command that `remember_command` has stored, or an empty text."""
+    """Return the shortest command that repeats what `remember_command` has stored, or an empty text."""
     with contextlib.suppress(OSError, ValueError, TypeError):
-        arguments = json.loads((folder / COMMAND).read_bytes())
-        config = ["--config", str(folder / HOST_CONFIG)] if arguments[:1] == ["host"] else []
-        return shlex.join(["tessera", *arguments[:1], *config, *arguments[1:]])
+        kind, *_ = json.loads((folder / COMMAND).read_bytes())
+        run_id = folder.parent.name
+        which = ["--name", folder.name, f"run_id={run_id}"] if kind == "host" else [f"{run_id}/{folder.name}"]
+        if kind != "host" or (folder / HOST_CONFIG).exists():
+            return shlex.join(["tessera", kind, *(which if joined_folders("")[1:] else ())])
     return ""
 
 
@@ -326,6 +329,7 @@ def restore_backup(path: Path, progress: Progress = lambda done, total: None) ->
             else:
                 _move_missing(saved, here)
                 restored.clubs.append(here)
+                (here / RESTORED).touch(0o600)
                 if missing or not is_complete:
                     (here / IN_PART).touch(0o600)
         for other in OTHER_STATE[1:]:

@@ -28,7 +28,7 @@ from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import REVOKED
 from orchestrator.hosting.folder.settings import kept_url
 from orchestrator.hosting.folder.start import printable
-from orchestrator.hosting.folder.stored_state import newest_timeline, standing_of
+from orchestrator.hosting.folder.stored_state import RESTORED, newest_timeline, standing_of
 from orchestrator.hosting.folder.version_results import delete_rival_manifests
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import pinned_checkpoints
@@ -113,6 +113,7 @@ class Duties:
         self._news_at = -math.inf
         self._due_at = dict.fromkeys(("courier", "whole", "store"), -math.inf)
         self._lacks_room = False
+        self._first_entry: int | None = None
         self.offered: list[Bundle] = []
         """The tokens of the version that the host gathers people for. The log does not have them yet."""
 
@@ -140,6 +141,9 @@ class Duties:
         club = ClubFolder.at(self._folder) if state is not None and state.entry else club
         if club is None or state is None:
             return
+        self._first_entry = state.entry if self._first_entry is None else self._first_entry
+        if self.courier.has_visited or state.entry > self._first_entry:  # a host may only be called
+            (self._folder / RESTORED).unlink(missing_ok=True)
         is_kept = bool(club.notice.settings.get("checkpoint.keepers"))
         if is_kept:
             kept_url(self._folder)

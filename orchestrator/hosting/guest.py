@@ -18,7 +18,7 @@ from orchestrator.hosting.backup import remember_command
 from orchestrator.hosting.duties import TICK_S, Duties
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.settings import kept_url, with_club_store
-from orchestrator.hosting.folder.start import printable, start_lines, take_over_folder
+from orchestrator.hosting.folder.start import RESTART_S, printable, start_lines, take_over_folder
 from orchestrator.hosting.folder.stored_state import (
     StoredState,
     keep_notice,
@@ -30,7 +30,7 @@ from orchestrator.hosting.formats.notice import Application, Correction, Notice,
 from orchestrator.hosting.life import events as life
 from orchestrator.hosting.life.driver import LifeDriver, logging_failures
 from orchestrator.hosting.life.events import Answer
-from orchestrator.hosting.life.guest_life import GuestLife
+from orchestrator.hosting.life.guest_life import REMOVED, GuestLife
 from orchestrator.hosting.log.club_log import ClubLog
 from orchestrator.hosting.log.head import current_notice
 from orchestrator.hosting.network.asking import ask_all, correct
@@ -47,6 +47,7 @@ from orchestrator.run.participants.tickets import Settings, Ticket
 from orchestrator.trustee.members import member_key
 
 ASK_S = 1.0
+NEXT_RUN = "the club is starting its next run"
 HOSTED: Settings = {"mesh.hosted": True}
 """All settings of a club's ticket. The others come with the notice."""
 
@@ -105,6 +106,7 @@ class GuestCommand:
         self._asked = ""
         """The code of the list of founders that the person has been shown."""
         self._is_prompting = False
+        self._calm_until = system.clock.monotonic() + RESTART_S * system.is_restarted
 
     @contextlib.contextmanager
     def site(self) -> Iterator[RunConfig]:
@@ -189,7 +191,7 @@ class GuestCommand:
             case life.MarkFinished(notice):
                 mark_finished(self._folder, notice)
             case life.Wait(reason):
-                self.waiting.wait(printable(reason) or self._why_unreachable(), ASK_S)
+                self.waiting.wait(self._why_waiting(reason), ASK_S)
             case life.StartRun():
                 self._started = effect
             case life.StopRun() if self._stop is not None:
@@ -248,6 +250,12 @@ class GuestCommand:
             logging_failures(self._duties.carry_all, "duties")([draft.address])
             self._applied = draft, self._application(draft).to_bytes()
         return self._applied[1]
+
+    def _why_waiting(self, reason: str) -> str:
+        """Between two runs, the host's port is closed and members are missing, although nobody is off."""
+        if reason != REMOVED and self._system.clock.monotonic() < self._calm_until:
+            return NEXT_RUN
+        return printable(reason) or self._why_unreachable()
 
     def _why_unreachable(self) -> str:
         charter = next(reversed(self._charters), None)

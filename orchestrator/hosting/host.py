@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
@@ -30,7 +31,7 @@ from orchestrator.hosting.folder.settings import (
     settings_hash,
     with_own_store,
 )
-from orchestrator.hosting.folder.start import end_command, start_lines, take_over_folder
+from orchestrator.hosting.folder.start import FOLLOWING, RESTART_S, end_command, start_lines, take_over_folder
 from orchestrator.hosting.folder.stored_state import (
     StoredState,
     keep_notice,
@@ -205,6 +206,7 @@ class HostCommand:
         self._console = console
         self._say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
         self._note = note
+        self._calm_until = math.inf
         self._waiting = ""
         """What `note` has got last."""
         self._asked = asked_settings(config)
@@ -412,6 +414,11 @@ class HostCommand:
 
     def _show(self, guests: Present, lack: Shortfall | None) -> None:
         assert self._drafter.gathering is not None
+        now = self._system.clock.monotonic()
+        self._calm_until = min(self._calm_until, now + RESTART_S)
+        is_founded = self._drafter.gathering.config.checkpoint.resumed is not None
+        if lack is not None and is_founded and now < self._calm_until:  # the members' commands start again, too
+            lack = replace(lack, sentence=FOLLOWING)
         if (waiting := lack.sentence.rstrip(".") if lack else "") != self._waiting:
             self._waiting = waiting
             self._note(waiting)

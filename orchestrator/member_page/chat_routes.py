@@ -233,7 +233,7 @@ def _judged(conversation: Conversation, verdict: _Verdict) -> tuple[str, str | N
     else:
         raise ValueError("Only two finished answers can be compared.")
     what = "correction" if worse is None else "choice"
-    answer.note = f"Your {what} stays at home until it is contributed, under Club."
+    answer.note = f"Your {what} is kept. Under Club, you see whether you have contributed it."
     exchange.chosen = verdict.answer
     exchange.is_judged = True
     return answer.text, worse

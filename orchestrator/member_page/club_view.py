@@ -9,48 +9,58 @@ from dataclasses import asdict
 from itertools import islice
 from typing import Any
 
-from actors.interface.status import MeshStatus
+from actors.interface.status import MeshStatus, RunPhase
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.conversations import Conversation
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.hosting.formats.charters import trustee_name
+from orchestrator.hosting.folder.stored_state import RESTORED, standing_of
+from orchestrator.hosting.formats.charters import founding_lines, trustee_name
 from orchestrator.hosting.formats.versions import Phase, Version, is_worse, version_of
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.remembered import RememberedHost
 from orchestrator.hosting.versions.contributions import Contribution, Contributions, State, accepted_files
 from orchestrator.hosting.versions.version_sources import CHOSEN
 from orchestrator.telemetry.incidents.incident import names
-from orchestrator.telemetry.incidents.waiting import needed_people, only_way, waiting_for
+from orchestrator.telemetry.incidents.waiting import CUT_OFF, needed_people, only_way, waiting_for
 from orchestrator.trustee.members import FURTHER_MACHINE
 
 Json = dict[str, Any]
 MAX_SAMPLED = 3
 MAX_QUESTION = 500
 ORDINARY_QUESTIONS = ("What is 2+2?", "Give me a tip for better sleep.")
+UNCONFIRMED = "Training begins once all founders have confirmed their list."
+FROM_BACKUP = "This is what your backup had. It may be out of date until this machine reaches another member."
 
 
-def club_view(club: ClubFolder, status: MeshStatus | None, waiting: str) -> Json:
+def club_view(club: ClubFolder, status: MeshStatus | None, waiting: str, *, is_brief: bool = False) -> Json:
     """Return all that the page shows of a club. Raises ValueError, OSError.
 
     Args:
         club: as this machine has stored it.
         status: of its run, if one is under way here.
         waiting: what this machine's command waits for, if anything.
+        is_brief: whether the run has waited no longer than it does between two versions.
     """
     notice = club.notice
     versions = club.versions()
     rules = Governance(club) if notice.charters else None
-    needed = waiting or (waiting_for(status) if status else "starting")
+    host = rules.charter.host if rules else notice.host
+    founding = _founding(club, status)
+    is_passing = is_brief and is_changing_runs(status, host)
+    needed = waiting or _waiting_for(status, host, is_passing=is_passing)
     view: Json = {
-        "doing": _doing(club, status),
+        "doing": UNCONFIRMED if founding else _doing(club, status),
         "waiting": needed[:1].upper() + needed[1:],
-        "needed": who_has_to_be_on(status),
+        "needed": "" if founding or is_passing else who_has_to_be_on(status),
+        "founding": founding,
+        "has_begun": bool(notice.founders) and not founding,
+        "outdated": FROM_BACKUP if (club.folder / RESTORED).exists() and not _has_met(status) else "",
         "progress": _progress(notice.in_training, status),
         "people": _people(club, rules, status),
         "versions": [_version(one, versions, notice.answering) for one in reversed(versions)],
         "safety": list(_safety(rules, status)),
-        "is_host": (rules.charter.host if rules else notice.host) == club.folder.name,
+        "is_host": host == club.folder.name,
         "files": [],
         "next": "",
         "takes_files": False,
@@ -66,14 +76,53 @@ def who_has_to_be_on(status: MeshStatus | None) -> str:
     return f"Waiting for {names(people)} to be on." if people else ""
 
 
+def is_changing_runs(status: MeshStatus | None, host: str) -> bool:
+    """Whether a run looks as it does between two versions: the host leaves first, and then all start again."""
+    if status is None or status.phase == RunPhase.STARTING:
+        return True
+    return bool(needed_people(status)) and any(one.name == host and one.state == "left" for one in status.participants)
+
+
+def _waiting_for(status: MeshStatus | None, host: str, *, is_passing: bool) -> str:
+    if status is None or (is_passing and status.phase == RunPhase.STARTING):
+        return "starting"
+    if is_passing:
+        return f"{host}'s machine may be starting the next run"
+    text = waiting_for(status)
+    return text.removesuffix(CUT_OFF) if needed_people(status) == [host] else text  # she has the open port
+
+
+def _has_met(status: MeshStatus | None) -> bool:
+    """Whether this machine is in a run that has begun, and lacks nobody."""
+    is_under_way = status is not None and status.phase in (RunPhase.TRAINING, RunPhase.SERVING)
+    return is_under_way and not who_has_to_be_on(status)
+
+
+def _founding(club: ClubFolder, status: MeshStatus | None) -> list[str]:
+    """Return the list of founders with its code, for as long as the first run may wait for their confirmation."""
+    notice = club.notice
+    if not (notice.is_first and notice.founders and [one.admission for one in notice.charters] == ["trustees"]):
+        return []
+    if status is not None and status.phase != RunPhase.STARTING:
+        return []
+    has_history = standing_of(club.folder, club.folder / club.folder.name, notice).has_history
+    return [] if has_history else list(founding_lines(notice.charters[0]))
+
+
 def _doing(club: ClubFolder, status: MeshStatus | None) -> str:
     notice = club.notice
-    answers = f"Version {notice.answering} answers."
+    version = notice.in_training
     if notice.phase is Phase.GATHERING:
         return f"{notice.host} gathers the members."
-    if notice.in_training is None:
+    if not _has_met(status):
+        if version is None:
+            return f"Version {notice.answering} does not answer yet."
+        return f"Version {version.number} is not finished yet."
+    answers = f"Version {notice.answering} answers."
+    if version is None:
         return answers
-    return f"Version {notice.in_training.number} is being trained. {answers if notice.answering else ''}".strip()
+    answers_meanwhile = notice.answering and notice.settings.get("serve.published")
+    return f"Version {version.number} is being trained. {answers if answers_meanwhile else ''}".strip()
 
 
 def _progress(version: Version | None, status: MeshStatus | None) -> Json | None:

@@ -6,15 +6,17 @@ import asyncio
 import contextlib
 import io
 import json
+import os
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Self
 
 import segno
 from rich.console import Console
 
+from actors.limits.allowance import LEAVE
 from actors.transport.connections.sockets import lan_host
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.loading import as_settings
@@ -23,6 +25,7 @@ from orchestrator.gateway.keys import KeyFile
 from orchestrator.member_page.access import home_key, link_with_key
 from orchestrator.member_page.command_routes import CommandRoutes, HandOver
 from orchestrator.member_page.server import PageServer, RunNow
+from orchestrator.run.interrupts import INTERRUPTED
 from orchestrator.run.participants.run_settings import flat
 
 # The first port that a new member tries, and how many.
@@ -34,6 +37,9 @@ KEPT_SETTINGS = ("limits.", "serve.keys_file")
 PORT_FILE = "page.port"
 """The file with the page's port, in a member's folder."""
 CLOSE_S = 3.0
+HELD_SOCKET = "TESSERA_PAGE_SOCKET"
+"""The variable with which a command that replaces its process finds its page's socket again, as `PID FD FOLDER`. So no
+other program can take the port between two runs, and browsers wait instead of failing."""
 
 
 class MemberPage:
@@ -44,7 +50,7 @@ class MemberPage:
         config: with the settings of this machine.
         console: gets the address.
         announces: False if the command has only started itself again.
-        hand_over: lets the host choose another version on the page.
+        hand_over: lets the host choose another version on the page. None for a caller that never replaces its process.
     """
 
     def __init__(
@@ -61,16 +67,20 @@ class MemberPage:
         self._console = console
         self._announces = announces
         self._hand_over = hand_over
+        self._has_handed_over = False
         self.run_now: Callable[[], RunNow] = RunNow
         """The command sets it when a run begins."""
         self._keys = KeyFile(config.serve.keys_file)
         self._stack = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
+        held = _held_socket(self._folder)
         if not self._config.telemetry.live_page:
+            if held is not None:
+                held.close()
             return self
         try:
-            listener = self._stack.enter_context(self._listener())
+            listener = self._stack.enter_context(self._listener(held))
         except OSError as error:
             self._say(f"This machine has no page now: {error.strerror}.")
             return self
@@ -81,7 +91,7 @@ class MemberPage:
         defaults = dict(flat(as_settings(RunConfig())))
         own = ((key, value) for key, value in flat(as_settings(self._config)) if key.startswith(KEPT_SETTINGS))
         access += [f"{key}={json.dumps(value)}" for key, value in own if value != defaults[key]]
-        commands = CommandRoutes(self._folder, self._hand_over, access)
+        commands = CommandRoutes(self._folder, self._leave_for if self._hand_over else None, access)
         server = PageServer(
             self._folder, self._keys, lambda: self.run_now(), needs_key=serve.require_keys, commands=commands
         )
@@ -98,6 +108,7 @@ class MemberPage:
             loop.close()
 
         self._stack.callback(close)
+        self._stack.callback(self._hold, listener)
         if self._announces:
             self._announce(port)
         return self
@@ -108,9 +119,29 @@ class MemberPage:
     def _say(self, line: str) -> None:
         self._console.print(line, markup=False, highlight=False, emoji=False, soft_wrap=True)
 
-    def _listener(self) -> socket.socket:
+    def _leave_for(self, arguments: Sequence[str]) -> None:
+        assert self._hand_over is not None
+        self._has_handed_over = True
+        self._hand_over(arguments)
+
+    def _hold(self, listener: socket.socket) -> None:
+        """Keep the port until the process ends. A command that is told to end frees it for the one that follows."""
+        is_told_to_end = INTERRUPTED.is_set() or ((self._folder / LEAVE).exists() and not self._has_handed_over)
+        if self._hand_over is not None and not is_told_to_end:
+            descriptor = os.dup(listener.fileno())
+            os.set_inheritable(descriptor, True)
+            os.environ[HELD_SOCKET] = f"{os.getpid()} {descriptor} {self._folder}"
+
+    def _listener(self, held: socket.socket | None) -> socket.socket:
         """A port that another program has taken for a day stays this member's."""
         host = "0.0.0.0" if self._config.serve.lan else "127.0.0.1"
+        if held is not None:
+            held_host, port = held.getsockname()
+            if held_host == host:
+                return held
+            held.close()
+            with contextlib.suppress(OSError):
+                return socket.create_server((host, port))
         own = _stored_port(self._folder)
         of_others = {_stored_port(one) for one in self._folder.parents[1].glob("*/*")}
         free = (one for one in range(PORT, PORT + PORTS) if one not in of_others)
@@ -145,6 +176,19 @@ class MemberPage:
             self._say("The code has a key, so show it only to people who may chat. `tessera keys list` names it.")
         else:  # a log is passed around
             self._say("`tessera keys new phone` makes a key. In a terminal, this command shows one as a QR code.")
+
+
+def _held_socket(folder: Path) -> socket.socket | None:
+    process, _, rest = os.environ.pop(HELD_SOCKET, "").partition(" ")
+    descriptor, _, owner = rest.partition(" ")
+    if process != str(os.getpid()):  # a child has the variable, but not the socket
+        return None
+    held = socket.socket(fileno=int(descriptor))
+    if owner != str(folder):
+        held.close()
+        return None
+    held.set_inheritable(False)
+    return held
 
 
 def _stored_port(folder: Path) -> int:

@@ -32,13 +32,15 @@ from orchestrator.gateway.errors import ApiError
 from orchestrator.gateway.keys import KeyFile
 from orchestrator.gateway.server import MAX_BODY, preflight, refusal
 from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.folder.start import RESTART_S
+from orchestrator.hosting.folder.stored_state import RESTORED
 from orchestrator.hosting.people.consents import open_questions
 from orchestrator.hosting.versions.contributions import Contributions
 from orchestrator.hosting.versions.file_check import show_contribution
 from orchestrator.member_page.access import VISITOR, Visitor, admit, check_at_machine
 from orchestrator.member_page.answering import ClubModel, GatewayAccess
 from orchestrator.member_page.chat_routes import ChatRoutes
-from orchestrator.member_page.club_view import club_view, sample_questions, who_has_to_be_on
+from orchestrator.member_page.club_view import club_view, is_changing_runs, sample_questions, who_has_to_be_on
 from orchestrator.member_page.command_routes import CommandRoutes
 from orchestrator.member_page.corrections import Corrections
 from orchestrator.run.local.join_lock import running_join
@@ -117,6 +119,10 @@ class PageServer:
         self._commands = commands or CommandRoutes(folder)
         self._view: tuple[float, dict[str, Any]] | None = None
         self._credit: tuple[float, asyncio.Task[dict[str, Any]]] | None = None
+        self._credit_run: object = None
+        """The run that this machine knew when the credit was counted."""
+        self._settled_at = time.monotonic()
+        """When the page has opened, or has last seen a club that does not change its run."""
         self._changing = asyncio.Lock()
         self._stack = contextlib.AsyncExitStack()
 
@@ -193,7 +199,17 @@ class PageServer:
         now = self._run_now()
         if now.gateway is None and self._trains_first_version():
             return "The model answers once its training has ended."
+        club = self._membership()
+        if club is not None and now.status is not None and self._is_brief(club, now.status):
+            return "The club seems to be starting again."
         return who_has_to_be_on(now.status)
+
+    def _is_brief(self, club: ClubFolder, status: MeshStatus | None) -> bool:
+        """Whether the club seems to change its run, and has not taken unusually long for that."""
+        if not is_changing_runs(status, club.notice.host):
+            self._settled_at = time.monotonic()
+            return False
+        return time.monotonic() - self._settled_at < RESTART_S
 
     def _gateway(self, visitor: Visitor) -> GatewayAccess:
         if (proxy := self._run_now().gateway) is None:
@@ -282,10 +298,15 @@ class PageServer:
             {"code": one.code, "lines": one.lines, "can_refuse": bool(one.refuse)} for one in open_questions(club)
         ]
         own = {"questions": questions, "feedback": Corrections(self._folder).items(self._keys)}
-        return view | club_view(club, now.status, self._waiting()) | own
+        return view | club_view(club, now.status, self._waiting(), is_brief=self._is_brief(club, now.status)) | own
 
     async def _own_credit(self, request: web.Request) -> web.Response:
-        if self._credit is None or (self._credit[1].done() and time.monotonic() > self._credit[0]):
+        club = await asyncio.to_thread(self._membership)
+        run = club and (club.notice.run, (self._folder / RESTORED).exists())  # it changes when this machine catches up
+        if self._credit is None or (
+            self._credit[1].done() and (time.monotonic() > self._credit[0] or run != self._credit_run)
+        ):
+            self._credit_run = run
             self._credit = time.monotonic() + CREDIT_S, asyncio.create_task(_credit_of(self._folder))
         return web.json_response(await asyncio.shield(self._credit[1]))
 

@@ -24,7 +24,7 @@ from orchestrator.trustee.consent import ExportRequest, export_requests
 from orchestrator.trustee.key_folder import KeyFolder, TrusteeError
 from orchestrator.trustee.members import kept_here, store_named
 from orchestrator.trustee.rules import Policy
-from orchestrator.trustee.service import Trustee, answer_until, has_granted
+from orchestrator.trustee.service import Trustee, answer_until, answers_of, has_granted
 from orchestrator.trustee.stored_runs import StoredRuns
 
 Say = Callable[[str], None]
@@ -65,11 +65,22 @@ def approve_command(options: argparse.Namespace, console: Console) -> int:
         raise TrusteeError("Name your key, and the store or the file of the request. Only a hosted run needs neither.")
     code = options.request.strip().lower()
     asked = [(key, url) for key, url in kept if _has_request(Store.open(url), key.key.public, code)]
-    return min(_approve(key, url, options, say, console) for key, url in asked or kept[:1])
+    if not asked and code:
+        raise TrusteeError(f"Your club has no open request {code[:40]}. Without --request, all are shown.")
+    if not asked:
+        say("No request waits for your consent.")
+        return 1
+    return min(_approve(key, url, options, say, console) for key, url in asked)
 
 
 def _has_request(store: Store, trustee: PublicKey, code: str) -> bool:
-    return any(code in ("", one.request.code) for one in open_requests(store, trustee, lambda line: None))
+    found = open_requests(store, trustee, lambda line: None)
+    return any(one.request.code == code if code else awaits_person(one, trustee) for one in found)
+
+
+def awaits_person(request: ExportRequest, trustee: PublicKey) -> bool:
+    """Whether a trustee has neither made nor answered a request. By its code, she can approve one that she refused."""
+    return request.recipient != trustee and not any(answers_of(request.store, request.request, trustee))
 
 
 def ask_command(options: argparse.Namespace, console: Console) -> int:
@@ -166,11 +177,14 @@ def _approve(folder: KeyFolder, source: str, options: argparse.Namespace, say: S
     code = options.request.strip().lower()
     if code and code not in [one.request.code for one in found]:
         raise TrusteeError(f"{source} has no open request {code[:40]}. Without --request, all are shown.")
+    is_club = not options.source
+    if is_club and not code:
+        found = [one for one in found if awaits_person(one, key.public)]
     if not found:
         say(f"No request waits for {key.name}. Only a model's trustees are asked, and each of them once.")
     approved = 0
     for one in (one for one in found if code in ("", one.request.code)):
-        for line in one.lines():
+        for line in one.club_lines() if is_club else one.lines():
             say(line)
         try:
             approval = one.approval(key, allows_unproven=options.allow_unproven)

@@ -24,7 +24,7 @@ from checkpoint.load import load_keys, load_named_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.charter import CHARTER
 from checkpoint.sealing.keys import PrivateKey, PublicKey
-from checkpoint.sealing.requests import Answers, KeyAnswer, KeyRequest, is_withdrawn
+from checkpoint.sealing.requests import WRONG_SHARES, Answers, KeyAnswer, KeyRequest, is_withdrawn, withdraw
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
 from orchestrator.trustee.key_folder import OWNER, KeyFolder, TrusteeError, own_key
@@ -33,6 +33,9 @@ from orchestrator.trustee.stored_runs import UNPROVEN, StoredRuns
 # Of a request file.
 MAX_FILE_BYTES = 256 << 20
 MAX_FILES = 20_000
+
+REFUSED = "refused"
+"""The reason in the answer of a trustee whose person says no to an export."""
 
 _PATH = re.compile(r"\w[\w.-]*(/\w[\w.-]*){1,3}")
 
@@ -70,6 +73,7 @@ class PendingExport:
         self._manifest = manifest
         self._path = _exports() / f"{manifest.digest}.json"
         own = (key or KeyFolder.load_or_create(OWNER)).key
+        self._own = own
         if not self._path.exists():
             reply = PrivateKey("reply")
             request = KeyRequest(manifest.id, manifest.digest, str(own.public), reply.public).signed(own.sign)
@@ -99,6 +103,19 @@ class PendingExport:
             self.answers.take(read_approval(path))
         except (MalformedError, SealedError) as error:
             raise TrusteeError(f"{path} does not approve this export: {str(error).rstrip('.')}.") from None
+
+    def end_if_refused(self) -> bool:
+        """Take the request back if too few trustees are left to agree, and return whether. Raises StoreError, OSError.
+
+        A trustee answers a request only once, so asking again needs a new one.
+        """
+        terms = self.answers.wanted.terms
+        refusals = sum(one.refusal != WRONG_SHARES for one in self.answers.refusals.values())
+        if len(terms.trustees) - refusals >= terms.threshold:
+            return False
+        withdraw(self._store, self.request, self._own)
+        self.finish()
+        return True
 
     def finish(self) -> None:
         """Forget the request's key, so that its approvals open nothing any more."""
@@ -234,6 +251,14 @@ class ExportRequest:
             f"  recipient   the key {self.recipient.fingerprint}, {whose}",
             f"  needs       {terms.needed}",
         ]
+
+    def club_lines(self) -> list[str]:
+        """Return the same for a club, whose members know each other by name."""
+        recipient = self.recipient
+        name = "the club's first host" if recipient.name == OWNER else recipient.name
+        who = name if str(recipient) in self.terms.trustees else "somebody who is no trustee"
+        step = self.manifest.id.commit
+        return [f"Request {self.request.code} asks for the whole model, as of step {step:,}, for {who}."]
 
     def approval(self, trustee: PrivateKey, *, allows_unproven: bool = False) -> KeyAnswer:
         """Return a trustee's shares for this request alone. Raises CheckpointError."""

@@ -171,7 +171,9 @@ class Trustee:
         return self.store.exists(request.checkpoint.manifest)
 
     def _needs_consent(self, request: KeyRequest) -> bool:
-        """Whether this one's person is a trustee, and too few others have approved an export."""
+        """Whether this one's person is a trustee who has not refused an export, and too few others have approved."""
+        if any(answers_of(self.store, request, self._folder.key.public)):
+            return False
         manifest = load_named_manifest(self.store, request.checkpoint, request.manifest)
         if manifest.seal is None or is_withdrawn(self.store, request):
             return manifest.seal is None

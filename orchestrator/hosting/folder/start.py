@@ -11,7 +11,7 @@ from actors.participant.storage.participant_folder import LOCK
 from checkpoint.sealing.charter import Charter
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.folder.clock import CLOCK, Clock
-from orchestrator.hosting.folder.stored_state import last_members
+from orchestrator.hosting.folder.stored_state import RESTORED, last_members
 from orchestrator.hosting.formats.charters import trustee_name, with_charter
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import Version, is_worse, loss_before, version_of
@@ -23,6 +23,10 @@ from sharding.plan.layer_shares import LayerShares
 
 TAKE_OVER_S = 150.0
 """The time that a participant of an earlier command has to save its state and end."""
+RESTART_S = 60.0
+"""The time that the members' commands usually need at most to go from one run to the next. Nobody is missed before."""
+FOLLOWING = "The members who are on follow by themselves, which takes a moment."
+"""What a host who gathers people says during that time."""
 MAX_NAMED = 12
 
 
@@ -69,7 +73,7 @@ def version_lines(notice: Notice) -> Iterator[str]:
         counted = f" They are steps {version.first_commit + 1:,} to {version.last_commit:,} of the model."
         yield printable(f"Version {version.number} trains {steps}, with {version.changes}.{counted}{answers}")
     elif version is None and len(notice.versions) > 1:
-        yield f"Version {notice.answering} answers. `tessera versions` lists all."
+        yield f"When all stages have started, Version {notice.answering} answers. `tessera versions` lists all."
     newest = notice.versions[-1] if notice.versions else None
     answering = version_of(notice.versions, notice.answering)
     if newest is not None and newest.is_usable and newest.scores is not None:
@@ -120,9 +124,12 @@ def start_lines(
     founders = sorted(notice.founders, key=lambda one: one.stage)
     parts = [f"{one.name} (stage {one.stage}, {model.share(model.layers([one.stage])):.0%})" for one in founders]
     others = f" and {len(parts) - MAX_NAMED} more" if len(parts) > MAX_NAMED else ""
-    doing, who = ("serves", "Members") if notice.serves else ("trains", "Founders")
+    doing = "serves" if notice.serves else "trains"
+    who = "Members" if notice.serves or len(notice.versions) > 1 else "Founders"
     yield f"This machine {doing} {notice.run_id} as {name}. {who}: {', '.join(parts[:MAX_NAMED])}{others}."
     yield from version_lines(notice)
+    if (config.site.folder / RESTORED).exists():
+        yield "That is what your backup had. If the club has gone on, this machine follows once it reaches a member."
     if notice.chosen:
         yield printable(notice.chosen)
     hosts = {one.owner: trustee_name(notice.charters, one.owner) for one in notice.charters}

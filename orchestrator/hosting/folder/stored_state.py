@@ -30,6 +30,8 @@ CONFIRMED = "confirmed.charter"
 """The file in a founder's folder with the hash of the first charter, once its person has confirmed it."""
 GIVEN_UP = "given-up.notice"
 """The file in the host's folder with the number of the notice whose run has not begun, because a founder has gone."""
+RESTORED = "restored.lock"
+"""Marks a folder that has come from a backup, until its machine has heard from another member."""
 DAMAGED = "damaged.checkpoints"
 """A folder in the host's. It has a file for each checkpoint that a run could not load."""
 

@@ -33,6 +33,8 @@ class Courier:
         self._silent: dict[str, int] = {}
         """The number of further rounds for which each address is skipped."""
         self._lock = threading.Lock()
+        self.has_visited = False
+        """Whether it has ever completed an exchange."""
 
     def reached(self, address: str) -> None:
         """Note that a member has answered at an address."""
@@ -47,10 +49,12 @@ class Courier:
                 return self._network.exchange(self._greeter, address, request)[1]
 
             try:
-                return visit(own, address, send, pinned, 97 * next(self._visits))
+                has_moved = visit(own, address, send, pinned, 97 * next(self._visits))
             except (OSError, ValueError, WireError):  # it is off, or has a release without couriers
                 self._silent[address] = DEAD_WAIT
                 return False
+            self.has_visited = True
+            return has_moved
 
         with self._lock:
             self._silent = {address: rounds - 1 for address, rounds in dict(self._silent).items() if rounds > 1}

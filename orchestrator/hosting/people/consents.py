@@ -10,9 +10,8 @@ from checkpoint.storage.store import Store
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.formats.charters import trustee_name
 from orchestrator.hosting.people.governance import Governance, Question
-from orchestrator.trustee.command import open_requests
-from orchestrator.trustee.consent import ExportRequest
-from orchestrator.trustee.service import answers_of
+from orchestrator.trustee.command import awaits_person, open_requests
+from orchestrator.trustee.consent import REFUSED, ExportRequest
 
 
 def open_questions(club: ClubFolder) -> list[Question]:
@@ -25,7 +24,7 @@ def open_questions(club: ClubFolder) -> list[Question]:
         return questions
     key = rules.own_key.key
     for one in open_requests(Store.open(club.url), key.public, lambda line: None):
-        if one.recipient == key.public or any(answers_of(one.store, one.request, key.public)):
+        if not awaits_person(one, key.public):
             continue
         is_known = str(one.recipient) in {*rules.charter.trustees, rules.charter.owner}
         name = trustee_name(rules.charters, str(one.recipient))
@@ -45,4 +44,4 @@ def _approve(request: ExportRequest, key: PrivateKey) -> None:
 
 
 def _refuse(request: ExportRequest, key: PrivateKey) -> None:
-    request.answer(KeyAnswer.refusing(request.request, key, "its person has refused"))
+    request.answer(KeyAnswer.refusing(request.request, key, REFUSED))

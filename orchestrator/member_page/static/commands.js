@@ -78,7 +78,7 @@ function offerVersions(select, options) {
   select.replaceChildren(...options.map(([value, label]) => new Option(label, value, false, String(value) === chosen)));
 }
 
-export function showCommands({commands, versions = [], files = [], takes_files}) {
+export function showCommands({commands, versions = [], files = [], takes_files, has_begun}) {
   byId('commands').hidden = !commands;
   if (!commands) return;
   const usable = versions.filter(one => one.is_usable).sort((a, b) => (b.state === 'answers') - (a.state === 'answers'));
@@ -98,9 +98,11 @@ export function showCommands({commands, versions = [], files = [], takes_files})
   offerVersions(formOf('version').elements.version, [[0, 'the version that answers'], ...options]);
   const fresh = files.filter(one => one.state === 'accepted').map(one => one.file);
   const training = versions.find(one => one.state === 'training');
-  byId('will-learn').textContent = training ? `Version ${training.number} is being trained.`
+  byId('will-learn').textContent = training ? `Version ${training.number} ${has_begun ? 'is being trained' : 'has yet to begin'}.`
     : fresh.length ? `It learns ${fresh.join(', ')}, beside the data of the last version.`
       : 'No accepted file is new, so it learns the data of the last version.';
+  byId('version-title').textContent = training ? 'The version in training' : 'Train the next version';
+  byId('version-options').hidden = Boolean(training);
   byId('abandon').hidden = !training;
   formOf('version').querySelector('.start').hidden = Boolean(training);
 }

@@ -27,9 +27,13 @@ function editor(chat, draft, {label, verb, submit, entersSubmit}) {
     drafts.drop(draft);
     chat.draw();
   };
+  const problem = Object.assign(make('p', 'problem', 'This is empty. Write something, or cancel.'), {hidden: true, role: 'alert'});
+  field.addEventListener('input', () => { problem.hidden = true; });
   const confirm = button(verb, async () => {
+    problem.hidden = Boolean(field.value.trim());
+    if (!problem.hidden) return field.focus();
     confirm.disabled = true;
-    if (field.value.trim() && await submit(field.value)) close();
+    if (await submit(field.value)) close();
     confirm.disabled = false;
   }, 'main');
   field.onkeydown = event => {
@@ -37,7 +41,7 @@ function editor(chat, draft, {label, verb, submit, entersSubmit}) {
     event.preventDefault();
     confirm.click();
   };
-  return make('div', 'editor', field, make('div', 'actions', confirm, button('Cancel', close)));
+  return make('div', 'editor', field, problem, make('div', 'actions', confirm, button('Cancel', close)));
 }
 
 function branches(chat, {place, beside}) {

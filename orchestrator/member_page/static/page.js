@@ -30,8 +30,14 @@ function action(label, work, className) {
   return element;
 }
 
-function state({doing, waiting}) {
-  return [make('p', '', doing), ...waiting ? [make('p', 'waiting', ...withCode(`${waiting}.`))] : []];
+function state({doing, waiting, outdated}) {
+  const notes = [waiting && `${waiting}.`, outdated].filter(Boolean);
+  return [make('p', '', doing), ...notes.map(text => make('p', 'waiting', ...withCode(text)))];
+}
+
+// Whoever has yet to confirm the list sees it among her questions.
+function founding({founding, questions}) {
+  return questions?.length ? [] : founding?.map(line => make('p', '', line));
 }
 
 function questions({questions, is_at_machine}) {
@@ -50,7 +56,7 @@ function people({people, me}) {
   return people?.map(({name, stage, is_on, roles}) => make(
     'div', 'row',
     make('span', `dot ${is_on ? 'good' : ''}`),
-    make('b', '', name),
+    make('b', 'name', name),
     make('span', 'soft', [...name === me ? ['you'] : [], ...roles, `holds stage ${stage}`].join(', ')),
     make('span', 'end soft', is_on === null ? 'not known' : is_on ? 'on' : 'not reached'),
   ));
@@ -77,12 +83,12 @@ function beforeAndAfter({number, parent}) {
   return make('div', '', show, list);
 }
 
-function versions({versions, commands}) {
+function versions({versions, commands, has_begun}) {
   if (!versions?.length) return [];
   const canChoose = commands?.chooses_versions && !versions.some(one => one.state === 'training');
   const rows = versions.map(one => make(
     'div', 'item',
-    make('div', 'row', make('b', '', `Version ${one.number}`), make('span', `tag ${one.state}`, STATES[one.state] ?? one.state),
+    make('div', 'row', make('b', '', `Version ${one.number}`), make('span', `tag ${one.state}`, one.state === 'training' && !has_begun ? 'not begun' : STATES[one.state] ?? one.state),
       one.loss !== null && !one.scores.length && make('span', 'end', `loss ${one.loss.toFixed(3)}`)),
     make('p', 'hint', [
       one.first_loss !== null && !one.scores.length && `It began at ${one.first_loss.toFixed(3)}.`,
@@ -151,9 +157,10 @@ function progress({progress}) {
   return [bar, make('p', 'hint', `Step ${number(progress.step)} of ${number(progress.steps)}`)];
 }
 
-const ABOVE_COMMANDS = ['state', 'questions', 'feedback', 'progress'];
+const ABOVE_COMMANDS = ['state', 'founding', 'questions', 'feedback', 'progress'];
 const CARDS = [
   ['state', '', state],
+  ['founding', 'The founders', founding],
   ['questions', 'Waiting for your consent', questions],
   ['feedback', 'Your corrections and choices', feedback],
   ['progress', 'Training', progress],
@@ -175,7 +182,7 @@ const waitingFiles = ({files = [], is_host}) => files.filter(one => is_host && o
 
 function draw(view) {
   document.title = byId('title').textContent = view.club;
-  showLine(view.needed || `${view.doing} ${view.waiting && `${view.waiting.replaceAll('`', '')}.`}`.trim(), Boolean(view.needed || view.waiting));
+  showLine(view.outdated || view.needed || `${view.doing} ${view.waiting && `${view.waiting.replaceAll('`', '')}.`}`.trim(), Boolean(view.needed || view.waiting));
   const open = (view.questions?.length ?? 0) + (view.feedback?.length ?? 0) + waitingFiles(view);
   Object.assign(byId('badge'), {textContent: open, hidden: !open});
   for (const [id, title, content] of CARDS) {

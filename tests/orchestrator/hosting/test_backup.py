@@ -19,7 +19,9 @@ from orchestrator.config.loading import config_hash
 from orchestrator.hosting import backup
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import Training
+from orchestrator.hosting.host_config import remembered_for
 from orchestrator.hosting.log.voter_file import FILE as VOTES
+from orchestrator.hosting.remembered import remembered_join
 from orchestrator.member_page.conversations import Conversation, Conversations
 from orchestrator.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.trustee.members import kept_here
@@ -51,11 +53,23 @@ def test_a_host_comes_back_on_another_machine_by_the_printed_command(under_way, 
     under_way.at("Olga")
 
     command = shlex.split(under_way.run(capsys, "restore", file).splitlines()[-1])
-    assert contents() == saved and command[:3] == ["tessera", "host", "--config"]
+    assert contents() == saved and command == ["tessera", "host"]
     paths = [tmp_path / "club.backup", *state_folder().rglob("*")]
     assert not any(stat.S_IMODE(one.stat().st_mode) & 0o077 for one in paths)
-    shutil.copy(command[3], "club.yaml")
+    shutil.copy(remembered_for(None, []).folder / backup.HOST_CONFIG, "club.yaml")
     assert config_hash(under_way.start_host()) == started
+
+
+def test_a_guest_is_told_one_word_and_not_her_ticket(finished, capsys, file):
+    backup.remember_command(folder := site_folder(finished.at("Ada")), ["join", "tessera1-secret", "limits.disk_gb=9"])
+    finished.run(capsys, "backup", file)
+    shutil.rmtree(state_folder())
+    said = finished.run(capsys, "restore", file)
+    assert said.splitlines()[-1] == "tessera join" and "secret" not in said
+
+    shutil.copytree(folder, folder.parents[1] / "choir" / "Ada")
+    assert backup.command_line(folder) == "tessera join club/Ada"
+    assert remembered_join("club/Ada", []) == ("tessera1-secret", ["limits.disk_gb=9"])
 
 
 def test_an_old_backup_only_adds_checkpoints(finished, capsys, tmp_path, monkeypatch, file):

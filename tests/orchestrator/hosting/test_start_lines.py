@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
 
 from checkpoint.config import CheckpointConfig
 from orchestrator.config.validation import validated
 from orchestrator.hosting.folder.host_record import Training
 from orchestrator.hosting.folder.settings import DEFAULTS
-from orchestrator.hosting.folder.start import start_lines
+from orchestrator.hosting.folder.start import RESTART_S, start_lines
 from orchestrator.hosting.formats.notice import Application, stored_notice
+from orchestrator.hosting.life.events import Wait
 from orchestrator.hosting.versions.starts import Gathering
 from orchestrator.planning.offers import Offer
 from orchestrator.telemetry.report_folders import folder_of_run
@@ -48,3 +52,26 @@ def test_a_guest_finds_her_report_by_the_name_of_the_run(tmp_path, monkeypatch):
     for folder in map(Path, ("outputs/joined/Ada/club", "outputs/club")):
         folder.mkdir(parents=True)
         assert folder_of_run("club") == folder
+
+
+def test_only_the_first_version_has_founders():
+    second = replace(NOTICE.versions[0], number=2)
+    assert "Founders: " in told("Ada", replace(NOTICE, settings={}, versions=NOTICE.versions[:1]))
+    assert "Members: " in told("Ada", replace(NOTICE, settings={}, versions=(NOTICE.versions[0], second)))
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_guest_whose_command_starts_again_misses_nobody_at_first(finished, monkeypatch, is_restarted):
+    now = [0.0]
+    monkeypatch.setattr(type(finished.system), "is_restarted", is_restarted)
+    finished.system.clock = SimpleNamespace(monotonic=lambda: now[0])
+    guest = finished.guest("Ada")
+    guest.waiting.sleep = lambda seconds: None
+    guest._execute(Wait("Still to come: Bo"))
+    assert ("Still to come" in finished.said(), "starting its next run" in finished.said()) == (
+        not is_restarted,
+        is_restarted,
+    )
+    now[0] += RESTART_S
+    guest._execute(Wait("Still to come: Bo"))
+    assert finished.said().count("Still to come") == 1

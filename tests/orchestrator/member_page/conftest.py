@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pytest
 
+from actors.limits.allowance import LEAVE
 from actors.serving.requests import Reason, RefusedError
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import RunConfig
@@ -89,6 +90,7 @@ def opened(homes, tmp_path, name="Ada", **serve):
         with MemberPage(folder, config, homes.console, hand_over=handed_over.append) as page:
             page.run_now = lambda: RunNow(gateway=PageProxy("127.0.0.1", served.port, served.guard.own_key))
             yield Page(homes, served, page, port, folder, handed_over)
+            (folder / LEAVE).touch()  # or this process would keep the port for the command's next run
 
 
 @pytest.fixture(autouse=True)

@@ -37,6 +37,8 @@ A **square** bed of 2*3*4 bricks is easier to build."""
 IS_LEFT_TO_INPUT_METHOD = """() => document.activeElement.dispatchEvent(
     new KeyboardEvent('keydown', {key: 'Enter', keyCode: 229, cancelable: true}))"""
 FRACTION = "() => [...document.querySelectorAll('mfrac > *')].map(one => one.getBoundingClientRect().y)"
+LINES_OF_NAMES = """() => [...document.querySelectorAll('#people b')].map(
+    one => Math.round(one.offsetHeight / parseFloat(getComputedStyle(one).lineHeight)))"""
 CHOOSE_FILE = """(name, text) => {
     const chosen = new DataTransfer();
     chosen.items.add(new File([text], name));
@@ -74,6 +76,9 @@ def test_markup_of_the_model_a_question_and_a_file_stays_text_on_wide_and_narrow
         tab.shows(".text strong", "text", "text")
         tab.contains(".text", f"{MARKUP} is text.")
         tab.click("Edit answer")
+        tab.fill(".editor textarea", " ")
+        tab.click("Keep correction")
+        assert tab.style(".editor .problem", "display") == "block"
         tab.fill(".editor textarea", MARKUP)
         tab.reload()
         tab.click("Keep correction")
@@ -83,6 +88,7 @@ def test_markup_of_the_model_a_question_and_a_file_stays_text_on_wide_and_narrow
 
         tab.click(selector="#show-club")
         tab.screenshot("markup-wide")
+        assert tab.run(LINES_OF_NAMES) == [1, 1, 1]
         tab.resize(NARROW)
         tab.screenshot("markup-narrow-club")
         tab.click("Remove")

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
 import socket
+import subprocess
+import sys
 
 import pytest
 
+from actors.limits.allowance import LEAVE
+from checkpoint.load import load_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.storage.store import Store
 from orchestrator.cli.main import main
@@ -14,14 +19,18 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.gateway.errors import ApiError
 from orchestrator.gateway.keys import KeyFile
 from orchestrator.hosting.folder.club_folder import ClubFolder
+from orchestrator.hosting.folder.version_results import checkpoint_of
+from orchestrator.hosting.people.consents import open_questions
 from orchestrator.hosting.versions.contributions import Contributions, State
 from orchestrator.hosting.versions.feedback import Feedback
 from orchestrator.member_page.access import admit, home_key
-from orchestrator.member_page.page import MemberPage
+from orchestrator.member_page.page import PORT_FILE, MemberPage
 from orchestrator.member_page.rendering import rendered
 from orchestrator.member_page.server import RunNow
-from orchestrator.trustee.consent import pending_requests
+from orchestrator.trustee.consent import PendingExport, pending_requests
+from orchestrator.trustee.key_folder import local_keys
 from tests.orchestrator.hosting.homes import Machines, copy_kept_files
+from tests.ports import free_ports
 from tests.releases.clubs import site_folder
 
 pytestmark = pytest.mark.connected
@@ -39,9 +48,29 @@ CHANGES = [
     ("/api/refuse", {"code": "a"}),
     ("/v1/chat/completions", {"messages": TURNS}),
 ]
+RESTARTING = """
+import os, socket, sys
+from pathlib import Path
+from rich.console import Console
+from orchestrator.config.run_config import RunConfig
+from orchestrator.member_page.page import MemberPage
+
+is_last = len(sys.argv) > 3
+with MemberPage(Path(sys.argv[1]), RunConfig(), Console(), hand_over=print):
+    if is_last:
+        Path(sys.argv[1], "leave").touch()
+try:
+    socket.create_server(("127.0.0.1", int(sys.argv[2]))).close()
+    print("free", flush=True)
+except OSError:
+    print("taken", flush=True)
+if not is_last:
+    os.execv(sys.executable, [sys.executable, *sys.argv, "again"])
+"""
 
 
 def test_the_club_is_shown_with_names_versions_and_trustees(page):
+    page.switch_on()
     status, view = page.call("/api/club")
     assert status == 200 and (view["me"], view["doing"]) == ("Ada", "Version 1 answers.")
     assert {one["name"]: one["roles"] for one in view["people"]}["Olga"] == ["host", "trustee"]
@@ -59,6 +88,18 @@ def test_the_address_stays_also_after_a_day_on_which_its_port_was_taken(finished
     with socket.create_server(("127.0.0.1", int(first.rpartition(":")[2]))):
         assert address() != first and "another address today" in finished.said()
     assert address() == first
+
+
+def test_no_other_program_gets_the_port_while_a_command_replaces_its_process(tmp_path):
+    (folder := tmp_path / "joined" / "club" / "Ada").mkdir(parents=True)
+    (port,) = free_ports(1)
+    (folder / PORT_FILE).write_text(str(port))
+    (tmp_path / "command.py").write_text(RESTARTING)
+    command = [sys.executable, tmp_path / "command.py", folder, str(port)]
+    done = subprocess.run(command, capture_output=True, text=True, env=os.environ | {"XDG_STATE_HOME": str(tmp_path)})
+    address = f"Your page, with the chat: http://127.0.0.1:{port}"
+    assert done.stdout.splitlines() == [address, "taken", address, "free"], done.stderr
+    assert (folder / LEAVE).exists()
 
 
 def test_an_answer_comes_from_the_chosen_weights_with_its_reasoning_apart(page):
@@ -194,3 +235,37 @@ def test_a_request_is_refused_on_the_page(page, capsys):
     assert [one["can_refuse"] for one in page.call("/api/club")[1]["questions"]] == [True]
     assert [page.call("/api/refuse", {"code": code})[0] for _ in range(2)] == [200, 400]
     assert page.call("/api/club")[1]["questions"] == []
+
+
+def test_a_refused_export_is_not_offered_again_and_ends_once_too_few_are_left(finished, capsys):
+    def pending():
+        finished.at("Olga")
+        club = ClubFolder.find("club")
+        store = Store.open(club.url)
+        export = PendingExport(store, load_manifest(store, checkpoint_of(club.notice.versions[0])), next(local_keys()))
+        export.answers.collect(store)
+        return export
+
+    pending().post()
+    code = pending().request.code
+    assert finished.run(capsys, "trustee", "approve", code=1) == "No request waits for your consent.\n"
+    ends = []
+    for name in ("Ada", "Bo"):
+        copy_kept_files(finished)
+        finished.at(name)
+        finished.run(capsys, "trustee", "refuse", code)
+        assert finished.run(capsys, "trustee", "approve", code=1) == "No request waits for your consent.\n"
+        copy_kept_files(finished)
+        assert f"{name}: refused" in str(pending().answers)
+        ends.append(pending().end_if_refused())
+    assert ends == [False, True]
+
+    pending().post()
+    code = pending().request.code
+    copy_kept_files(finished)
+    finished.at("Ada")
+    assert [one.code for one in open_questions(ClubFolder.find("club"))] == [code]
+    finished.run(capsys, "trustee", "refuse", code)
+    assert "owner" not in finished.run(capsys, "trustee", "approve", "--request", code)  # she has changed her mind
+    copy_kept_files(finished)
+    assert pending().answers.is_complete
