@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
 from typing import Any
 
+import psutil
 from rich.console import Console
 
 from actors.interface.status import MeshStatus, RunPhase
@@ -16,16 +20,19 @@ from actors.run_events.run_end import RunStopping
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.folder.host_record import Training, hosted_here
+from orchestrator.hosting.folder.start import FOLLOWING, RESTART_S
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
-from orchestrator.run.local.join_lock import joined_folder, running_join
+from orchestrator.run.local.join_lock import LOCK, RunningJoin, joined_folder, running_join
 from orchestrator.run.local.run_claim import is_under_way
 from orchestrator.run.participants.calls import answers_in_time
 from orchestrator.run.run_connection import ANSWER_S, RunConnection, connect
 from orchestrator.run.stopping import last_checkpoint_limit_s, wait_for_stop
+from orchestrator.telemetry.incidents.incident import names as listed
 
 GRACE_S = 40.0
 """Time that the processes of a run have to end by themselves once it has stopped. Those that remain are killed."""
 POLL_S = 0.25
+STARTING_POLL_S = 2.0
 REASON = "stopped by `tessera stop`"
 ENDED = (RunPhase.STOPPED, RunPhase.FINISHED, RunPhase.FAILED)
 LEAVE_S = 120.0
@@ -40,13 +47,8 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
     Raises ConfigError if the run has no participant on this cluster, or only some with tickets.
     """
     training = None if address else hosted_here(run_id)
-    if training is not None and (host := running_join(training.folder)) is not None and host.why_waiting:
-        (host.folder / LEAVE).touch()
-        _wait_while(lambda: running_join(host.folder) is not None)
-        console.print(f"The host of {training.run_id} has stopped. Its tickets stay valid.", highlight=False)
-        return 0
-    if training is not None and running_join(training.folder) is not None:
-        return _stop_hosted(training, console)
+    if training is not None and _settled_command(training.folder) is not None:
+        return _stop_club(training, console)
     with connect(run_id, address, as_owner=True) as connection:
         import ray
 
@@ -84,7 +86,62 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
     return 0
 
 
-def _stop_hosted(training: Training, console: Console) -> int:
+def _settled_command(folder: Path) -> RunningJoin | None:
+    """Return a member's command. Between two runs it replaces its process and has no lock, so that is awaited."""
+
+    def is_without_lock() -> bool:
+        with contextlib.suppress(OSError, ValueError, psutil.Error):
+            process = psutil.Process(int((folder / LOCK).read_text().partition(" ")[0]))
+            is_command = process.pid != os.getpid() and not {"join", "host"}.isdisjoint(process.cmdline())
+            return is_command and running_join(folder) is None
+        return False
+
+    _wait_while(is_without_lock)
+    return running_join(folder)
+
+
+def _stop_club(training: Training, console: Console) -> int:
+    """The members hear of a stop only within a run, so one that is just starting is awaited first."""
+    say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    folder = training.folder
+    while True:
+        status = _started_run(training, say)
+        if (host := _settled_command(folder)) is None:
+            break
+        if host.why_waiting:
+            (folder / LEAVE).touch()
+            _wait_while(lambda: running_join(folder) is not None)
+            say(f"The host of {training.run_id} has stopped. Its tickets stay valid.")
+            say("Members who wait for this machine go on waiting, until they end their commands with Ctrl+C.")
+            return 0
+        _stop_hosted(training, console)
+        if status is not None and status.away:
+            say(f"The stop has not reached {listed(sorted(status.away))}. Where a command still runs, Ctrl+C ends it.")
+        # If the run has just ended by itself, the command goes on with the next one, which is then stopped.
+    say(f"Run {training.run_id} has stopped. The same commands continue it.")
+    return 0
+
+
+def _started_run(training: Training, say: Callable[[str], object]) -> MeshStatus | None:
+    """Return the status of the host's run, if she has one. While it starts, wait as long as that usually takes."""
+    has_told = False
+    while (host := _settled_command(training.folder)) is not None and host.why_waiting in ("", FOLLOWING.rstrip(".")):
+        status = None
+        if not host.why_waiting:
+            with contextlib.suppress(ConfigError), connect(training.run_id, "", as_owner=True) as connection:
+                status = connection.status()
+        # The command writes this file when it starts, and when it begins or ends a wait.
+        is_overdue = abs(time.time() - (training.folder / LOCK).stat().st_mtime) >= RESTART_S
+        if is_overdue or (status is not None and status.phase != RunPhase.STARTING):
+            return status
+        if not has_told:
+            has_told = True
+            say("The club is starting a run. This waits a moment for the members, so that they hear of the stop.")
+        time.sleep(STARTING_POLL_S)
+    return None
+
+
+def _stop_hosted(training: Training, console: Console) -> None:
     """Wait for the host's command without a connection: its Ray ends with it, and would take this process along."""
 
     def ask(*, save: bool) -> RunConfig:
@@ -108,8 +165,6 @@ def _stop_hosted(training: Training, console: Console) -> int:
         _wait_while(lambda: not has_ended())
     if not has_ended():
         raise ConfigError(f"The host of {training.run_id} has not ended yet. Its terminal says what it waits for.")
-    console.print(f"Run {training.run_id} has stopped. The same commands continue it.", highlight=False)
-    return 0
 
 
 class _Watch:
@@ -157,7 +212,7 @@ def leave_run(run_id: str, names: Sequence[str], address: str, console: Console)
     Raises ConfigError if one of them is not on this cluster.
     """
     for name in list(names):
-        if (join := running_join(joined_folder(run_id, name))) is not None:
+        if (join := _settled_command(joined_folder(run_id, name))) is not None:
             (join.folder / LEAVE).touch()
             is_free = join.why_waiting or (join.folder / NOTICE).exists()
             when = "now" if is_free else "when its work is done and its stage has another replica"

@@ -1,15 +1,22 @@
-"""When `tessera stop` takes a run for ended, after which it kills what remains."""
+"""When `tessera stop` takes a run for ended, after which it kills what remains, and when it stops a club."""
 
 from __future__ import annotations
 
+import contextlib
+import io
+import subprocess
+import sys
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from rich.console import Console
 
 from actors.interface.status import Event, RunPhase
 from actors.run_events.run_end import RunStopping
 from orchestrator.cli import stop
+from orchestrator.run.local.join_lock import LOCK, only_join
 
 
 def test_it_waits_for_those_that_write_the_last_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -23,3 +30,46 @@ def test_it_waits_for_those_that_write_the_last_checkpoint(monkeypatch: pytest.M
     writer.phase = RunPhase.STOPPED
     assert watch.has_ended()
     assert watch.newest is writer
+
+
+def test_a_club_is_stopped_once_its_members_are_in_the_run_that_is_starting(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    statuses = [
+        SimpleNamespace(phase=RunPhase.STARTING, away={"Ada": 1, "Cy": 2}),
+        SimpleNamespace(phase=RunPhase.SERVING, away={"Cy": 2}),
+    ]
+    unseen_at_stop = []
+    connection = SimpleNamespace(status=lambda: statuses.pop(0))
+    output = io.StringIO()
+    with contextlib.ExitStack() as command:
+
+        def stop_hosted(*_: object) -> None:
+            unseen_at_stop.append(len(statuses))
+            command.close()
+
+        command.enter_context(only_join(tmp_path))
+        monkeypatch.setattr(stop, "STARTING_POLL_S", 0.0)
+        monkeypatch.setattr(stop, "hosted_here", lambda run_id: SimpleNamespace(run_id="club", folder=tmp_path))
+        monkeypatch.setattr(stop, "connect", lambda *_, **__: contextlib.nullcontext(connection))
+        monkeypatch.setattr(stop, "_stop_hosted", stop_hosted)
+        assert stop.stop_run("", "", Console(file=output)) == 0
+    assert unseen_at_stop == [0] and "has not reached Cy." in output.getvalue()
+
+
+def test_a_command_that_replaces_its_process_is_not_taken_for_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stop, "joined_folder", lambda run_id, name: tmp_path)
+    waits = [sys.executable, "-c", "print(flush=True); input()", "join"]
+    with (
+        subprocess.Popen(waits, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process,
+        contextlib.ExitStack() as lock,
+    ):
+        assert process.stdout is not None and process.stdout.readline()
+        (tmp_path / LOCK).write_text(f"{process.pid} ")
+        clock = SimpleNamespace(monotonic=float, sleep=lambda _: lock.enter_context(only_join(tmp_path, by_user=False)))
+        monkeypatch.setattr(stop, "time", clock)
+        assert stop.leave_run("club", ["Ada"], "", Console(quiet=True)) == 0
+        process.communicate(b"\n")
+    assert (tmp_path / "leave").exists()
