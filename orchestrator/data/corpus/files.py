@@ -90,6 +90,10 @@ class TextFiles:
                     running.add(ratings)
         return running.hex()
 
+    def listing(self) -> Listing:
+        """Return the files."""
+        return dataclasses.replace(self._listing, names=list(self._each_name()))
+
     def share_read(self) -> float:
         """Return how far the iteration under way is, from 0 to 1, by the bytes of the files as they are stored."""
         number, stream = self._position

@@ -20,7 +20,7 @@ from orchestrator.data.corpus.document_files import read_document
 from orchestrator.data.corpus.embedded_pictures import may_have_pictures
 from orchestrator.data.corpus.encodings import as_utf8
 from orchestrator.data.corpus.export_files import BESIDE_CHATS, chats_in, ratings_path, read_ratings
-from orchestrator.data.corpus.json_rows import begins_like_json, begins_with_row, json_documents
+from orchestrator.data.corpus.json_rows import begins_like_json, begins_with_row, has_rows_in_sequence, json_documents
 from orchestrator.data.corpus.messenger_files import (
     check_form,
     is_messenger_json,
@@ -112,6 +112,7 @@ TEXT = Format("text", (), read=lambda stream, field, path, reading: read_utf8_te
 """Everything that is not in the table."""
 JSON = Format("JSON", (".jsonl", ".ndjson", ".json", ".jsonlines"), read=json_documents)
 TABLE = Format("a table", (".csv", ".tsv"), read=table_documents)
+PARQUET = Format("Parquet", (".parquet",), _begins(rb"PAR1"), read=read_parquet)
 MESSENGER = Format("a messenger's export", (), read=read_messenger_json)
 WHATSAPP = Format("WhatsApp's export", (), read=read_whatsapp)
 ARCHIVE = Format("a zip archive", (".zip",), _ZIP, read=_read_export)
@@ -124,7 +125,7 @@ FORMATS = (
     Format("Zstandard", (".zst", ".zstd"), _ZSTANDARD_FRAME, unpack=_open_zstandard),
     JSON,
     TABLE,
-    Format("Parquet", (".parquet",), _begins(rb"PAR1"), read=read_parquet),
+    PARQUET,
     Format("a tar archive", (".tar", ".tgz", ".tbz2", ".txz"), _begins(rb".{257}ustar"), advice=_UNPACK),
     ARCHIVE,
     Format("a 7z archive", (".7z",), _begins(rb"7z\xbc\xaf\x27\x1c"), advice=_UNPACK),
@@ -198,6 +199,21 @@ def read_file(stream: BinaryIO, field: str, path: str, reading: Reading | None =
                 f"{str(error)[:-1]} (it looks like {found.name}; data.format=text reads it as text)."
             ) from None
         raise
+
+
+def divisible_format(file: BinaryIO, field: str, path: str, reading: Reading) -> Format | None:
+    """Return PARQUET or JSON if `read_file` would read rows that can also be read by ranges. Raises DataError."""
+    name = path.rpartition("/")[2].lower()
+    beginning = file.read(_BEGINNING_BYTES)
+    found = _recognise(beginning, path, name)
+    if found is PARQUET:
+        return found
+    is_plain = beginning.startswith(b"{") and b"\0" not in beginning and not reading.encoding
+    if found is not JSON or not is_plain or _CHOSEN.get(reading.format, JSON) is not JSON:
+        return None
+    check_form(beginning, field, path)
+    file.seek(0)
+    return JSON if not is_messenger_json(beginning, field) and has_rows_in_sequence(file, field, path) else None
 
 
 def is_its_document(content: bytes, field: str, path: str, reading: Reading) -> bool:

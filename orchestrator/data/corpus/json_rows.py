@@ -67,6 +67,19 @@ def json_documents(stream: BinaryIO, field: str, path: str, reading: Reading) ->
             yield from documents_in(row, field, place, reading.notes, rated_down=reading.rated_down)
 
 
+def has_rows_in_sequence(stream: BinaryIO, field: str, path: str) -> bool:
+    """Whether a file in UTF-8 is objects one after the other, as in JSON Lines. Raises DataError."""
+    scanner = _Scanner(stream, path)
+    return scanner.next() == "{" and _is_row(scanner.peek(limit=_SMALL_OBJECT), field)
+
+
+def later_documents(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
+    """Like `json_documents`, from any row on of a file that `has_rows_in_sequence`."""
+    for row, place in _values(_Scanner(stream, path)):
+        _check_nesting(row, place)
+        yield from documents_in(row, field, place, reading.notes, rated_down=reading.rated_down)
+
+
 def lists_of_messages(stream: BinaryIO, path: str) -> Iterator[Iterator[tuple[object, str]]]:
     """Yield the elements of each chat of a messenger's export, with their places. Each is read before the next.
 
@@ -147,6 +160,10 @@ def _rows(scanner: _Scanner, field: str, reading: Reading) -> Iterator[tuple[obj
                 if isinstance(first, str):
                     raise DataError(f"{scanner.place} is another list; give each row a field '{field}' with its text.")
                 yield from _elements(scanner)
+    yield from _values(scanner)
+
+
+def _values(scanner: _Scanner) -> Iterator[tuple[object, str]]:
     while scanner.next():
         place = scanner.place
         yield scanner.value(), place

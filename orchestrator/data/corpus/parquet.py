@@ -15,8 +15,13 @@ from orchestrator.data.errors import DataError
 _ROWS_AT_ONCE = 256
 
 
-def read_parquet(stream: BinaryIO, field: str, path: str, reading: Reading | None = None) -> Iterator[Document]:
-    """Yield the document of each row. Raises DataError when the field or the package is missing."""
+def read_parquet(
+    stream: BinaryIO, field: str, path: str, reading: Reading | None = None, part: tuple[int, int] = (0, 1)
+) -> Iterator[Document]:
+    """Yield the document of each row. Raises DataError when the field or the package is missing.
+
+    With `part` (i, n), the row groups are divided into n ranges, and only range i is read.
+    """
     try:
         parquet = importlib.import_module("pyarrow.parquet")
     except ImportError as error:
@@ -27,9 +32,13 @@ def read_parquet(stream: BinaryIO, field: str, path: str, reading: Reading | Non
         names = table.schema_arrow.names
         if not has_document(names, field):
             raise no_field(path, field, names)
+        index, count = part
+        groups = range(table.num_row_groups * index // count, table.num_row_groups * (index + 1) // count)
+        before = sum(table.metadata.row_group(group).num_rows for group in range(groups.start))
 
         def rows(columns: list[str]) -> Iterator[tuple[str, dict[str, Any]]]:
-            read = (row for batch in table.iter_batches(_ROWS_AT_ONCE, columns=columns) for row in batch.to_pylist())
-            return ((f"{path}, row {number}", row) for number, row in enumerate(read, start=1))
+            batches = table.iter_batches(_ROWS_AT_ONCE, row_groups=list(groups), columns=columns) if groups else ()
+            read = (row for batch in batches for row in batch.to_pylist())
+            return ((f"{path}, row {number}", row) for number, row in enumerate(read, start=before + 1))
 
         yield from table_documents(names, rows, field, notes)

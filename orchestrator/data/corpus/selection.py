@@ -19,7 +19,7 @@ HELD_OUT_SPLITS = ("test", "testing", "validation", "valid", "val", "dev", "eval
 """The held-out splits, as the Hugging Face Hub names them."""
 
 SHARDS_MANIFEST = "tessera-shards.json"
-SHARD_FILE = re.compile(r"shard-\d{5,}\.(tokens|receipt)|(index|repeats)-\d{5,}\.table")
+SHARD_FILE = re.compile(r"shard-\d{5,}\.(tokens|receipt)|(index|repeats)-\d{5,}\.table|work-[\w-]+\.(part|receipt)")
 """What `tessera tokenize` writes."""
 
 _LITTER = "system or backup file"
@@ -99,7 +99,14 @@ class Selection:
             return OWN
         if ("metrics.jsonl" in inside and inside & _REPORT_FILES) or {"roster.json", "owner"} <= inside:
             return OWN
-        if inside & {"libraries.log", "identity.key", "owner.key", SHARDS_MANIFEST, "shard-00000.tokens"}:
+        if inside & {
+            "libraries.log",
+            "identity.key",
+            "owner.key",
+            SHARDS_MANIFEST,
+            "shard-00000.tokens",
+            "work-job.receipt",
+        }:
             return OWN
         if name == "runs" and any(b'"process_table"' in self._peek(root + path + one) for one in sorted(inside)[-3:]):
             return OWN
