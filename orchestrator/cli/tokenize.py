@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import os
 import shlex
 import sys
+from contextlib import AbstractContextManager, nullcontext
 
 from rich import progress
 from rich.console import Console
@@ -13,9 +15,10 @@ from checkpoint.storage.urls import local_path
 from checkpoint.storage.user_folders import absolute_path
 from checkpoint.storage.written_paths import meant_path
 from orchestrator.config.loading import as_settings, as_yaml, load
-from orchestrator.config.run_config import ConfigError
+from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.stored.shard_writer import Progress, Written, write_shards
+from orchestrator.data.stored.workers import ThisProcess, Workers
 from orchestrator.export.text_stream import without_control_codes
 from orchestrator.run.data_summary import reading_lines
 from orchestrator.telemetry.format.text import count, size
@@ -23,6 +26,7 @@ from tessera.own_parts import prepared
 
 LINE_BYTES = 10**8
 """The bytes of text, between two lines of progress in a log."""
+_BAR_CELLS = 20
 
 
 def tokenize_command(options: argparse.Namespace, console: Console) -> int:
@@ -52,21 +56,26 @@ def tokenize_command(options: argparse.Namespace, console: Console) -> int:
     text = progress.TextColumn("{task.description}")
     logged = Progress("")
     try:
-        with progress.Progress(text, *columns, console=console, transient=True, disable=not console.is_terminal) as bar:
+        bar = progress.Progress(text, *columns, console=console, transient=True, disable=not console.is_terminal)
+        data = prepared(config).data
+        with _workers(config) as workers, bar:
+            if not isinstance(workers, ThisProcess):
+                say(f"Running as tasks of a Ray cluster with {workers.count:,} CPU{'s' * (workers.count != 1)}.")
             task = bar.add_task("Opening", total=None)
 
             def show(now: Progress) -> None:
                 nonlocal logged
-                line = f"{now.doing}: {now.documents:,} documents, {size(now.bytes)}"
+                line = f"{now.doing}: {now.documents:,} documents, {size(now.bytes)}" if now.documents else now.doing
                 bar.update(task, description=line, completed=now.share, total=None if now.share is None else 1)
-                if not console.is_terminal and (now.doing != logged.doing or now.bytes >= logged.bytes + LINE_BYTES):
-                    say(f"{now.doing} ..." if now.doing != logged.doing else line)
+                if not console.is_terminal and (now.doing != logged.doing or _is_due(now, logged)):
+                    say(f"{now.doing} ..." if now.doing != logged.doing else _text_bar(now.share) + line)
                     logged = now
 
-            data = prepared(config).data
-            written = write_shards(data, url if path is None else str(absolute_path(path, "URL")), show)
+            written = write_shards(
+                data, url if path is None else str(absolute_path(path, "URL")), show, workers=workers
+            )
     except KeyboardInterrupt:
-        say("Interrupted. The same command goes on after the last finished shard.")
+        say("Interrupted. The same command goes on, and keeps what is finished.")
         raise
     record = written.shards.record
     for line in () if written.was_complete else reading_lines(written.notes, data.source, record.tokens):
@@ -74,6 +83,27 @@ def tokenize_command(options: argparse.Namespace, console: Console) -> int:
     say(_result(written, url))
     say(f"Train on them with: tessera simulate {shlex.quote(f'data.source={url}')}")
     return 0
+
+
+def _workers(config: RunConfig) -> AbstractContextManager[Workers]:
+    """Return the cluster of `ray.address` or RAY_ADDRESS, which `ray job submit` sets; without one, this process."""
+    address = config.ray.address or os.environ.get("RAY_ADDRESS")
+    if not address:
+        return nullcontext(ThisProcess())
+    from orchestrator.run.cluster.ray_workers import ray_workers  # it imports Ray
+
+    return ray_workers(address, "ray.address" if config.ray.address else "RAY_ADDRESS")
+
+
+def _is_due(now: Progress, logged: Progress) -> bool:
+    """Whether a log gets another line: for each percent of a large corpus, or by bytes if its size is not known."""
+    if now.share is None or logged.share is None:
+        return now.bytes >= logged.bytes + LINE_BYTES
+    return now.bytes >= LINE_BYTES and int(100 * now.share) > int(100 * logged.share)
+
+
+def _text_bar(share: float | None) -> str:
+    return "" if share is None else f"[{'#' * int(_BAR_CELLS * share):{_BAR_CELLS}}] {int(100 * share):3} % "
 
 
 def _result(written: Written, url: str) -> str:

@@ -2,6 +2,10 @@
 
 It has 32 hexadecimal characters: 16 for the documents, 8 for their tokens and 8 for the division into samples. It is
 computed from content alone, so paths, file times, machines and the versions of libraries do not change it.
+
+Shards from format 2 on are the exception. They have a hash of their manifest in place of the first 24 characters, and
+the manifest has the hashes of all blocks. The config hash includes the fingerprint, so whoever signs a run's first
+decision signs each block.
 """
 
 from __future__ import annotations
@@ -12,6 +16,19 @@ from orchestrator.data.digest import digest
 
 _DOCUMENTS = 16
 _TOKENS = 24
+_OF_MANIFEST = "m"
+"""The first character of such a fingerprint. It is no hexadecimal digit, so no source whose blocks are not checked can
+have it: a manifest of format 1 merely states its fingerprint."""
+
+
+def manifest_fingerprint(manifest: str) -> str:
+    """Return the first 24 characters of the fingerprint of shards from the hash of their manifest."""
+    return (_OF_MANIFEST + manifest)[:_TOKENS]
+
+
+def covers_blocks(fingerprint: str) -> bool:
+    """Whether the fingerprint of one source is that of shards whose blocks are checked against it."""
+    return fingerprint.startswith(_OF_MANIFEST)
 
 
 def corpus_fingerprint(documents: str, tokens: str) -> str:
@@ -39,6 +56,10 @@ def lesson_fingerprint(corpora: Sequence[str], form: str) -> str:
 
 def difference(own: str, other: str) -> str:
     """Return what two fingerprints say about the data behind them; they differ."""
+    if covers_blocks(own) != covers_blocks(other):
+        return "shards have a fingerprint of their own, which differs from that of their text and of older shards"
+    if covers_blocks(own) and own[:_TOKENS] != other[:_TOKENS]:
+        return "the shards are other ones, or their manifest was changed"
     if own[:_DOCUMENTS] != other[:_DOCUMENTS]:
         return "the documents differ"
     if own[:_TOKENS] != other[:_TOKENS]:
@@ -63,6 +84,8 @@ def with_packing(unpacked: str) -> str:
 
 def with_validation(trained: str, held_out: str) -> str:
     """Return the fingerprint of data that are validated on a source of its own."""
+    if covers_blocks(held_out):  # it is longer, as a forger could try all values of 8 characters
+        return trained[:_TOKENS] + digest(trained[_TOKENS:], held_out)
     return trained[:_TOKENS] + digest(trained[_TOKENS:], held_out[_DOCUMENTS:])[:8]
 
 

@@ -1,4 +1,4 @@
-"""The format of the shards that `tessera tokenize` writes, version 1.
+"""The format of the shards that `tessera tokenize` writes, version 2.
 
     tessera-shards.json     the `Manifest`, written last
     tokenizer.json          and tokenizer_config.json, as a model has them; none for bytes
@@ -6,9 +6,10 @@
     index-00000.table       `Tokenised.index` of conversations
     repeats-00000.table     `Tokenised.repeats`
 
-A block is 64 ids, the first id of the next block, and a CRC-32. A sample has one token more than its stride, so with a
-stride that 64 divides, a reader gets whole blocks and nothing else. The CRC begins with the shard's hash plus the
-block's number: a block from another place or corpus does not pass. It finds accidents, not forgeries.
+The fingerprint is a hash of the manifest, which has a hash of every other file. `merkle_blocks.py` has the blocks.
+
+Version 1 is still read. Its manifest states the fingerprint of the source. Its block is 64 ids, the first id of the
+next block, and a CRC-32 that begins with the shard's hash plus the block's number. That finds accidents, not forgeries.
 """
 
 from __future__ import annotations
@@ -24,11 +25,13 @@ from pydantic import Field, TypeAdapter
 
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
+from orchestrator.data.fingerprint import manifest_fingerprint
+from orchestrator.data.stored.merkle_blocks import block_count, block_type
 from orchestrator.data.tokens.id_store import Tokens
 
-VERSION = 1
+VERSION = 2
 BLOCK = 64
-"""The tokens of a block. More make the checksums a smaller share; fewer waste less at the ends of a range."""
+"""The tokens of a block of version 1."""
 TABLE_BYTES = 2**25
 """The bytes of each file of a table but the last."""
 _CRC_BYTES = 4
@@ -43,7 +46,8 @@ class Counts:
     tokens: Annotated[int, Ge(0)]
     documents: int
     bytes: int
-    fingerprint: str
+    fingerprint: Annotated[str, Field(pattern="^([0-9a-f]{24})?$")]
+    """Empty from version 2 on."""
 
 
 @dataclass(frozen=True)
@@ -65,15 +69,33 @@ class Manifest:
     """Hash of the documents."""
     shard_tokens: Annotated[int, Ge(BLOCK)]
     shards: list[Hash]
-    """Hash of the ids of each."""
+    """The root of the Merkle tree of each; in version 1, a hash of its ids."""
     files: dict[str, tuple[int, Hash]]
     """Name -> size and hash of the other files."""
     notes: dict[str, dict[str, tuple[int, list[str]]]]
+    version: int = 1
 
     def dump(self) -> bytes:
         """Return the content of the file."""
         content = asdict(self)
-        return json.dumps({"version": VERSION, "check": _check(content), "corpus": content}, sort_keys=True).encode()
+        stored = {"version": content.pop("version"), "check": _check(content), "corpus": content}
+        return json.dumps(stored, sort_keys=True).encode()
+
+    def fingerprint(self, *, once: bool = False) -> str:
+        """Return that of the corpus; with `once`, that of the corpus without copies."""
+        if self.version == 1:
+            return ((once and self.without_copies) or self.whole).fingerprint
+        # Notes and content change with the names and sizes of the source's files, and no sample depends on them.
+        described = vars(self) | {"notes": None, "content": None}
+        return manifest_fingerprint(digest(json.dumps(described, sort_keys=True, default=asdict), str(once)))
+
+    def file_bytes(self, shard: int) -> int:
+        """Return the size of a shard's file."""
+        tokens = self.tokens_of(shard)
+        dtype = np.dtype(self.dtype)
+        if self.version == 1:
+            return shard_bytes(tokens, dtype)
+        return block_count(tokens) * block_type(tokens, dtype).itemsize
 
     def tokens_of(self, shard: int) -> int:
         """Return the number of tokens of a shard, without the one that it repeats."""
@@ -85,8 +107,8 @@ def parse_manifest(content: bytes, source: str) -> Manifest:
     try:
         stored = json.loads(content)
         version = stored["version"]
-        if version == VERSION and stored["check"] == _check(stored["corpus"]):
-            manifest = TypeAdapter(Manifest).validate_python(stored["corpus"])
+        if version in (1, VERSION) and stored["check"] == _check(stored["corpus"]):
+            manifest = TypeAdapter(Manifest).validate_python(stored["corpus"] | {"version": version})
             if len(manifest.shards) == -(-manifest.whole.tokens // manifest.shard_tokens):
                 return manifest
     except (ValueError, TypeError, KeyError, RecursionError):
@@ -111,17 +133,17 @@ def table_name(kind: str, number: int) -> str:
 
 
 def block_bytes(dtype: np.dtype[Any]) -> int:
-    """Return the size of a block."""
+    """Return the size of a block of version 1."""
     return (BLOCK + 1) * dtype.itemsize + _CRC_BYTES
 
 
 def shard_bytes(tokens: int, dtype: np.dtype[Any]) -> int:
-    """Return the size of the file of a shard with this many tokens of its own."""
+    """Return the size of the file of a shard of version 1 with this many tokens of its own."""
     return -(-tokens // BLOCK) * block_bytes(dtype)
 
 
 def packed(ids: Tokens, tokens: int, shard_hash: str) -> bytes:
-    """Return the file of a shard. `ids` are its `tokens`, and the next one if there is any; zeros fill the rest."""
+    """Return the file of a shard of version 1. `ids` are its `tokens`, and the next one if there is any."""
     blocks = -(-tokens // BLOCK)
     padded = np.zeros(blocks * BLOCK + 1, ids.dtype)
     padded[: len(ids)] = ids
@@ -132,7 +154,7 @@ def packed(ids: Tokens, tokens: int, shard_hash: str) -> bytes:
 
 
 def unpacked(content: bytes, dtype: np.dtype[Any], shard_hash: str, first_block: int) -> Tokens | None:
-    """Return the ids of whole blocks, with the first one of the next; None if a block is damaged."""
+    """Return the ids of whole blocks of version 1, with the first one of the next; None if a block is damaged."""
     rows = np.frombuffer(content, _block_type(dtype))
     if not np.array_equal(rows["crc"], _checksums(rows, shard_hash, first_block)):
         return None

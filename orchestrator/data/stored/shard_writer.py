@@ -1,20 +1,22 @@
-"""Tokenises a corpus into shards at a URL, with one shard in memory and none on the local disk.
+"""Tokenises a corpus into shards at a URL, as tasks that this process or a cluster runs.
 
-Each finished shard gets a receipt: the hashes of the shard, the tokenizer and the documents so far, and the lengths of
-the documents that end in it. A later attempt takes the ids of those documents from the shards instead of encoding them,
-so it goes through the same states as one that was never interrupted, and sees whether the source is still the same.
+Where a shard begins depends on the tokens of all text before it. So tasks first encode the corpus into working files
+(`segments.py`), then find its equal documents (`repeat_shuffle.py`), and last cut the shards (`shard_cutting.py`). The
+driver sees only counts and hashes, a few hundred bytes for each 32 MB of text. No file depends on who runs the tasks.
+
+Every attempt starts all tasks, and one that finds its receipt returns at once (`work_files.py`). The manifest is
+written last, and then the working files are deleted.
 """
 
 from __future__ import annotations
 
-import array
 import json
-import re
-import tempfile
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import IO, Any
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import chain
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -22,38 +24,74 @@ from checkpoint.format.errors import StoreError
 from checkpoint.storage.retry import PATIENT
 from checkpoint.storage.store import TEMPORARY_PREFIX, Store
 from orchestrator.data.config import DataConfig
-from orchestrator.data.corpus.conversations import Document
+from orchestrator.data.corpus.conversations import Conversation, Document
 from orchestrator.data.corpus.corpus import Corpus, open_corpus
-from orchestrator.data.corpus.files import TextFiles
+from orchestrator.data.corpus.parts import Part, divide
 from orchestrator.data.corpus.selection import SHARD_FILE, SHARDS_MANIFEST
-from orchestrator.data.digest import RunningDigest, digest
+from orchestrator.data.digest import digest, digest_all
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
 from orchestrator.data.stored.place import Place
+from orchestrator.data.stored.repeat_shuffle import RunRepeats, list_repeats, match_bucket, runs_of, sort_run
+from orchestrator.data.stored.segments import (
+    JOB,
+    Encoding,
+    JobRecord,
+    Lane,
+    Segment,
+    content_hashes,
+    encode_lane,
+    merged_notes,
+    not_shared,
+)
+from orchestrator.data.stored.shard_cutting import Cut, write_cut
 from orchestrator.data.stored.shard_format import (
     TABLE_BYTES,
+    VERSION,
     Counts,
     Manifest,
-    packed,
     parse_manifest,
-    shard_bytes,
     shard_name,
     table_name,
-    unpacked,
 )
 from orchestrator.data.stored.shards import Shards, find_shards
-from orchestrator.data.tokens.id_store import Tokens
-from orchestrator.data.tokens.id_writing import WrittenIds, encode_documents, record_ids, text_of
-from orchestrator.data.tokens.repeats import REPEAT
-from orchestrator.data.tokens.tokenised import TokenizerChoice, cache_folder, documents_of, empty_source, not_copies
+from orchestrator.data.stored.work_files import Extent, WorkFiles, receipt_name, spans
+from orchestrator.data.stored.workers import ThisProcess, Workers
+from orchestrator.data.tokens.id_store import dtype_for
+from orchestrator.data.tokens.id_writing import CONVERSATION_IDS, text_of
+from orchestrator.data.tokens.templated import begin_written
+from orchestrator.data.tokens.tokenised import TokenizerChoice, cache_folder, documents_of, empty_source
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, Tokenizer
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 SHARD_TOKENS = 2**24
 """More take more memory, and an interruption loses more. Fewer make the manifest larger, which everyone reads."""
 ENOUGH_TOKENS = 2**26
 """With this many that no other document repeats, a run has enough to validate on without leaving out the copies."""
+MAX_LANES = 16
+"""The tasks that share a file which cannot be divided. Each reads all of it, so more would mostly read."""
 _PROGRESS_BYTES = 2**18
-_RECEIPT = re.compile(r"shard-\d{5,}\.receipt")
+
+
+@dataclass(frozen=True)
+class _Sizes:
+    """The sizes of the tasks. They follow that of a shard, so one number bounds the memory of all."""
+
+    shard_tokens: int
+
+    @property
+    def part_bytes(self) -> int:
+        return 8 * self.shard_tokens
+
+    @property
+    def segment_bytes(self) -> int:
+        return 2 * self.shard_tokens
+
+    @property
+    def run_documents(self) -> int:
+        return self.shard_tokens // 8
 
 
 @dataclass(frozen=True)
@@ -85,17 +123,20 @@ def write_shards(
     url: str,
     progress: Callable[[Progress], None] = lambda progress: None,
     shard_tokens: int = SHARD_TOKENS,
+    workers: Workers | None = None,
 ) -> Written:
     """Write the shards of `config.source`, or the rest of them. Raises DataError.
 
-    Nothing is changed at a URL that has other files, or shards of another source or tokenizer.
+    `workers` run the tasks, by default in this process. They must reach the source and the URL by the same names.
+    Nothing is lost at a URL that has other files, or shards of another source or tokenizer.
     """
     if find_shards(config.source) is not None:
         raise DataError(f"'{config.source}' has shards already; train on them with data.source={config.source}.")
     notes = Notes()
     corpus = open_corpus(config, notes)
     try:
-        return _Job(config, corpus, notes, Place(Store.open(url, PATIENT), url), progress).run(shard_tokens)
+        work = WorkFiles(Store.open(url, PATIENT), url)
+        return _Job(config, corpus, notes, work, progress, workers or ThisProcess()).run(_Sizes(shard_tokens))
     except StoreError as error:
         raise DataError(
             f"'{url}' cannot hold the shards ({str(error).rstrip('.')}); when that is fixed, the same command goes on."
@@ -106,58 +147,83 @@ class _Job:
     """One call of `write_shards`."""
 
     def __init__(
-        self, config: DataConfig, corpus: Corpus, notes: Notes, place: Place, progress: Callable[[Progress], None]
+        self,
+        config: DataConfig,
+        corpus: Corpus,
+        notes: Notes,
+        work: WorkFiles,
+        progress: Callable[[Progress], None],
+        workers: Workers,
     ) -> None:
         self._config = config
         self._corpus = corpus
         self._notes = notes
+        self._work = work
         self._progress = progress
-        self._place = place
-        self._store = place.store
+        self._workers = workers
+        self._store = work.store
+        self._place = Place(work.store, work.url)
         self._choice = TokenizerChoice(config)
         self._left = notes + Notes()
         """Files that are left out come and go, so the manifest does not name them."""
         self._stamp = corpus.stamp()
 
-    def run(self, shard_tokens: int) -> Written:
-        sizes = self._store.sizes()
-        if SHARDS_MANIFEST in sizes:
-            manifest = parse_manifest(self._place.whole(SHARDS_MANIFEST, sizes[SHARDS_MANIFEST]), self._place.source)
-            self._check_complete(manifest, sizes)
+    def run(self, sizes: _Sizes) -> Written:
+        files = self._store.sizes()
+        was_complete = SHARDS_MANIFEST in files and not self._is_cut_short(files)
+        if was_complete:
+            manifest = self._manifest(files)
+            self._check_complete(manifest, files)
             kept = len(manifest.shards)
         else:
-            self._check_folder(sizes)
-            manifest, kept = self._write(shard_tokens)
+            self._check_folder(files)
+            manifest, kept = self._write(sizes)
             self._store.put(SHARDS_MANIFEST, manifest.dump())
         self._remember(manifest)
         needed = {*manifest.files, *map(shard_name, range(len(manifest.shards)))}
         self._store.delete(name for name in self._store.sizes() if _is_working_file(name) and name not in needed)
-        notes = self._left + Notes(manifest.notes)
-        return Written(Shards(self._place, manifest), kept, SHARDS_MANIFEST in sizes, notes)
+        return Written(Shards(self._place, manifest), kept, was_complete, self._left + Notes(manifest.notes))
 
-    def _check_folder(self, sizes: dict[str, int]) -> None:
-        own = (DEFINITION_FILE, SETTINGS_FILE) if any(map(_RECEIPT.fullmatch, sizes)) else ()
-        names = (name for name in sorted(sizes) if not name.startswith("."))
+    def _manifest(self, files: dict[str, int]) -> Manifest:
+        return parse_manifest(self._place.whole(SHARDS_MANIFEST, files[SHARDS_MANIFEST]), self._work.url)
+
+    def _is_cut_short(self, files: dict[str, int]) -> bool:
+        """Whether an attempt was killed while it wrote the manifest to a store without atomic writes."""
+        if receipt_name(JOB) not in files:
+            return False
+        with suppress(ValueError):
+            json.loads(self._store.fetch(SHARDS_MANIFEST))
+            return False
+        return True
+
+    def _check_folder(self, files: dict[str, int]) -> None:
+        is_begun = any(name.endswith(".receipt") and _is_working_file(name) for name in files)
+        own = (DEFINITION_FILE, SETTINGS_FILE, SHARDS_MANIFEST) if is_begun else ()
+        names = (name for name in sorted(files) if not name.startswith("."))
         if other := next((name for name in names if not _is_working_file(name) and name not in own), None):
-            raise DataError(f"'{self._place.source}' has other files, such as {other}; name a new or empty folder.")
+            raise DataError(f"'{self._work.url}' has other files, such as {other}; name a new or empty folder.")
 
-    def _check_complete(self, manifest: Manifest, sizes: dict[str, int]) -> None:
+    def _check_complete(self, manifest: Manifest, files: dict[str, int]) -> None:
         """Raise DataError unless the shards are all there, and are those of this source and tokenizer."""
         if manifest.tokenizer_choice != self._choice.identity():
-            raise _taken(self._place, "another tokenizer")
-        dtype = np.dtype(manifest.dtype)
-        shards = range(len(manifest.shards))
-        wanted = {shard_name(shard): shard_bytes(manifest.tokens_of(shard), dtype) for shard in shards}
+            raise self._taken("another tokenizer")
+        wanted = {shard_name(shard): manifest.file_bytes(shard) for shard in range(len(manifest.shards))}
         for name, size in (wanted | {name: size for name, (size, _) in manifest.files.items()}).items():
-            if sizes.get(name) != size:
-                raise self._place.damaged(name, "has another size" if name in sizes else "is missing")
-        if self._stamp and (cache_folder(self._config) / self._mark(manifest)).exists():
-            return
-        content = RunningDigest()
-        for document in self._documents("Comparing", Notes(), Shards(self._place, manifest).tokenizer):
-            content.add(bytes(document))
-        if content.hex() != manifest.content:
-            raise _taken(self._place, "another source")
+            if files.get(name) != size:
+                raise self._place.damaged(name, "has another size" if name in files else "is missing")
+        is_known = self._stamp and (cache_folder(self._config) / self._mark(manifest)).exists()
+        if not is_known and self._content(manifest) != manifest.content:
+            raise self._taken("another source")
+
+    def _content(self, manifest: Manifest) -> str:
+        """Return the hash that such a manifest would have of this source."""
+        tokenizer = Shards(self._place, manifest).tokenizer
+        if manifest.version == 1:
+            return digest_all(map(bytes, self._documents("Comparing", tokenizer)))
+        sizes = _Sizes(manifest.shard_tokens)
+        task = partial(_hash_part, self._config, self._work, begin_written(self._corpus, tokenizer))
+        parts = divide(self._corpus, self._config, sizes.part_bytes)
+        return digest_all(chain.from_iterable(self._map(task, parts, len(parts), Progress("Comparing"))))
 
     def _mark(self, manifest: Manifest) -> str:
         return f"{digest(str(self._stamp), str(self._config.split_at_marks), manifest.dump())}.shards"
@@ -169,217 +235,213 @@ class _Job:
                 cache_folder(self._config).mkdir(parents=True, exist_ok=True)
                 (cache_folder(self._config) / self._mark(manifest)).touch()
 
-    def _documents(self, doing: str, notes: Notes, tokenizer: Tokenizer | None) -> Iterator[Document]:
+    def _documents(self, doing: str, tokenizer: Tokenizer | None) -> Iterator[Document]:
         size = 0
         told = -_PROGRESS_BYTES
-        corpus = self._corpus
-        for number, document in enumerate(documents_of(corpus, self._config, notes, tokenizer), start=1):
+        for number, document in enumerate(documents_of(self._corpus, self._config, Notes(), tokenizer), start=1):
             size += len(text_of(document))
             if size >= told + _PROGRESS_BYTES:
                 told = size
-                share = corpus.share_read() if isinstance(corpus, TextFiles) else None
-                self._progress(Progress(doing, number, size, share))
+                self._progress(Progress(doing, number, size))
             yield document
 
-    def _write(self, shard_tokens: int) -> tuple[Manifest, int]:
+    def _write(self, sizes: _Sizes) -> tuple[Manifest, int]:
         """Write all but the manifest. Return it, and the number of shards that were there."""
-        identity = self._choice.identity()
-        tokenizer = self._choice.make(map(text_of, self._documents("Learning a vocabulary", Notes(), None)))
-        self._notes.counts.clear()  # of earlier passes
-        shards = _ShardFiles(self._place, digest(identity, tokenizer.fingerprint), shard_tokens)
-        documents = self._documents("Tokenising", self._notes, tokenizer)
-        dtype, encoded = encode_documents(documents, tokenizer, self._notes, shards.stored_ids())
-        with tempfile.TemporaryFile() as tables:
-            stream = record_ids(shards.taking(encoded, dtype), dtype, tables)
-            if not stream.tokens:
-                raise empty_source(self._config, self._notes)
-            shards.finish(dtype)
-            notes = (self._notes + Notes()).counts
-            index_bytes = 8 * stream.documents * stream.conversations
-            repeats = np.empty(0, REPEAT)
-            if stream.repeats:
-                tables.flush()
-                repeats = np.memmap(tables, REPEAT, "r", index_bytes)
-            once = self._without_copies(stream, repeats, tokenizer, shards)
-            tables.seek(0)
-            files = self._put_table("index", tables, index_bytes) | self._put_table("repeats", tables, repeats.nbytes)
-        if tokenizer.dump():
-            files |= self._put(DEFINITION_FILE, tokenizer.dump().encode())
-        if tokenizer.settings:
-            files |= self._put(SETTINGS_FILE, json.dumps(dict(tokenizer.settings), indent=2, sort_keys=True).encode())
-        kind: Any = stream.dtype
+        tokenizer, encoding = self._begin(sizes)
+        dtype = CONVERSATION_IDS if encoding.conversations else dtype_for(tokenizer.vocab_size)
+        segments, notes = self._encode(encoding, sizes)
+        tokens = sum(one.ids.stop - one.ids.start for one in segments) // dtype.itemsize
+        if not tokens:
+            raise empty_source(self._config, notes)
+        whole = Counts(tokens, sum(one.documents for one in segments), sum(one.bytes for one in segments), "")
+        self._settle(segments)
+        done = Progress("Finding equal documents", whole.documents, whole.bytes)
+        index, repeats = self._find_repeats(segments, dtype, sizes, done)
+        cuts = [
+            *_shard_cuts(segments, tokens, dtype, sizes.shard_tokens),
+            *_table_cuts("index", index),
+            *_table_cuts("repeats", [one.table for one in repeats]),
+        ]
+        done = replace(done, doing="Writing shards")
+        written = self._map(partial(write_cut, self._work, dtype.str), cuts, len(cuts), done)
+        shards = sum(bool(cut.tokens) for cut in cuts)
+        tables = {one.file: (one.stop, one.hash) for one, _ in written[shards:]}
+        kind: Any = dtype.str
         manifest = Manifest(
-            whole=_counts(stream, tokenizer),
-            without_copies=once,
-            copies=stream.copies,
-            conversations=stream.conversations,
+            whole=whole,
+            without_copies=_without_copies(whole, repeats),
+            copies=sum(one.copies for one in repeats),
+            conversations=encoding.conversations,
             dtype=kind,
             vocab_size=tokenizer.vocab_size,
             separator=tokenizer.separator,
             tokenizer_hash=tokenizer.fingerprint,
-            tokenizer_choice=identity,
-            content=stream.content,
-            shard_tokens=shard_tokens,
-            shards=shards.hashes,
-            files=files,
-            notes=notes,
+            tokenizer_choice=self._choice.identity(),
+            content=digest_all(one.content for one in segments),
+            shard_tokens=sizes.shard_tokens,
+            shards=[one.hash for one, _ in written[:shards]],
+            files=tables | self._put_tokenizer(tokenizer),
+            notes=notes.counts,
+            version=VERSION,
         )
-        return manifest, shards.kept
+        return manifest, sum(was_there for _, was_there in written[:shards])
 
-    def _without_copies(
-        self, stream: WrittenIds, repeats: Tokens, tokenizer: Tokenizer, shards: _ShardFiles
-    ) -> Counts | None:
-        """Return the counts of a run that leaves out the copies. That needs a second pass, so only if one may."""
-        if not stream.copies or stream.tokens - (repeats["end"].sum() - repeats["start"].sum()) >= ENOUGH_TOKENS:
-            return None
-        documents = self._documents("Counting without copies", Notes(), tokenizer)
-        pairs = not_copies(enumerate(zip(documents, shards.stored_ids(), strict=False)), repeats)
-        with tempfile.TemporaryFile() as unused:
-            return _counts(record_ids(pairs, np.dtype(stream.dtype), unused), tokenizer)
+    def _begin(self, sizes: _Sizes) -> tuple[Tokenizer, Encoding]:
+        """Decide what the beginning of the corpus decides for all of it, and claim the folder."""
+        config = self._config
+        choice = self._choice.identity()
+        earlier = self._work.recall(JOB, JobRecord)
+        if earlier is not None and earlier.choice != choice:
+            raise self._taken("another tokenizer")
+        if earlier is not None and self._stamp and earlier.stamp == self._stamp:
+            tokenizer = earlier.tokenizer(config.tokenizer)
+        else:
+            tokenizer = self._choice.make(map(text_of, self._documents("Learning a vocabulary", None)))
+        are_written = begin_written(self._corpus, tokenizer)
+        self._notes.counts.clear()  # of earlier passes
+        first = next(iter(documents_of(self._corpus, config, self._notes, tokenizer, are_written)), None)
+        if first is None:
+            raise empty_source(config, self._notes)
+        beginning = digest(bytes(first), repr((sizes.shard_tokens, config.split_at_marks, are_written)))
+        record = JobRecord(choice, tokenizer.dump(), dict(tokenizer.settings), beginning, self._stamp)
+        if earlier is not None and (earlier.key(), earlier.beginning) != (record.key(), beginning):
+            raise self._taken("another source")
+        if earlier is None:
+            self._work.remember(JOB, record)
+        conversations = isinstance(first, Conversation)
+        return tokenizer, Encoding(config, self._work, record.key(), sizes.segment_bytes, are_written, conversations)
 
-    def _put_table(self, kind: str, file: IO[bytes], size: int) -> dict[str, tuple[int, str]]:
-        files: dict[str, tuple[int, str]] = {}
-        for number, start in enumerate(range(0, size, TABLE_BYTES)):
-            files |= self._put(table_name(kind, number), file.read(min(TABLE_BYTES, size - start)))
+    def _encode(self, encoding: Encoding, sizes: _Sizes) -> tuple[list[Segment], Notes]:
+        """Return the segments in the order of the corpus, and its notes."""
+        lanes = list(_lanes(divide(self._corpus, self._config, sizes.part_bytes), self._workers.count, sizes))
+        tally = _Tally(lanes, self._progress)
+        # Only a task of this process can report before its end.
+        task = partial(encode_lane, encoding, tell=tally.within if isinstance(self._workers, ThisProcess) else None)
+        results = {}
+        for number, result in self._workers.run(task, lanes):
+            results[number] = result
+            tally.finish(number, result.segments)
+        found = {(lanes[at].number, one.number): one for at, result in results.items() for one in result.segments}
+        segments = [found[place] for place in sorted(found)]
+        return segments, merged_notes((results[number].notes for number in range(len(lanes))), segments)
+
+    def _settle(self, segments: Sequence[Segment]) -> None:
+        """Bind the folder to these segments. The receipts of the later phases would be wrong for any others."""
+        encoded = digest_all(one.ids.hash + one.table.hash for one in segments)
+        earlier = self._work.recall("encoded", str)
+        if earlier is None:
+            self._work.remember("encoded", encoded)
+        elif earlier != encoded:
+            raise self._taken("another source")
+
+    def _find_repeats(
+        self, segments: Sequence[Segment], dtype: np.dtype[Any], sizes: _Sizes, done: Progress
+    ) -> tuple[list[Extent], list[RunRepeats]]:
+        """Return the index and the repeats of each run."""
+        work = self._work
+        runs = list(runs_of(segments, dtype.itemsize, sizes.run_documents))
+        count = len(runs)
+        by_hash = self._map(partial(sort_run, work, count, dtype == CONVERSATION_IDS), runs, count, done, (0, 3))
+        match = partial(match_bucket, work, [run.first_document for run in runs])
+        by_run = self._map(match, _columns([one.buckets for one in by_hash]), count, done, (1, 3))
+        repeats = self._map(partial(list_repeats, work), _columns(by_run), count, done, (2, 3))
+        return [one.index for one in by_hash], repeats
+
+    def _map(
+        self, task: Callable[[T], R], items: Iterable[T], count: int, done: Progress, step: tuple[int, int] = (0, 1)
+    ) -> list[R]:
+        """Return the results of `count` items, in order. `step` (i, n) is their place in the progress of a phase."""
+        before, steps = step
+        results: dict[int, R] = {}
+        self._progress(replace(done, share=before / steps))
+        for number, result in self._workers.run(task, items):
+            results[number] = result
+            self._progress(replace(done, share=(before + len(results) / count) / steps))
+        return [results[number] for number in range(count)]
+
+    def _put_tokenizer(self, tokenizer: Tokenizer) -> dict[str, tuple[int, str]]:
+        settings = json.dumps(dict(tokenizer.settings), indent=2, sort_keys=True) if tokenizer.settings else ""
+        files = {}
+        for name, text in ((DEFINITION_FILE, tokenizer.dump()), (SETTINGS_FILE, settings)):
+            if content := text.encode():
+                self._store.put(name, content)
+                files[name] = (len(content), digest(content))
         return files
 
-    def _put(self, name: str, content: bytes) -> dict[str, tuple[int, str]]:
-        self._store.put(name, content)
-        return {name: (len(content), digest(content))}
+    def _taken(self, other: str) -> DataError:
+        return DataError(f"'{self._work.url}' has shards of {other}; name a new folder, or delete that one first.")
 
 
-def _counts(stream: WrittenIds, tokenizer: Tokenizer) -> Counts:
-    return Counts(stream.tokens, stream.documents, stream.bytes, stream.fingerprint(tokenizer.vocab_size))
+class _Tally:
+    """Reports the progress of encoding. A lane weighs as much as its share of the stored bytes."""
+
+    def __init__(self, lanes: Sequence[Lane], progress: Callable[[Progress], None]) -> None:
+        self._weights = [lane.part.size / lane.count for lane in lanes]
+        self._total = sum(self._weights)
+        self._progress = progress
+        self._lanes = 0
+        self._finished = self._told = Progress("Tokenising", share=0.0 if self._total else None)
+        progress(self._told)
+
+    def within(self, segment: Segment, share_read: float) -> None:
+        """Take a segment of the lane after the finished ones."""
+        self._tell(self._told, [segment], share_read * self._weights[self._lanes])
+
+    def finish(self, lane: int, segments: Sequence[Segment]) -> None:
+        """Take all segments of a lane."""
+        self._tell(self._finished, segments, self._weights[lane])
+        self._finished = self._told
+        self._lanes += 1
+
+    def _tell(self, before: Progress, segments: Sequence[Segment], weight: float) -> None:
+        finished = self._finished.share
+        self._told = replace(
+            before,
+            documents=before.documents + sum(one.documents for one in segments),
+            bytes=before.bytes + sum(one.bytes for one in segments),
+            share=None if finished is None else min(1.0, finished + weight / self._total),
+        )
+        self._progress(self._told)
+
+
+def _lanes(parts: Sequence[Part], workers: int, sizes: _Sizes) -> Iterator[Lane]:
+    """Yield the lanes of all parts. A large part gets several if it has more than one worker's share of the bytes."""
+    total = max(1, sum(part.size for part in parts))
+    for number, part in enumerate(parts):
+        count = max(1, min(MAX_LANES, workers * part.size // total, part.size // sizes.segment_bytes))
+        yield from (Lane(number, part, index, count) for index in range(count))
+
+
+def _hash_part(config: DataConfig, work: WorkFiles, are_written: bool, part: Part) -> list[str]:
+    """Return the hashes of a part's segments, for the complete shards in a folder."""
+    if (shards := find_shards(work.url)) is None:
+        raise not_shared(work.url)
+    segment_bytes = _Sizes(shards.manifest.shard_tokens).segment_bytes
+    return content_hashes(part.open(config, Notes()), config, shards.tokenizer, are_written, segment_bytes)
+
+
+def _columns(rows: Sequence[Sequence[Extent]]) -> Iterator[tuple[int, list[Extent]]]:
+    return enumerate(map(list, zip(*rows, strict=True)))
+
+
+def _shard_cuts(segments: Sequence[Segment], tokens: int, dtype: np.dtype[Any], shard_tokens: int) -> Iterator[Cut]:
+    ids = spans((one.ids for one in segments), shard_tokens * dtype.itemsize, overlap=dtype.itemsize)
+    for shard, span in enumerate(ids):
+        yield Cut(shard_name(shard), span, min(shard_tokens, tokens - shard * shard_tokens))
+
+
+def _table_cuts(kind: str, extents: Sequence[Extent]) -> Iterator[Cut]:
+    return (Cut(table_name(kind, number), span) for number, span in enumerate(spans(extents, TABLE_BYTES)))
+
+
+def _without_copies(whole: Counts, repeats: Sequence[RunRepeats]) -> Counts | None:
+    """Return the counts of a run that leaves out the copies, if one may need to."""
+    copies = sum(one.copies for one in repeats)
+    if not copies or whole.tokens - sum(one.repeated_tokens for one in repeats) >= ENOUGH_TOKENS:
+        return None
+    tokens = whole.tokens - sum(one.copied_tokens for one in repeats)
+    return Counts(tokens, whole.documents - copies, whole.bytes - sum(one.copied_bytes for one in repeats), "")
 
 
 def _is_working_file(name: str) -> bool:
     return bool(SHARD_FILE.fullmatch(name)) or name.startswith(TEMPORARY_PREFIX)
-
-
-def _taken(place: Place, other: str) -> DataError:
-    return DataError(f"'{place.source}' has shards of {other}; name a new folder, or delete that one first.")
-
-
-@dataclass(frozen=True)
-class _Receipt:
-    """Of a finished shard."""
-
-    tokenizer: str
-    documents: str
-    """Hash of all up to the last one that has ids in the shard."""
-    ids: str
-    dtype: str
-    tokens: int
-    lengths: bytes
-    """Bytes of the ids of each of those documents that no earlier receipt has, as `<i8`."""
-
-    def dump(self) -> bytes:
-        content = json.dumps([self.tokenizer, self.documents, self.ids, self.dtype, self.tokens]).encode()
-        return digest(content, self.lengths).encode() + content + b"\n" + self.lengths
-
-    @classmethod
-    def parse(cls, stored: bytes) -> _Receipt | None:
-        content, _, lengths = stored[32:].partition(b"\n")
-        if stored[:32] != digest(content, lengths).encode():
-            return None
-        tokenizer, documents, ids, dtype, tokens = json.loads(content)
-        return cls(tokenizer, documents, ids, dtype, tokens, lengths)
-
-
-class _ShardFiles:
-    """Cuts the ids of all documents into shards, and writes those that are not there yet."""
-
-    def __init__(self, place: Place, tokenizer: str, shard_tokens: int) -> None:
-        self._place = place
-        self._tokenizer = tokenizer
-        self._shard_tokens = shard_tokens
-        self._sizes = place.store.sizes()
-        self._intact = 0
-        """The first shards, which `stored_ids` has read without damage."""
-        self._waiting = bytearray()
-        self._lengths = array.array("q")
-        self._documents = RunningDigest()
-        self.hashes: list[str] = []
-        self.kept = 0
-        if (first := self._receipt(0)) is not None and first.tokenizer != tokenizer:
-            raise _taken(place, "another tokenizer")
-
-    def stored_ids(self) -> Iterator[bytes]:
-        """Yield the ids of the first documents, as far as undamaged shards have them."""
-        waiting = bytearray()
-        lengths = np.empty(0, "<i8")
-        shard = 0
-        while (receipt := self._receipt(shard)) is not None and (ids := self._read(shard, receipt)) is not None:
-            shard = self._intact = shard + 1
-            waiting += ids[: receipt.tokens].data
-            lengths = np.append(lengths, np.frombuffer(receipt.lengths, "<i8"))
-            del ids
-            complete = int(np.searchsorted(np.cumsum(lengths), len(waiting), side="right"))
-            start = 0
-            for length in map(int, lengths[:complete]):
-                yield bytes(waiting[start : start + length])
-                start += length
-            waiting = waiting[start:]
-            lengths = lengths[complete:]
-
-    def taking(
-        self, encoded: Iterable[tuple[Document, bytes]], dtype: np.dtype[Any]
-    ) -> Iterator[tuple[Document, bytes]]:
-        """Pass on documents with their ids, and write each shard that they fill."""
-        for document, ids in encoded:
-            self._documents.add(bytes(document))
-            self._lengths.append(len(ids))
-            self._waiting += ids
-            while len(self._waiting) > self._shard_tokens * dtype.itemsize:
-                self._cut(dtype)
-            yield document, ids
-
-    def finish(self, dtype: np.dtype[Any]) -> None:
-        """Write the last shard."""
-        self._cut(dtype)
-        if self._receipt(len(self.hashes)) is not None:
-            raise _taken(self._place, "another source")
-
-    def _cut(self, dtype: np.dtype[Any]) -> None:
-        tokens = min(self._shard_tokens, len(self._waiting) // dtype.itemsize)
-        shard = len(self.hashes)
-        with memoryview(self._waiting) as waiting:
-            ids = bytes(waiting[: (tokens + 1) * dtype.itemsize])
-        self._waiting = self._waiting[tokens * dtype.itemsize :]
-        lengths = np.asarray(self._lengths, "<i8").tobytes()
-        self._lengths = array.array("q")
-        receipt = _Receipt(self._tokenizer, self._documents.hex(), digest(ids), dtype.str, tokens, lengths)
-        stored = self._receipt(shard)
-        if stored not in (None, receipt):
-            raise _taken(self._place, "another source")
-        if stored is not None and self._is_intact(shard, stored):
-            self.kept += 1
-        else:
-            self._place.store.put(shard_name(shard), packed(np.frombuffer(ids, dtype), tokens, receipt.ids))
-            self._put_receipt(shard, receipt)
-        self.hashes.append(receipt.ids)
-
-    def _is_intact(self, shard: int, receipt: _Receipt) -> bool:
-        return shard < self._intact or self._read(shard, receipt) is not None
-
-    def _put_receipt(self, shard: int, receipt: _Receipt) -> None:
-        content = receipt.dump()
-        self._place.store.put(_receipt_name(shard), content)
-        self._sizes[_receipt_name(shard)] = len(content)
-
-    def _receipt(self, shard: int) -> _Receipt | None:
-        name = _receipt_name(shard)
-        return _Receipt.parse(self._place.whole(name, self._sizes[name])) if name in self._sizes else None
-
-    def _read(self, shard: int, receipt: _Receipt) -> Tokens | None:
-        dtype = np.dtype(receipt.dtype)
-        size = shard_bytes(receipt.tokens, dtype)
-        try:
-            content = self._place.whole(shard_name(shard), size)
-        except FileNotFoundError:
-            return None
-        return unpacked(content, dtype, receipt.ids, 0) if len(content) == size else None
-
-
-def _receipt_name(shard: int) -> str:
-    return f"shard-{shard:05d}.receipt"

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 import tempfile
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
 
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.retry import RetryPolicy
+from checkpoint.storage.s3 import SCHEMES, client_options
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
 from orchestrator.data.config import NAMED_SOURCES
@@ -19,6 +20,7 @@ from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.stored.joined_ids import JoinedIds, without_ranges
+from orchestrator.data.stored.merkle_blocks import BLOCK_TOKENS, block_type, checked_ids
 from orchestrator.data.stored.place import NoAnswerError, Place
 from orchestrator.data.stored.shard_format import (
     BLOCK,
@@ -63,7 +65,7 @@ class Shards:
             counts.bytes,
             manifest.vocab_size,
             manifest.dtype,
-            counts.fingerprint,
+            manifest.fingerprint(once=once),
             tokenizer="",
             check="",
             conversations=manifest.conversations,
@@ -110,14 +112,21 @@ class Shards:
 
     def _read(self, shard: int, start: int, stop: int) -> Tokens:
         name = shard_name(shard)
-        size = block_bytes(self._dtype)
-        first = start // BLOCK
-        end = max(first + 1, -(-(stop - 1) // BLOCK))
-        content = self._place.part(name, first * size, end * size)
-        ids = unpacked(content, self._dtype, self.manifest.shards[shard], first)
+        if self.manifest.version == 1:
+            block = BLOCK
+            size = block_bytes(self._dtype)
+            unpack = partial(unpacked, dtype=self._dtype, shard_hash=self.manifest.shards[shard])
+        else:
+            layout = block_type(self.manifest.tokens_of(shard), self._dtype)
+            block = BLOCK_TOKENS
+            size = layout.itemsize
+            unpack = partial(checked_ids, layout=layout, root=self.manifest.shards[shard])
+        first = start // block
+        end = max(first + 1, -(-(stop - 1) // block))
+        ids = unpack(self._place.part(name, first * size, end * size), first_block=first)
         if ids is None:
             raise self._place.damaged(name)
-        return ids[start - first * BLOCK : stop - first * BLOCK]
+        return ids[start - first * block : stop - first * block]
 
     def _file(self, name: str) -> bytes:
         size, expected = self.manifest.files[name]
@@ -149,14 +158,28 @@ def find_shards(source: str) -> Shards | None:
     is_remote = local_path(folder) is None
     if is_named or (is_remote and any(mark in folder for mark in "*?")):
         return None
+    # A public bucket needs no key, and would refuse a stranger's key for another service.
+    for open_store in (_without_key, Store.open) if folder.startswith(SCHEMES) else (Store.open,):
+        try:
+            place = Place(open_store(folder, None), source)
+            first = Place(open_store(folder, RetryPolicy(max_attempts=2 if is_remote else 1)), source)
+            content = first.whole(SHARDS_MANIFEST, _MANIFEST_BYTES)
+        except NoAnswerError:
+            raise
+        except (FileNotFoundError, StoreError, DataError):  # the search for files says what is wrong with a source
+            continue
+        if is_remote and b'"shard_tokens"' not in content:  # some servers have a page for every path
+            return None
+        return Shards(place, parse_manifest(content, source))
+    return None
+
+
+def _without_key(url: str, retry: RetryPolicy | None) -> Store:
+    """Open a folder of S3 for requests that are not signed. No credential is looked for. Raises StoreError."""
+    import fsspec
+
     try:
-        place = Place(Store.open(folder), source)
-        first = Place(Store.open(folder, RetryPolicy(max_attempts=2 if is_remote else 1)), source)
-        content = first.whole(SHARDS_MANIFEST, _MANIFEST_BYTES)
-    except NoAnswerError:
-        raise
-    except (FileNotFoundError, StoreError, DataError):  # the search for files says what is wrong with a source
-        return None
-    if is_remote and b'"shard_tokens"' not in content:  # some servers have a page for every path
-        return None
-    return Shards(place, parse_manifest(content, source))
+        files, root = fsspec.core.url_to_fs(url, anon=True, **client_options())
+    except (ImportError, ValueError) as error:
+        raise StoreError(str(error)) from error
+    return Store(files, root, retry)

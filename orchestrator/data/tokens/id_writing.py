@@ -102,10 +102,15 @@ def record_ids(encoded: Encoded, dtype: np.dtype[Any], file: IO[bytes]) -> Writt
             count = count + 1
             size = size + len(text_of(document))
             if are_conversations:  # see `Tokenised.index`
-                index.extend((length, int(np.argmax(np.append(np.frombuffer(ids, dtype), 0) >= 0))))
+                index.extend((length, first_counted(ids)))
         file.write(np.asarray(index, "<i4").tobytes())
         found = repeats.write(file)
     return WrittenIds(tokens, count, size, content.hex(), hashed.hex(), dtype.str, are_conversations, *found)
+
+
+def first_counted(ids: bytes) -> int:
+    """Return the place of a conversation's first counted token; its length if it has none."""
+    return int(np.argmax(np.append(np.frombuffer(ids, CONVERSATION_IDS), 0) >= 0))
 
 
 def text_of(document: Document) -> bytes:

@@ -22,8 +22,14 @@ _REPEATS = """
 """
 
 
+def repeat_key(content: bytes) -> tuple[bool, bytes]:
+    """Return whether a document is long, and its hash. Those that differ only in space at their ends are equal."""
+    content = content.strip()
+    return len(content) >= LONG_BYTES, hashlib.sha256(content).digest()[:16]
+
+
 class Repeats:
-    """Is shown all documents in order. Those that differ only in space at their ends are equal."""
+    """Is shown all documents in order."""
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
@@ -32,8 +38,7 @@ class Repeats:
 
     def add(self, number: int, content: bytes, start: int, end: int) -> None:
         """Take a document with the range of its tokens."""
-        content = content.strip()
-        self._rows.append((number, start, end, len(content) >= LONG_BYTES, hashlib.sha256(content).digest()[:16]))
+        self._rows.append((number, start, end, *repeat_key(content)))
         if len(self._rows) == _ROWS_AT_ONCE:
             self._insert()
 

@@ -14,7 +14,7 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.tokens.chat_template import TemplateError
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
-from orchestrator.data.tokens.tokenizer import SubwordTokenizer
+from orchestrator.data.tokens.tokenizer import SubwordTokenizer, Tokenizer
 
 _OPENS_TURN = re.compile(r"im_start|start_header|start_of_turn|user|system|^\[INST", re.IGNORECASE)
 _MARKUP = re.compile(r"<[^<>\s]{1,40}>|\[[A-Z_]{1,24}\]")
@@ -22,14 +22,28 @@ _EXAMINED = 16
 """The first documents decide whether the texts of a source are conversations."""
 
 
-def with_written_rows(documents: Iterable[Document], tokenizer: SubwordTokenizer, notes: Notes) -> Iterator[Document]:
-    """Yield the documents. Texts and prompts that begin as the template does become conversations that are written."""
+def begin_written(documents: Iterable[Document], tokenizer: Tokenizer) -> bool:
+    """Whether the texts of a corpus are conversations that a template has written. It reads the first documents."""
+    if not isinstance(tokenizer, SubwordTokenizer):
+        return False
+    opening = _opening(tokenizer)
+    first = list(islice(documents, _EXAMINED))
+    texts = (one[:200].decode(errors="ignore") for one in first if isinstance(one, bytes))
+    return 2 * sum(bool(opening.match(text)) for text in texts) >= len(first)
+
+
+def with_written_rows(
+    documents: Iterable[Document], tokenizer: SubwordTokenizer, notes: Notes, are_written: bool | None = None
+) -> Iterator[Document]:
+    """Yield the documents. Texts and prompts that begin as the template does become conversations that are written.
+
+    `are_written` is for a part of a corpus: the result of `begin_written` for the whole.
+    """
     opening = _opening(tokenizer)
     rest = iter(documents)
     first = list(islice(rest, _EXAMINED))
-    are_written = 2 * sum(
-        bool(isinstance(one, bytes) and opening.match(one[:200].decode(errors="ignore"))) for one in first
-    )
+    if are_written is None:
+        are_written = begin_written(first, tokenizer)
     for number, document in enumerate(chain(first, rest), start=1):
         if isinstance(document, Conversation):
             roles = [turn["role"] for turn in document.messages]
@@ -37,7 +51,7 @@ def with_written_rows(documents: Iterable[Document], tokenizer: SubwordTokenizer
                 notes.add(Topic.WRITTEN, "only their completions count")
                 yield replace(document, is_written=True)
                 continue
-        elif are_written >= len(first):
+        elif are_written:
             if len(document) > MAX_CONVERSATION_BYTES:
                 raise DataError(
                     f"Document {number} is written in a chat template, and is above the limit of "

@@ -116,15 +116,22 @@ def key_without_copies(key: str) -> str:
 
 
 def documents_of(
-    corpus: Corpus, config: DataConfig, notes: Notes, tokenizer: Tokenizer | None = None
+    corpus: Corpus,
+    config: DataConfig,
+    notes: Notes,
+    tokenizer: Tokenizer | None = None,
+    are_written: bool | None = None,
 ) -> Iterable[Document]:
-    """Return the documents that are encoded: those of the corpus, divided at end-of-text marks."""
+    """Return the documents that are encoded: those of the corpus, divided at end-of-text marks.
+
+    `are_written` is that of `with_written_rows`.
+    """
     if not config.split_at_marks:
         return corpus
     if not isinstance(tokenizer, SubwordTokenizer):
         return split_at_marks(corpus, notes)
     names = tokenizer.special_tokens
-    documents = with_written_rows(corpus, tokenizer, notes) if tokenizer.settings else corpus
+    documents = with_written_rows(corpus, tokenizer, notes, are_written) if tokenizer.settings else corpus
     first = "" if tokenizer.beginning is None else names["bos_token"]
     return split_at_marks(documents, notes, names.get("eos_token", ""), first)
 

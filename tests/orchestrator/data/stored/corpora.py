@@ -10,7 +10,9 @@ import numpy as np
 from orchestrator.config.loading import load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.data.samples.source import FirstSample, OpenTokens
+from orchestrator.data.stored.shard_writer import write_shards
 
+BPE = ["data.tokenizer=bpe", "data.vocab_size=300"]
 TEXTS = [{"text": f"Document {n}: " + "the quick brown fox, grün und 語. " * (1 + n % 7)} for n in range(200)]
 CHATS = [{"prompt": f"What is {n} + {n}?", "completion": f"It is {2 * n}."} for n in range(200)]
 SMALL = ["train.seq_len=64", "train.microbatch_size=4", "train.num_microbatches=2", "train.steps=20"]
@@ -23,6 +25,14 @@ def write_rows(name: str, rows: list[dict]) -> str:
 
 def configured(*settings: str):
     return with_absolute_paths(load(None, [*SMALL, *settings]))
+
+
+def write(url: str, *settings: str, source: str = "rows.jsonl", **options):
+    return write_shards(configured(f"data.source={source}", *settings).data, url, shard_tokens=2048, **options)
+
+
+def files(folder: str) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in Path(folder).iterdir()}
 
 
 def opened(*settings: str, begin: FirstSample | None = None):

@@ -1,0 +1,55 @@
+"""What the owner of a run signs of a source, and whether a reader checks each block against that."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from orchestrator.data.config import NO_CORPUS, DataConfig
+from orchestrator.data.errors import DataError
+from orchestrator.data.fingerprint import covers_blocks
+from orchestrator.data.stored.opening import CorpusIds, open_ids
+from orchestrator.data.stored.shards import find_shards
+
+
+def source_digest(data: DataConfig, on_build: Callable[[], None] = lambda: None) -> str:
+    """Return 24 characters that identify the tokens of one of `DataConfig.sources`, whatever its place and weight.
+
+    Of shards, only the manifest is read. Text is tokenised first, after a call of `on_build`. Raises DataError.
+    """
+    return open_ids(data, on_build).record.fingerprint
+
+
+def open_signed(data: DataConfig, digest: str, on_build: Callable[[], None] = lambda: None) -> CorpusIds:
+    """Like `open_ids`, but raise DataError unless the source has this `source_digest`.
+
+    Read from the result: a source that is opened again may be another one by then. If `covers_blocks(digest)`, each
+    read is checked against the digest.
+    """
+    # What has taken the place of shards is not worth downloading and tokenising.
+    corpus = find_shards(data.source) if covers_blocks(digest) else open_ids(data, on_build)
+    if corpus is None:
+        raise DataError(f"data.source '{data.source}' has no shards that can be read; check the address and access.")
+    if corpus.record.fingerprint != digest:
+        raise DataError(
+            f"data.source '{data.source}' is not what the run's owner has signed: it has the digest "
+            f"{corpus.record.fingerprint} in place of {digest}; put the original back."
+        )
+    return corpus
+
+
+def unchecked_sources(data: DataConfig) -> list[str]:
+    """Return the sources, including `data.validation`, that are not shards of format 2 or later.
+
+    It reads one manifest for each. Raises DataError.
+    """
+    if data.source == NO_CORPUS:
+        return []
+    own = [replace(data, source=data.validation)] if data.validation else []
+    names = [one.source for one in (*(one for one, _ in data.sources()), *data.lesson_sources(), *own)]
+    return [name for name in names if not (shards := find_shards(name)) or not covers_blocks(shards.record.fingerprint)]
+
+
+def is_checked_by_block(data: DataConfig) -> bool:
+    """Whether each block that is read of these data is checked against their fingerprint. Raises DataError."""
+    return not unchecked_sources(data)
