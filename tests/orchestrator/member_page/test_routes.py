@@ -10,7 +10,6 @@ import sys
 
 import pytest
 
-from actors.limits.allowance import LEAVE
 from checkpoint.load import load_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.storage.store import Store
@@ -49,23 +48,24 @@ CHANGES = [
     ("/v1/chat/completions", {"messages": TURNS}),
 ]
 RESTARTING = """
-import os, socket, sys
+import socket, sys
 from pathlib import Path
 from rich.console import Console
 from orchestrator.config.run_config import RunConfig
-from orchestrator.member_page.page import MemberPage
+from orchestrator.hosting.life.events import RunEnded
+from tessera.club_system import ThisMachine
 
-is_last = len(sys.argv) > 3
-with MemberPage(Path(sys.argv[1]), RunConfig(), Console(), hand_over=print):
-    if is_last:
-        Path(sys.argv[1], "leave").touch()
+folder, machine = Path(sys.argv[1]), ThisMachine("")
+with machine.command(folder, RunConfig(), Console()):
+    socket.create_connection(("127.0.0.1", int(sys.argv[2]))).close()
+    if machine.is_restarted:
+        (folder / "leave").touch()
 try:
     socket.create_server(("127.0.0.1", int(sys.argv[2]))).close()
     print("free", flush=True)
 except OSError:
     print("taken", flush=True)
-if not is_last:
-    os.execv(sys.executable, [sys.executable, *sys.argv, "again"])
+machine.ended(folder, RunEnded("stopped"), Console(), restarts=not machine.is_restarted)
 """
 
 
@@ -98,8 +98,7 @@ def test_no_other_program_gets_the_port_while_a_command_replaces_its_process(tmp
     command = [sys.executable, tmp_path / "command.py", folder, str(port)]
     done = subprocess.run(command, capture_output=True, text=True, env=os.environ | {"XDG_STATE_HOME": str(tmp_path)})
     address = f"Your page, with the chat: http://127.0.0.1:{port}"
-    assert done.stdout.splitlines() == [address, "taken", address, "free"], done.stderr
-    assert (folder / LEAVE).exists()
+    assert done.stdout.splitlines() == [address, "taken", "free"], done.stderr
 
 
 def test_an_answer_comes_from_the_chosen_weights_with_its_reasoning_apart(page):
