@@ -14,8 +14,10 @@ from playwright.sync_api import expect
 from benchmarks.testbed.loopback_club import loopback_club
 from orchestrator.config.loading import load
 from orchestrator.data.samples.source import FirstSample, OpenTokens
-from orchestrator.hosting.folder.club_folder import versions_json
+from orchestrator.hosting.folder.club_folder import ClubFolder, versions_json
 from orchestrator.hosting.folder.settings import DEFAULTS
+from orchestrator.hosting.log.changes import Word
+from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.versions.version_data import empty_data_folder, with_club_validation
 from orchestrator.member_page.jobs import Jobs
 from orchestrator.run.reference import train_whole_model
@@ -58,8 +60,16 @@ def result_of(club, friend, kind):
     return said
 
 
+def let_trustees_admit(homes):
+    """The host of that release has admitted alone. With these signatures, the club takes the rule of a new one."""
+    olga, ada = (Governance(ClubFolder.at(site_folder(homes[name]))) for name in ("Olga", "Ada"))
+    proposal = olga.with_rule("trustees")
+    olga.propose(proposal)
+    ada.log.answer(olga.intention_of(proposal), Word.AGREES)
+
+
 def use_the_page(club, first, newcomer):
-    """Ada chats, compares the versions, contributes a correction, approves an export and backs up. Olga admits Di."""
+    """Ada chats, compares the versions, contributes a correction, approves an export, admits Di and backs up."""
     olga, ada, _, di = club.friends
     assert answer(ada, model="club:v1") == first
     olga.call_page("/api/commands/invite", {"name": di.name})
@@ -93,7 +103,12 @@ def use_the_page(club, first, newcomer):
         club.wait(lambda: ada.has_said("Olga has accepted corrections.jsonl"), "the verdict")
 
         di.command = [*re.search("^tessera (join .*)", result_of(club, olga, "invite"), re.M)[1].split(), *newcomer]
-        di.switch_on()  # in a club of that release, the host's ticket is the admission
+        di.switch_on()
+        club.wait(lambda: ada.has_said("Di asks for stage"), "the newcomer's request")
+        expect(tab.locator("#questions")).to_contain_text("Di asks for stage")
+        assert di.has_said(f"The code of this machine is {tab.locator('#questions .code').inner_text()}.")
+        assert not di.has_said("The API is ready")
+        tab.get_by_role("button", name="approve").click()  # Olga's ticket counts as her approval
         club.wait(lambda: di.has_said("The API is ready"), "the newcomer")
         expect(tab.locator("#people .dot.good")).to_have_count(4)
         assert answer(di)[0] == pytest.approx(answer(ada)[0], abs=1e-5)
@@ -142,6 +157,7 @@ def test_a_club_in_training_finishes_and_trains_on_through_a_power_cut(tmp_path,
     homes["Di"] = tmp_path / "Di"
     shutil.copytree(homes["Ada"] / "model", homes["Di"] / "model")
     write_chats(homes["Olga"] / "more.jsonl", range(24))
+    let_trustees_admit(homes)
     first_chats = (chats := homes["Olga"] / "chats.jsonl").read_bytes()
     with loopback_club({name: homes[name] for name in (*PEOPLE, "Di")}, forking) as club:
         club.consents = False  # that would be a command
@@ -150,6 +166,7 @@ def test_a_club_in_training_finishes_and_trains_on_through_a_power_cut(tmp_path,
             one.command = command_of(one.folder, port)
             one.switch_on()
         club.await_version(1)
+        assert ClubFolder.at(ada.site_folder).state().charter.admission == "trustees"
         first = answer(ada)
         shutil.copy(olga.folder / "more.jsonl", chats)
         olga.call_page("/api/commands/train", {"steps": "40", "settings": " ".join(RATE)})
