@@ -79,6 +79,8 @@ class CheckpointConfig:
     """The machines that the club's charter admits: a code, a first layer, and one past the last. The host sets it."""
     club: str = ""
     """The hash of the club's first charter, which approvals name. The host sets it."""
+    resumed_changes: str = ""
+    """What `tessera set` has changed before the resumed checkpoint, as JSON. The launcher sets it."""
 
     @property
     def pinned_ids(self) -> set[CheckpointId]:

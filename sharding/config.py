@@ -191,15 +191,18 @@ class OptimizerConfig:
     """Decay rate of Muon's momentum."""
     max_grad_norm: Annotated[float, Interval(ge=0, le=1e9)] = 1.0
     """Gradients are clipped to this global norm over all stages; 0 disables clipping."""
-    schedule: Literal["cosine", "constant"] = "cosine"
-    """Learning rate after the warm-up: `constant`, or `cosine` down to min_lr_ratio at the last step."""
+    schedule: Literal["cosine", "constant", "wsd"] = "cosine"
+    """Learning rate after the warm-up: `constant`; `cosine` down to min_lr_ratio at the last step; or `wsd` (warm-up,
+    stable, decay), which is constant until decay_start and then falls linearly to the same."""
     warmup_steps: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 10
     """Steps of linear warm-up. With model.pretrained, the default is a twentieth of train.steps, at most 100."""
     min_lr_ratio: Annotated[float, Interval(ge=0, le=1)] = 0.1
-    """Final learning rate of the cosine schedule, relative to the peak."""
+    """Final learning rate, relative to the peak."""
     schedule_start: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 0
     """The updates before the schedule begins. To warm up and decay anew after a resume, set it to the updates of the
     checkpoint. `tessera host --continue` does so."""
+    decay_start: Annotated[int, Interval(ge=0, le=1_000_000_000)] | None = None
+    """`wsd`: the updates before the decay. Empty: nine tenths of the schedule. `tessera set` also takes `now`."""
 
 
 AVERAGING_BITS = (32, 16, 8, 4)
@@ -317,3 +320,11 @@ class LayoutConfig:
     """The participants of one site have one share together. `false`: each has its own."""
     guests_choose_stage: bool = False
     """Obey a guest that asks for a certain stage, or has memory for only one."""
+    reserved_stages: list[Annotated[int, Interval(ge=-1_000, le=1_000)]] = field(default_factory=list)
+    """Stages that only founders get; -1 is the last one. With any, the run is open: its guests are contributors, which
+    never vote, and `tessera ticket --public` lets strangers join."""
+
+    @property
+    def reserved(self) -> tuple[int, ...]:
+        """The numbers of `reserved_stages`, counted from the first stage; empty unless the run is open."""
+        return tuple(sorted({stage % self.stages for stage in self.reserved_stages}))

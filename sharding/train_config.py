@@ -96,6 +96,9 @@ class TrainConfig:
     """Stands for `steps=auto` until the launcher has read the data."""
     learned_loss: Annotated[float, Interval(ge=0, le=1000)] = 0.0
     """`teach`: the run stops once the new rows have this validation loss. The launcher sets it for `steps=auto`."""
+    max_spike_rollbacks: Annotated[int, Interval(ge=0, le=100)] = 0
+    """When the loss spikes, the run returns to its last checkpoint and skips the samples since then, at most this many
+    times. After that it trains on, with a warning. 0: it always trains on."""
 
     @property
     def teaches(self) -> bool:

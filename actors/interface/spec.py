@@ -18,6 +18,7 @@ from actors.serving.config import ServeConfig
 from actors.steps.core.setup import StepSections, StepSetup
 from actors.steps.pipeline.schedules import schedule_of
 from actors.transport.emulation.config import EmulateConfig
+from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.preparation import calibration_values, codec_steps
@@ -26,7 +27,8 @@ from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.layer_shares import LayerShares
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.partition import StageSpec, partition, share, stage_parameters, trained_parameters
-from sharding.sections import Alias, accepts_aliases
+from sharding.plan.steering import History, Steering
+from sharding.sections import Alias, Sections, accepts_aliases
 
 NAMESPACE = "tessera"
 """Ray namespace of all actors."""
@@ -132,6 +134,11 @@ class ParticipantSpec(ParticipantSections):
         """The steps that calibrate and check the codec."""
         return codec_steps(self.codec, self.model, self.train, self.layout.stages)
 
+    @cached_property
+    def steering(self) -> Steering:
+        """The settings and samples of each step, until the run decides on a change."""
+        return first_steering(self, self.checkpoint, self.codec_steps)
+
     def prepared_values(self, step: int) -> int:
         """Return how many values the replicas of this stage add up in a step that calibrates or scores."""
         if self.codec_steps.scores(step):
@@ -148,6 +155,16 @@ class ParticipantSpec(ParticipantSections):
     def serving(self, stage: int) -> ParticipantSpec:
         """The same participant with another stage."""
         return replace(self, stage=partition(self.model, self.layout.stages, self.layout.layers_per_stage)[stage])
+
+
+def first_steering(sections: Sections, checkpoint: CheckpointConfig, steps: CodecSteps) -> Steering:
+    """Return the steering with which a run begins. Raises ValueError if `checkpoint.resumed_changes` is malformed."""
+    return replace(
+        Steering.of(sections, steps),
+        first_step=checkpoint.first_commit,
+        first_sample=checkpoint.first_sample,
+        history=History.from_text(checkpoint.resumed_changes),
+    )
 
 
 def stage_bytes(model: ModelConfig, stage: StageSpec) -> int:
@@ -173,6 +190,7 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
         learning_rate=lambda step: (
             0.0 if steps.prepares(step) else learning_rate(optimizer, steps.updates_before(step), train.steps)
         ),
+        steering=spec.steering,
         trains=spec.site.trains,
         hosted=spec.mesh.hosted,
         wished_stage=spec.mesh.stage,

@@ -10,6 +10,7 @@ from actors.run_events.base import RunEvent, Severity
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from actors.steps.consensus.proof import ProvenDecision
 from sharding.config import CodecConfig
+from sharding.plan.steering import Change
 
 
 @dataclass(frozen=True)
@@ -76,6 +77,19 @@ class VoteStatus:
     """Number of the process that has the vote."""
     lost: str
     """Why this voter cannot vote now; empty if it can."""
+
+
+@dataclass(frozen=True)
+class ContributorStatus:
+    """A machine of an open run's contributor that has a stage."""
+
+    name: str
+    account: str
+    """What all machines of its person have in common."""
+    stage: int
+    is_member: bool = False
+    """Whether it computes. Before that, it fetches the state of its stage."""
+    is_convicted: bool = False
 
 
 @dataclass(frozen=True)
@@ -233,3 +247,13 @@ class MeshStatus:
     """The fewest groups that together have held every layer; 0 if even all of them have not."""
     relays: tuple[str, ...] = ()
     """The address of each `tessera relay` to which the observer is attached."""
+    changes: tuple[Change, ...] = ()
+    """The decided changes of settings, and the skips of samples."""
+    config_hash: str = ""
+    """The hash of the settings that all participants share, which an order of `tessera set` names."""
+    not_steerable: str = ""
+    """Why `tessera set` cannot change the run now; empty if it can."""
+    contributors: tuple[ContributorStatus, ...] = ()
+    """In an open run: those that are present, and those that are convicted."""
+    revoked: tuple[str, ...] = ()
+    """In an open run: the names that the owner has revoked."""

@@ -12,6 +12,8 @@ from typing import Protocol
 import numpy as np
 import numpy.typing as npt
 
+from sharding.plan.steering import Steering
+
 Int32 = npt.NDArray[np.int32]
 
 
@@ -51,3 +53,10 @@ class TokenSourceOpener(Protocol):
 
         Raises ValueError with one clear sentence when the source cannot be used.
         """
+
+
+class SteerableOpener(TokenSourceOpener, Protocol):
+    """The opener of a run whose settings can change."""
+
+    def steered(self, tokens: TokenSource, steering: Steering) -> TokenSource:
+        """Return the samples of a steered run, given what this opener has returned. It must not wait for anything."""

@@ -14,6 +14,7 @@ from actors.steps.averaging.messages import GradientSlice
 from actors.steps.checks.messages import Recorded
 from actors.steps.consensus.timeline import follows, step_of
 from actors.steps.core.arrays import largest_chunk
+from actors.steps.core.setup import StepSetup
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.state_transfer.chunks import Chunking, state_chunk_size
@@ -24,6 +25,7 @@ from sharding.codecs.formats import Direction, message_format, token_dtype
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.preparation import codec_for
 from sharding.plan.partition import stage_parameters
+from sharding.plan.steering import StepSettings
 
 # Bounds of `most_kept`.
 MIN_KEPT = 8 << 20
@@ -60,6 +62,10 @@ class TensorAdmission:
         self._spec = spec
         self._stage_of = stage_of
         self._serving = ServingAdmission(spec)
+        self.settings: Callable[[], StepSettings | StepSetup] = lambda: spec.steering.newest
+        """Returns the settings of the step under way."""
+        self.slot: Callable[[], float] = lambda: math.inf
+        """Returns the slot that is to be decided. Work that is planned in a later one may have other settings."""
         self.gradient_length = 0
         """Elements of the stage's flat gradient; 0 until the shards are built."""
         self.state_length = 0
@@ -113,7 +119,7 @@ class TensorAdmission:
                 return None
 
     def _is_near(self, theirs: int, step_id: int) -> bool:
-        return step_id <= theirs <= step_id + self._spec.averaging.interval or follows(step_id, theirs)
+        return step_id <= theirs <= step_id + self.settings().averaging.interval or follows(step_id, theirs)
 
     def _recorded(self, message: Forward | Backward, specs: tuple[TensorSpec, ...], step_id: int) -> str | None:
         """An honest record may come just after the commit, and is no reason to name its sender."""
@@ -124,17 +130,17 @@ class TensorAdmission:
         """Return how tensors differ from those that cross the message's boundary."""
         if isinstance(message, Backward) and self._spec.codec_steps.scores(step_of(message.step_id)):
             scores = TensorSpec("float32", (self._spec.train.microbatch_size,))
-            return self._index(message.index, Purpose.TRAIN) or _difference(specs, (scores,))
+            return self._index(message, Purpose.TRAIN) or _difference(specs, (scores,))
         if isinstance(message, Backward):
             expected = self._boundary(message.boundary, message, self._length(specs[:1]))
-            return self._index(message.index, Purpose.TRAIN) or _difference(specs, expected)
+            return self._index(message, Purpose.TRAIN) or _difference(specs, expected)
         length = self._length(specs[-2:-1] if specs and len(specs[-1].shape) == 1 else ())
         tokens = self._token_ids(length)
         inputs = (tokens,) if message.stage == 0 else self._boundary(message.boundary, message, length)
         expected = (*inputs, tokens)  # the labels come last
         if len(specs) == len(expected) + 1 and specs[-1] == TensorSpec("int32", tokens.shape[:1]):
             expected = (*inputs, TensorSpec("int32", tokens.shape), specs[-1])  # see `split_labels`
-        return self._index(message.index, message.purpose) or _difference(specs, expected)
+        return self._index(message, message.purpose) or _difference(specs, expected)
 
     def wrong_values(self, message: object, tensors: tuple[Array, ...]) -> str | None:
         """Return what is impossible in tensors that were admitted, None if nothing is.
@@ -156,7 +162,7 @@ class TensorAdmission:
         if counted is None:
             return None
         least = max(1, int((labels >= 0).sum()))
-        most = positions(self._spec.train, message.purpose)
+        most = positions(self.settings().train, message.purpose)
         fits = least <= counted <= most and bool((tensors[-1] == counted).all())
         return None if fits else f"the step's counted tokens have to be one number from {least} to {most}"
 
@@ -196,10 +202,14 @@ class TensorAdmission:
             return None
         return f"{_listed(specs)} is no chunk {chunk} of an average with {spec.averaging.bits} bits"
 
-    def _index(self, index: int, purpose: Purpose) -> str | None:
-        train = self._spec.train
-        validations = self._spec.codec_steps.most_validations(train.validation_microbatches)
-        count = train.num_microbatches * self._spec.averaging.interval if purpose is Purpose.TRAIN else validations
+    def _index(self, message: Forward | Backward, purpose: Purpose) -> str | None:
+        index = message.index
+        if message.route.plan[0] > self.slot():  # the protocol checks it when it knows that decision
+            return None
+        settings = self.settings()
+        validations = self._spec.codec_steps.most_validations(settings.train.validation_microbatches)
+        trained = settings.train.num_microbatches * settings.averaging.interval
+        count = trained if purpose is Purpose.TRAIN else validations
         return None if 0 <= index < count else f"there is no {purpose} microbatch {index}"
 
     def _length(self, by_token: tuple[TensorSpec, ...]) -> int:

@@ -33,7 +33,7 @@ from checkpoint.commit import commit
 from checkpoint.format.best_step import BEST, BestStep
 from checkpoint.format.errors import CheckpointError, StoreError
 from checkpoint.format.holdings import Holding
-from checkpoint.format.manifest import VERSION, Manifest
+from checkpoint.format.manifest import CHANGES, VERSION, Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.receipts import PartReceipt, StageReceipt
 from checkpoint.format.seal import SEALED_VERSION
@@ -45,6 +45,7 @@ from checkpoint.storage.retry import PATIENT
 from checkpoint.storage.rights import probe_rights
 from checkpoint.storage.run_claims import check_writable, read_claims
 from checkpoint.storage.store import Store
+from sharding.plan.steering import Steering
 
 log = logging.getLogger(__name__)
 
@@ -172,6 +173,7 @@ class RunCheckpoints:
                 sign=sign,
                 named=named,
                 decided=context.best,
+                steering=context.setup.steering,
             )
             if self.keeping is not None:
                 await self.keeping.until_spread(CheckpointId(*place).manifest)
@@ -231,6 +233,7 @@ def commit_checkpoint(
     sign: Callable[[Store, Manifest], None] | None = None,
     named: Sequence[CheckpointId] = (),
     decided: BestStep | None = None,
+    steering: Steering | None = None,
 ) -> CheckpointCompleted:
     """Write the manifest of a checkpoint whose stages are complete, and delete the checkpoints that are not kept.
 
@@ -243,6 +246,7 @@ def commit_checkpoint(
         sign: stores the writer's signature of a sealed manifest.
         named: earlier sealed checkpoints that are known to be the run's, the newest last.
         decided: the best step of the newest decision, whose checkpoint stays.
+        steering: with the changes that the run has decided.
 
     Raises CheckpointError (a ValueError), or ValueError for a malformed receipt.
     """
@@ -254,16 +258,19 @@ def commit_checkpoint(
     train = spec.train
     layout = spec.layout
     rules = spec.checkpoint
-    updates = spec.codec_steps.updates_before(commit_number) - spec.codec_steps.updates_before(rules.first_commit)
-    trained = updates * train.num_microbatches * train.microbatch_size
+    steering = spec.steering if steering is None else steering
+    # Those who complete a checkpoint must agree, although only some may know of a change at its own commit.
+    steering = steering.after(one for one in steering.changes if one.step < commit_number)
+    position = {"step": commit_number, "samples": steering.sample_at(commit_number), "fingerprint": spec.fingerprint}
+    if history := steering.history_at(commit_number):
+        position[CHANGES] = history.to_text()
     manifest = Manifest(
         id,
         spec.run_id,
         int(time.time()),
         stages,
         spec.shareable_config_text or spec.config_text,
-        data_position={"step": commit_number, "samples": rules.first_sample + trained, "fingerprint": spec.fingerprint}
-        | ({"fine_tuning": True} if spec.model.pretrained_hash else {}),
+        data_position=position | ({"fine_tuning": True} if spec.model.pretrained_hash else {}),
         random={"seed": train.seed},
         protocol=dict(protocol),
         layout={

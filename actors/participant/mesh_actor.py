@@ -18,6 +18,7 @@ import ray
 from actors.participant.checkpoints import check_store
 from actors.participant.process import ParticipantProcess
 from actors.shards.memory_fit import FreeMemory, free_memory
+from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.pardon import Pardon
 from sharding.zero.heap import keep_heap
@@ -151,6 +152,10 @@ class MeshActor:
     def pardon(self, pardon: Pardon) -> None:
         """Send the voters the owner's signed pardon, which readmits a member that was convicted of wrong work."""
         self._call(lambda: self._process.pardon(pardon))
+
+    def change_settings(self, order: ChangeOrder) -> None:
+        """Give the voters a change of settings that the run's owner has signed."""
+        self._call(lambda: self._process.change_settings(order))
 
     def raise_level(self, order: LevelOrder) -> None:
         """Send the voters the owner's signed permission to raise the run's protocol version."""

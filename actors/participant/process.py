@@ -48,6 +48,7 @@ from actors.run_events.storage import ReportNotWritten
 from actors.shards.memory_fit import free_memory, stage_capacity
 from actors.shards.processors import shared_device
 from actors.shards.ray_group import RayShardGroup, ShardRoom
+from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.consensus.pardon import Pardon
@@ -474,6 +475,10 @@ class ParticipantProcess:
     def pardon(self, pardon: Pardon) -> None:
         """Give the voters a pardon that the run's owner has signed."""
         _opened(self._runtime).pardon(pardon)
+
+    def change_settings(self, order: ChangeOrder) -> None:
+        """Give the voters a change of settings that the run's owner has signed."""
+        _opened(self._runtime).change_settings(order)
 
     def raise_level(self, order: LevelOrder) -> None:
         """Give the voters an order that the run's owner has signed."""

@@ -55,9 +55,16 @@ from actors.serving.config import PublishedCheckpoint
 from actors.serving.messages import ServingMessage
 from actors.shards.profiler import StepProfiler
 from actors.shards.supervisor import MakeShards, ShardSupervisor, describe_failure
+from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.level_order import LevelOrder
-from actors.steps.consensus.membership_messages import GrantPardon, RaiseLevel, RemoveVoters, removal_text
+from actors.steps.consensus.membership_messages import (
+    ChangeSettings,
+    GrantPardon,
+    RaiseLevel,
+    RemoveVoters,
+    removal_text,
+)
 from actors.steps.consensus.pardon import Pardon
 from actors.steps.core import events
 from actors.steps.core.store_access import has_store
@@ -323,6 +330,8 @@ class ParticipantRuntime:
         context = protocol.context
         report = self.log.add
         self.shards.level = lambda: context.decision.level
+        self._admission.settings = lambda: context.setup
+        self._admission.slot = lambda: context.paxos.slot
         if self.log.history is not None:
             context.history = self.log.history.since
         if spec.checkpoint.keepers:
@@ -467,6 +476,10 @@ class ParticipantRuntime:
     def pardon(self, pardon: Pardon) -> None:
         """Give the voters a pardon that the run's owner has signed."""
         self.handle(events.Received(self.transport.peer_id, GrantPardon(pardon)))
+
+    def change_settings(self, order: ChangeOrder) -> None:
+        """Give the voters a change of settings that the run's owner has signed."""
+        self.handle(events.Received(self.transport.peer_id, ChangeSettings(order)))
 
     def raise_level(self, order: LevelOrder) -> None:
         """Give the voters an order that the run's owner has signed."""

@@ -7,7 +7,16 @@ from itertools import islice
 from typing import Protocol
 
 from actors.interface.spec import ParticipantSpec
-from actors.interface.status import Event, GroupShare, LinkStatus, MeshStatus, ParticipantStatus, RunPhase, VoteStatus
+from actors.interface.status import (
+    ContributorStatus,
+    Event,
+    GroupShare,
+    LinkStatus,
+    MeshStatus,
+    ParticipantStatus,
+    RunPhase,
+    VoteStatus,
+)
 from actors.membership.membership import Membership
 from actors.membership.state.statements import MemberRecord
 from actors.membership.view import state_of
@@ -21,6 +30,7 @@ from actors.steps.consensus.decision import NO_CHECKPOINT
 from actors.steps.consensus.holdings import group_of, holdings_of, largest_share
 from actors.steps.core.level_rules import member_levels
 from actors.steps.core.stage_assignment import without_stand_in
+from actors.steps.core.steering_rules import why_not_steerable
 from actors.steps.core.step_state import StepContext
 from actors.steps.protocol import StepProtocol
 from actors.transport.wire.values import LinkState
@@ -72,11 +82,12 @@ def describe_run(
         for link in runtime.transport.links()
         if link.state is not LinkState.STANDBY
     )
+    steering = spec.steering.after(protocol.context.decision.changes if protocol else ())
     return MeshStatus(
         run_id=spec.run_id,
         phase=runtime.phase(),
         step=protocol.step if protocol else 0,
-        total_steps=0 if spec.serve.only else spec.codec_steps.total(spec.train.steps),
+        total_steps=0 if spec.serve.only else steering.total_steps,
         commit=max(0, protocol.commit) if protocol else 0,
         observer=spec.name,
         failure=runtime.failure,
@@ -115,6 +126,26 @@ def describe_run(
         copies_commit=kept[0].commit if kept else 0,
         fewest_people=_fewest_people(protocol.context) if protocol and protocol.started else 0,
         relays=getattr(runtime.transport, "relays", ()),
+        changes=steering.changes,
+        config_hash=spec.config_hash,
+        not_steerable=why_not_steerable(protocol.context) if protocol else "it has not begun to train yet",
+        contributors=_contributors(protocol.context) if protocol else (),
+        revoked=tuple(core.revoked) if spec.layout.reserved_stages else (),
+    )
+
+
+def _contributors(context: StepContext) -> tuple[ContributorStatus, ...]:
+    decision = context.decision
+    listed = decision.contributors & {*context.peers.reachable, *context.view.peers, *decision.convicted}
+    return tuple(
+        ContributorStatus(
+            context.name(peer),
+            group_of(decision, peer),
+            decision.assignments[peer][-1],
+            is_member=peer in context.view.peers,
+            is_convicted=decision.is_barred(peer),
+        )
+        for peer in sorted(listed)
     )
 
 

@@ -33,6 +33,7 @@ from checkpoint.format.errors import CheckpointError, DivergedError, StoreError
 from checkpoint.format.names import ascii_name
 from sharding.plan.pairs import NO_TALLY, REFERENCE_LOSS, PairTally
 from sharding.plan.partition import trained_parameters
+from sharding.plan.steering import Steering
 
 Array = npt.NDArray[Any]
 Arrays = tuple[Array, ...]
@@ -131,6 +132,8 @@ class EngineLoss(Protocol):
 class ShardEngine(Protocol):
     """What a shard needs of `StageEngine`; the simulation's engine has it, too."""
 
+    steering: Steering
+
     @property
     def counted(self) -> Collection[Key]:
         """Microbatches whose gradient is accumulated."""
@@ -228,6 +231,7 @@ class Shard:
         self._spec = spec
         self._rank = rank
         self._engine = engine
+        self._steering = engine.steering = spec.steering
         self._weights_apart = schedule_of(spec.train).weights_apart
         self._lock = threading.Lock()
         """Held by the thread that uses the engine."""
@@ -305,7 +309,7 @@ class Shard:
         x, labels, counted = split_labels(tensors)
         if job.kind is JobKind.FORWARD:
             return (*engine.forward(key, x, job.purpose is Purpose.TRAIN, labels), *tensors[len(x) :]), 0.0
-        train = self._spec.train
+        train = self._steering.at(job.step).train
         scale = loss_scale(train, job.purpose, labels, counted)
         if job.kind is JobKind.EVALUATE:
             return (), engine.evaluate(x, labels, job.index) * scale
@@ -330,13 +334,16 @@ class Shard:
                     self._saver.detach()  # a checkpoint has the moments; other states have nothing that changes
                     cast("RoundEngine", engine).inner_step(step)
                 case effects.ExportGradient(step, number):
-                    size = self._spec.train.num_microbatches if self._is_local(step) else 0
+                    size = self._steering.at(step).train.num_microbatches if self._is_local(step) else 0
                     counted = frozenset((of - step) * size + index for of, index in engine.counted)
                     values = self._export(operation, out)
                     squares = self._squares(values) if isinstance(values, np.ndarray) else 0.0
                     return events.GradientExported(step, number, values, counted, squares)
                 case effects.Recompute():
-                    return recompute(self._twin, self._spec, self._rank, operation)
+                    spec = dataclasses.replace(self._spec, train=self._steering.newest.train)
+                    return recompute(self._twin, spec, self._rank, operation)
+                case effects.Steer(changes):
+                    self._steering = engine.steering = self._steering.after(changes)
                 case effects.Cheat(lie):
                     self._cheater = Cheater(self._twin, Lie(lie))
                 case effects.ExportState() | effects.SaveSnapshot():

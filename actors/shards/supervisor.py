@@ -13,6 +13,7 @@ from typing import Any, cast
 from actors.interface.counted_tokens import TRIMMING_LEVEL, StepSamples, trimmed
 from actors.interface.errors import innermost_cause, reason
 from actors.interface.spec import ParticipantSpec
+from actors.interface.token_source import SteerableOpener, TokenSource
 from actors.run_events.base import RunEvent
 from actors.run_events.participant import (
     Bf16Emulated,
@@ -113,7 +114,9 @@ class ShardSupervisor:
         self._number = 0
         """The number of the next group."""
         self._group: ShardGroup | None = None
+        self._source: TokenSource | None = None
         self._samples: StepSamples | None = None
+        self._steering = spec.steering
         self.level: Callable[[], int] = lambda: FIRST_LEVEL
         """Returns the level of the protocol that the run has decided."""
         self._reader: TokenReader | None = None
@@ -158,21 +161,34 @@ class ShardSupervisor:
         """Return False if this site has no corpus. One that cannot be used is reported."""
         try:
             tokens = None if self._spec.serve.only else await asyncio.to_thread(self._spec.tokens)
-            steps = self._spec.codec_steps
-            first = self._spec.checkpoint.first_commit
-            self._samples = None if tokens is None else StepSamples(tokens, self._spec.train, steps, first)
+            self._source = tokens
             self._data_ok = tokens is not None and tokens.fingerprint == self._spec.fingerprint
-            if getattr(tokens, "may_wait", False):
-                train = self._spec.train
-                in_flight = train.max_in_flight or self._spec.layout.stages
-                kept = 4 * (train.num_microbatches + train.validation_microbatches + in_flight)
-                self._reader = TokenReader(self._tensors, self._tell, kept)
+            self._follow_steering()
             if tokens is not None and not self._data_ok:
                 self._add_event(CorpusDiffers(self._spec.name, tokens.fingerprint, self._spec.fingerprint))
         except ValueError as error:
             self._add_event(CorpusUnreadable(self._spec.name, str(error)))
             return True
         return tokens is not None
+
+    def _follow_steering(self) -> None:
+        """Read the samples of the newest settings from now on. What was read ahead is dropped."""
+        spec = self._spec
+        tokens = self._source
+        train = self._steering.newest.train
+        if tokens is not None and self._steering:
+            tokens = cast("SteerableOpener", spec.tokens).steered(tokens, self._steering)
+        first = spec.checkpoint.first_commit
+        self._samples = None if tokens is None else StepSamples(tokens, train, spec.codec_steps, first)
+        before = self._reader
+        if before is not None:
+            before.close()
+        if getattr(tokens, "may_wait", False) or (tokens is not None and self._steering):
+            in_flight = train.max_in_flight or spec.layout.stages
+            kept = 4 * (train.num_microbatches + train.validation_microbatches + in_flight)
+            self._reader = TokenReader(self._tensors, self._tell, kept)
+        if before is not None and before.is_failing and self._data_ok:
+            self._tell(events.TokensReadable())
 
     # Groups
 
@@ -379,6 +395,9 @@ class ShardSupervisor:
 
     def execute(self, operation: Operation) -> None:
         """Start an operation; an event answers it, see `effects`."""
+        if isinstance(operation, effects.Steer) and operation.changes != self._steering.changes:
+            self._steering = self._steering.after(operation.changes)
+            self._follow_steering()
         group = self._group
         if group is None:
             return

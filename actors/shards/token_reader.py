@@ -36,6 +36,7 @@ class TokenReader:
         self._threads = ThreadPoolExecutor(AT_ONCE, "tokens")  # a store that hangs must not take the loop's own
         self._ready: dict[TokensOf, tuple[Array, ...]] = {}
         self._under_way: set[TokensOf] = set()
+        self._is_closed = False
         self._retried: TokensOf | None = None
         """The microbatch that has failed first. Once it can be read, this participant has the corpus again."""
 
@@ -53,12 +54,14 @@ class TokenReader:
         if tokens in self._under_way:
             return
         self._under_way.add(tokens)
-        while (problem := await self._attempt(tokens)) and self._retried in (None, tokens):
+        while (problem := await self._attempt(tokens)) and self._retried in (None, tokens) and not self._is_closed:
             if self._retried is None:
                 self._retried = tokens
                 self._tell(events.TokensUnreadable(problem))
             await asyncio.sleep(RETRY_S)
         self._under_way.discard(tokens)
+        if self._is_closed:
+            return
         if self._retried == tokens:
             self._retried = None
             self._tell(events.TokensReadable())
@@ -67,6 +70,8 @@ class TokenReader:
 
     async def _attempt(self, tokens: TokensOf) -> str:
         """Return why a microbatch cannot be read; nothing if it is ready."""
+        if self._is_closed:
+            return "the reader is closed"
         try:
             found = self._ready.pop(tokens, None)
             loop = asyncio.get_running_loop()
@@ -78,5 +83,6 @@ class TokenReader:
         return ""
 
     def close(self) -> None:
-        """Begin no further read."""
+        """Begin no further read, and announce none that is under way."""
+        self._is_closed = True
         self._threads.shutdown(wait=False, cancel_futures=True)

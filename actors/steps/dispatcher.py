@@ -15,16 +15,19 @@ from actors.steps.consensus.messages import DecisionRequest
 from actors.steps.core import events
 from actors.steps.core.effects import SuspectPeer
 from actors.steps.core.events import Event
+from actors.steps.core.founders import is_contributor
 from actors.steps.core.hooks import Hooks
 from actors.steps.core.level_rules import can_take_part
 from actors.steps.core.part import Part
 from actors.steps.core.shard_jobs import Payload
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability.local_snapshots import LocalSnapshots
+from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete, StoreAccess
 from actors.steps.leadership.leader import Leader
 from actors.steps.leadership.leader_election import LeaderElection
 from actors.steps.member.roster_transfer import RosterTransfer
 from actors.steps.member.thin_messages import CARRIERS, ThinMessages
+from actors.steps.pipeline.messages import Forward
 from actors.steps.schema.message import AskingMessage, Channel, Message, SlotMessage, StepMessage
 from actors.steps.sender_rules import RULES, Rule
 from actors.steps.state_transfer.fetcher import StateFetcher
@@ -47,6 +50,7 @@ ORDER: tuple[tuple[type[Part], type[Part], str], ...] = (
 """Parts of which the first sees each hook before the second, and why. All others see it in any order."""
 ADMITTING = {"slot_begun", "parameters_ready", "parameters_hashed"}
 """Hooks after which messages that were kept are tried again."""
+FOUNDERS_ONLY = (CheckpointAnnounced, PartWritten, StageComplete, StoreAccess)
 MAX_OWN_MESSAGES = 100_000
 """Messages to itself within one event: more are a fault of this program."""
 
@@ -278,6 +282,9 @@ class Dispatcher:
         if not context.setup.trains and isinstance(message, StepMessage | Plan | StartAveraging):
             context.ignore("work in a run that does not train")
             return False
+        if isinstance(message, FOUNDERS_ONLY) and is_contributor(context, peer):
+            context.ignore("a contributor's word about checkpoints")
+            return False
         match message:
             case StepMessage():
                 return self._admits_work(peer, message, payload)
@@ -315,13 +322,20 @@ class Dispatcher:
         ahead = message.step_id - context.step_id
         if ahead < 0 or context.finished:
             context.ignore(f"{type(message).__name__.lower()} of an earlier step")
-        elif ahead > 0 or (message.needs_parameters and not context.ready):
+        elif ahead > 0 or self._may_be_steered(message) or (message.needs_parameters and not context.ready):
             self._reorder_buffer.keep(peer, message, payload)
         elif context.view.member(peer) is None:
             context.ignore("work from a participant without a vote")
         else:
             return True
         return False
+
+    def _may_be_steered(self, message: StepMessage) -> bool:
+        """Whether a step's first work has overtaken a decision, which may have changed the settings of that step."""
+        context = self._context
+        if not isinstance(message, Forward) or context.setup.steering is None or context.setup.hosted:
+            return False
+        return message.route.plan[0] > context.paxos.slot and not context.plan.routes
 
     def _other_slot(self, peer: str, message: SlotMessage) -> None:
         """A message about a slot that is decided, or about a later one."""

@@ -47,6 +47,7 @@ from actors.steps.member.proposal_check import ProposalCheck
 from actors.steps.member.roster_transfer import RosterTransfer
 from actors.steps.member.run_stop import RunStop
 from actors.steps.member.self_report import SelfReport
+from actors.steps.member.setting_changes import SettingChanges
 from actors.steps.member.stage_state import StageState
 from actors.steps.member.upgrades import Upgrades
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
@@ -147,6 +148,7 @@ class StepProtocol:
             HoldingRecord(context),
             EmptyStages(context),
             Upgrades(context, leader),
+            SettingChanges(context, leader),
             *pauses,
             *copies,
         )
@@ -307,11 +309,12 @@ def _begin(
         assignments=first_assignments(members),
         liars=setup.liars,
         committee=founders.committee,
+        reserved=setup.layout.reserved,
     )
     decision = first if members else NO_DECISION
     decision = vote.decision if vote is not None else decision
     context = StepContext(
-        setup,
+        setup.steered(decision.changes),
         me,
         PaxosInstance(me.peer_id, me.generation, decision),
         proofs,

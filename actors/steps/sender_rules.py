@@ -194,6 +194,7 @@ RULES: dict[type[Message], Rule | None] = {
     membership.Abort: None,
     membership.RaiseLevel: None,
     membership.GrantPardon: check_error,
+    membership.ChangeSettings: None,
     membership.LevelNeeded: None,
     pipeline.Forward: _forward,
     pipeline.Backward: _backward,

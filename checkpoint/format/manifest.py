@@ -21,6 +21,8 @@ FORMAT = "tessera-checkpoint"
 VERSION = 2
 TIMELINE_FIELDS = {1: "history", 2: "timeline", SEALED_VERSION: "timeline"}
 """Format versions that can be read -> their name of the timeline."""
+CHANGES = "changes"
+"""The entry of `data_position` with what `tessera set` has changed, if anything."""
 MAX_MANIFEST_BYTES = 32 << 20
 MAX_CONFIG_CHARACTERS = 1 << 20
 

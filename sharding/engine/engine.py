@@ -69,10 +69,10 @@ from sharding.parallel.local_ranks import (
 from sharding.parallel.slices import parameter_slices
 from sharding.parallel.weight_gradients import WeightGradients
 from sharding.plan.codec_steps import CodecSteps
-from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.pairs import PairPlan, PassId
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.plan.rounds import outer_rule, stage_clip_factor
+from sharding.plan.steering import Steering
 from sharding.plan.tensor_split import proportional_ranges
 from sharding.sections import Alias, Sections, accepts_aliases
 from sharding.train_config import ScheduleName, TrainConfig
@@ -144,6 +144,8 @@ class StageEngine(FormerMembers):
 
     def __init__(self, spec: EngineSpec) -> None:
         self.spec = spec
+        self.steering = Steering.of(spec, spec.codec_steps)
+        """The settings of each step. Whoever drives the engine replaces it when the run is steered."""
         local = spec.local.for_device()
         self.device = choose_device(local.device)
         self._exact_device = self.device if accelerator(self.device).updates_exactly else "cpu"
@@ -379,8 +381,7 @@ class StageEngine(FormerMembers):
 
     def _update(self, flat: Tensor, factor: float, step: int) -> None:
         """Let the optimizer take a step with `factor` times a flat gradient, of which `flat` is this rank's part."""
-        updates = self.spec.codec_steps.updates_before(step)
-        set_learning_rate(self._optimizer, learning_rate(self.spec.optimizer, updates, self.spec.total_steps))
+        set_learning_rate(self._optimizer, self.steering.learning_rate(step))
         self._updater.begin()
         for name in self._parameters:
             whole = self._accumulator.parts.whole(flat, name, self.device)
@@ -440,7 +441,7 @@ class StageEngine(FormerMembers):
         with self.stopwatch.during(Activity.OPTIMIZER):
             self._work.drop_graphs()
             flat = self._accumulator.export()
-            scale = spec.num_microbatches / fresh
+            scale = self.steering.at(step).train.num_microbatches / fresh
             norm = self._accumulator.norm(flat) * scale
             self._named.set_step_count(spec.codec_steps.updates_before(step))
             self._update(flat, scale * stage_clip_factor(norm, spec.optimizer.max_grad_norm, spec.stage.stages), step)
@@ -460,7 +461,8 @@ class StageEngine(FormerMembers):
         sums = self._accumulator.export()
         for here, _ in map(self._accumulator.parts.common, self._codecs.slices):
             copy_values(flat[here], sums[here])
-        self._common.write_difference(flat, len(self._work.counted) / (self.spec.num_microbatches * length))
+        microbatches = self.steering.at(step).train.num_microbatches * length
+        self._common.write_difference(flat, len(self._work.counted) / microbatches)
         array: Array = flat.numpy()
         return array
 
@@ -474,7 +476,7 @@ class StageEngine(FormerMembers):
         flat = share_memory(average)
         updates = self.spec.codec_steps.updates_before(step + length)
         with self.stopwatch.during(Activity.OPTIMIZER):
-            self._common.step(flat, *outer_rule(self.spec.averaging, length), updates)
+            self._common.step(flat, *outer_rule(self.steering.at(step).averaging, length), updates)
             if learn:
                 self._learn(flat)
         self._clear()

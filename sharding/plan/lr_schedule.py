@@ -6,15 +6,16 @@ import math
 
 from sharding.config import OptimizerConfig
 
-SCHEDULES = ("cosine", "constant")
+SCHEDULES = ("cosine", "constant", "wsd")
 
 
 def learning_rate(config: OptimizerConfig, step: int, total_steps: int) -> float:
     """Return the learning rate of update `step` (0-based) of `total_steps`.
 
     The rate rises linearly over warmup_steps updates, from lr / warmup_steps. Then it is constant, or falls along half
-    a cosine to min_lr_ratio * lr at the last step (Loshchilov & Hutter, arXiv 1608.03983), and stays there. All of
-    that begins at update schedule_start. Raises ValueError for an unknown schedule.
+    a cosine to min_lr_ratio * lr at the last step (Loshchilov & Hutter, arXiv 1608.03983), and stays there. `wsd` is
+    constant until decay_start, and then falls linearly to the same (Hägele et al., arXiv 2405.18392). All of that
+    begins at update schedule_start. Raises ValueError for an unknown schedule.
     """
     if config.schedule not in SCHEDULES:
         raise ValueError(f"optimizer.schedule = {config.schedule!r} is unknown; use one of {', '.join(SCHEDULES)}.")
@@ -24,6 +25,10 @@ def learning_rate(config: OptimizerConfig, step: int, total_steps: int) -> float
         return config.lr * (step + 1) / config.warmup_steps
     if config.schedule == "constant":
         return config.lr
+    if config.schedule == "wsd":
+        stable = total_steps * 9 // 10 if config.decay_start is None else config.decay_start - config.schedule_start
+        decayed = min(1.0, max(0, step + 1 - stable) / max(1, total_steps - stable))
+        return config.lr * (1 - (1 - config.min_lr_ratio) * decayed)
     span = total_steps - 1 - config.warmup_steps
     progress = min(1.0, (step - config.warmup_steps) / span) if span > 0 else 1.0
     floor = config.min_lr_ratio

@@ -9,6 +9,10 @@ from actors.interface.site import Site
 from actors.interface.spec import ParticipantSpec
 from checkpoint.storage.user_folders import checked_name, user_folder
 
+DOORS = "doors.txt"
+"""The file beside the owner's key that marks an open run."""
+DOOR = "door"
+"""The folder of a door, inside that of the owner or of an invited participant."""
 OWNER_FILES = ("owner.key", "ca.pem")
 KEPT = "kept.checkpoints"
 """The folder of the checkpoints that a member keeps, in a `joined_folder`. No participant's name has a dot."""
@@ -54,8 +58,10 @@ def owner_folder_at(site: Site, run_id: str) -> Path:
 
 
 def delete_owner(run_id: str) -> None:
-    """Delete the owner's key of a run, and its folder if nothing else is in it."""
+    """Delete the owner's key of a run, and its folder if nothing else is in it. That of an open run stays."""
     folder = owner_folder(run_id)
+    if (folder / DOORS).exists():  # its public line names this key
+        return
     for name in OWNER_FILES:
         with contextlib.suppress(FileNotFoundError):
             (folder / name).unlink()

@@ -109,6 +109,7 @@ class PartAccusations(Part):
         findings = self._findings.setdefault(finding.peer, {})
         findings[peer] = finding
         valid = [one for one in findings.values() if not context.decision.is_barred(one.witness)]
+        valid.sort(key=lambda one: one.witness in context.decision.contributors)
         evidence = Evidence(finding.peer, parts=tuple(valid[: accusers_needed(context.decision)]))
         if context.me.peer_id in findings and proves(context.proofs, context.decision, evidence):
             self._convictions.accuse(evidence)

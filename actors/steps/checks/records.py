@@ -235,7 +235,7 @@ class Records(Part):
             return False
         tokens = TokensOf(*context.place(order.index), Purpose.TRAIN)
         self._unread.append((tokens, order))
-        if context.held.reads_tokens:
+        if context.reads_tokens:
             context.out.append(ReadTokens(tokens))
         else:
             self.tokens_read(tokens)

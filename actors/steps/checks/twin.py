@@ -116,7 +116,7 @@ class Twin(Part):
         context.timeouts.after(context.now, ("twin", key), context.setup.min_timeout_s, "")
         for peer in others:
             context.send(peer, RecordRequest(order.step_id, order))
-        if reads and context.held.reads_tokens:
+        if reads and context.reads_tokens:
             context.out.append(ReadTokens(self._tokens(task)))
         elif reads:
             task.payloads[GIVEN] = self._tokens(task)

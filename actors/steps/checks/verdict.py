@@ -136,6 +136,15 @@ def accusers_needed(decision: Decision) -> int:
     return max(2, decision.liars + 1)
 
 
+def may_convict(known: Decision, accused: str, accusers: Sequence[str]) -> bool:
+    """Whether these are the right kind of accusers. Contributors may all be one person, so alone they convict nobody.
+
+    A founder is convicted only by founders.
+    """
+    founders = [one not in known.contributors for one in accusers]
+    return any(founders) if accused in known.contributors else all(founders)
+
+
 def proves(proofs: DecisionProofs, known: Decision, evidence: Evidence, *, recorded: bool = False) -> bool:
     """Whether evidence convicts a participant after this decision. Only a pardon makes it expire.
 
@@ -157,6 +166,8 @@ def proves(proofs: DecisionProofs, known: Decision, evidence: Evidence, *, recor
     if len(stages) > 1 or any(
         known.is_barred(one) or not stages.issubset(known.assignments.get(one, ())) for one in (peer, *accusers)
     ):
+        return False
+    if not may_convict(known, peer, accusers):
         return False
     if answer is None:
         return all(one.peer == peer and is_signed(proofs, one.witness, one) for one in evidence.parts)

@@ -8,6 +8,7 @@ activation and gradient; one of the last stage by the replica before it.
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -35,6 +36,8 @@ from actors.steps.schema.digest import digest
 # Of the passes of a newcomer, and of a member after a dispute, at least this share is checked, for this many steps.
 WATCHED_SHARE = 0.25
 WATCHED_STEPS = 20
+RECORD_CHECKS = 8
+"""A contributor is watched until twins have confirmed this many of its passes to this witness."""
 
 MAX_FIRST_SHARE = 0.5
 """Half of a round's checks are made in its first step, which has the common weights; but not more than this share."""
@@ -100,6 +103,8 @@ class Witness(Part, PassWatch):
         """Member whose later local steps have differed -> the step until which all its first steps are checked."""
         self._unrelated: dict[str, int] = {}
         """Member -> how many checks of its later local steps in a row have pointed elsewhere."""
+        self._confirmed: Counter[str] = Counter()
+        """Member -> its passes that twins have confirmed."""
         self._opening: PlanNumber | None = None
         """The first plan of the round."""
         self._held: Callable[[], None] | None = None
@@ -119,6 +124,8 @@ class Witness(Part, PassWatch):
             self._losses = Losses()
             self._turns = Turns()
         self._unrelated = {peer: count for peer, count in self._unrelated.items() if view.member(peer) is not None}
+        for peer in self._confirmed.keys() - view.peers:
+            del self._confirmed[peer]
         for until in (self._watched, self._silent, self._doubted):
             for peer in [peer for peer, step in until.items() if step <= context.step]:
                 del until[peer]
@@ -224,6 +231,7 @@ class Witness(Part, PassWatch):
             first = min(MAX_FIRST_SHARE, share * (length + 1) / 2)
             share = first if index < setup.num_microbatches else (share * length - first) / max(1, length - 1)
         is_watched = context.place(index)[0] < self._watched.get(peer, 0)
+        is_watched |= peer in context.decision.contributors and self._confirmed[peer] < RECORD_CHECKS
         return max(share, WATCHED_SHARE) if is_watched else share
 
     # Checks
@@ -235,9 +243,13 @@ class Witness(Part, PassWatch):
         left_out = {check.route.replicas[check.stage], *check.asked}
         able = [one.peer_id for one in context.view.replicas(check.stage) if one.peer_id in peers.reachable]
 
-        def rank(peer: str) -> tuple[bool, bool, bytes]:
+        contributors = context.decision.contributors
+        needs_founder = bool(check.disagreeing) and contributors.issuperset(check.disagreeing)
+
+        def rank(peer: str) -> tuple[bool, bool, bool, bytes]:
             is_doubtful = peer in self._silent or peer not in context.plan.workers
-            return is_doubtful, peer in peers.presumed, digest((check.seed, peer))  # a new link costs a handshake
+            is_unlinked = peer in peers.presumed  # a new link costs a handshake
+            return needs_founder and peer in contributors, is_doubtful, is_unlinked, digest((check.seed, peer))
 
         twin = min(
             (peer for peer in able if peer not in left_out),
@@ -275,6 +287,7 @@ class Witness(Part, PassWatch):
         valid = [one for one in valid if not is_local(*one)]  # the twin had to use the common weights
         differing = [one for one in valid if differs(*one)]
         if valid and not differing:
+            self._confirmed[checked] += 1
             self._watched |= dict.fromkeys(check.disagreeing, context.place(check.index)[0] + WATCHED_STEPS)
             self._end(check, is_disputed=False)
             return

@@ -70,6 +70,8 @@ class CommittedView:
     """The voter that owns ballot 0; empty if the voters take turns."""
     groups: Callable[[], Mapping[str, str]] = field(default=dict, compare=False, repr=False)
     """Returns peer id -> its group, unless it is alone. Only a removal needs that."""
+    contributors: Callable[[], frozenset[str]] = field(default=frozenset, compare=False, repr=False)
+    """Returns those that never vote, not even as substitutes."""
 
     @staticmethod
     def first(voters: Iterable[Voter]) -> CommittedView:
@@ -127,7 +129,7 @@ class CommittedView:
 
         A further removal moves nobody back, so a substitute that has voted stays one.
         """
-        out = self.removed.union(self.committee)
+        out = self.removed.union(self.committee, self.contributors())
         before = Counter[str]()
         ranked = []
         groups = self.groups()

@@ -12,6 +12,7 @@ from operator import lt
 
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import CommittedView, Voter
+from actors.steps.consensus.contributors import contributors_of
 from actors.steps.consensus.details import Details, summary
 from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.level_order import LevelOrder
@@ -27,6 +28,7 @@ from actors.steps.schema.size import size_of
 from actors.transport.wire.levels import FIRST_LEVEL
 from checkpoint.format.best_step import BestStep
 from checkpoint.format.holdings import Holding, Holdings
+from sharding.plan.steering import Change
 
 NO_CHECKPOINT = (-1, -1)
 """A (timeline, commit) that sorts before that of every checkpoint."""
@@ -47,6 +49,7 @@ ROSTER = (
     "convicted",
     "held_before",
     "above_share",
+    "changes",
 )
 """Fields of a decision that grow with the mesh, or with the run, and change rarely."""
 FEW = 32
@@ -168,6 +171,10 @@ class Decision:
     """The step with the lowest validation loss, with `train.keep_best` or `train.patience`; see `best_rules.py`."""
     pardons: tuple[Pardon, ...] = field(default=(), metadata=ADDED)
     """The newest one of each member that the owner has pardoned."""
+    changes: tuple[Change, ...] = field(default=(), metadata=ADDED)
+    """All changes of the run's settings and all skips of samples, the newest last; see `steering_rules.py`."""
+    reserved: tuple[int, ...] = field(default=(), metadata=ADDED)
+    """The stages that no contributor gets. With any, the run is open. It stays the same for the whole run."""
 
     def pardoned_until(self, peer: str) -> int:
         """Return the `step_id` up to which no evidence counts against a participant; -1 without a pardon."""
@@ -193,9 +200,15 @@ class Decision:
     def view(self) -> CommittedView:
         """The view that decides the next slot."""
         groups = partial(_group_by_peer, self.tickets, self.groups)
+        contributors = partial(contributors_of, self.reserved, self.tickets, self.groups)
         return CommittedView(
-            self.view_number, self.members, frozenset(), self.liars, self.committee, self.leader, groups
+            self.view_number, self.members, frozenset(), self.liars, self.committee, self.leader, groups, contributors
         )
+
+    @cached_property
+    def contributors(self) -> frozenset[str]:
+        """The peer ids of all that an open run has ever given a stage as contributors; see `contributors.py`."""
+        return contributors_of(self.reserved, self.tickets, self.groups)
 
     @cached_property
     def group_by_peer(self) -> dict[str, str]:
@@ -299,6 +312,8 @@ class Decision:
             self.remember(roster=before.roster.with_values(vars(self)))
         if self.view == before.view:
             self.remember(view=before.view)
+        if self.reserved and self.roster is before.roster:
+            self.remember(**before._remembered("contributors"))
 
     def follow_view(self, before: Decision) -> tuple[list[Voter], list[Voter]]:
         """Return the members that have gone and come since an earlier decision. Both must have theirs in order."""

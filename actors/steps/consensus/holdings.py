@@ -53,6 +53,8 @@ def refusal(decision: Decision, model: LayerShares, known: Holdings, peer: str, 
     group = group_of(decision, peer)
     if decision.is_barred(peer):
         return "the run has removed this participant, as it has lied or cheated"
+    if peer in decision.contributors:
+        return "a contributor gets its stage from replicas, and no keys"
     if not wanted <= model.layers(decision.assignments.get(peer, ())[-1:]):
         return "the decision does not assign these layers to this participant"
     assigned = holdings_of(decision, model)

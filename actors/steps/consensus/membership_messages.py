@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.pardon import Pardon
@@ -119,6 +120,13 @@ class GrantPardon(Message):
     """From a participant of the run's owner, to the voters: lift a conviction."""
 
     pardon: Pardon
+
+
+@dataclass(frozen=True)
+class ChangeSettings(Message):
+    """From a participant of the run's owner, to the voters: go on with other settings after this round."""
+
+    order: ChangeOrder
 
 
 @dataclass(frozen=True)

@@ -12,6 +12,7 @@ from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.core.arrays import Float32, KeptGradient
 from actors.steps.core.shard_jobs import Job, Payload, Tensors, TokensOf
 from checkpoint.format.holdings import Holding
+from sharding.plan.steering import Change
 
 EVERYONE = "*"
 """In place of a receiver: all other members of a large mesh. `Forwarder` turns it into messages to some."""
@@ -65,6 +66,13 @@ class Cheat:
 
     lie: str
     """One of `fault_schedule.CHEATS`."""
+
+
+@dataclass(frozen=True)
+class Steer:
+    """These are all changes of the run's settings. New shards get them before any work. Nothing answers it."""
+
+    changes: tuple[Change, ...]
 
 
 @dataclass(frozen=True)
@@ -368,6 +376,7 @@ ShardOperation = (
     | InnerStep
     | Recompute
     | Cheat
+    | Steer
     | ExportGradient
     | ApplyUpdate
     | HashParameters

@@ -38,9 +38,15 @@ class DecisionChange:
         return now != before and not (self.rolled_back or self.next_step)
 
     @property
+    def restarts_step(self) -> bool:
+        """Whether the step under way begins anew: after a conviction, or with other settings."""
+        is_steered = self.decision.changes != self.before.changes and not (self.rolled_back or self.next_step)
+        return self.convicts or is_steered
+
+    @property
     def ends_work(self) -> bool:
         """Whether no microbatch that was begun is continued."""
-        return self.next_step or self.rolled_back or self.convicts
+        return self.next_step or self.rolled_back or self.restarts_step
 
 
 class Hooks:

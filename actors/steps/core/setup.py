@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Annotated
 
@@ -20,6 +20,7 @@ from sharding.config import LayoutConfig
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.layer_shares import LayerShares
 from sharding.plan.rounds import Rounds
+from sharding.plan.steering import Change, Steering
 from sharding.sections import Alias, Sections, accepts_aliases
 from sharding.train_config import LostStagePolicy as LostStagePolicy
 from sharding.train_config import ScheduleName as ScheduleName
@@ -126,6 +127,8 @@ class StepSetup(StepSections):
     """The stage that this participant asks for if it has none."""
     plain_work_bytes: int = 16 << 10
     """A message packs a round's microbatches if they would take more. With `few` at 0, all do."""
+    steering: Steering | None = field(default=None, compare=False)
+    """The settings of all steps, of which the sections have the newest. None: the run cannot be steered."""
 
     stages = Alias[int]("layout.stages")
     max_share = Alias[float]("layout.max_model_share")
@@ -138,6 +141,23 @@ class StepSetup(StepSections):
     on_stage_lost = Alias[LostStagePolicy]("train.on_stage_lost")
     max_grad_norm = Alias[float]("optimizer.max_grad_norm")
     liars = Alias[int]("consensus.liars")
+
+    def steered(self, changes: tuple[Change, ...]) -> StepSetup:
+        """Return the setup of the steps after these changes, and after those of the runs that this one resumes."""
+        if self.steering is None or not self.trains or not (steering := self.steering.after(changes)):
+            return self
+        return replace(
+            self,
+            **vars(steering.newest),
+            steering=steering,
+            steps=steering.total_steps,
+            learning_rate=lambda step: 0.0 if self.codec_steps.prepares(step) else steering.learning_rate(step),
+        )
+
+    @property
+    def longest_round(self) -> int:
+        """The largest interval that the run has had."""
+        return self.steering.longest_round if self.steering else self.averaging.interval
 
     @property
     def members_return(self) -> bool:

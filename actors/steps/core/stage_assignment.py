@@ -15,6 +15,7 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.holdings import group_of, layers_held
 from actors.steps.consensus.membership_messages import StageRequest
+from actors.steps.core.founders import is_contributor
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.step_state import StepContext
 from sharding.plan.partition import is_within
@@ -45,6 +46,8 @@ def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) ->
     """Whether a key and its group may each have a stage, with all that they have held in this run and before it."""
     model = setup.layers
     given = dict(decision.above_share)
+    if stage in decision.reserved and peer in decision.contributors:
+        return False
     if not allowed(setup, (*decision.assignments.get(peer, ()), stage)) or not setup.admits(peer, stage):
         return False
     return setup.stages == 1 or all(
@@ -130,6 +133,8 @@ def certificates_error(context: StepContext, decision: Decision) -> str:
             return f"peer {peer[:12]} is not in the group that its certificate names"
         if ticket and peer not in named and group_of(decision, peer) != ticket.partition("/")[0]:
             return f"peer {peer[:12]} has come with another ticket"
+        if is_contributor(context, peer) and peer not in decision.contributors:
+            return f"it hides that peer {peer[:12]} is a contributor"
         if ticket and peer in known.assignments and decision.tickets.get(ticket) != peer:
             return f"it does not name the ticket of the founder {peer[:12]}"
     return ""

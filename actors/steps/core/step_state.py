@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from actors.run_events.base import RunEvent
 from actors.steps.consensus.catch_up import History, answer
+from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision, Equivocation, SignedProposal, UnusableCheckpoint
 from actors.steps.consensus.details import KeptDetails
@@ -31,6 +32,7 @@ from actors.steps.core.measured_speeds import MeasuredSpeeds
 from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.shard_jobs import Payload, Purpose
+from actors.steps.core.spikes import LossHistory
 from actors.steps.core.timers import AdaptiveTimeouts
 from actors.steps.schema.packed_work import PACKING_LEVEL
 from checkpoint.format.best_step import BestStep
@@ -223,6 +225,8 @@ class DecisionTimes:
     changed_at: float = 0.0
     stage_lost_at: dict[int, float] = field(default_factory=dict)
     """Stage -> when its last reachable member was lost, until a step is committed. Written by `EmptyStages`."""
+    fetch_ends_by: dict[int, float] = field(default_factory=dict, kw_only=True)
+    """Stage that no founder holds -> until when one may fetch it from contributors. Written by `LostStageWatch`."""
     halted_in: int = field(default=-2, kw_only=True)
     """The newest decision after which the leader has told this member that it begins no step."""
     round_ends_by: float = math.inf
@@ -274,6 +278,10 @@ class StepContext:
     """The owner's order that no decision has followed yet. Written by `Upgrades`."""
     pardon: Pardon | None = None
     """The owner's pardon that no decision has granted yet. Written by `Convictions`."""
+    change_order: ChangeOrder | None = field(default=None, kw_only=True)
+    """The owner's change of settings that no decision has yet. Written by `SettingChanges`."""
+    losses: LossHistory = field(default_factory=LossHistory, kw_only=True)
+    """The losses of the newest steps. Written by `SettingChanges`."""
     history: History = field(default=lambda slot: ())
     is_owners: Callable[[bytes, bytes], bool] = field(default=lambda body, signature: False)
     """Returns whether the run's owner has made a signature."""
@@ -351,6 +359,11 @@ class StepContext:
     def ready(self) -> bool:
         """Whether the shards hold the parameters of the step under way."""
         return self.held.commit == self.step
+
+    @property
+    def reads_tokens(self) -> bool:
+        """Whether microbatches are read beside the event loop. A changed mix may have sources that are not open yet."""
+        return self.held.reads_tokens or bool(self.setup.steering)
 
     @property
     def rollback_candidates(self) -> tuple[int, ...]:

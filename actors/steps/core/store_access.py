@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from actors.steps.core.founders import is_contributor
 from actors.steps.core.step_state import StepContext
 
 
@@ -21,6 +22,8 @@ def has_store(context: StepContext, peer: str) -> bool:
     own = context.setup.checkpoint_interval > 0
     if peer == context.me.peer_id:
         return own
+    if is_contributor(context, peer):
+        return False
     said = context.peers.stores.get(peer)
     return own and (context.setup.checkpoint.is_sealed or not is_guest(context, peer)) if said is None else said
 
@@ -37,7 +40,7 @@ def writers(context: StepContext, holders: Iterable[str]) -> dict[str, int]:
     Guests get one only in a stage that nobody else holds. All members must find the same, so only the decision counts.
     """
     guests = set(context.decision.tickets.values())
-    members = map(context.view.member, sorted(holders))
+    members = map(context.view.member, sorted(set(holders) - context.decision.contributors))
     stages = {member.peer_id: member.stage for member in members if member is not None}
     hosted = {stage for peer, stage in stages.items() if peer not in guests}
     return {peer: stage for peer, stage in stages.items() if peer not in guests or stage not in hosted}

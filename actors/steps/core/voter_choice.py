@@ -62,7 +62,11 @@ def _committee(context: StepContext, decision: Decision) -> tuple[str, ...]:
     seated = {peer for peer in view.committee or view.peers if view.member(peer) in stay}
     guests = set(decision.tickets.values())
     size = context.setup.committee_size
-    return choose_committee(decision.members, seated, decision.group_by_peer, guests, size, view.liars)
+    eligible = [one for one in decision.members if one.peer_id not in decision.contributors]
+    committee = choose_committee(eligible, seated, decision.group_by_peer, guests, size, view.liars)
+    if committee or len(eligible) == len(decision.members):
+        return committee
+    return tuple(one.peer_id for one in eligible)
 
 
 def voters_error(context: StepContext, decision: Decision) -> str:
@@ -72,6 +76,10 @@ def voters_error(context: StepContext, decision: Decision) -> str:
         since = _since(context)
         if any(one.since != since and view.member(one.peer_id) != one for one in decision.members):
             return "it changes how long a member has stayed"
+    if decision.reserved != context.setup.layout.reserved:
+        return "it changes the reserved stages"
+    if decision.reserved and decision.contributors.issuperset(decision.view.peers):
+        return "it has no member that may vote"
     is_of_earlier_release = lacks_committee(context) and view.number > 0 and not decision.committee
     if not is_of_earlier_release and decision.committee != _committee(context, decision):
         return "its committee is not the one that the rule chooses"

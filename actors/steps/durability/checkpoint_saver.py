@@ -144,6 +144,7 @@ class CheckpointSaver(Part):
         due = setup.checkpoint_interval > 0 and record is not None and commit > setup.first_commit
         # A leader that knew of no store has let its round pass the commit that was due.
         is_needed = commit == context.last_step or may_become_best(context)
+        is_needed |= any(one.step == commit - length for one in decision.changes)  # or a resume would undo it
         due = due and (is_due(setup.checkpoint_interval, commit - length + 1, length) or is_needed)
         self._due = None
         if due and (is_needed or not self._is_being_copied):

@@ -11,6 +11,7 @@ from actors.steps.leadership.led_slot import PauseReason
 from actors.steps.planning.averaging_rounds import AveragingOutcome
 from actors.steps.state_transfer.messages import StateMismatch
 from actors.steps.view_change.rollback import agreed_rollback
+from actors.steps.view_change.spike_rollback import after_spike
 
 
 class AveragePhase(Phase):
@@ -102,7 +103,7 @@ class AveragePhase(Phase):
             held_out=planner.validated_tally,
         )
         if outcome.decision is not None:
-            self._slot.proposal = outcome.decision
+            self._slot.proposal = after_spike(context, outcome.decision.record) or outcome.decision
             self._slot.broadcast.averages = {peer: one.signed for peer, one in averaging.reports.items() if one.signed}
             return LeaderPhase.VOTE
         if outcome.dissenters:

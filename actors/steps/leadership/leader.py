@@ -92,7 +92,7 @@ class Leader(Part):
         before = change.before
         after = change.decision
         is_own = after is self._slot.proposal and after.slot == before.slot + 1 and before.view_number > 0
-        continues = not (change.next_step or change.rolled_back or change.convicts)
+        continues = not change.ends_work
         knows = is_own and self._slot.has_worked and not reports.resetting
         self._carried = reports if self._context.is_large and continues and knows else None
         self.stop()

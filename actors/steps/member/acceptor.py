@@ -15,6 +15,7 @@ from actors.steps.core.level_rules import level_error
 from actors.steps.core.pardon_rules import pardons_error
 from actors.steps.core.part import Part, on_message
 from actors.steps.core.stage_assignment import assignments_error, groups_error, tickets_error
+from actors.steps.core.steering_rules import changes_error
 from actors.steps.core.step_state import StepContext
 from actors.steps.leadership.leader_election import LeaderElection
 from actors.steps.leadership.signed_proposals import newest, removals_error, see
@@ -138,7 +139,7 @@ class PaxosAcceptor(Part):
         members = [member.peer_id for member in decision.members]
         wrong = wrong or removals_error(context, known.liars_removed, decision.liars_removed, members)
         wrong = wrong or convictions_error(context.proofs, known, decision) or level_error(context, decision)
-        wrong = wrong or pardons_error(context, decision)
+        wrong = wrong or pardons_error(context, decision) or changes_error(context, decision)
         if not wrong and peer in context.evidence:  # its successor repeats what may have been decided
             return "the work of its leader is proven wrong"
         if wrong or message.endorsement is not None:

@@ -6,6 +6,7 @@ from actors.run_events.leadership import DecisionRefused
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.messages import Decided, DecisionRequest
 from actors.steps.consensus.proof import ProvenDecision
+from actors.steps.core.founders import is_contributor
 from actors.steps.core.step_state import StepContext
 
 ALONE_HEARTBEATS = 10
@@ -124,7 +125,9 @@ class DecisionCheck:
         slot = int(wanted.partition(":")[0])
         if message.abridged and shown[0].slot > slot:
             context.send(peer, DecisionRequest(slot - 1, view_number=-1))
-        if not message.continues and message.decision.slot > slot and (trusted is not None or shown[0].slot > slot):
+        if is_contributor(context, peer):
+            context.ignore("a decision that only a contributor vouches for")
+        elif not message.continues and message.decision.slot > slot and (trusted is not None or shown[0].slot > slot):
             self._heard[context.peers.holder(peer)] = message  # the peer may have missed or forgotten a change of view
             self._wait_for_others()
         else:
@@ -139,6 +142,9 @@ class DecisionCheck:
     def _agreed(self, peer: str, message: Decided) -> bool:
         """Whether another participant confirms a decision whose view is not known here."""
         context = self._context
+        if is_contributor(context, peer):
+            context.ignore("a decision that only a contributor vouches for")
+            return False
         holder = self._context.peers.holder(peer)
         self._heard[holder] = message
         # A later decision confirms only the voters of an earlier one, and not what else that says.

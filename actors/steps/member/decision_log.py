@@ -124,6 +124,8 @@ class DecisionLog(Part):
             return
         if context.finished or not context.paxos.on_decided(decision):
             return
+        if decision.changes != known.changes:
+            context.setup = context.setup.steered(decision.changes)
         gone, come = decision.follow_view(known)
         before = self._check.proven_before(view, message)
         for missed in before:

@@ -89,7 +89,7 @@ class PlanFollower(Part):
             plan.validates = False
             expected = () if change.rolled_back else self._context.without_idle_spares(change.decision.holders)
             plan.workers = frozenset(expected)
-        if change.convicts:  # what is still on its way belongs to earlier plans
+        if change.restarts_step:  # what is still on its way belongs to earlier plans
             plan.last_plan = plan.last_order
 
     @on_message(Plan, StartAveraging, Heartbeat)

@@ -12,6 +12,7 @@ from actors.steps.consensus.membership_messages import AdmissionRequest, Request
 from actors.steps.consensus.messages import DecisionRequest
 from actors.steps.consensus.room import COUNTED
 from actors.steps.core.effects import Departed
+from actors.steps.core.founders import is_contributor
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, is_guest, writers
@@ -146,7 +147,7 @@ class SelfReport(Part):
             record = context.decision.record
             held = context.held
             is_outdated = (
-                held.reads_tokens and record is not None and held.data_ok != (context.me.name in record.sources)
+                context.reads_tokens and record is not None and held.data_ok != (context.me.name in record.sources)
             )
             if self.unreachable() or is_outdated:
                 self.send()
@@ -216,6 +217,8 @@ class SelfReport(Part):
         context = self._context
         is_sealed = self._context.setup.checkpoint.is_sealed
         own = has_store(context, context.me.peer_id)
+        if is_contributor(context, context.me.peer_id):
+            return None
         if not (context.is_large and (own or is_sealed or context.saved.newest_checkpoint[1] >= 0)):
             return None
         is_guessed = context.paxos.is_admitted and own == (is_sealed or not is_guest(context, context.me.peer_id))
@@ -272,6 +275,9 @@ class SelfReport(Part):
     @on_message(RequestDenied)
     def denied(self, peer: str, message: RequestDenied) -> None:
         """Report each reason once. This participant gives up if it can never get a stage, or is removed for good."""
+        if message.final and is_contributor(self._context, peer):
+            self._context.ignore("a final denial from a contributor")
+            return
         if message.final:
             self._denied_by.add(self._context.peers.holder(peer))
         if message.final and self._context.me.stage < 0:

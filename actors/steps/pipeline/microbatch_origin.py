@@ -140,12 +140,12 @@ class MicrobatchOrigin(Part):
             key = self._queue.popleft()
             route = self._flying[key] = context.plan.routes[key]
             self._await_result(key, route)
-            if context.held.reads_tokens:
+            if context.reads_tokens:
                 self._unsent[self._tokens(key)] = key
                 context.out.append(ReadTokens(self._tokens(key)))
             else:
                 self._send(key)
-        if context.held.data_ok and context.held.reads_tokens:
+        if context.held.data_ok and context.reads_tokens:
             for tokens in map(self._tokens, islice(self._queue, context.setup.max_in_flight)):
                 if tokens not in self._asked:
                     self._asked.add(tokens)

@@ -147,7 +147,7 @@ class StageWorker(Part):
         """In another step, forget the last one; in the same step, continue."""
         if change.next_step or change.rolled_back:
             self.begin_step()
-        elif change.convicts:  # a member has cheated, and its wrong values may have reached every stage
+        elif change.restarts_step:  # the wrong values of a member that has cheated may have reached every stage
             self.begin_step()
             if self._context.ready:
                 self._context.out.append(Discard())

@@ -202,7 +202,7 @@ class AveragingRounds:
         order = self._order
         reports = self.reports
         assert order is not None
-        if odd := dissenters(order, reports):
+        if odd := dissenters(order, reports, context.decision.contributors):
             return AveragingOutcome(dissenters={peer: reports[peer].parameter_hash for peer in sorted(odd)})
         wrong = disagreement(context, order, reports, closing=closing)
         norm = math.sqrt(sum(reports[group[0]].sum_of_squares for group in order.groups.values()))
@@ -251,6 +251,9 @@ class AveragingRounds:
         infinite = [peer for peer, report in self.reports.items() if not math.isfinite(report.sum_of_squares)]
         if diverged and len(infinite) <= self._context.view.tolerated:
             left_out = dict.fromkeys(infinite, "it alone reports a gradient that is not finite")
+        if not left_out:  # contributors must not end the run: the founders repeat the round without them
+            suspects = self._context.decision.contributors.intersection(infinite if diverged else self.reports)
+            left_out = dict.fromkeys(sorted(suspects), "its stage has no usable average with its contributors")
         hashes = {stage: {self.reports[peer].parameter_hash for peer in group} for stage, group in order.groups.items()}
         disputed = tuple(stage for stage, found in hashes.items() if len(found) > 1)
         return AveragingOutcome(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from heapq import nlargest
 
@@ -15,6 +15,7 @@ from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.consensus.room import MAX_PROFILES as MAX_PROFILES
 from actors.steps.core.arrays import same_squares
 from actors.steps.core.best_rules import best_of_record
+from actors.steps.core.founders import founders_among
 from actors.steps.core.named_manifests import manifests_to_name
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.voter_choice import with_voters
@@ -70,6 +71,8 @@ def step_decision(
         manifests=manifests_to_name(context),
         convicted=decision.convicted,
         pardons=decision.pardons,
+        changes=decision.changes,
+        reserved=decision.reserved,
         groups=decision.groups,
         held_before=decision.held_before,
         above_share=decision.above_share,
@@ -90,13 +93,18 @@ def _receipts(context: StepContext, order: StartAveraging, prepared: Mapping[str
     return {number: given[peer] for number, peer in enumerate(stages) if peer in signers}
 
 
-def dissenters(order: StartAveraging, prepared: Mapping[str, ReadyToCommit]) -> set[str]:
-    """Return replicas whose parameters differ from the majority of their stage; none if there is no majority."""
+def dissenters(
+    order: StartAveraging, prepared: Mapping[str, ReadyToCommit], contributors: Collection[str] = ()
+) -> set[str]:
+    """Return replicas whose parameters differ from the majority of their stage; none if there is no majority.
+
+    Contributors do not count for a majority.
+    """
     found: set[str] = set()
     for group in order.groups.values():
-        hashes = Counter(prepared[peer].parameter_hash for peer in group)
-        usual, times = hashes.most_common(1)[0]
-        if times > len(group) / 2:
+        believed = [peer for peer in group if peer not in contributors] or group
+        usual, times = Counter(prepared[peer].parameter_hash for peer in believed).most_common(1)[0]
+        if times > len(believed) / 2:
             found |= {peer for peer in group if prepared[peer].parameter_hash != usual}
     return found
 
@@ -142,9 +150,10 @@ def contradicting(context: StepContext, order: StartAveraging, prepared: Mapping
         squares = {peer: prepared[peer].sum_of_squares for peer in said}
         if len(set(said.values())) == 1 and not same_squares(min(squares.values()), max(squares.values())):
             said = {peer: ("", "", repr(squares[peer])) for peer in said}  # rounding has hidden the difference
-        usual, times = Counter(said.values()).most_common(1)[0]
-        if 2 * times <= len(said) and len(said) > 1:
-            finite = [peer for peer in said if math.isfinite(prepared[peer].sum_of_squares)] or list(said)
+        founders = founders_among(context, said) or list(said)
+        usual, times = Counter(said[peer] for peer in founders).most_common(1)[0]
+        if 2 * times <= len(founders) and len(founders) > 1:
+            finite = [peer for peer in founders if math.isfinite(prepared[peer].sum_of_squares)] or founders
             believed = context.me.peer_id if context.me.peer_id in finite else finite[order.slot % len(finite)]
             usual = said[believed]
         others = {peer: "it reports another average than the rest of its stage" for peer in said if said[peer] != usual}

@@ -1,6 +1,7 @@
 """If voters may lie: members whose messages make the leader plan again and again are excluded from the step.
 
-Each such message could be true, so they are counted. Among friends, all of them are believed.
+Each such message could be true, so they are counted. Among friends, all of them are believed. In an open run, those of
+contributors are counted.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable
 
+from actors.steps.core.founders import is_contributor
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
@@ -46,7 +48,7 @@ class Disruptions:
     def count(self, peer: str, times: int = 1) -> None:
         """A member forces a new plan."""
         self._counts[peer] += times
-        too_often = self._context.view.tolerated and self._counts[peer] >= MAX_DISRUPTIONS
+        too_often = self._may_lie(peer) and self._counts[peer] >= MAX_DISRUPTIONS
         if too_often and peer not in self._member_reports.excluded:
             self._exclude(peer, "its reports keep forcing new plans")
 
@@ -59,7 +61,7 @@ class Disruptions:
 
     def believes_done(self, sender: str, message: MicrobatchDone) -> bool:
         """Whether a completion counts: once for each planned route."""
-        if not self._context.view.tolerated:
+        if not self._may_lie(sender):
             return True
         key = (message.purpose, message.index)
         if not self._is_planned(message) or self._completed.get(key, ("", None))[1] == message.route:
@@ -69,7 +71,7 @@ class Disruptions:
 
     def believes_late(self, sender: str, message: MicrobatchLate) -> bool:
         """Whether a complaint counts. It is a disruption by its sender."""
-        if not self._context.view.tolerated:
+        if not self._may_lie(sender):
             return True
         if not self._is_planned(message):
             return False
@@ -84,6 +86,9 @@ class Disruptions:
         for peer in peers:
             if reports.stage_of(peer) in waiting and reports.unreachable.get(peer) and peer in reports.workers():
                 self._exclude(peer, "it is late, and says that it cannot reach others")
+
+    def _may_lie(self, peer: str) -> bool:
+        return bool(self._context.view.tolerated) or is_contributor(self._context, peer)
 
     def _is_planned(self, message: MicrobatchDone | MicrobatchLate) -> bool:
         return self._context.plan.routes.get((message.purpose, message.index)) == message.route

@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from actors.steps.consensus.decision import MemberReport
+from actors.steps.core.founders import founders_among
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.counted_microbatches import CountedMicrobatches
 from actors.steps.routing.connected_workers import disconnected, find_route
@@ -152,8 +153,8 @@ class MemberReports:
         return {stage for peer in self.workers() if (stage := self.stage_of(peer)) is not None}
 
     def missing_stages(self) -> list[int]:
-        """Return stages without an active worker."""
-        served = {self.stage_of(peer) for peer in self.active_workers()}
+        """Return stages without a worker; in an open run, also those whose workers are all contributors."""
+        served = {self.stage_of(peer) for peer in founders_among(self._context, self.workers())}
         return [stage for stage in range(self._context.setup.stages) if stage not in served]
 
     def readmit(self) -> set[str]:
@@ -161,6 +162,8 @@ class MemberReports:
         cannot pass; returns them."""
         needed = self.missing_stages() or ([] if self.has_route else range(self._context.setup.stages))
         back = {peer for peer in self.excluded if self.stage_of(peer) in needed and peer in self.reports}
+        if self.missing_stages():  # contributors would not help
+            back = set(founders_among(self._context, back))
         last = self._excluded_last
         step = self._context.step
         others = {self.stage_of(peer) for peer in back - {last} if self.reports[peer].commit == step}
@@ -184,7 +187,11 @@ class MemberReports:
         self.disconnected = set()
         corpus = [peer for peer, report in self.reports.items() if report.data_ok]
         strict = self.resets > MAX_RESETS
-        self.disconnected = disconnected(self.by_stage(self.workers()), self.unreachable, corpus, strict=strict)
+        workers = self.workers()
+        is_open = bool(self._context.setup.layout.reserved_stages)
+        founders = founders_among(self._context, workers) if is_open else []
+        stages = self.by_stage(workers)
+        self.disconnected = disconnected(stages, self.unreachable, corpus, strict=strict, founders=founders)
         for peer in sorted(self.disconnected):
             self.counted.forget(peer)
         for peer in sorted((before - self.disconnected) & self.reports.keys()):
@@ -236,7 +243,7 @@ class MemberReports:
         context = self._context
         if context.step > context.setup.first_commit or context.view.number > 1:
             return ""
-        for peer in self.with_other_config():
+        for peer in founders_among(context, self.with_other_config()):
             return (
                 f"{context.named(peer)} was started with another run config than {context.me.name}: "
                 "use the same config file at every site"

@@ -47,7 +47,12 @@ def find_route(stages: Sequence[Collection[str]], unreachable: Unreachable) -> t
 
 
 def disconnected(
-    stages: Sequence[Collection[str]], unreachable: Unreachable, corpus: Collection[str], *, strict: bool = False
+    stages: Sequence[Collection[str]],
+    unreachable: Unreachable,
+    corpus: Collection[str],
+    *,
+    strict: bool = False,
+    founders: Collection[str] = (),
 ) -> set[str]:
     """Return the workers to exclude so that the others can finish the step; none if there is no route.
 
@@ -56,6 +61,7 @@ def disconnected(
         unreachable: what they report.
         corpus: workers with the run's corpus. They are kept if possible.
         strict: the others reach all workers of neighbouring stages, and not only one of each.
+        founders: of an open run. One of each stage is kept, whatever contributors say about it.
     """
     workers = {worker for stage in stages for worker in stage}
     if all(workers.isdisjoint(unreachable[worker]) for worker in workers):
@@ -71,6 +77,8 @@ def disconnected(
     if dead.issuperset(workers.intersection(corpus)):  # nobody else could begin a microbatch
         dead -= set(corpus)
     preferred = [sorted(stage, key=lambda one: (one in dead, rank(one))) for stage in stages]
+    if founders:
+        preferred = [[one for one in stage if one in founders] for stage in preferred]
     if not (route := set(find_route(preferred, unreachable))):
         return set()
     found = dead - route

@@ -152,7 +152,7 @@ class StateFetcher(Part):
         chunking = self._chunking(offer)
         abandoned = offer.timeline != context.timeline_of(offer.commit)
         needed = not self._here() and offer.commit > context.held.commit and not abandoned
-        fits = chunking.fits(offer.chunks) and 0 < offer.length <= context.setup.averaging.interval
+        fits = chunking.fits(offer.chunks) and 0 < offer.length <= context.setup.longest_round
         if not needed or not fits or peer not in self._able():
             context.ignore("an offer that is not needed, or does not fit")
             return

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from enum import Enum
 
+from actors.steps.consensus.contributors import MachineName
 from actors.steps.consensus.membership_messages import (
     Abort,
     AdmissionRequest,
@@ -12,6 +13,7 @@ from actors.steps.consensus.membership_messages import (
     StageRequest,
     StateAttestation,
 )
+from actors.steps.core.founders import is_contributor
 from actors.steps.core.step_state import StepContext
 
 JOIN_HEARTBEATS = 10
@@ -64,6 +66,9 @@ class AdmissionQueue:
         if sender in self._context.decision.liars_removed:
             self._context.send(sender, RequestDenied("the run has removed this participant, as it has lied", True))
             return False
+        if self._is_void(sender):
+            self._context.send(sender, RequestDenied("this ticket is from before the run was resumed", True))
+            return False
         match message:
             case AdmissionRequest():
                 if not self._same_config(sender, message.report.config_hash):
@@ -80,6 +85,11 @@ class AdmissionQueue:
             case StateAttestation():
                 self.attested[message.peer] = (message.generation, message.commit)
         return True
+
+    def _is_void(self, peer: str) -> bool:
+        context = self._context
+        machine = MachineName.parse(context.peers.names.get(peer, "")) if is_contributor(context, peer) else None
+        return machine is not None and machine.timeline != context.setup.first_timeline
 
     def waited_for_stage(self, peer: str) -> float:
         """Return the seconds since a participant first asked for a stage."""

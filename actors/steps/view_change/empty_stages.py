@@ -25,6 +25,7 @@ class EmptyStages(Part):
         """All stages are served again."""
         if change.next_step or change.rolled_back:
             self._context.times.stage_lost_at.clear()
+            self._context.times.fetch_ends_by.clear()
 
     def slot_begun(self) -> None:
         """The view may have a stage without a member."""

@@ -9,12 +9,17 @@ from dataclasses import dataclass
 from actors.run_events.planning import RollbackProposed
 from actors.steps.consensus.decision import Decision
 from actors.steps.core.effects import ListCheckpoints
+from actors.steps.core.founders import founders_among
 from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import others_have_store
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.admission_queue import AdmissionQueue
 from actors.steps.view_change.rollback import NoRollback, checkpoint_rollback, lost_stages, snapshot_rollback
+
+FETCH_TIMEOUTS = 10
+FETCH_BYTES_PER_S = 4e6
+"""A founder has this many minimum timeouts, and the time at this rate, to fetch its stage from contributors."""
 
 
 @dataclass(frozen=True)
@@ -51,7 +56,10 @@ class LostStageWatch:
         """
         context = self._context
         setup = self._context.setup
-        why = f"no reachable participant holds commit {context.step} of stage {', '.join(map(str, missing))}"
+        who = "founder" if setup.layout.reserved_stages else "participant"
+        why = f"no reachable {who} holds commit {context.step} of stage {', '.join(map(str, missing))}"
+        if setup.layout.reserved_stages:
+            self._limit_fetches(missing)
         lost = lost_stages(context, member_reports, missing) if context.step > setup.first_commit else []
         if not lost:
             self._since = math.inf
@@ -84,6 +92,20 @@ class LostStageWatch:
             context.timeouts.after(context.now, ("lost",), setup.min_timeout_s, "")
             context.out.append(ListCheckpoints())
         return NoRollback(f"{why}, and {result.reason}")
+
+    def _limit_fetches(self, missing: Sequence[int]) -> None:
+        """Give a founder that is back some time to fetch its stage. Contributors may say for ever that they have it."""
+        context = self._context
+        setup = context.setup
+        deadlines = context.times.fetch_ends_by
+        assigned = context.decision.assignments
+        back = {assigned[peer][-1] for peer in founders_among(context, assigned.keys() & context.peers.reachable)}
+        for stage in deadlines.keys() - back.intersection(missing):
+            del deadlines[stage]
+        for stage in back.intersection(missing):
+            limit_s = FETCH_TIMEOUTS * setup.min_timeout_s + setup.needs(stage) / FETCH_BYTES_PER_S
+            if (left := deadlines.setdefault(stage, context.now + limit_s) - context.now) > 0:
+                context.timeouts.after(context.now, ("lost",), min(left, setup.min_timeout_s), "")
 
     def _patience_s(self) -> float:
         """Return how long to wait for a member that may still hold a lost stage."""

@@ -10,12 +10,15 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
+from actors.steps.core.founders import is_last_founder
 from actors.steps.core.stage_assignment import pending, within_share
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import is_last_with_store
 
 MIN_GAIN = 1.2
 """A move must make the run faster by this factor, as predicted from measured speeds."""
+RESERVED_GAIN = 1.02
+"""The same for a founder's move to a reserved stage, for which no contributor can come."""
 GREAT_GAIN = 1.8
 """A move with this predicted factor need not wait for `STEADY_STEPS`, if the speeds of all members are measured."""
 
@@ -38,12 +41,15 @@ class Move:
     """The same, as predicted after the move."""
 
 
-def best_move(speeds: Mapping[int, Mapping[str, float]], may: Mapping[str, Collection[int]]) -> Move | None:
+def best_move(
+    speeds: Mapping[int, Mapping[str, float]], may: Mapping[str, Collection[int]], min_gain: float = MIN_GAIN
+) -> Move | None:
     """Return the move with the greatest gain; None if none is worth it.
 
     Args:
         speeds: stage -> replica -> tokens/s.
         may: replica -> stages that it may serve.
+        min_gain: the least factor that is worth a move.
     """
     sums = {stage: sum(replicas.values()) for stage, replicas in speeds.items()}
     before = min(sums.values())
@@ -54,7 +60,7 @@ def best_move(speeds: Mapping[int, Mapping[str, float]], may: Mapping[str, Colle
             if slowest not in may.get(peer, ()):
                 continue
             after = min({**sums, stage: sums[stage] - speed, slowest: sums[slowest] + speed}.values())
-            if after >= MIN_GAIN * before and (best is None or after > best.after):
+            if after >= min_gain * before and (best is None or after > best.after):
                 best = Move(peer, stage, slowest, before, after)
     return best
 
@@ -78,14 +84,15 @@ def due_move(context: StepContext, workers: Collection[str]) -> Move | None:
     if not all(speeds.values()):
         return None  # no replica could provide the state of an empty stage: the policy for lost stages applies
     slowest = min(speeds, key=lambda stage: (sum(speeds[stage].values()), stage))
-    if best_move(speeds, {member.peer_id: (slowest,) for member in members}) is None:
+    min_gain = RESERVED_GAIN if slowest in context.decision.reserved else MIN_GAIN
+    if best_move(speeds, {member.peer_id: (slowest,) for member in members}, min_gain) is None:
         return None  # as in most steps; who may move takes much longer to find
     may = {
         member.peer_id: [slowest] if may_serve(context, member.peer_id, slowest) else []
         for member in members
         if len(speeds[member.stage]) > 1 + context.view.tolerated  # otherwise only a liar may be left with the stage
     }
-    move = best_move(speeds, may)
+    move = best_move(speeds, may, min_gain)
     if move is None or context.step - context.times.changed_step >= STEADY_STEPS:
         return move
     sure = all(context.speeds.measured(member.peer_id) for member in members)
@@ -127,7 +134,7 @@ def may_serve(context: StepContext, peer: str, stage: int) -> bool:
 
     The last replica of a stage that can write checkpoints stays where it is.
     """
-    if is_last_with_store(context, peer):
+    if is_last_with_store(context, peer) or is_last_founder(context, peer):
         return False
     capacity = context.process.memory if peer == context.me.peer_id else context.peers.capacities.get(peer, 0)
     fits = not capacity or context.setup.needs(stage) <= capacity

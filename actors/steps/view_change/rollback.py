@@ -17,6 +17,7 @@ from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.consensus.timeline import MAX_ROLLBACKS
 from actors.steps.core.best_rules import best_after_rollback
+from actors.steps.core.founders import founders_among, is_contributor, is_overdue_source
 from actors.steps.core.named_manifests import known_manifests, manifests_to_name
 from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.stage_assignment import may_hold
@@ -25,6 +26,7 @@ from actors.steps.core.store_access import without_store
 from actors.steps.core.voter_choice import new_member, with_voters
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.admission_queue import AdmissionQueue
+from sharding.plan.steering import moved_to
 
 LIAR_INTERVALS = 10
 """If voters may lie, rollbacks within this many snapshot intervals count as attempts in the same dispute. Otherwise a
@@ -54,7 +56,7 @@ def lost_stages(context: StepContext, member_reports: MemberReports, missing: Co
 def _may_hold(context: StepContext, member_reports: MemberReports, member: Voter) -> bool:
     peer = member.peer_id
     report = member_reports.reports.get(member.peer_id)
-    if peer in context.peers.gone:
+    if peer in context.peers.gone or is_overdue_source(context, peer, member.stage):
         return False
     if peer not in context.peers.reachable or report is None:
         return True
@@ -67,7 +69,7 @@ def snapshot_commits(
     """Return stage -> commit -> reachable members and joiners with a snapshot of it."""
     found: dict[int, dict[int, set[str]]] = {stage: {} for stage in range(context.setup.stages)}
     for member in context.view.members:
-        report = member_reports.reports.get(member.peer_id)
+        report = None if is_contributor(context, member.peer_id) else member_reports.reports.get(member.peer_id)
         for commit in report.snapshots if report is not None and member.peer_id in context.peers.reachable else ():
             found[member.stage].setdefault(commit, set()).add(member.peer_id)
     for peer, join in admission_queue.joiners.items():
@@ -104,7 +106,7 @@ def checkpoint_rollback(
     listed: the store was listed after the loss. The list has all checkpoints but those after which the training had
     diverged; participants know only that a checkpoint exists.
     """
-    reports = member_reports.reports
+    reports = {peer: member_reports.reports[peer] for peer in founders_among(context, member_reports.reports)}
     known = list(context.saved.listed_checkpoints)
     if not listed:
         known += [context.saved.newest_checkpoint, *(report.newest_checkpoint for report in reports.values())]
@@ -165,7 +167,7 @@ def _candidates(
     for peer, join in admission_queue.joiners.items():
         if join.stage in found and holding in (None, join.report.commit) and _may_enter(context, peer, join):
             found[join.stage].add(peer)
-    return found
+    return {stage: set(founders_among(context, peers)) for stage, peers in found.items()}
 
 
 def _initial_rollback(
@@ -244,6 +246,7 @@ def rollback_to(
         omitted_details=b"",
         evidence=(),
         level_order=None,
+        changes=moved_to(decision.changes, commit),
         codec_learns=True,
         best=best_after_rollback(decision.best, commit),
         manifests=manifests_to_name(context, commit),
@@ -253,7 +256,8 @@ def rollback_to(
 
 def _may_enter(context: StepContext, peer: str, join: AdmissionRequest) -> bool:
     here = peer in context.peers.reachable and peer not in context.peers.gone and context.view.member(peer) is None
-    return here and join.report.timeline == context.timeline and may_hold(context, peer, join.stage)
+    may = may_hold(context, peer, join.stage) and not is_contributor(context, peer)
+    return here and may and join.report.timeline == context.timeline
 
 
 def agreed_rollback(context: StepContext, reports: Mapping[str, ReadyToCommit]) -> Decision | None:

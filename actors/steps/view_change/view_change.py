@@ -15,6 +15,7 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.membership_messages import AdmissionRequest
+from actors.steps.core.founders import founders_among
 from actors.steps.core.level_rules import next_level
 from actors.steps.core.named_manifests import manifests_to_name
 from actors.steps.core.pardon_rules import pardons_with
@@ -27,6 +28,7 @@ from actors.steps.core.stage_assignment import (
     stage_for,
     strengths,
 )
+from actors.steps.core.steering_rules import next_changes
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, without_store
 from actors.steps.core.voter_choice import fewest_voters, has_reachable_quorum, lacks_committee, new_member, with_voters
@@ -212,7 +214,7 @@ class _Draft:
                 continue
             reports = self._member_reports
             others = [other for other in reports.workers() if other in self.members and other != peer]
-            served = any(reports.stage_of(other) == member.stage for other in others)
+            served = any(reports.stage_of(other) == member.stage for other in founders_among(self._context, others))
             is_replaced = served and any(reports.reports[other].data_ok for other in others)
             if self._may_shrink if self._context.setup.members_return else is_replaced:
                 del self.members[peer]
@@ -289,7 +291,9 @@ def next_view(
     level, order = next_level(context, between_rounds=between_rounds)
     pardon = context.pardon if between_rounds or (idle and member_reports.missing_stages()) else None
     convicted = [peer for peer in decision.convicted if pardon is None or peer != pardon.peer]
-    if is_same and not (evidence or order or pardon or lacks_committee(context)):
+    is_paused = idle and not member_reports.origins()  # a mix that nobody can read must not be final
+    changes = next_changes(context) if between_rounds or is_paused else decision.changes
+    if is_same and changes == decision.changes and not (evidence or order or pardon or lacks_committee(context)):
         return ViewChange(None, denied=denied)
     averages = decision.averages
     holders = decision.holders
@@ -316,6 +320,8 @@ def next_view(
         codec_learns=decision.codec_learns,
         convicted=(*convicted, *(one.peer for one in evidence)),
         pardons=pardons_with(decision, pardon) if pardon else decision.pardons,
+        changes=changes,
+        reserved=context.setup.layout.reserved,
         evidence=evidence,
         groups=draft.shares.groups,
         held_before=draft.shares.held_before,

@@ -73,6 +73,16 @@ class Identity:
         return self._key.sign(body)
 
     @property
+    def private_bytes(self) -> bytes:
+        """The 32 raw bytes of the private key."""
+        return self._key.private_bytes_raw()
+
+    @property
+    def private_pem(self) -> bytes:
+        """The private key as its file has it."""
+        return _as_pem(self._key)
+
+    @property
     def key_path(self) -> Path:
         """PKCS8 PEM file of the private key."""
         return self.folder / "identity.key"
@@ -302,9 +312,12 @@ def _write(path: Path, data: bytes, mode: int) -> None:
 
 
 def _write_key(path: Path) -> None:
-    key = Ed25519PrivateKey.generate()
-    pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    _write(path, pem, 0o600)
+    _write(path, _as_pem(Ed25519PrivateKey.generate()), 0o600)
+
+
+def _as_pem(key: Ed25519PrivateKey) -> bytes:
+    plain = serialization.NoEncryption()
+    return key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, plain)
 
 
 def read_key(path: Path) -> Ed25519PrivateKey:

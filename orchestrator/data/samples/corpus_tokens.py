@@ -251,6 +251,11 @@ class MixedTokens(Microbatches):
         return self._sources
 
     @property
+    def shares(self) -> list[Fraction]:
+        """The share of each of `sources`."""
+        return self._shares
+
+    @property
     def tokenizer(self) -> Tokenizer:
         """That of all sources, with the chat template of the conversations."""
         return min(self._sources, key=lambda tokens: tokens.every_token_counts).tokenizer

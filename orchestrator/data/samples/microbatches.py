@@ -74,8 +74,11 @@ class Microbatches(ABC):
         assert index >= 0, index
         return self._ahead.get(_VALIDATION, index) if self._ahead else self._read(_VALIDATION, index)
 
+    def _first_sample(self, step: int) -> int:
+        train = self._train
+        return self._begin.sample + (step - self._begin.step) * train.num_microbatches * train.microbatch_size
+
     def _read(self, step: int, index: int) -> Int32:
-        begin = self._begin
         train = self._train
         sample = self.validation_sample
         first = index * train.microbatch_size
@@ -83,7 +86,7 @@ class Microbatches(ABC):
             sample = partial(self.validation_set.sample, seq_len=train.seq_len)
         if step != _VALIDATION:
             sample = self.train_sample
-            first += begin.sample + (step - begin.step) * train.num_microbatches * train.microbatch_size
+            first += self._first_sample(step)
         numbers = range(first, first + train.microbatch_size)
         return np.array(list(side_by_side(sample, numbers) if self.is_remote else map(sample, numbers)), np.int32)
 

@@ -27,3 +27,14 @@ def turn(shares: Sequence[Fraction], sample: int) -> tuple[int, int]:
         sample = sample - before
         left = left - share
     return len(shares) - 1, sample
+
+
+def taken(shares: Sequence[Fraction], samples: int) -> list[int]:
+    """Return how many of the first `samples` samples each source has, when they take turns by `turn`."""
+    counts = []
+    left = Fraction(1)
+    for share in shares:
+        counts.append(math.ceil(samples * share / left))
+        samples -= counts[-1]
+        left -= share
+    return counts

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
-from actors.interface.token_source import TokenSourceOpener
+from actors.interface.token_source import TokenSource, TokenSourceOpener
 from actors.steps.core.setup import TrainConfig
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.data.corpus.pairs import PAIR_FIELD, no_pair
@@ -38,12 +39,14 @@ from orchestrator.data.samples.leaks import Samples, is_enough, without_leaks
 from orchestrator.data.samples.microbatches import FirstSample as FirstSample
 from orchestrator.data.samples.mix import shares_of
 from orchestrator.data.samples.pairs import plan_pairs
+from orchestrator.data.samples.steered import SteeredTokens
 from orchestrator.data.samples.windows import plan_windows
 from orchestrator.data.stored.kept_tokens import ValidationSet, find_kept
 from orchestrator.data.stored.opening import CorpusIds, leaving_out_copies, open_ids
 from orchestrator.data.stored.shards import find_shards
 from orchestrator.data.stored.shared_tokens import shared_data
 from orchestrator.data.tokens.tokenised import Tokenised, tokenise_like
+from sharding.plan.steering import Steering
 
 
 @dataclass(frozen=True)
@@ -74,6 +77,17 @@ class OpenTokens:
         if self.train.has_pairs:
             return self._pairs(self.corpora(on_build)[0])
         return self._next_tokens(on_build)
+
+    def steered(self, tokens: TokenSource, steering: Steering) -> SteeredTokens:
+        """Return the samples of a steered run; see `SteerableOpener`."""
+        assert isinstance(tokens, CorpusTokens | MixedTokens)
+        return SteeredTokens(tokens, steering, self.added_source)
+
+    def added_source(self, entry: Mapping[str, Any], on_build: Callable[[], None] = lambda: None) -> CorpusTokens:
+        """Open an entry of a changed mix. It holds nothing out, as validation stays the same. Raises DataError."""
+        field = entry.get("field") or self.data.field
+        data = replace(self.data, source=entry["source"], field=field, mix=[], validation="", holdout=0.0)
+        return self._one(data, FirstSample(), on_build)
 
     def _lesson(self, on_build: Callable[[], None]) -> LessonTokens:
         data = self.data

@@ -38,6 +38,7 @@ from orchestrator.simulation.steps.invariants import same_summary
 from orchestrator.simulation.world import Condition
 from sharding.plan.partition import whole_stage
 from sharding.plan.rounds import outer_rule
+from sharding.plan.steering import Change
 
 TOLERANCE = 1e-5
 """Largest relative difference to the reference, for losses and for parameters."""
@@ -80,12 +81,13 @@ class RoundOracle:
 
     def exported(self, engine: NumpyEngine) -> None:
         """Shards have exported what they did in a round."""
-        size = self._spec.train.num_microbatches
+        size = engine.steering.at(engine.commit).train.num_microbatches
         counted = frozenset((step - engine.commit) * size + index for step, index in engine.counted)
         self._moved[engine.spec.name, engine.commit, counted] = _exact(engine.moved())
 
-    def decided(self, record: CommitRecord, rollbacks: Returns) -> None:
+    def decided(self, record: CommitRecord, rollbacks: Returns, changes: tuple[Change, ...] = ()) -> None:
         """Take the record of a whole round."""
+        settings = self._spec.steering.after(changes).at(record.step)
         length = record.commit - record.step
         values, momenta = self._commits[timeline_of(rollbacks, record.step), record.step]
         if self._spec.codec_steps.scores(record.step):
@@ -97,8 +99,8 @@ class RoundOracle:
             if moved is None:
                 self._broken(f"step {record.step}: {name} has not exported the microbatches of the record")
             for key, value in (moved or {}).items():
-                average[key] += value * len(indices) / (length * self._spec.train.num_microbatches)
-        rate, momentum = outer_rule(self._spec.averaging, length)
+                average[key] += value * len(indices) / (length * settings.train.num_microbatches)
+        rate, momentum = outer_rule(settings.averaging, length)
         momenta = {name: momentum * momenta[name] + average[name] for name in values}
         values = {name: values[name] - rate * (average[name] + momentum * momenta[name]) for name in values}
         self._commits[timeline_of(rollbacks, record.commit), record.commit] = values, momenta
@@ -122,7 +124,9 @@ class RunInvariants:
         self, spec: ParticipantSpec, reference: Reference, broken: Callable[[str], None], now: Callable[[], float]
     ) -> None:
         self._spec = spec
-        self._reference = reference
+        self._references: dict[tuple[Change, ...], Reference] = {(): reference}
+        self.steered: Callable[[tuple[Change, ...]], Reference] = lambda changes: reference
+        """Returns the training in one process with these changes. A world that steers its run sets it."""
         self._broken = broken
         self._now = now
         self.votes: dict[str, AcceptorState] = {}
@@ -232,7 +236,7 @@ class RunInvariants:
         self.decisions[slot] = decision
         self.decided_at[slot] = self._now()
         if self._rounds is not None and decision.record is not None and not decision.finished:
-            self._rounds.decided(decision.record, decision.rollbacks)
+            self._rounds.decided(decision.record, decision.rollbacks, decision.changes)
         before = self.decisions.get(slot - 1)
         if slot == 0:
             return
@@ -280,12 +284,13 @@ class RunInvariants:
         if not whole:
             return
         self.steps[record.step] = record
+        changes = self.decisions.get(record.slot, participant.context.decision).changes
         if record.validation_loss is not None and self._checks_values:
-            wanted = self._validation(participant.context.decision.rollbacks[: record.era], record.step)
+            wanted = self._validation(participant.context.decision.rollbacks[: record.era], record.step, changes)
             self._near(record.step, "validation loss", record.validation_loss, wanted)
         if not record.tokens:
             return
-        everything = list(range(self._spec.train.num_microbatches))
+        everything = list(range(self._spec.steering.after(changes).at(record.step).train.num_microbatches))
         for stage in range(self._spec.layout.stages):
             names = [name for name, served in record.stages.items() if served == stage]
             counted = sorted(index for name in names for index in record.counted.get(name, []))
@@ -295,12 +300,17 @@ class RunInvariants:
             if len(hashes) != 1:
                 self._broken(f"step {record.step}: replicas of stage {stage} held {len(hashes)} different parameters")
         if self._rounds is None and self._checks_values and not self._spec.codec_steps.scores(record.step):
-            self._near(record.step, "loss", record.loss, self._reference.losses[record.step])
-            self._near(record.step, "gradient norm", record.grad_norm, self._reference.norms[record.step])
+            self._near(record.step, "loss", record.loss, self._reference(changes).losses[record.step])
+            self._near(record.step, "gradient norm", record.grad_norm, self._reference(changes).norms[record.step])
 
-    def _validation(self, rollbacks: Returns, commit: int) -> float:
+    def _reference(self, changes: tuple[Change, ...]) -> Reference:
+        if changes not in self._references:
+            self._references[changes] = self.steered(changes)
+        return self._references[changes]
+
+    def _validation(self, rollbacks: Returns, commit: int, changes: tuple[Change, ...]) -> float:
         if self._rounds is None:
-            return self._reference.validation[commit]
+            return self._reference(changes).validation[commit]
         values = self._rounds.parameters(rollbacks, commit)
         return math.inf if values is None else held_out(values, self._spec, CountingTokens(self._spec))
 
@@ -323,7 +333,9 @@ class RunInvariants:
             self._broken(f"{name} holds other bits of commit {commit} than its replicas")
         if self._rounds is not None and commit == self._spec.checkpoint.first_commit > 0:
             self._rounds.resumed(engine)
-        wanted = self._reference.commits[commit] if self._rounds is None else self._rounds.parameters(rollbacks, commit)
+        changes = participant.context.decision.changes if participant is not None else ()
+        rounds = self._rounds
+        wanted = self._reference(changes).commits[commit] if rounds is None else rounds.parameters(rollbacks, commit)
         if wanted is None:
             self._broken(f"{name} holds commit {commit}, at which no round ends")
             return
@@ -341,9 +353,15 @@ class RunInvariants:
         if self._rounds is not None:
             self._rounds.exported(engine)
 
+    @property
+    def last_step(self) -> int:
+        """`train.steps`, as the newest decision has it."""
+        changes = self.decisions[max(self.decisions)].changes if self.decisions else ()
+        return self._spec.steering.after(changes).newest.train.steps
+
     def missing(self) -> list[int]:
         """Steps that are not committed yet."""
-        steps = range(self._spec.checkpoint.first_commit, self._spec.train.steps)
+        steps = range(self._spec.checkpoint.first_commit, self.last_step)
         return [step for step in steps if step not in self.steps]
 
 

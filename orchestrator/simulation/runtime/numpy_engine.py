@@ -58,6 +58,7 @@ class NumpyEngine:
     def __init__(self, spec: ParticipantSpec, seed: int) -> None:
         self.spec = spec
         self.stage = spec.stage
+        self.steering = spec.steering
         self._rng = np.random.default_rng(seed)
         self._values: Values = initial_values(spec.model, spec.stage, spec.train.seed)
         self._momenta: Values = {name: np.zeros_like(value) for name, value in self._values.items()}
@@ -207,9 +208,9 @@ class NumpyEngine:
         self.discard()
 
     def _update(self, gradient: Array, step: int) -> None:
-        spec = self.spec
+        settings = self.steering.at(step)
         updates = step - self.spec.train.scoring_length
-        sgd(self._values, self._momenta, self._split(gradient), spec.optimizer, updates, spec.train.steps)
+        sgd(self._values, self._momenta, self._split(gradient), settings.optimizer, updates, settings.train.steps)
 
     # One round of local steps
 
@@ -218,7 +219,7 @@ class NumpyEngine:
         spec = self.spec
         if not self._open:
             return None
-        gradient = self._accumulated * np.float32(spec.train.num_microbatches / self._open)
+        gradient = self._accumulated * np.float32(self.steering.at(step).train.num_microbatches / self._open)
         norm = float(np.linalg.norm(gradient))
         factor = stage_clip_factor(norm, spec.optimizer.max_grad_norm, spec.layout.stages)
         self._update(gradient * factor, step)
@@ -233,12 +234,12 @@ class NumpyEngine:
     def export_round(self, step: int, length: int, out: Array | None = None) -> Array:
         """How far this replica has moved, times its share of the round's microbatches."""
         self.inner_step(step + length - 1)
-        share = len(self.counted) / (self.spec.train.num_microbatches * length)
+        share = len(self.counted) / (self.steering.at(step).train.num_microbatches * length)
         return np.multiply(flatten(self.moved(), self._names), np.float32(share), out=out)
 
     def apply_round(self, average: Array, step: int, length: int, learn: bool = True) -> None:
         """Take the outer Nesterov step."""
-        rate, momentum = map(np.float32, outer_rule(self.spec.averaging, length))
+        rate, momentum = map(np.float32, outer_rule(self.steering.at(step).averaging, length))
         for name, difference in self._split(average).items():
             self.outer_momenta[name] = momentum * self.outer_momenta[name] + difference
             self._start[name] = self._start[name] - rate * (difference + momentum * self.outer_momenta[name])

@@ -27,6 +27,7 @@ from sharding.packed_rows import TEXT_START
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.pairs import REFERENCE_LOSS, PairPlan, PassId
 from sharding.plan.partition import StageSpec, unassigned_stage, whole_stage
+from sharding.plan.steering import Change
 
 Array = npt.NDArray[Any]
 Values = dict[str, Array]
@@ -161,7 +162,7 @@ class Reference:
     """Mean loss of every commit over the held-out microbatches."""
 
 
-def reference(spec: ParticipantSpec, tokens: TokenSource) -> Reference:
+def reference(spec: ParticipantSpec, tokens: TokenSource, changes: tuple[Change, ...] = ()) -> Reference:
     """Train the whole model in float64. The participant's stage does not matter."""
     model = spec.model
     train = spec.train
@@ -175,7 +176,10 @@ def reference(spec: ParticipantSpec, tokens: TokenSource) -> Reference:
     norms = [0.0] * scoring
     commits = [dict(values)] * (scoring + 1)
     validation = [held_out(values, spec, tokens)] * (scoring + 1)
-    for step in range(train.steps):
+    steering = spec.steering.after(changes)
+    for step in range(steering.newest.train.steps):
+        train = steering.at(step).train
+        config = steering.at(step).optimizer
         total: Values = {name: np.zeros_like(array) for name, array in values.items()}
         loss_sum = 0.0
         scale = 1.0 if train.has_pairs else StepSamples(tokens, train).scale(step, Purpose.TRAIN)

@@ -191,7 +191,7 @@ class NumpyShardGroup:
             drawn = self._do(EXPORT_S, lambda: self._drawn(operation))
             return self._loop.create_task(self._save_part(operation, drawn))
         seconds = UPDATE_S if isinstance(operation, UPDATES) else EXPORT_S
-        if isinstance(operation, effects.Discard | effects.Cheat):
+        if isinstance(operation, effects.Discard | effects.Cheat | effects.Steer):
             seconds = 0.0
         elif isinstance(operation, effects.Recompute):
             seconds = self._compute_s * cost_of(operation)

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from actors.interface.spec import ParticipantSpec
+from actors.interface.token_source import TokenSourceOpener
 from actors.steps.core import effects
 from actors.transport.memory.memory_transport import MemoryHub
 from checkpoint.storage.run_claims import RunClaim, process_table, write_claim
@@ -182,9 +183,12 @@ class RuntimeWorld:
             partition(self.spec.model, layout.stages, layout.layers_per_stage)[stage] if stage >= 0 else self.spec.stage
         )
         given = {"name": name, "replica": replica, "stage": place, "folder": str(folder), **changes}
-        spec = dataclasses.replace(self.spec, tokens=lambda: CountingTokens(self.spec), **given)
+        spec = dataclasses.replace(self.spec, tokens=self._opener(), **given)
         home = self.homes[peer] = Home(peer, spec, folder)
         return home
+
+    def _opener(self) -> TokenSourceOpener:
+        return lambda: CountingTokens(self.spec)
 
     def _start(self, home: Home, first: tuple[str, ...]) -> None:
         def shards(spec: ParticipantSpec, on_lost: Callable[[str], None], number: int) -> NumpyShardGroup:
@@ -352,7 +356,7 @@ class RuntimeWorld:
             raise self.violation(f"steps {missing} were never committed")
         for home in self.up():
             engine = home.shards.engine if home.shards is not None else None
-            if engine is not None and not self._engine and engine.commit == self.spec.train.steps:
+            if engine is not None and not self._engine and engine.commit == self.invariants.last_step:
                 self.invariants.holds(home.participant, engine)
         self.check()
         return ""

@@ -1,0 +1,47 @@
+"""What an open run leaves to its founders. Pure functions. In any other run, every participant counts as a founder.
+
+Every commit has a founder among the holders of each stage. So contributors that all vanish cost only their work in the
+round under way, and where they contradict a founder, the founder is believed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from actors.steps.consensus.contributors import is_contributor_ticket
+
+if TYPE_CHECKING:
+    from actors.steps.core.step_state import StepContext
+
+
+def is_contributor(context: StepContext, peer: str) -> bool:
+    """Whether a participant is a contributor, by a decision or by its certificate."""
+    setup = context.setup
+    if not setup.layout.reserved_stages:
+        return False
+    if peer == context.me.peer_id:
+        return is_contributor_ticket(setup.ticket, setup.group)
+    known = context.peers
+    by_certificate = is_contributor_ticket(known.tickets.get(peer, ""), known.groups.get(peer, ""))
+    return peer in context.decision.contributors or (by_certificate and peer not in context.decision.assignments)
+
+
+def founders_among(context: StepContext, peers: Iterable[str]) -> list[str]:
+    """Return those of the participants that are no contributors, in their order."""
+    if not context.setup.layout.reserved_stages:
+        return list(peers)
+    return [peer for peer in peers if not is_contributor(context, peer)]
+
+
+def is_last_founder(context: StepContext, peer: str) -> bool:
+    """Whether a member's stage of an open run would have only contributors without it."""
+    member = context.view.member(peer)
+    if member is None or not context.setup.layout.reserved_stages:
+        return False
+    return founders_among(context, (one.peer_id for one in context.view.replicas(member.stage))) == [peer]
+
+
+def is_overdue_source(context: StepContext, peer: str, stage: int) -> bool:
+    """Whether a contributor has had its time to give a stage's state to a founder that has lost it."""
+    return is_contributor(context, peer) and context.now >= context.times.fetch_ends_by.get(stage, context.now + 1)

@@ -1,0 +1,90 @@
+"""When a decision may change the run's settings, or skip samples. Pure functions.
+
+Only the owner changes settings, and `tessera set` checks the values before it signs. A leader skips samples by itself,
+as often as `train.max_spike_rollbacks` allows.
+"""
+
+from __future__ import annotations
+
+from actors.steps.consensus.change_order import MAX_CHANGES, MAX_SETTINGS_BYTES, ChangeOrder
+from actors.steps.consensus.contributors import OPEN_LEVEL
+from actors.steps.consensus.decision import Decision
+from actors.steps.core.step_state import StepContext
+from sharding.plan.steering import Change, moved_to
+
+
+def why_not_steerable(context: StepContext) -> str:
+    """Return why nothing can be changed in the step under way; empty if it can."""
+    setup = context.setup
+    if setup.steering is None or setup.hosted or not setup.trains or setup.train.objective != "next-token":
+        return "only a run of `tessera train` or `simulate` with train.objective=next-token can be steered"
+    if context.view.number <= 0 or context.step <= max(setup.codec_steps.calibrating, default=-1):
+        return "it has not begun to train yet"
+    if context.decision.level < OPEN_LEVEL:
+        return f"that needs level {OPEN_LEVEL}: see `tessera upgrade`"
+    if context.step >= context.last_step:
+        return "it has trained its last step"
+    if len(context.decision.changes) >= MAX_CHANGES:
+        return f"it has had {MAX_CHANGES} changes. Resume it from a checkpoint"
+    return ""
+
+
+def is_valid(context: StepContext, order: ChangeOrder) -> bool:
+    """Whether the owner has signed an order as the next change of this run."""
+    setup = context.setup
+    return (
+        not why_not_steerable(context)
+        and order.number == owners_changes(context.decision)
+        and len(order.settings.encode()) <= MAX_SETTINGS_BYTES
+        and context.is_owners(order.text(setup.run_id, setup.config_hash), order.signature)
+    )
+
+
+def owners_changes(decision: Decision) -> int:
+    """Return how many changes the owner has signed."""
+    return sum(bool(one.signature) for one in decision.changes)
+
+
+def may_skip(context: StepContext) -> bool:
+    """Whether the run may skip samples once more."""
+    skips = len(context.decision.changes) - owners_changes(context.decision)
+    return skips < context.setup.train.max_spike_rollbacks and not why_not_steerable(context)
+
+
+def next_changes(context: StepContext) -> tuple[Change, ...]:
+    """Return the changes for a leader's proposal between two rounds."""
+    order = context.change_order
+    known = context.decision.changes
+    if order is None or not is_valid(context, order):
+        return known
+    return (*known, Change(context.step, order.settings, order.signature))
+
+
+def changes_error(context: StepContext, decision: Decision) -> str:
+    """Return why a voter refuses the changes of a proposal; empty if it does not."""
+    known = moved_to(context.decision.changes, decision.step)
+    if decision.changes == known:
+        return ""
+    if decision.changes[:-1] != known or len(decision.changes) <= len(known):
+        return "it rewrites earlier changes of settings"
+    new = decision.changes[-1]
+    if decision.record is not None or new.step != decision.step:
+        return "it changes settings, and not between two rounds"
+    if not new.signature:
+        is_skip = new == Change(new.step, skipped=new.skipped) and 0 < new.skipped <= most_skipped(context, new.step)
+        return "" if is_skip and may_skip(context) else "it skips samples that it may not"
+    order = ChangeOrder(owners_changes(context.decision), new.settings, new.signature)
+    return "" if not new.skipped and is_valid(context, order) else "the run's owner has not signed its settings"
+
+
+def most_skipped(context: StepContext, commit: int) -> int:
+    """Return the samples from a commit to the end of the longest round that could be under way."""
+    return samples_until(context, commit, context.step + context.setup.rounds.length(context.step))
+
+
+def samples_until(context: StepContext, commit: int, end: int) -> int:
+    """Return what a rollback to a commit has to skip, so that it continues with the samples of step `end`."""
+    steering = context.setup.steering
+    if steering is None:
+        return 0
+    return steering.sample_at(end) - steering.after(moved_to(steering.changes, commit)).sample_at(commit)

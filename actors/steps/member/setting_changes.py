@@ -1,0 +1,63 @@
+"""Takes the owner's orders to change settings, and brings the decided changes to the shards."""
+
+from __future__ import annotations
+
+from actors.run_events.steering import SettingsSteered
+from actors.steps.consensus.membership_messages import ChangeSettings
+from actors.steps.core.effects import Steer
+from actors.steps.core.hooks import DecisionChange
+from actors.steps.core.part import Part, on_message
+from actors.steps.core.steering_rules import is_valid
+from actors.steps.core.step_state import StepContext
+from actors.steps.leadership.leader import Leader
+from sharding.plan.steering import MIX, described
+
+
+class SettingChanges(Part):
+    """Writes `context.change_order`, from which a leader proposes a change, and `context.losses`.
+
+    `DecisionLog` has replaced `context.setup` before any part hears of a decision.
+    """
+
+    def __init__(self, context: StepContext, leader: Leader) -> None:
+        super().__init__(context)
+        self._leader = leader
+
+    @on_message(ChangeSettings)
+    def ordered(self, peer: str, message: ChangeSettings) -> None:
+        """The owner's participant passes the order on to all who may lead."""
+        context = self._context
+        if not is_valid(context, message.order):
+            context.ignore("a change of settings that is not the owner's, or not the next one")
+            return
+        context.change_order = message.order
+        for voter in context.view.voting if peer == context.me.peer_id else ():
+            if voter.peer_id != peer:
+                context.send(voter.peer_id, message)
+        self._leader.consider_soon()
+
+    def decided(self, change: DecisionChange) -> None:
+        """Tell the shards and the user of new changes, and keep the losses by which a spike is recognised."""
+        context = self._context
+        decision = change.decision
+        if change.rolled_back:
+            context.losses.forget_from(decision.step)
+        elif (record := decision.record) is not None and record.loss is not None:
+            losses = record.local_steps.losses if record.local_steps else [record.loss]
+            for step, loss in enumerate(losses, record.step):
+                context.losses.add(step, loss)
+        if context.change_order is not None and not is_valid(context, context.change_order):
+            context.change_order = None
+        if decision.changes == change.before.changes or (steering := context.setup.steering) is None:
+            return
+        context.out.append(Steer(decision.changes))
+        for one in decision.changes[len(change.before.changes) :]:
+            if MIX in one.values:  # other text has another loss
+                context.losses.forget_from(0)
+            if one.signature:
+                context.notify(SettingsSteered(one.step, described(steering.resolved(one)), steering.total_steps))
+
+    def shards_built(self) -> None:
+        """New shards know only the config."""
+        if changes := self._context.decision.changes:
+            self._context.out.append(Steer(changes))

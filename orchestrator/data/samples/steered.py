@@ -1,0 +1,119 @@
+"""The samples of a run whose step size or mix has changed, or that has skipped samples."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from fractions import Fraction
+from typing import Any
+
+from actors.interface.token_source import Int32
+from orchestrator.data.errors import DataError
+from orchestrator.data.samples.corpus_tokens import CorpusTokens, MixedTokens
+from orchestrator.data.samples.microbatches import FirstSample, Microbatches
+from orchestrator.data.samples.mix import shares_of, taken, turn
+from orchestrator.data.tokens.id_store import Tokens
+from sharding.plan.steering import Mix, Steering
+
+OpenSource = Callable[[Mapping[str, Any]], CorpusTokens]
+"""Opens an entry of a mix. Raises DataError."""
+
+
+def identity(tokens: CorpusTokens) -> str:
+    """Return the fingerprint by which a changed mix names a source, wherever its files are."""
+    return tokens.corpus.record.fingerprint
+
+
+def sources_of(tokens: CorpusTokens | MixedTokens) -> list[tuple[Fraction, CorpusTokens]]:
+    """Return the configured sources with their shares, in the order of their turns."""
+    if isinstance(tokens, CorpusTokens):
+        return [(Fraction(1), tokens)]
+    return list(zip(tokens.shares, tokens.sources, strict=True))
+
+
+@dataclass(frozen=True)
+class _Phase:
+    """The samples from one change of the mix to the next."""
+
+    first: int
+    shares: list[Fraction]
+    sources: list[str]
+    """The `identity` of each source."""
+    positions: Counter[str]
+    """Source -> the number of its samples in all earlier phases."""
+
+
+class SteeredTokens(Microbatches):
+    """Implements `TokenSource`. Each source keeps its position when the mix changes, also while it is left out.
+
+    Validation stays that of the config, so that its losses can be compared. A new source is opened by the first read
+    that needs it, which may take long.
+
+    Args:
+        configured: the samples of the run's config.
+        steering: the run's changes.
+        open_source: opens a source that the config does not have.
+    """
+
+    may_wait = True
+
+    def __init__(self, configured: CorpusTokens | MixedTokens, steering: Steering, open_source: OpenSource) -> None:
+        super().__init__(steering.newest.train, FirstSample(steering.first_step), is_remote=configured.is_remote)
+        self.fingerprint = configured.fingerprint
+        self._configured = configured
+        self._steering = steering
+        self._open_source = open_source
+        self._lock = threading.Lock()
+        self._mixes = steering.history_at(steering.total_steps).mixes
+        self._entries = {one["fingerprint"]: one for _, mix in self._mixes for one in mix}
+        shared = sources_of(configured)
+        self._opened = {identity(tokens): tokens for _, tokens in shared}
+        self._phases = [_Phase(0, [share for share, _ in shared], list(self._opened), Counter())]
+        for first, mix in self._mixes:
+            self._phases.append(_next_phase(self._phases[-1], first, mix))
+
+    @property
+    def every_token_counts(self) -> bool:
+        """Whether no source of the newest mix has conversations. Raises DataError."""
+        sources = map(self._source, self._phases[-1].sources)
+        return self._configured.every_token_counts and all(one.every_token_counts for one in sources)
+
+    def _first_sample(self, step: int) -> int:
+        steering = self._steering
+        # A source's steps leave out those with which this run has calibrated its codec.
+        calibrated = sum(one >= steering.first_step for one in steering.codec_steps.calibrating)
+        return steering.sample_at(step + calibrated)
+
+    def train_sample(self, number: int) -> Tokens:
+        """Return a sample to train on, shape [T + 1]. Raises DataError."""
+        phase = next(one for one in reversed(self._phases) if one.first <= number)
+        place, own = turn(phase.shares, number - phase.first)
+        source = phase.sources[place]
+        return self._source(source).train_sample(phase.positions[source] + own)
+
+    def validation_sample(self, number: int) -> Tokens:
+        """Return a held-out sample, shape [T + 1]."""
+        return self._configured.validation_sample(number)
+
+    def validation(self, index: int) -> Int32:
+        """Return held-out microbatch `index`."""
+        return self._configured.validation(index)
+
+    def _source(self, fingerprint: str) -> CorpusTokens:
+        with self._lock:
+            if fingerprint not in self._opened:
+                entry = self._entries[fingerprint]
+                tokens = self._open_source(entry)
+                if identity(tokens) != fingerprint:
+                    raise DataError(f"'{entry['source']}' has other tokens here than the run's owner has signed.")
+                self._opened[fingerprint] = tokens
+            return self._opened[fingerprint]
+
+
+def _next_phase(before: _Phase, first: int, mix: Mix) -> _Phase:
+    first = max(first, before.first)
+    used = Counter(dict(zip(before.sources, taken(before.shares, first - before.first), strict=True)))
+    ordered = sorted(zip(shares_of([one["weight"] for one in mix]), (one["fingerprint"] for one in mix), strict=True))
+    return _Phase(first, [share for share, _ in ordered], [name for _, name in ordered], before.positions + used)

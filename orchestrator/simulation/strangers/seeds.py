@@ -1,0 +1,149 @@
+"""Seeded open runs.
+
+    python -m orchestrator.simulation.strangers.seeds [--seeds N] [--first K] [--jobs J] [--contributors C]
+
+Three fifths of the contributors are one person. Each world draws that person's attacks, the owner's changes, a batch of
+garbage, and restarts of founders. Beside the invariants of every run, `audit` says what must hold.
+"""
+
+from __future__ import annotations
+
+import random
+import sys
+import tempfile
+from collections import Counter
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from actors.interface.spec import ParticipantSpec
+from actors.steps.core.setup import ConsensusConfig
+from checkpoint.config import CheckpointConfig
+from orchestrator.simulation.faults import WorldFault
+from orchestrator.simulation.network import Quality
+from orchestrator.simulation.runtime.faults import begin
+from orchestrator.simulation.runtime.numpy_model import base_spec
+from orchestrator.simulation.runtime.world import SHM
+from orchestrator.simulation.seeds import parser, run_seeds
+from orchestrator.simulation.strangers.audit import OpenAudit
+from orchestrator.simulation.strangers.sybil import ATTACKS, LEAVING
+from orchestrator.simulation.strangers.world import OpenWorld
+from sharding.config import AveragingConfig
+
+STEPS = 24
+SETTLE_S = 4000.0
+STEP_S = 1500.0
+"""The time in which a world has to reach the step of its next event."""
+
+
+def open_spec(stages: int, replicas: int, store: str, *, interval: int = 1, microbatches: int = 6) -> ParticipantSpec:
+    """Return an open run that reserves its last stage, as the shipped configs do."""
+    spec = base_spec(
+        stages,
+        replicas,
+        steps=STEPS,
+        num_microbatches=microbatches,
+        validate_every=0,
+        local_snapshot_interval=4,
+        on_stage_lost="rollback",
+        max_spike_rollbacks=2,
+    )
+    return replace(
+        spec,
+        layout=replace(spec.layout, reserved_stages=[-1], guests_choose_stage=True),
+        optimizer=replace(spec.optimizer, lr=0.1, momentum=0.5),
+        averaging=AveragingConfig(interval, growth=0),
+        consensus=ConsensusConfig(check_share=0.02),
+        checkpoint=CheckpointConfig(url=store, interval=6),
+    )
+
+
+def drawn_change(rng: random.Random, spec: ParticipantSpec) -> dict[str, Any]:
+    """Return what the owner sets."""
+    size = spec.train.num_microbatches
+    changes: list[dict[str, Any]] = [
+        {"optimizer.lr": rng.choice([0.02, 0.05])},
+        {"optimizer.schedule": "wsd", "optimizer.decay_start": "+0", "train.steps": f"+{rng.randint(8, 16)}"},
+        {"train.num_microbatches": rng.choice([size // 2, size + 3])},
+        {"train.steps": STEPS + rng.randint(1, 6)},
+        {"data.mix": [{"source": "other", "weight": 1, "fingerprint": "other"}]},
+    ]
+    if spec.averaging.has_local_steps:
+        changes.append({"averaging.interval": rng.choice([2, 5])})
+    return rng.choice(changes)
+
+
+def one(seed: int, contributors: int = 10) -> Counter[str]:
+    """Run the world of a seed. Returns what was reached. Raises Violation."""
+    rng = random.Random(f"open {seed}")
+    stages, replicas = rng.choice([(2, 1), (3, 1), (2, 2), (3, 2)] if contributors <= 20 else [(5, 1), (4, 2)])
+    size = max(6, contributors // (stages - 1) // 2)
+    with tempfile.TemporaryDirectory(dir=SHM if SHM.is_dir() else None) as store:
+        spec = open_spec(stages, replicas, store, interval=rng.choice([1, 3]), microbatches=size)
+        samples = size * spec.train.microbatch_size
+        first = samples * rng.randint(14, 20)
+        garbage = range(first, first + samples) if rng.random() < 0.3 else range(0)
+        quality = Quality(rng.choice([0.005, 0.02, 0.1]), rng.choice([0.0, 0.02]))
+        with OpenWorld(seed, spec, quality, 0.4, garbage) as world:
+            return _play(world, rng, contributors)
+
+
+def _play(world: OpenWorld, rng: random.Random, contributors: int) -> Counter[str]:
+    audit = OpenAudit(world)
+    world.until(lambda: 1 in world.invariants.decisions, 120, "the first decision")
+    reserved = world.spec.layout.stages - 1
+    homes = [
+        world.contribute(f"c{n}", wish=rng.choice([-1, reserved]) if n % 5 < 3 else -1) for n in range(contributors)
+    ]
+    sybils = [home for number, home in enumerate(homes) if number % 5 < 3]
+    events = [(rng.randint(4, 12), name) for name in ATTACKS if name not in LEAVING and rng.random() < 0.6]
+    events += [(rng.randint(12, 18), rng.choice(LEAVING))]
+    events += [(rng.randint(1, 18), "steer") for _ in range(rng.randint(0, 3))]
+    events += [(rng.randint(2, 20), rng.choice(["restart", "restart-all"])) for _ in range(rng.choice([0, 1, 1, 2]))]
+    for step, what in sorted(events):
+        world.until(partial(_has_reached, world, step), STEP_S, f"step {step}")
+        world.run(rng.uniform(0.0, 2.0))
+        if world.decision.step >= world.invariants.last_step - 2:
+            break
+        world.reached[what] += 1
+        if what == "steer":
+            world.steer(drawn_change(rng, world.spec))
+        elif what in ATTACKS:
+            ATTACKS[what](world, homes if what in LEAVING and rng.random() < 0.5 else sybils)
+        else:
+            for home in world.founders if what == "restart-all" else [rng.choice(world.founders)]:
+                kind = rng.choice(["kill", "kill-machine"])
+                begin(world, WorldFault(world.now, kind, (home.name,), rng.uniform(1.0, 30.0)))
+    world.until(lambda: world.decision.finished, SETTLE_S, "the end of the run")
+    if missing := world.invariants.missing():
+        raise world.violation(f"steps {missing} were never committed")
+    audit.finish()
+    world.check()
+    return _reached(world)
+
+
+def _has_reached(world: OpenWorld, step: int) -> bool:
+    return world.decision.step >= min(step, world.invariants.last_step)
+
+
+def _reached(world: OpenWorld) -> Counter[str]:
+    decision = world.decision
+    most = max(len(one.view.peers & one.contributors) for one in world.invariants.decisions.values())
+    reached = Counter(dict.fromkeys(world.reached, 1))
+    reached["all contributors were members at once"] = most == len(world.contributors)
+    reached["settings were changed"] = any(one.signature for one in decision.changes)
+    reached["samples were skipped"] = any(one.skipped for one in decision.changes)
+    reached["the run returned to a commit"] = bool(decision.rollbacks)
+    return +reached
+
+
+def main() -> int:
+    """Run worlds and print how many seeds reached what."""
+    options = parser(__doc__, 200)
+    options.add_argument("--contributors", type=int, default=10, help="of each world")
+    given = options.parse_args()
+    return run_seeds(partial(one, contributors=given.contributors), given)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

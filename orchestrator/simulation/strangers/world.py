@@ -1,0 +1,101 @@
+"""The joint world of an open run. Its contributors come with tickets, as a door would give them out."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from actors.interface.spec import ParticipantSpec
+from actors.interface.token_source import TokenSourceOpener
+from actors.steps.consensus.change_order import ChangeOrder
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.messages import Accepted
+from actors.steps.core import effects
+from actors.steps.core.steering_rules import owners_changes
+from orchestrator.simulation.membership.stub_crypto import StubCrypto
+from orchestrator.simulation.network import Quality
+from orchestrator.simulation.runtime.home import Home
+from orchestrator.simulation.runtime.numpy_model import Reference, reference
+from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.simulation.strangers.tokens import OpenNumberedTokens
+from orchestrator.simulation.trace import Trace
+from sharding.plan.steering import Change
+
+ORDER_AGAIN_S = 2.0
+
+
+class OpenWorld(RuntimeWorld):
+    """Founders begin the run, `contribute` adds a stranger, and `steer` is `tessera set`.
+
+    Args:
+        spec: the run, with reserved stages. Only founders get its store.
+        garbage: the samples that make the loss spike.
+    """
+
+    def __init__(
+        self, seed: int, spec: ParticipantSpec, quality: Quality, compute_s: float, garbage: range = range(0)
+    ) -> None:
+        self._tickets: dict[str, str] = {}
+        self._tokens = OpenNumberedTokens(spec, garbage)
+        tickets = self._tickets
+
+        class TicketCrypto(StubCrypto):
+            def ticket(self, credential: bytes) -> str:
+                return tickets.get(credential[:32].hex(), "")
+
+        self.crypto = TicketCrypto
+        layout = [spec.layout.replicas] * spec.layout.stages
+        super().__init__(seed, layout, spec, quality, compute_s, Trace(), reference(spec, self._tokens()))
+        self.invariants.steered = self._steered
+        self.founders = list(self.homes.values())
+        self.contributors: list[Home] = []
+
+    def _opener(self) -> TokenSourceOpener:
+        return self._tokens
+
+    def _seen(self, home: Home, effect: effects.Effect) -> None:
+        is_forged = isinstance(effect, effects.Send) and isinstance(effect.message, Accepted)
+        if not (is_forged and home.peer in self._tickets):  # the rules for votes bind only honest voters
+            super()._seen(home, effect)
+
+    def _steered(self, changes: tuple[Change, ...]) -> Reference:
+        return reference(self.spec, self._tokens.steered(self._tokens(), self.spec.steering.after(changes)), changes)
+
+    @property
+    def decision(self) -> Decision:
+        """The newest decision that any participant knows."""
+        return self.invariants.decisions[max(self.invariants.decisions)]
+
+    def contribute(self, name: str, *, wish: int = -1) -> Home:
+        """Let a machine join through a founder. Each has an account of its own, as false names would."""
+        changes = self.founders[0].participant
+        known = changes.context.proofs.view_changes if changes is not None else ()
+        trusted = known[-1].decision.reference if known else ""
+        mesh = replace(self.spec.mesh, joins=True, has_ticket=True, stage=wish, trusted_decision=trusted)
+        home = self._add(name, -1, 0, mesh=mesh, checkpoint=replace(self.spec.checkpoint, url=""))
+        self._tickets[home.peer] = f"{home.peer[:16]}/{home.peer[16:48]}"
+        self.contributors.append(home)
+        self.say(home, "arrives")
+        self._start(home, self.founder_addresses())
+        return home
+
+    def founder_addresses(self) -> tuple[str, ...]:
+        """Return the addresses of the founders that run, as a ticket has them."""
+        records = [home.runtime.gossip.core.record for home in self.founders if home.runtime is not None]
+        return tuple(record.addresses[0].removeprefix("tcp:") for record in records) or ("memory:1",)
+
+    def steer(self, values: Mapping[str, Any]) -> None:
+        """Order a change, and repeat the order until it is decided or the run has ended."""
+        order = ChangeOrder(owners_changes(self.decision), json.dumps(values))
+        signature = StubCrypto(self._secrets, "").sign(order.text(self.spec.run_id, self.spec.config_hash))
+        self._order(replace(order, signature=signature))
+
+    def _order(self, order: ChangeOrder) -> None:
+        if self.closed or self.decision.finished or owners_changes(self.decision) > order.number:
+            return
+        home = self.kernel.rng.choice(self.founders)
+        if home.up and home.runtime is not None:
+            home.inside(home.runtime.change_settings, order)
+        self.kernel.after(ORDER_AGAIN_S, self._order, order)

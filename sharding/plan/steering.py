@@ -1,0 +1,222 @@
+"""The settings and the samples of each step, in a run that is steered while it trains. Pure functions. No torch.
+
+A run's config never changes. Its decisions carry a list of changes, and everybody derives a step's settings from both.
+So a replica that replays an old round, a resumed run and the reference all find the same.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any
+
+from sharding.config import AveragingConfig, OptimizerConfig
+from sharding.plan.codec_steps import CodecSteps
+from sharding.plan.lr_schedule import learning_rate
+from sharding.sections import Sections
+from sharding.train_config import TrainConfig
+
+MIX = "data.mix"
+LAST_STEP = "train.steps"
+DECAY_START = "optimizer.decay_start"
+STEERABLE = (
+    "optimizer.lr",
+    "optimizer.schedule",
+    "optimizer.warmup_steps",
+    "optimizer.min_lr_ratio",
+    "optimizer.schedule_start",
+    DECAY_START,
+    LAST_STEP,
+    "train.num_microbatches",
+    "averaging.interval",
+    MIX,
+)
+COUNTS_UPDATES = (LAST_STEP, DECAY_START, "optimizer.schedule_start")
+"""These may be a text such as `+500`, which counts from the step at which the change takes effect."""
+
+Mix = list[dict[str, Any]]
+"""The fields of each `MixedSource`, and the `fingerprint` of its tokens."""
+
+
+@dataclass(frozen=True)
+class Change:
+    """Settings that the run's owner has changed, or samples that the run skips after a spike of its loss."""
+
+    step: int
+    """The first step that it applies to. A rollback to an earlier commit moves it there."""
+    settings: str = "{}"
+    """Key -> value, as JSON."""
+    signature: bytes = b""
+    """The owner's signature of the settings; empty for a skip."""
+    skipped: int = 0
+    """The number of samples that are left out before this step."""
+
+    @cached_property
+    def values(self) -> dict[str, Any]:
+        """The settings by key."""
+        return dict(json.loads(self.settings))
+
+
+@dataclass(frozen=True)
+class StepSettings:
+    """The sections that can change."""
+
+    optimizer: OptimizerConfig
+    train: TrainConfig
+    averaging: AveragingConfig
+
+    def with_values(self, values: Mapping[str, Any]) -> StepSettings:
+        """Return them with other values. The mix belongs to none of these sections."""
+        sections = dict(vars(self))
+        for key, value in values.items():
+            section, _, name = key.partition(".")
+            if section in sections:
+                sections[section] = replace(sections[section], **{name: value})
+        return StepSettings(**sections)
+
+
+@dataclass(frozen=True)
+class History:
+    """What the changes up to a checkpoint amount to. A run that resumes it begins with this."""
+
+    values: dict[str, Any] = field(default_factory=dict)
+    """The newest value of each changed setting, without the mix."""
+    mixes: list[tuple[int, Mix]] = field(default_factory=list)
+    """Each changed mix, after the number of its first sample."""
+
+    def to_text(self) -> str:
+        """Return it as JSON; empty if nothing was changed."""
+        return json.dumps({"values": self.values, "mixes": self.mixes}, sort_keys=True) if self else ""
+
+    @classmethod
+    def from_text(cls, text: str) -> History:
+        """Read what `to_text` has returned. Raises ValueError."""
+        try:
+            found = json.loads(text) if text else {"values": {}, "mixes": []}
+            values = {key: value for key, value in found["values"].items() if key in STEERABLE}
+            return cls(values, [(int(sample), list(mix)) for sample, mix in found["mixes"]])
+        except (TypeError, KeyError, AttributeError, RecursionError) as error:
+            raise ValueError(f"these are no changes of settings: {error!r}") from None
+
+    def __bool__(self) -> bool:
+        return bool(self.values or self.mixes)
+
+
+@dataclass(frozen=True)
+class _Span:
+    """Steps with the same settings."""
+
+    step: int
+    sample: int
+    """The first sample of its first step."""
+    settings: StepSettings
+    history: History
+
+
+@dataclass(frozen=True)
+class Steering:
+    """A run's config with its changes."""
+
+    configured: StepSettings
+    codec_steps: CodecSteps = field(default_factory=CodecSteps)
+    first_step: int = 0
+    first_sample: int = 0
+    """Where a resumed run begins."""
+    history: History = field(default_factory=History)
+    """What was changed before that."""
+    changes: tuple[Change, ...] = ()
+    """The decided changes of this run, ordered by step."""
+
+    @classmethod
+    def of(cls, sections: Sections, codec_steps: CodecSteps | None = None) -> Steering:
+        """Return that of a run from its first step on, without changes."""
+        return cls(StepSettings(sections.optimizer, sections.train, sections.averaging), codec_steps or CodecSteps())
+
+    def after(self, changes: Iterable[Change]) -> Steering:
+        """Return it with these changes in place of its own."""
+        return replace(self, changes=tuple(changes))
+
+    def __bool__(self) -> bool:
+        """Whether anything differs from the config."""
+        return bool(self.changes or self.history)
+
+    def at(self, step: int) -> StepSettings:
+        """Return the settings of a step."""
+        return self._span(step).settings
+
+    @property
+    def newest(self) -> StepSettings:
+        """The settings after the last change."""
+        return self._spans[-1].settings
+
+    @property
+    def total_steps(self) -> int:
+        """The number of the run's last commit."""
+        return self.codec_steps.total(self.newest.train.steps)
+
+    @property
+    def longest_round(self) -> int:
+        """The largest interval that the run has had."""
+        return max(span.settings.averaging.interval for span in self._spans)
+
+    def learning_rate(self, step: int) -> float:
+        """Return the learning rate of a step that trains."""
+        settings = self.at(step)
+        return learning_rate(settings.optimizer, self.codec_steps.updates_before(step), settings.train.steps)
+
+    def sample_at(self, step: int) -> int:
+        """Return the number of a step's first sample, in the infinite sequence of the run's samples."""
+        return self._counted(self._span(step), step)
+
+    def history_at(self, step: int) -> History:
+        """Return what a checkpoint of this commit has to keep."""
+        return self._span(step).history
+
+    def resolved(self, change: Change) -> dict[str, Any]:
+        """Return the settings of a change, with numbers in place of `+500`. No run ends before its present step."""
+        updates = self.codec_steps.updates_before(change.step)
+        values = dict(change.values)
+        for key in COUNTS_UPDATES:
+            if isinstance(values.get(key), str):
+                values[key] = updates + int(values[key])
+        if LAST_STEP in values:
+            values[LAST_STEP] = max(values[LAST_STEP], updates + 1)  # whose commit gets the last checkpoint
+        return values
+
+    def _span(self, step: int) -> _Span:
+        return next((span for span in reversed(self._spans) if span.step <= step), self._spans[0])
+
+    def _counted(self, span: _Span, step: int) -> int:
+        train = span.settings.train
+        updates = self.codec_steps.updates_before(step) - self.codec_steps.updates_before(span.step)
+        return span.sample + updates * train.num_microbatches * train.microbatch_size
+
+    @cached_property
+    def _spans(self) -> list[_Span]:
+        settings = self.configured.with_values(self.history.values)
+        spans = [_Span(self.first_step, self.first_sample, settings, self.history)]
+        for change in self.changes:
+            before = spans[-1]
+            sample = self._counted(before, change.step) + change.skipped
+            values = self.resolved(change)
+            mixes = [(sample, values.pop(MIX))] if MIX in values else []
+            history = History(before.history.values | values, before.history.mixes + mixes)
+            spans.append(_Span(change.step, sample, before.settings.with_values(values), history))
+        return spans
+
+
+def moved_to(changes: Iterable[Change], commit: int) -> tuple[Change, ...]:
+    """Return the changes after a rollback to a commit. The steps that are repeated have the newest settings."""
+    return tuple(replace(one, step=commit) if one.step > commit else one for one in changes)
+
+
+def described(values: Mapping[str, Any]) -> str:
+    """Return changed settings for people, with a mix as the shares of its sources."""
+    shown = dict(values)
+    if mix := values.get(MIX):
+        total = sum(one["weight"] for one in mix)
+        names = (one["source"].rstrip("/").rpartition("/")[2] for one in mix)
+        shown[MIX] = " + ".join(f"{one['weight'] / total:.0%} {name}" for one, name in zip(mix, names, strict=True))
+    return ", ".join(f"{key}={value}" for key, value in shown.items())
