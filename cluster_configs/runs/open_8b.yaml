@@ -1,14 +1,18 @@
-# Homes with a card of 24 GB pre-train a model of 8 billion parameters. Plan first, since layout and averaging depend on
-# the machines and on how long they stay:
+# A lab and homes with a card of 24 GB pre-train a model of 8 billion parameters: see docs/howto/open_run.md. Plan first,
+# since layout and averaging depend on the machines and on how long they stay:
 #   tessera plan --config open_8b.yaml --participants open_8b.participants.yml
-# Then give every site this file, your data.source and data.tokenizer, and its invitation (`tessera invite`).
-# open_small.yaml has the same shape, and runs on one machine.
+# Then add your data.source, data.tokenizer and bucket. open_small.yaml has the same shape, and runs on one machine.
+run_id: open-8b
 model:
   preset: 8b
   vocab_size: 128256
-layout:  # the founders; more homes join by ticket
+layout:
   stages: 8
-  replicas: 32
+  replicas: 5  # the founders. As contributors come, all but one of each stage move to the reserved one
+  reserved_stages: [-1]  # no stranger gets it. Two founding sites need one each, such as [0, -1]
+public:
+  min_up_mbps: 10
+  min_tflops: 20
 local:
   dtype: auto
   activation_checkpointing: true
@@ -31,15 +35,19 @@ train:
   seq_len: 4096
   validate_every: 1024
   local_snapshot_interval: 256
+  on_stage_lost: rollback
+  max_spike_rollbacks: 10
 optimizer:  # many replicas lose less with Muon, and with a short memory of its momentum
   name: muon
   lr: 0.0003
   muon_momentum: 0.8
   beta2: 0.99
   warmup_steps: 2000
+  schedule: wsd  # `tessera set` can begin the decay at any time
 checkpoint:
-  # Homes share no folder. To keep the model, give every site the same bucket. None of them can read what is in it:
+  # Only founders need the bucket, and none of them can read what is in it. With both lines, the same command resumes:
   # url: s3://bucket/folder
+  # resume: ${checkpoint.url}
   keep_model: true  # without invitations, in outputs/models/
   interval: 256  # each replica uploads its part of about 20 GB a stage
   trustees: [owner]  # whoever invites can open it alone, until you add the keys of others: `tessera trustee --help`

@@ -8,6 +8,7 @@ layout:
   stages: 2
   replicas: 3
   max_model_share: 0.6
+  reserved_stages: [-1]  # while it runs, `tessera ticket --public` lets others contribute to the first stage
 codec:
   name: transform
   ratio: 16
@@ -25,6 +26,8 @@ train:
   microbatch_size: 2
   seq_len: 64
   validate_every: 16
+  on_stage_lost: rollback
+  max_spike_rollbacks: 3
 optimizer:
   name: muon
   lr: 0.003

@@ -105,6 +105,7 @@ def _add_ticket(commands: Subcommands) -> None:
         "Print a command with which one more participant joins a run (owner or delegate).",
         "tessera ticket --name Ada",
         "tessera ticket 1217-093000-otter",
+        "tessera ticket open-8b --public",
     )
     complete_with(ticket.add_argument("run", nargs="?", default="", help=RUN_HELP), complete_run)
     ticket.add_argument("--name", default="", help="of the person who gets it (default: a made-up name)")
@@ -118,6 +119,10 @@ def _add_ticket(commands: Subcommands) -> None:
     ticket.add_argument(
         "--renew", action="store_true", help="for the club's machine with this --name, whose ticket has ended"
     )
+    ticket.add_argument("--public", action="store_true", help="print the line with which anybody joins an open run")
+    ending = ticket.add_mutually_exclusive_group()
+    ending.add_argument("--close", action="store_true", help="close the public line; contributors stay")
+    ending.add_argument("--replace", action="store_true", help="close the public line, and print a new one")
     ticket.add_argument("--site", default="", metavar="NAME", help="count it for the share of this site (owner only)")
     ticket.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
     ticket.add_argument("--delegate", default="", metavar="FOLDER", help="what `tessera delegate` has written")
@@ -125,6 +130,12 @@ def _add_ticket(commands: Subcommands) -> None:
 
 
 def _ticket(options: argparse.Namespace, console: Console) -> int:
+    closes = getattr(options, "close", False)
+    replaces = getattr(options, "replace", False)
+    if getattr(options, "public", False) or closes or replaces:
+        from orchestrator.cli.joining.public_line import print_public_line
+
+        return print_public_line(options.run, options.owner, options.source, closes=closes, replaces=replaces)
     from orchestrator.cli.joining.ticket import print_ticket
 
     return print_ticket(
@@ -146,9 +157,10 @@ def _add_join(commands: Subcommands) -> None:
         commands,
         "join",
         _join,
-        "Join a run, with a ticket from the run's owner.",
+        "Join a run, with a ticket from the run's owner or with a public line.",
         "tessera join tessera1-...",
         "tessera join",
+        "tessera join tessera-open1-... --name Ada",
         "tessera join tessera1-... --background --hours 22-7 --up 10mbit",
         "tessera join tessera1-... local.device=cuda mesh.listen=0.0.0.0:7000 mesh.advertise=203.0.113.5:7000",
     )
@@ -158,6 +170,10 @@ def _add_join(commands: Subcommands) -> None:
     settings = join.add_argument("set", nargs="*", metavar="section.key=value", help="settings of this machine")
     complete_with(settings, complete_assignment)
     join.add_argument("--address", default="", metavar="HOST:PORT", help="where the run is, if it has moved")
+    join.add_argument(
+        "--name", default="", help="your public name in an open run (default: the last one, or a new one)"
+    )
+    join.add_argument("--account", default="", metavar="FILE", help="in an open run: the key of your first machine")
     join.add_argument("--up", type=mbit, metavar="10mbit", help="upload at most")
     join.add_argument("--gb-per-day", metavar="GB", help="pause until midnight after sending this much")
     join.add_argument("--hours", metavar="22-7", help="work only in these hours of the day")

@@ -18,6 +18,7 @@ def add_commands(commands: Subcommands) -> None:
     _add_remove_voters(commands)
     _add_upgrade(commands)
     _add_pardon(commands)
+    _add_set(commands)
 
 
 def _add_status(commands: Subcommands) -> None:
@@ -168,3 +169,25 @@ def _pardon(options: argparse.Namespace, console: Console) -> int:
     from orchestrator.cli.pardon import pardon
 
     return pardon(options.run, options.name, options.address, options.owner, console)
+
+
+def _add_set(commands: Subcommands) -> None:
+    change = add_command(
+        commands,
+        "set",
+        _set,
+        "Change the learning rate, the step size, the mix or the end of a run that trains (run owner only).",
+        "tessera set my-run optimizer.lr=1e-4 train.num_microbatches=64",
+        "tessera set my-run optimizer.decay_start=now train.steps=+2000",
+        "tessera set my-run 'data.mix=[{source: /data/web, weight: 3}, {source: /data/code}]'",
+    )
+    complete_with(change.add_argument("run", nargs="?", default="", help=RUN_HELP), complete_run)
+    change.add_argument("set", nargs="*", metavar="section.key=value", help="new values; without any, list the changes")
+    change.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
+    change.add_argument("--address", default="", help=ADDRESS_HELP)
+
+
+def _set(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.set_settings import set_settings
+
+    return set_settings(options.run, options.set, options.address, options.owner, console)

@@ -59,7 +59,7 @@ def _add_training_commands(commands: Subcommands) -> None:
         "--routes",
         default="",
         metavar="FOLDER",
-        help="with local steps: follow the routes and rounds of the run with this output folder "
+        help="follow the routes, rounds and changed settings of the run with this output folder "
         "(default: microbatches go to the replicas in turn, to the same one in every stage)",
     )
 

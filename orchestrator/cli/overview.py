@@ -24,7 +24,7 @@ GROUPS = {
         "restore",
         "completion",
     ),
-    "For the owner of a long run": ("renew", "revoke", "delegate", "remove-voters", "pardon", "upgrade"),
+    "For the owner of a long run": ("set", "renew", "revoke", "delegate", "remove-voters", "pardon", "upgrade"),
     "For those who use the model": ("chat", "generate", "versions", "serve", "keys", "eval", "export", "checkpoints"),
     "For those who check or pay for the work": ("verify", "shares"),
 }

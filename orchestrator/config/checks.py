@@ -21,6 +21,7 @@ from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.local_checks import check_local, variants
 from orchestrator.config.pretrained import check_pretrained
+from orchestrator.config.public import PublicConfig
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.scenarios import churn
@@ -29,6 +30,7 @@ from sharding.codecs.preparation import used_codecs
 from sharding.config import AVERAGING_BITS
 from sharding.plan.partition import is_within, partition, share
 from sharding.plan.presets import check_model
+from sharding.plan.steering import History
 
 
 def check(config: RunConfig) -> None:
@@ -81,6 +83,8 @@ def check(config: RunConfig) -> None:
     _check_trustees(config.checkpoint)
     check_local(config)
     _check_pairs(config)
+    _check_steering(config)
+    _check_open(config)
     _check_serving(config)
     _check_codec_overrides(config)
     _check_message_size(config)
@@ -106,6 +110,37 @@ def _check_pairs(config: RunConfig) -> None:
                 f"With train.objective={train.objective}, {together} are computed on one device, so "
                 f"train.microbatch_size={train.microbatch_size} must be a multiple of {sequences}."
             )
+
+
+def _check_steering(config: RunConfig) -> None:
+    try:
+        History.from_text(config.checkpoint.resumed_changes)
+    except ValueError:
+        raise ConfigError("checkpoint.resumed_changes is malformed. Leave it out: the launcher sets it.") from None
+    if config.optimizer.decay_start is not None and config.optimizer.schedule != "wsd":
+        raise ConfigError("optimizer.decay_start needs optimizer.schedule=wsd.")
+    if config.train.max_spike_rollbacks and (config.mesh.hosted or config.train.objective != "next-token"):
+        raise ConfigError("train.max_spike_rollbacks is for train.objective=next-token, outside clubs. Leave it out.")
+
+
+def _check_open(config: RunConfig) -> None:
+    layout = config.layout
+    public = config.public
+    if not layout.reserved_stages:
+        if public != PublicConfig():
+            raise ConfigError("The section `public` is for an open run. Set layout.reserved_stages=[-1].")
+        return
+    if wrong := [stage for stage in layout.reserved_stages if not -layout.stages <= stage < layout.stages]:
+        raise ConfigError(f"layout.reserved_stages names stage {wrong[0]}, but there are 0 to {layout.stages - 1}.")
+    if len(layout.reserved) == layout.stages:
+        raise ConfigError("layout.reserved_stages leaves no stage for contributors. Reserve fewer, or use more stages.")
+    if config.mesh.hosted:
+        raise ConfigError("layout.reserved_stages is for `tessera train`: a club stays closed. Leave it out.")
+    for key, address in (("listen", public.listen), *(("doors", one) for one in public.doors)):
+        try:
+            split_address(address)
+        except ValueError as error:
+            raise ConfigError(f"public.{key}: {error}.") from None
 
 
 def _check_serving(config: RunConfig) -> None:

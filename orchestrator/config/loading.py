@@ -161,6 +161,7 @@ SHARED_CHECKPOINT_SETTINGS = (
     "training",
     "resume_manifest",
     "resumed_best",
+    "resumed_changes",
     "keepers",
     "admission",
     "admitted",

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Annotated
+from typing import Annotated, cast
 
 from annotated_types import Interval, Unit
 
 from actors.interface.config import MeshConfig
 from actors.interface.site import Site
+from actors.interface.spec import first_steering
 from actors.limits.config import LimitsConfig
 from actors.serving.config import ServeConfig
 from actors.steps.core.setup import ConsensusConfig, TrainConfig
 from actors.transport.emulation.config import EmulateConfig
 from checkpoint.config import CheckpointConfig
+from orchestrator.config.public import PublicConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.ledger.shares_config import SharesConfig
 from orchestrator.telemetry.config import TelemetryConfig
@@ -22,6 +24,8 @@ from sharding.config import AveragingConfig, CodecConfig, LayoutConfig, ModelCon
 from sharding.local_config import LocalConfig
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.rounds import Rounds
+from sharding.plan.steering import Steering
+from sharding.sections import Sections
 
 
 class ConfigError(ValueError):
@@ -72,6 +76,7 @@ class RunConfig:
     checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
     serve: ServeConfig = field(default_factory=ServeConfig, kw_only=True)
     shares: SharesConfig = field(default_factory=SharesConfig, kw_only=True)
+    public: PublicConfig = field(default_factory=PublicConfig, kw_only=True)
     faults: list[str] = field(default_factory=list)
     """`simulate` only: faults to inject, one sentence each, such as `kill leader at step 5 averaging`."""
     churn: list[str] = field(default_factory=list)
@@ -88,9 +93,14 @@ class RunConfig:
         return codec_steps(self.codec, self.model, self.train, self.layout.stages)
 
     @property
+    def steering(self) -> Steering:
+        """The settings and samples of each step, with what was changed before a resume."""
+        return first_steering(cast("Sections", self), self.checkpoint, self.codec_steps)
+
+    @property
     def total_steps(self) -> int:
         """train.steps, and those that calibrate the codec: the number of the run's last commit."""
-        return self.codec_steps.total(self.train.steps)
+        return self.steering.total_steps
 
     @property
     def rounds(self) -> Rounds:

@@ -113,7 +113,7 @@ def own_offer(config: RunConfig, name: str) -> Offer:
         downloads = needs_weights and check_access(config.model)
     except PretrainedError as error:
         raise ConfigError(str(error)) from None
-    device, peak, free, has_4_bits = _measured("cuda" if local.wants_cards else local.device, local.threads)
+    device, peak, free, has_4_bits = measured_device("cuda" if local.wants_cards else local.device, local.threads)
     on_gpu = bool(free.gpus)
     memory = min(sorted(free.gpus)[-local.world_size :]) * local.world_size if on_gpu else free.machine
     sustained = GEFORCE_SHARE if "GeForce" in device and free.has_bf16 else SUSTAINED  # as in a plan
@@ -131,7 +131,7 @@ def own_offer(config: RunConfig, name: str) -> Offer:
     return replace(offer, has_4_bits=has_4_bits or will_install)
 
 
-def _measured(device: str, threads: int) -> tuple[str, float, FreeMemory, bool]:
+def measured_device(device: str, threads: int) -> tuple[str, float, FreeMemory, bool]:
     """Measure in a process of its own, or the driver would keep torch and a part of the GPU's memory for weeks."""
     command = [sys.executable, "-m", "orchestrator.planning.machines.this_machine", device, str(threads)]
     why = f"it takes more than {MEASURE_S:.0f} s"

@@ -90,6 +90,7 @@ from sharding.parts import REGISTERED
 
 if TYPE_CHECKING:
     from orchestrator.run.answering.run_gateway import RunGateway
+    from orchestrator.run.public.service import DoorService
 
 EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 130}
 STOP_REASON = "stopped by the run's owner"
@@ -162,6 +163,7 @@ class Driver:
         self._started: list[LaunchedParticipant] = []
         self._gateway: RunGateway | None = None
         self._missed: MissedRecords | None = None
+        self._door: DoorService | None = None
         self.is_outlived = False
         """Whether all participants of this driver have left, and others continue the run."""
         self.telemetry = open_telemetry(
@@ -185,7 +187,7 @@ class Driver:
         cluster: LocalCluster | None = None
         note: Path | None = None
         try:
-            with sigterm_raises():
+            with sigterm_raises(), self._opened_door(start):
                 self._open_gateway(start)
                 if config.mesh.hosted:  # its command has locked the folder, so the last known step can be shown at once
                     telemetry.record(folder, resume=resumes)
@@ -248,6 +250,15 @@ class Driver:
                     self._missed.close()
                 telemetry.finish(outcome, failure)
         return self._show_end(outcome, failure)
+
+    def _opened_door(self, start: RunConfig) -> contextlib.AbstractContextManager[object]:
+        """Return the block in which a founding site of an open run admits strangers. Raises ConfigError."""
+        if not (start.layout.reserved_stages and self._site.founds and self._site.trains):
+            return contextlib.nullcontext()
+        from orchestrator.run.public.service import DoorService
+
+        self._door = DoorService(start, self._say)
+        return self._door.opened()
 
     def _open_gateway(self, start: RunConfig) -> None:
         """Listen for requests if the run answers any. Raises ConfigError."""
@@ -359,6 +370,8 @@ class Driver:
             self._missed.look()
         if self._gateway is not None:
             self._gateway.begin(genesis)
+        if self._door is not None:
+            self._door.begin(config, [one.peer_id for one in genesis.members] if genesis else [])
         churn = ScheduledChurn(config, report, started, churn_schedule(config))
         log = FaultLog(fault_folder(report.folder))
         faults = DriverFaults(fault_schedule(config), initial_participants(config), log)
@@ -377,6 +390,9 @@ class Driver:
 
         def on_status(status: MeshStatus) -> None:
             removal(status)
+            if self._door is not None and (revocations := self._door.look(status)):
+                for participant in started:
+                    participant.actor.revoke.remote(revocations)
             if self._missed is not None:
                 self._missed.look()
 
@@ -425,6 +441,8 @@ class Driver:
         if outcome == "finished":
             faults.check_complete()
             churn.check_complete()
+            if self._door is not None:
+                self._door.finish()
         return outcome
 
     def _hand_over(self, config: RunConfig) -> None:

@@ -16,7 +16,7 @@ from torch.nn.utils import get_total_norm, parameters_to_vector
 from actors.interface.token_source import TokenSource
 from actors.steps.averaging.in_process import sum_of_replicas
 from orchestrator.config.run_config import RunConfig
-from orchestrator.run.reference import ReferenceStep, train_steps
+from orchestrator.run.reference import ReferenceStep, Steered, train_steps
 from orchestrator.run.round_routes import RoundRoutes, Route
 from sharding.codecs.base import Known
 from sharding.codecs.boundary import build_boundaries
@@ -35,6 +35,7 @@ from sharding.plan.codec_steps import Coding
 from sharding.plan.pairs import PassId
 from sharding.plan.partition import partition
 from sharding.plan.rounds import outer_rule, stage_clip_factor
+from sharding.plan.steering import Steering
 
 
 def run_local_steps(
@@ -43,10 +44,12 @@ def run_local_steps(
     tokens: TokenSource,
     on_step: Callable[[ReferenceStep], None],
     threads: int = 2,
+    steered: Steered | None = None,
 ) -> None:
     """Train a new model along the routes of these rounds, and call `on_step` after each step and at the end."""
     torch.set_num_threads(threads)
-    train_steps(ReplicatedModel(config, rounds), config.optimizer, config.train, tokens, on_step, config.codec_steps)
+    learner = ReplicatedModel(config, rounds, steered.steering if steered else None)
+    train_steps(learner, config.optimizer, config.train, tokens, on_step, config.codec_steps, steered=steered)
 
 
 class _Replica:
@@ -122,9 +125,11 @@ class ReplicatedModel:
     Args:
         config: of the run; its model needs a vocabulary size.
         rounds: all rounds of the run, in order. Those of a calibration may be left out.
+        steering: with the run's changes, if it had any.
     """
 
-    def __init__(self, config: RunConfig, rounds: Iterable[RoundRoutes]) -> None:
+    def __init__(self, config: RunConfig, rounds: Iterable[RoundRoutes], steering: Steering | None = None) -> None:
+        self._steering = config.steering if steering is None else steering
         model = config.model
         stages = partition(config.model, config.layout.stages, config.layout.layers_per_stage)
         self._averaging = config.averaging
@@ -197,7 +202,7 @@ class ReplicatedModel:
 
     def _end_round(self) -> None:
         routes = [route for step in self._round.routes for route in step]
-        lr, momentum = outer_rule(self._averaging, len(self._round.steps))
+        lr, momentum = outer_rule(self._steering.at(self._round.first).averaging, len(self._round.steps))
         for number, stage in enumerate(self._stages):
             counted = sorted(Counter(route[number] for route in routes).items())
             shares = [(stage.start - stage.replica(name).weights()) * (count / len(routes)) for name, count in counted]

@@ -16,7 +16,7 @@ from typing import Protocol
 import torch
 
 from actors.interface.counted_tokens import StepSamples, loss_scale, plain_ids, trimmed_length
-from actors.interface.token_source import TokenSource
+from actors.interface.token_source import SteerableOpener, TokenSource
 from actors.run_events.codec import CodecChecked, codec_checked
 from actors.steps.core.setup import TrainConfig
 from actors.steps.core.shard_jobs import Purpose
@@ -35,9 +35,9 @@ from sharding.optimizers.master_weights import MasterWeights
 from sharding.packed_rows import is_distilled
 from sharding.parallel.layers import without_adapters
 from sharding.plan.codec_steps import CodecSteps, Coding
-from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.pairs import NO_TALLY, PairPlan, PairTally, PassId
 from sharding.plan.partition import partition
+from sharding.plan.steering import Steering, StepSettings
 
 
 @dataclass(frozen=True)
@@ -58,6 +58,14 @@ class ReferenceStep:
     set_losses: tuple[float, ...] = ()
 
 
+@dataclass(frozen=True)
+class Steered:
+    """The changes that a run has decided, and what opens their samples."""
+
+    steering: Steering
+    opener: SteerableOpener
+
+
 def run_reference(
     model: ModelConfig,
     optimizer: OptimizerConfig,
@@ -71,11 +79,12 @@ def run_reference(
     *,
     activation_checkpointing: bool = False,
     averaging: AveragingConfig = EXACT,
+    steered: Steered | None = None,
 ) -> None:
     """Train a new model for train.steps steps and call `on_step` after each. `model` needs a vocabulary size.
 
     Activations and gradients pass through `codec` where a mesh of `stages` stages sends them, whose numbers
-    of layers are `layers_per_stage`. `averaging` says in which steps the codec learns.
+    of layers are `layers_per_stage`. `averaging` says in which steps the codec learns. `steered`: see `train_steps`.
     """
     torch.set_num_threads(threads)
     whole = whole_model(model, train.seed)
@@ -100,6 +109,7 @@ def run_reference(
         steps=steps,
         expect=crossings.expect,
         dropout=model.lora_dropout,
+        steered=steered,
     )
 
 
@@ -114,6 +124,7 @@ def train_whole_model(
     steps: CodecSteps | None = None,
     expect: Callable[[torch.Tensor, Coding], None] = lambda labels, coding: None,
     dropout: float = 0.0,
+    steered: Steered | None = None,
 ) -> None:
     """Train a model for train.steps steps. Call `begin_step` before and `on_step` after each, and once at the end.
 
@@ -125,7 +136,7 @@ def train_whole_model(
     first, updates = resumed or (0, None)
     steps = steps or CodecSteps()
     learner = WholeModel(whole, optimizer, updates, begin_step, expect, AdapterDropout(whole, dropout, train.seed))
-    train_steps(learner, optimizer, train, tokens, on_step, steps, first)
+    train_steps(learner, optimizer, train, tokens, on_step, steps, first, steered)
 
 
 class Learner(Protocol):
@@ -227,10 +238,15 @@ def train_steps(
     on_step: Callable[[ReferenceStep], None],
     steps: CodecSteps,
     first: int = 0,
+    steered: Steered | None = None,
 ) -> None:
-    """Give a learner the microbatches of each step from `first` on, and call `on_step` after each and at the end."""
+    """Give a learner the microbatches of each step from `first` on, and call `on_step` after each and at the end.
+
+    steered: the changes of a run that this one follows.
+    """
+    steering = steered.steering if steered else Steering(StepSettings(optimizer, train, EXACT), steps)
     samples = StepSamples(tokens, train, steps)
-    last = steps.total(train.steps)
+    last = steering.total_steps
     pairs = ReferencePairs(PairPlan(train, steps))
     best = (math.inf, first)
 
@@ -251,6 +267,10 @@ def train_steps(
     for step in range(first, last + 1):
         began = time.perf_counter()
         closing = step == last
+        if steered is not None and any(one.step == step for one in steering.changes):
+            train = steering.at(step).train
+            until_now = steering.after(one for one in steering.changes if one.step <= step)
+            samples = StepSamples(steered.opener.steered(tokens, until_now), train, steps)
         half = train.validation_microbatches
         begun = learner.begin_step(step)
         validates = any(steps.validates(one, train.validate_every, closing=closing) for one in begun)
@@ -268,7 +288,7 @@ def train_steps(
         if not closing:
             with torch.set_grad_enabled(not steps.scores(step)):
                 loss = _accumulate(losses(step, Purpose.TRAIN, train.num_microbatches), train.num_microbatches)
-            lr = None if steps.prepares(step) else learning_rate(optimizer, steps.updates_before(step), train.steps)
+            lr = None if steps.prepares(step) else steering.learning_rate(step)
             norm = learner.update(lr)
         count = 0 if closing else train.num_microbatches * train.microbatch_size * train.seq_len
         seconds = time.perf_counter() - began

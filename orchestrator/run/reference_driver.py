@@ -24,10 +24,11 @@ from orchestrator.run.participants.report import (
     show_report,
     show_scores,
 )
-from orchestrator.run.reference import ReferenceStep, run_reference
+from orchestrator.run.reference import ReferenceStep, Steered, run_reference
 from orchestrator.run.resolve import resolve_config
-from orchestrator.run.round_routes import RoundRoutes, recorded_routes, regular_routes
+from orchestrator.run.round_routes import RoundRoutes, recorded_routes, recorded_steering, regular_routes
 from orchestrator.telemetry.telemetry import Telemetry
+from sharding.plan.steering import Steering
 
 
 def run_reference_command(
@@ -35,7 +36,7 @@ def run_reference_command(
 ) -> int:
     """Train in this process with all cores, write the report, and return the exit code.
 
-    routes: the output folder of a run with local steps, whose routes and rounds are followed; empty for regular ones.
+    routes: the output folder of a run whose routes, rounds and changed settings are followed; empty for none.
 
     Raises ValueError for a config that cannot be used.
     """
@@ -45,7 +46,9 @@ def run_reference_command(
         )
     news: list[RunEvent] = []
     config = resolve_config(config, console, news.append)
-    rounds = recorded_routes(routes, config) if routes else regular_routes(config)
+    steering = recorded_steering(routes, config) if routes else config.steering
+    has_routes = routes and (config.averaging.has_local_steps or not steering)
+    rounds = recorded_routes(routes, config, steering) if has_routes else regular_routes(config)
     folder = report_folder(config, "-reference")
     check_report_folder(folder)
     write_in_background(console)
@@ -55,14 +58,14 @@ def run_reference_command(
             watch(config, folder, telemetry)
         for event in news:
             telemetry.report(event)
-        outcome = _train(config, rounds, telemetry)
+        outcome = _train(config, rounds, telemetry, steering)
     complete = show_report(telemetry, folder, console)
     show_scores(config, folder, console)
     say_model(console, "The model was not kept. To keep one, train with `tessera simulate checkpoint.keep_model=true`.")
     return int(not complete) if outcome == "finished" else 130
 
 
-def _train(config: RunConfig, rounds: Iterable[RoundRoutes], telemetry: Telemetry) -> str:
+def _train(config: RunConfig, rounds: Iterable[RoundRoutes], telemetry: Telemetry, steering: Steering) -> str:
     """Return the outcome."""
     outcome = "failed"
 
@@ -74,9 +77,11 @@ def _train(config: RunConfig, rounds: Iterable[RoundRoutes], telemetry: Telemetr
             raise StopRequestedError
 
     try:
-        tokens = OpenTokens(config.data, config.train)()
+        opener = OpenTokens(config.data, config.train)
+        tokens = opener()
+        steered = Steered(steering, opener) if steering else None
         if config.averaging.has_local_steps:
-            run_local_steps(config, rounds, tokens, on_step, _threads(config))
+            run_local_steps(config, rounds, tokens, on_step, _threads(config), steered)
         else:
             run_reference(
                 config.model,
@@ -90,6 +95,7 @@ def _train(config: RunConfig, rounds: Iterable[RoundRoutes], telemetry: Telemetr
                 codec=config.codec,
                 activation_checkpointing=config.local.activation_checkpointing,
                 averaging=config.averaging,
+                steered=steered,
             )
         outcome = "finished"
     except KeyboardInterrupt:

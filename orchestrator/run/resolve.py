@@ -19,7 +19,7 @@ from orchestrator.data.fingerprint import difference
 from orchestrator.data.samples.source import describe
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
-from orchestrator.run.checkpoints.resume import earlier_progress, with_earlier_tokenizer
+from orchestrator.run.checkpoints.resume import earlier_progress, resumed_open_run, with_earlier_tokenizer
 from orchestrator.run.data_sizes import no_lesson_line, pair_lines, why_no_lesson, with_data_sizes
 from orchestrator.run.data_summary import beginning, data_lines
 from orchestrator.run.local.ray_job import job_run_id
@@ -51,7 +51,7 @@ def resolve_config(
     if not config.site.starts_all:
         run_id, invited = read_invitation(config)
         config = dataclasses.replace(config, run_id=run_id)
-    config = dataclasses.replace(config, run_id=config.run_id or job_run_id() or run_name())
+    config = dataclasses.replace(config, run_id=config.run_id or resumed_open_run(config) or job_run_id() or run_name())
     sized = with_data_sizes(config) if config.faults or config.churn else config  # those name steps
     fault_schedule(sized)
     joins = sum(event.action is ChurnAction.JOIN for event in churn_schedule(sized))

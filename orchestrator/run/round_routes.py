@@ -9,7 +9,10 @@ from typing import Any
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.rounds import undisturbed_rounds
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.ledger.ledger_file import NAME as LEDGER
+from orchestrator.ledger.ledger_file import Ledger
 from orchestrator.output.files import Journal, placed_lines
+from sharding.plan.steering import Steering
 
 Route = tuple[str, ...]
 """The replica of each stage that counts a microbatch."""
@@ -40,15 +43,34 @@ def regular_routes(config: RunConfig) -> Iterator[RoundRoutes]:
         yield RoundRoutes(steps.start, [[(str(one % replicas),) * stages for one in step] for step in numbers])
 
 
-def recorded_routes(place: str, config: RunConfig) -> list[RoundRoutes]:
+def recorded_steering(place: str, config: RunConfig) -> Steering:
+    """Return the config with the changes of the run whose output folder this is, or has this file.
+
+    Raises ConfigError.
+    """
+    path = absolute_path(place, "--routes")
+    folder = path.parent if path.is_file() else path
+    if not (folder / LEDGER).is_file():
+        return config.steering
+    try:
+        newest = max(Ledger(folder), key=lambda one: one.decision.slot, default=None)
+    except ValueError as error:
+        raise ConfigError(f"--routes: {error}") from None
+    return config.steering.after(newest.decision.changes if newest else ())
+
+
+def recorded_routes(place: str, config: RunConfig, steering: Steering | None = None) -> list[RoundRoutes]:
     """Return the rounds of a finished run, from its output folder or a file in it. Raises ConfigError."""
+    steering = config.steering if steering is None else steering
     path = absolute_path(place, "--routes")
     journal = (path.parent if path.is_file() else path) / Journal.NAME
     if not journal.is_file():
         raise ConfigError(f"--routes {place} must be the output folder of a run, which has the file {Journal.NAME}.")
     try:
         # After a rollback, a later line replaces the one of the same step.
-        lines = {line["step"]: _routed(line, config) for _, _, line in placed_lines(journal) if line.get("round")}
+        newest = {line["step"]: line for _, _, line in placed_lines(journal) if line.get("round")}
+        sizes = {step: steering.at(step).train.num_microbatches for step in newest if step < steering.total_steps}
+        lines = {step: _routed(newest[step], config.layout.stages, size) for step, size in sizes.items()}
     except OSError as error:
         raise ConfigError(f"--routes: {journal} cannot be read: {error.strerror}.") from None
     except (LookupError, TypeError, ValueError, AttributeError):
@@ -60,7 +82,7 @@ def recorded_routes(place: str, config: RunConfig) -> list[RoundRoutes]:
         raise ConfigError(f"--routes: {journal} has no round of local steps, so its routes do not matter.")
     rounds: dict[int, list[list[Route]]] = {}
     prepares = config.codec_steps.prepares
-    for step in range(config.total_steps):
+    for step in range(steering.total_steps):
         if prepares(step):
             continue
         if step not in lines:
@@ -70,7 +92,7 @@ def recorded_routes(place: str, config: RunConfig) -> list[RoundRoutes]:
             )
         first, routes = lines[step]
         rounds.setdefault(first, []).append(routes)
-    if (longest := max(map(len, rounds.values()), default=0)) > config.averaging.interval:
+    if (longest := max(map(len, rounds.values()), default=0)) > steering.longest_round:
         raise ConfigError(
             f"--routes: {journal} has rounds of {longest} steps, more than averaging.interval="
             f"{config.averaging.interval}. Give the settings of that run."
@@ -78,10 +100,10 @@ def recorded_routes(place: str, config: RunConfig) -> list[RoundRoutes]:
     return [RoundRoutes(first, routes) for first, routes in rounds.items()]
 
 
-def _routed(line: Mapping[str, Any], config: RunConfig) -> tuple[int, list[Route]]:
+def _routed(line: Mapping[str, Any], stage_count: int, size: int) -> tuple[int, list[Route]]:
     """Return the first step of a journal line's round, and the route of each of its microbatches."""
-    stages = range(config.layout.stages)
-    microbatches = range(config.train.num_microbatches)
+    stages = range(stage_count)
+    microbatches = range(size)
     counters = {(line["stages"][name], index): name for name, indices in line["counted"].items() for index in indices}
     if len(counters) != len(stages) * len(microbatches):
         raise ValueError("the step has other stages or microbatches")

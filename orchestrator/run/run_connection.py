@@ -90,6 +90,15 @@ class RunConnection:
         """Return the status of each participant that answers in time."""
         return list(self._ask_all("status", ANSWER_S).values())
 
+    def config_text(self) -> str:
+        """Return the config with which the run has begun, as YAML. Raises ConfigError if no participant answers."""
+        import ray
+
+        ready, _ = ray.wait([actor.config_text.remote() for actor in self.actors().values()], timeout=ANSWER_S)
+        if not ready:
+            raise ConfigError(f"No participant of run {self.run_id} answers.")
+        return str(ray.get(ready[0]))
+
     def processor_waits(self) -> dict[str, float]:
         """Return `MeshStatus.processor_waits`. Each participant knows only its own."""
         waits = self._ask_all("processor_wait", SHORT_ANSWER_S)

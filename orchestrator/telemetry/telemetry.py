@@ -202,6 +202,7 @@ class Telemetry:
         self._report.waiting = starting or waiting_for(status)
         self._report.set_participants(status.participants)
         self._report.set_away(status.away)
+        self._report.set_total_steps(status.total_steps)
         if status.checkpoint is not None:
             self._report.add_checkpoint(status.checkpoint)
         if status.largest_share is not None:

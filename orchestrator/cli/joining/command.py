@@ -12,7 +12,9 @@ from rich.console import Console
 from actors.participant.storage.state_dir import joined_folders
 from checkpoint.compat.moved import moved_name
 from orchestrator.cli.joining.join import How, is_renewed, join_run
+from orchestrator.config.run_config import ConfigError
 from orchestrator.run.participants.tickets import Ticket
+from orchestrator.run.public.line import PublicLine, is_public_line
 
 _SETTING = re.compile(r"[a-z_]+\.[a-z_.]+=")
 
@@ -28,6 +30,14 @@ def join_command(options: argparse.Namespace, console: Console) -> int:
     how = How.SERVICE if options.service else How.BACKGROUND if options.background else How.HERE
     text = options.ticket
     settings = [*given, *options.set]
+    name = getattr(options, "name", "")
+    account = getattr(options, "account", "")
+    if is_public_line(text):
+        from orchestrator.cli.joining.contributor import contribute
+
+        return contribute(PublicLine.decode(text), name, account, settings, how, console, options.allow_block)
+    if name or account:
+        raise ConfigError("--name and --account are for a public line. A ticket has its name already.")
     if _SETTING.match(text):
         settings.insert(len(given), text)
         text = ""

@@ -13,6 +13,7 @@ from actors.interface.errors import reason
 from actors.membership.revocations import MAX_REVOCATIONS, TOO_MANY
 from actors.membership.state.statements import revocation
 from actors.participant.storage.participant_folder import LOCK
+from actors.steps.consensus.contributors import public_name
 from actors.transport.security.vouchers import Delegate
 from actors.transport.wire.errors import IdentityError
 from checkpoint.storage.user_folders import absolute_path, checked_name
@@ -103,6 +104,7 @@ def revoke(run_id: str, names: Sequence[str], address: str, owner: str, console:
         before = connection.status()
         taking_part = {one.name for one in before.participants}
         taking_part |= {name.partition("_")[0] for name in taking_part}  # delegates
+        taking_part |= {public_name(one.name) for one in getattr(before, "contributors", ())}
         sign = load_owner(connection.run_id, owner, "revoke invitations", before).sign
         statements = [revocation(connection.run_id, name, sign) for name in names]
         for actor in connection.actors().values():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import sys
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from dataclasses import replace
 
 import yaml
@@ -30,8 +30,8 @@ from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.names import participant_names
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.participants.site_shares import site_group
-from orchestrator.run.participants.tickets import MAX_ADDRESSES, Ticket
-from orchestrator.run.run_connection import RunConnection, connect, is_other_owner, load_owner
+from orchestrator.run.participants.tickets import Ticket, reachable_addresses
+from orchestrator.run.run_connection import connect, is_other_owner, load_owner
 from orchestrator.trustee.sealed_run import readers
 
 ANSWER_S = 10.0
@@ -94,7 +94,7 @@ def print_ticket(
     with connect(run_id, address, as_owner=True) as connection:
         status = connection.status()
         found = _issuer(connection.run_id, owner, delegate, status)
-        config_text = _config_text(connection)
+        config_text = connection.config_text()
         in_lan = connection.listen_in_lan()
     if in_lan:
         hosts = ", ".join(sorted({split_address(one)[0] for one in in_lan.values()}))
@@ -102,9 +102,15 @@ def print_ticket(
     taken = {one.name for one in status.participants}
     config = yaml.safe_load(config_text)
     group = secrets.token_hex(8) if machines > 1 else ""
+    is_contributor = bool(config["layout"].get("reserved_stages")) and not site
+    if is_contributor:
+        holder = ""
+        sys.stderr.write("This run is open, so the ticket makes a contributor. With --site, it makes a founder.\n")
     checkpoint = TypeAdapter(CheckpointConfig).validate_python(config["checkpoint"])
     settings = HOSTED
-    if not config["mesh"].get("hosted"):
+    if is_contributor:
+        settings = shared_settings(config_text)
+    elif not config["mesh"].get("hosted"):
         sys.stderr.write(f"{readers(checkpoint)}\n")
         settings = shared_settings(config_text) | store_settings(checkpoint, lambda line: sys.stderr.write(f"{line}\n"))
     prefix = f"{found.name}_" if isinstance(found, Delegate) else ""
@@ -115,7 +121,7 @@ def print_ticket(
             name,
             settings,
             RunData(config["data"]["fingerprint"], config["model"]["vocab_size"], config["data"]["tokenizer_hash"]),
-            _addresses(status, in_lan),
+            reachable_addresses(status, in_lan),
             chain_as_der(found.ca_pem),
             Voucher.issue(found, name, connection.run_id, days, group, holder),
             status.view_decision,
@@ -187,37 +193,11 @@ def _issuer(run_id: str, owner: str, delegate: str, status: MeshStatus) -> Owner
     return found
 
 
-def _config_text(connection: RunConnection) -> str:
-    import ray
-
-    calls = [actor.config_text.remote() for actor in connection.actors().values()]
-    ready, _ = ray.wait(calls, timeout=ANSWER_S)
-    if not ready:
-        raise ConfigError(f"No participant of run {connection.run_id} answers.")
-    text: str = ray.get(ready[0])
-    return text
-
-
 def _new_name(run_id: str, taken: Collection[str], prefix: str = "") -> str:
     while True:
         (name,) = participant_names(f"{run_id} {secrets.token_hex(8)}", 1)
         if prefix + name not in taken:
             return prefix + name
-
-
-def _addresses(status: MeshStatus, in_lan: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
-    """Return participants that can be reached, of different stages first. `in_lan`: addresses newer than the status."""
-    present = [one for one in status.participants if one.state == "active" and one.address]
-    if in_lan:  # without those that have not answered: the guest would dial its own loopback
-        present = [one for one in present if one.name in in_lan or not on_loopback(one.address)]
-    seen: dict[int, int] = {}
-    order = []
-    for one in present:
-        seen[one.stage] = seen.get(one.stage, 0) + 1
-        order.append((seen[one.stage], one.stage, one.name, in_lan.get(one.name, one.address)))
-    if not order:
-        raise ConfigError(f"Run {status.run_id} has no participant yet that others could join. Try again in a minute.")
-    return tuple((name, address) for _, _, name, address in sorted(order)[:MAX_ADDRESSES])
 
 
 def _explain(ticket: Ticket, profile: str) -> None:

@@ -12,6 +12,7 @@ from rich.markup import escape
 from actors.interface.status import Event
 from actors.run_events.checkpoints import CheckpointElsewhere, CheckpointNotWritten, StoreNotShared
 from actors.run_events.run_end import LessonLearned, StoppedEarly
+from actors.run_events.steering import SettingsSteered
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog, inspect
 from checkpoint.format.errors import StoreError
 from checkpoint.format.manifest import Manifest
@@ -96,10 +97,13 @@ def show_checkpoint(
 
 def final_commit(config: RunConfig, events: Iterable[Event]) -> int:
     """Return the last commit of a run that has finished."""
-    return next(
-        (int(one.data["commit"]) for one in events if one.name in (StoppedEarly.__name__, LessonLearned.__name__)),
-        config.total_steps,
-    )
+    last = config.total_steps
+    for one in events:
+        if one.name in (StoppedEarly.__name__, LessonLearned.__name__):
+            return int(one.data["commit"])
+        if one.name == SettingsSteered.__name__:
+            last = int(one.data["total_steps"])
+    return last
 
 
 def _best_of(url: str, last: CatalogEntry) -> CatalogEntry:

@@ -15,6 +15,7 @@ from actors.run_events.driver import (
     RowsStayFrozen,
     SamplesSkipped,
 )
+from actors.run_events.steering import SettingsSteered
 from checkpoint.catalog import CatalogEntry, CheckpointState, checkpoint_ids, inspect, next_timeline
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import CheckpointError, StoreError
@@ -30,6 +31,7 @@ from orchestrator.data.tokens.tokenizer import fingerprint_of
 from orchestrator.run.checkpoints.calibration import saved_run, with_calibration
 from orchestrator.run.checkpoints.held_out import about_validation, held_out_after
 from orchestrator.run.checkpoints.progress import Progress
+from orchestrator.run.checkpoints.resumed_changes import resumed_changes
 from orchestrator.run.checkpoints.scoring import with_scoring
 from orchestrator.saved.best import best_checkpoint, resumed_best
 from orchestrator.saved.changed_settings import (
@@ -42,6 +44,7 @@ from orchestrator.saved.changed_settings import (
 from orchestrator.saved.choice import choose_checkpoint
 from orchestrator.trustee.sealed_run import owner_of, with_trustees
 from orchestrator.trustee.stored_runs import StoredRuns
+from sharding.plan.steering import LAST_STEP, MIX, described
 
 
 def resolve_checkpoint(
@@ -145,7 +148,8 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     config = with_scoring(with_calibration(config, manifest), manifest, report_event)
     config = _with_saved_tokens(config, manifest, report_event)
     updates = config.codec_steps.updates_before(manifest.id.commit)
-    if config.site.trains and updates >= config.train.steps:
+    history = resumed_changes(manifest, config)
+    if config.site.trains and updates >= history.values.get(LAST_STEP, config.train.steps):
         raise ConfigError(
             f"checkpoint.resume: commit {manifest.id.commit} is not before the end of the run. "
             f"Set train.steps to more than {updates}."
@@ -162,7 +166,12 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     for change in changes if config.site.trains else ():  # they are about the training
         report_event(change)
     first = next_sample(manifest, config)
-    left_out = settings.skip_steps * samples_per_step(vars(config.train))
+    if history and config.site.trains:
+        mix = {MIX: history.mixes[-1][1]} if history.mixes else {}
+        total = config.codec_steps.total(history.values.get(LAST_STEP, config.train.steps))
+        report_event(SettingsSteered(manifest.id.commit, described(history.values | mix), total))
+    steered = config.steering.configured.with_values(history.values).train
+    left_out = settings.skip_steps * samples_per_step(vars(steered))
     if left_out:
         report_event(SamplesSkipped(first, left_out))
     settings = dataclasses.replace(
@@ -171,6 +180,7 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
         resume_commit=manifest.id.commit,
         first_sample=first + left_out,
         held_out=held_out,
+        resumed_changes=history.to_text() if config.site.trains else "",
         resumed_best=resumed_best(manifest, config),
     )
     return with_trustees(dataclasses.replace(config, checkpoint=settings), manifest)
@@ -206,6 +216,15 @@ def earlier_progress(config: RunConfig, fingerprint: str) -> Progress:
     data = dataclasses.replace(config.data, fingerprint=fingerprint)
     skipped = config.checkpoint.skip_steps * samples_per_step(vars(config.train))
     return Progress(updates, next_sample(manifest, dataclasses.replace(config, data=data)) + skipped)
+
+
+def resumed_open_run(config: RunConfig) -> str:
+    """Return the id of the open run that a config resumes, which it keeps for its public line; otherwise empty."""
+    if config.layout.reserved_stages and config.checkpoint.resume and config.site.trains:
+        with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
+            manifest, _ = _chosen(config, frozenset())
+            return manifest.run if saved_settings(manifest)["layout"]["reserved_stages"] else ""
+    return ""
 
 
 def with_earlier_tokenizer(config: RunConfig) -> RunConfig:

@@ -12,6 +12,7 @@ from actors.serving.config import ServeConfig
 from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import CheckpointError
+from checkpoint.format.manifest import Manifest
 from checkpoint.storage.store import Store
 from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.loading import as_dict, from_yaml, shared_values
@@ -20,8 +21,10 @@ from orchestrator.ledger.genesis import settings_hash
 from orchestrator.ledger.shares_config import SharesConfig
 from orchestrator.output.shareable import shareable
 from orchestrator.run.checkpoints.calibration import saved_run
+from orchestrator.run.checkpoints.resumed_changes import resumed_changes
 from orchestrator.run.checkpoints.store_claim import why_in_use
 from orchestrator.saved.choice import MODELS
+from sharding.plan.steering import LAST_STEP
 
 HASH_DIGITS = 8
 
@@ -95,8 +98,12 @@ def _is_unfinished(url: str, config: RunConfig) -> bool:
         newest = next(good, None)
         if newest is None or newest.ends_early:
             return False
-        if saved_run(newest).codec_steps.updates_before(newest.id.commit) >= config.train.steps:
+        if saved_run(newest).codec_steps.updates_before(newest.id.commit) >= _last_step(newest, config):
             return False
         return bool(shareable(_training(from_yaml(newest.config))) == shareable(_training(config)))
     except ValueError:  # claiming the store says what is wrong with it
         return False
+
+
+def _last_step(manifest: Manifest, config: RunConfig) -> int:
+    return int(resumed_changes(manifest, config).values.get(LAST_STEP, config.train.steps))

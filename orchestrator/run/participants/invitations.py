@@ -14,8 +14,10 @@ from typing import Any
 from actors.interface.listen_address import ListenAddress
 from actors.interface.spec import ParticipantSpec
 from actors.membership.view import Member
+from actors.participant.storage.state_dir import DOOR
 from actors.transport.connections.address import check_reachable, join_address, split_address
 from actors.transport.security.identity import Identity, Owner
+from actors.transport.security.vouchers import Delegate
 from checkpoint.format.names import PARTICIPANT_NAME
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.user_folders import checked_name
@@ -74,6 +76,8 @@ def write_invitation(config: RunConfig, folder: Path, addresses: list[str], site
     for spec, identity, group, stage, address in zip(specs, identities, groups, stages, addresses, strict=True):
         identity.install(owner.issue(identity.public_key, spec.name, config.run_id, holder=group), owner.ca_pem)
         members.append(Member(identity.peer_id, spec.name, stage, address))
+        if config.layout.reserved_stages and not (door := identity.folder / DOOR).exists():
+            Delegate.create(owner, f"{DOOR}{len(members)}", config.run_id, door, separate=True)
     data = RunData(config.data.fingerprint, config.model.vocab_size, config.data.tokenizer_hash)
     signature = founding_signature(config.run_id, owner, members)
     sealed = invitation_entries(config, owner.ca_pem)

@@ -238,7 +238,7 @@ def _create_actor(spec: ParticipantSpec, node: str) -> Any:
 def _new_owner(config: RunConfig) -> Owner:
     """Create the key of the run's owner. It stays on this machine, where `tessera remove-voters` finds it."""
     delete_owner(config.run_id)  # of an earlier run: this driver has claimed the run id
-    return Owner.create(owner_folder(config.run_id))
+    return Owner.load_or_create(owner_folder(config.run_id))
 
 
 def answers(

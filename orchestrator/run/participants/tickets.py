@@ -15,8 +15,9 @@ from typing import Any
 
 import msgpack
 
+from actors.interface.status import MeshStatus
 from actors.steps.consensus.decision import REFERENCE
-from actors.transport.connections.address import split_address
+from actors.transport.connections.address import on_loopback, split_address
 from actors.transport.security.vouchers import Voucher
 from checkpoint.format.names import PARTICIPANT_NAME
 from checkpoint.storage.s3 import S3Service
@@ -194,3 +195,18 @@ def _addresses(given: Any) -> tuple[tuple[str, str], ...]:
     if not found:
         raise ValueError("it has no address")
     return tuple(found)
+
+
+def reachable_addresses(status: MeshStatus, in_lan: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    """Return participants that can be reached, of different stages first. `in_lan`: addresses newer than the status."""
+    present = [one for one in status.participants if one.state == "active" and one.address]
+    if in_lan:  # without those that have not answered: the guest would dial its own loopback
+        present = [one for one in present if one.name in in_lan or not on_loopback(one.address)]
+    seen: dict[int, int] = {}
+    order = []
+    for one in present:
+        seen[one.stage] = seen.get(one.stage, 0) + 1
+        order.append((seen[one.stage], one.stage, one.name, in_lan.get(one.name, one.address)))
+    if not order:
+        raise ConfigError(f"Run {status.run_id} has no participant yet that others could join. Try again in a minute.")
+    return tuple((name, address) for _, _, name, address in sorted(order)[:MAX_ADDRESSES])

@@ -192,6 +192,10 @@ class Report:
         self.is_hosted = bool(self._config.get("mesh", {}).get("hosted"))
         self.clear()
 
+    def set_total_steps(self, steps: int) -> None:
+        """Take the number of the last commit, which `tessera set` can change. 0 changes nothing."""
+        self._total_steps = steps or self._total_steps
+
     def clear(self) -> None:
         """Forget all steps, events and participants, as when they turn out to be of another run with this id."""
         self.pace = Pace()

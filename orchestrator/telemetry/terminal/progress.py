@@ -113,6 +113,7 @@ class LineProgress:
         """Print the steps of a round of local steps as they are completed, and for whom a hosted run waits."""
         if status.hosted and status.phase != RunPhase.STARTING:
             self._say_waiting(waiting_for(status))
+        self._stats.steps = status.total_steps or self._stats.steps
         self._stats.set_participants(status.participants)
         for step in self._stats.add_round(status.round_losses):
             self._print(" | ".join(self._step(step, status.round_losses[step], [])))
@@ -212,6 +213,7 @@ class LiveProgress:
         """Show the mesh."""
         self._check()
         self._status = status
+        self._stats.steps = status.total_steps or self._stats.steps
         self._stats.set_participants(status.participants)
         self._stats.add_round(status.round_losses)
 

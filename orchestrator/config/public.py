@@ -1,0 +1,31 @@
+"""The `public` section of the run config."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from annotated_types import Interval, Unit
+
+DOOR_PORT = 7480
+
+
+@dataclass(frozen=True)
+class PublicConfig:
+    """How a founding site of an open run admits strangers, and what it publishes. See `layout.reserved_stages`."""
+
+    listen: str = f"auto:{DOOR_PORT}"
+    """Host:port of this site's door, where strangers queue. `auto`: the host of `mesh.listen`; without one, all
+    interfaces, or 127.0.0.1 with mesh.profile=local."""
+    doors: list[str] = field(default_factory=list)
+    """Host:port at which strangers reach the door of each founding site. Empty: the hosts of the invitation, or this
+    machine, at the port of `listen`."""
+    min_up_mbps: Annotated[float, Interval(ge=0, le=1_000_000), Unit("Mbit/s")] = 0.0
+    """The slowest uplink that is admitted. Memory needs no setting: a stage has to fit."""
+    min_tflops: Annotated[float, Interval(ge=0, le=1_000_000), Unit("TFLOP/s")] = 0.0
+    """The slowest device that is admitted."""
+    max_contributors: Annotated[int, Interval(ge=0, le=1_000)] = 0
+    """Contributors' machines in the run at most. 0: as many as make it faster, and as checks need."""
+    accounts: str = ""
+    """Require an account: `list:FILE`, with a name, a key or both on each line, or `NAME:ARGUMENT` for an installed
+    plug-in. Empty: anybody may join."""

@@ -1,0 +1,84 @@
+"""Measures a machine against the minimums of an open run, before anything large is downloaded."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from actors.interface.shard_needs import ShardNeeds
+from actors.shards.memory_fit import FreeMemory, Shortage, shortage
+from actors.transport.security.vouchers import Voucher
+from orchestrator.config.run_config import RunConfig
+from orchestrator.joining.ticket_config import joining_config
+from orchestrator.planning.offers import measured_device
+from orchestrator.run.participants.invitations import RunData
+from orchestrator.run.participants.specs import participant_spec
+from orchestrator.run.participants.tickets import Ticket
+from orchestrator.run.public.line import PublicLine
+from orchestrator.run.public.messages import Terms
+from orchestrator.telemetry.format.text import size
+
+
+@dataclass(frozen=True)
+class Machine:
+    """What a machine offers, within its own limits."""
+
+    device: str
+    tflops: float
+    up_mbps: float
+    free: FreeMemory
+
+    @property
+    def sentence(self) -> str:
+        """Says it to its owner."""
+        memory = size(max(self.free.gpus, default=self.free.machine))
+        speed = f"{self.tflops:.3g} TFLOP/s"
+        return f"This machine has {speed} ({self.device}), {memory} free, and an uplink of {_mbps(self.up_mbps)}."
+
+
+def contributor_config(line: PublicLine, name: str, terms: Terms, folder: Path, settings: Sequence[str]) -> RunConfig:
+    """Return the config that this machine would have in the run. Raises ConfigError for one of its settings."""
+    doors = tuple(("door", address) for address in line.doors)
+    ticket = Ticket(line.run_id, name, terms.settings, RunData(*terms.data), doors, b"", Voucher(b"", b""))
+    return joining_config(replace(ticket, adapts=terms.adapts), folder, settings)
+
+
+def measure(config: RunConfig, up_mbps: float) -> Machine:
+    """Measure this machine's device, which takes a few seconds. Raises ConfigError."""
+    local = config.local
+    device, peak, free, _ = measured_device("cuda" if local.wants_cards else local.device, local.threads)
+    tflops = peak * local.world_size * config.limits.compute_share / 1e12
+    return Machine(device, tflops, min(up_mbps, config.limits.up_mbps or up_mbps), free)
+
+
+def shortfalls(config: RunConfig, terms: Terms, machine: Machine) -> Iterator[str]:
+    """Yield each minimum that a machine misses, and by how much."""
+    if (lack := _least_shortage(config, machine.free)) is not None:
+        yield (
+            f"the smallest stage needs {size(lack.needed)} of {lack.place}, which is {size(lack.needed - lack.free)} "
+            "more than is free"
+        )
+    if machine.tflops < terms.min_tflops:
+        yield (
+            f"it needs {terms.min_tflops:.3g} TFLOP/s, which is {terms.min_tflops - machine.tflops:.3g} more than this "
+            f"machine's {machine.tflops:.3g}"
+        )
+    if machine.up_mbps < terms.min_up_mbps:
+        yield (
+            f"it needs an uplink of {_mbps(terms.min_up_mbps)}, which is {_mbps(terms.min_up_mbps - machine.up_mbps)} "
+            f"more than this machine's {_mbps(machine.up_mbps)}"
+        )
+
+
+def _least_shortage(config: RunConfig, free: FreeMemory) -> Shortage | None:
+    if config.local.ignore_memory_estimate:
+        return None
+    needs = ShardNeeds(config.local.world_size, 1.0, float(bool(free.gpus)))
+    stages = [stage for stage in range(config.layout.stages) if stage not in config.layout.reserved]
+    found = [shortage([replace(participant_spec(config, "", stage, 0), needs=needs)], free) for stage in stages]
+    return None if None in found else min(filter(None, found), key=lambda one: one.needed - one.free)
+
+
+def _mbps(rate: float) -> str:
+    return f"{rate:,.0f} Mbit/s" if rate >= 100 else f"{rate:.1f} Mbit/s"

@@ -1,0 +1,29 @@
+"""What a resumed run keeps of the changes that `tessera set` has made before its checkpoint."""
+
+from __future__ import annotations
+
+from checkpoint.format.manifest import CHANGES, Manifest
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.saved.changed_settings import is_same_corpus, saved_settings
+from sharding.plan.steering import DECAY_START, History
+
+
+def resumed_changes(manifest: Manifest, config: RunConfig) -> History:
+    """Return the changes that stay. Raises ConfigError.
+
+    The same command continues the steered run. A setting that the user has edited since then has its new value.
+    """
+    try:
+        history = History.from_text(str(manifest.data_position.get(CHANGES, "")))
+    except ValueError as error:
+        raise ConfigError(f"checkpoint.resume: checkpoint {manifest.id.folder} is damaged: {error}.") from None
+    saved = saved_settings(manifest) if history else {}
+    values = {}
+    for key, value in history.values.items():
+        section, _, name = key.partition(".")
+        now = getattr(getattr(config, section), name)
+        if saved.get(section, {}).get(name, now) == now:
+            values[key] = value
+    if values.get("optimizer.schedule", config.optimizer.schedule) != "wsd":
+        values.pop(DECAY_START, None)
+    return History(values, history.mixes if is_same_corpus(manifest, config) else [])

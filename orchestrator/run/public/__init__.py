@@ -1,0 +1,9 @@
+"""How strangers get into an open run. See docs/howto/open_run.md.
+
+The driver of each founding site keeps a *door*: a port at which it hands out ordinary tickets as a delegate.
+
+- `line.py`: the public line, which names the owner's key and the doors.
+- `door.py`: the queue, a pure state machine. `capacity.py` says how many the run can take, and `accounts.py` who may.
+- `messages.py`, `port.py` and `client.py`: what travels, and its two ends.
+- `service.py` connects them to the run, and `files.py` keeps what has to outlive a resume.
+"""

@@ -1,0 +1,103 @@
+"""A stranger's side of the talk with the doors of a run."""
+
+from __future__ import annotations
+
+import secrets
+import socket
+import time
+from dataclasses import dataclass
+from typing import Literal
+
+from actors.transport.connections.address import split_address
+from actors.transport.security.identity import Identity
+from actors.transport.wire.levels import NEWEST_LEVEL
+from orchestrator.run.public.line import PublicLine
+from orchestrator.run.public.messages import MAX_ANSWER_BYTES, MAX_PADDING, REQUEST, Answer, Request, frame, read_answer
+
+TIMEOUT_S = 10.0
+FIRST_PADDING = 256 << 10
+MEASURED_S = 1.0
+"""The padding grows until it takes this long."""
+
+
+class NoDoorError(Exception):
+    """No door of the run answers. The message says why."""
+
+
+@dataclass
+class DoorClient:
+    """Asks the door that has answered last, since each has a queue of its own, and the others if it is silent."""
+
+    line: PublicLine
+    name: str
+    account: Identity
+    machine: Identity
+    door: str = ""
+    """The address that is asked first. Without one, the machine's key chooses it, which spreads the machines."""
+
+    def ask(self, wants: Literal["terms", "ticket", "news"], padding: int = 0) -> Answer:
+        """Return a door's answer. Raises NoDoorError."""
+        doors = self.line.doors
+        first = doors.index(self.door) if self.door in doors else self.machine.public_key[0] % len(doors)
+        problems = []
+        for door in (*doors[first:], *doors[:first]):
+            try:
+                answer = self._ask(door, wants, padding)
+            except (OSError, ValueError) as error:
+                problems.append(f"{door}: {_cause(error)}")
+            else:
+                self.door = door
+                return answer
+        raise NoDoorError("; ".join(problems))
+
+    def uplink_mbps(self) -> float:
+        """Return the rate at which this machine can send to a door; 0 if that is busy. Raises NoDoorError."""
+        padding = FIRST_PADDING
+        while True:
+            mbps = self.ask("news", padding).up_mbps
+            if padding >= MAX_PADDING or mbps * MEASURED_S <= 8e-6 * padding:
+                return mbps
+            padding *= 4
+
+    def _ask(self, door: str, wants: Literal["terms", "ticket", "news"], padding: int) -> Answer:
+        request = Request(
+            wants=wants,
+            line=self.line.encode(),
+            name=self.name,
+            key=self.account.peer_id,
+            machine=self.machine.peer_id,
+            level=NEWEST_LEVEL,
+            nonce=secrets.token_hex(16),
+            padding=padding,
+        )
+        body = request.model_dump_json().encode()
+        with socket.create_connection(split_address(door), TIMEOUT_S) as connection:
+            deadline = time.monotonic() + TIMEOUT_S * (7 if padding else 2)
+            connection.sendall(frame(body, self.account.sign(REQUEST + body)))
+            if padding and _read(connection, 1, deadline) == b"\1":
+                connection.settimeout(deadline - time.monotonic())
+                connection.sendall(secrets.token_bytes(padding))
+            length = int.from_bytes(_read(connection, 4, deadline), "big")
+            if length > MAX_ANSWER_BYTES:
+                raise ValueError("what answers there is no door")
+            return read_answer(_read(connection, length, deadline), self.line.owner, request.nonce)
+
+
+def _read(connection: socket.socket, size: int, deadline: float) -> bytes:
+    data = bytearray()
+    while len(data) < size:
+        connection.settimeout(max(0.001, deadline - time.monotonic()))
+        if not (part := connection.recv(size - len(data))):
+            raise ConnectionResetError
+        data += part
+    return bytes(data)
+
+
+def _cause(error: Exception) -> str:
+    if isinstance(error, ConnectionRefusedError):
+        return "nothing listens there"
+    if isinstance(error, TimeoutError | ConnectionError):
+        return "no answer"
+    if isinstance(error, OSError):
+        return error.strerror or str(error)
+    return str(error) if type(error) is ValueError else "what answers there is no door"

@@ -1,0 +1,245 @@
+"""The queue at a door: who waits, who is admitted, and who is refused. It has no clock, socket or file."""
+
+from __future__ import annotations
+
+import hashlib
+import unicodedata
+from collections import Counter, deque
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from itertools import count
+from operator import attrgetter
+
+from actors.steps.consensus.contributors import MachineName
+
+MAX_WAITING = 10_000
+MAX_PER_SOURCE = 8
+"""The machines that wait at most: in all, and from one IPv4 address or one /64 network of IPv6."""
+MAX_REMEMBERED = 100_000
+"""The most names, and machines that were admitted. Beyond it, the oldest are forgotten."""
+KEEP_PLACE_S = 3600.0
+KEEP_NUMBER_S = 7 * 86400.0
+"""A silent machine keeps its number in the queue for this long: one that waits, and one that was admitted before."""
+ARRIVAL_S = 300.0
+"""An admitted machine that the run does not show for this long loses its seat."""
+REOPENING_S = 90.0
+"""After a restart of the door, all count as present for this long, so that the fastest do not overtake the others."""
+MISSED_ASKS = 3
+FIRST_TURN_S = 60.0
+"""The least time that a wait assumes for each place while the door has seen too few admissions to know it."""
+
+
+def account_id(key: str) -> str:
+    """Return what stands for an account's public key in tickets and decisions."""
+    return hashlib.blake2b(bytes.fromhex(key), digest_size=8).hexdigest()
+
+
+def folded(name: str) -> str:
+    """Return the form in which two names are compared."""
+    return unicodedata.normalize("NFKC", name).casefold()
+
+
+def ask_again_s(place: int) -> float:
+    """Return when a machine at this place is to ask again. Those far behind ask rarely."""
+    return min(60.0, 3.0 + place / 5)
+
+
+@dataclass(frozen=True)
+class Applicant:
+    """A machine that asks to take part."""
+
+    account: str
+    """The `account_id` of its person."""
+    machine: str
+    """Its own public key, in hex."""
+    name: str
+    """The public name of its person."""
+    source: str
+    """The address from which it asks; see `source_of`."""
+
+
+@dataclass
+class Entry:
+    """What a door remembers of a machine."""
+
+    applicant: Applicant
+    number: int
+    """Its turn. It keeps it after its admission, so it comes first when the run is resumed."""
+    heard_at: float
+    """When it has last asked or, once it has a seat, when the run has last shown it."""
+    seat: str = ""
+    """The name in its ticket, while it has a seat."""
+    was_admitted: bool = False
+    place: int = 0
+    """Its place among those who are present; 0 while it is absent."""
+
+
+@dataclass
+class DoorState:
+    """What outlives a restart of the door."""
+
+    start: str = ""
+    """Stands for the start of the run to which the seats belong."""
+    entries: list[Entry] = field(default_factory=list)
+    names: dict[str, str] = field(default_factory=dict)
+    """`folded` name -> the account that was first admitted with it."""
+
+
+@dataclass(frozen=True)
+class Admitted:
+    """The machine gets a ticket."""
+
+    name: str
+
+
+@dataclass(frozen=True)
+class Queued:
+    """The machine has to ask again."""
+
+    place: int
+    wait_s: float
+    """The expected wait."""
+
+
+@dataclass(frozen=True)
+class Refused:
+    """The machine gets no place."""
+
+    reason: str
+    final: bool = True
+    """Whether asking again is of no use."""
+
+
+class Door:
+    """Admits machines in the order of their first request, as far as the run has room.
+
+    The caller passes each request to `ask`, which takes constant time, and calls `look` about once a second, whose
+    time grows with the queue. Times are seconds since 1970. Nobody is admitted before the first `look`.
+
+    Args:
+        name: of the delegate that signs the tickets.
+        timeline: the first one of the run.
+        start: changes when the run is resumed, which voids all seats.
+    """
+
+    def __init__(self, now: float, name: str, timeline: int, start: str, state: DoorState | None = None) -> None:
+        state = state or DoorState()
+        self._name = name
+        self._timeline = timeline
+        self._start = start
+        self._opened_at = now
+        self._names = state.names
+        self._entries = {_key(one.applicant): one for one in state.entries}
+        self._next_number = 1 + max((one.number for one in state.entries), default=0)
+        self._seats: set[str] = set()
+        self._sources: Counter[str] = Counter()
+        self._admissions: deque[float] = deque(maxlen=16)
+        self._free = 0
+        self._unadmitted = 0
+        self.waiting = 0
+        """The machines in the queue that are present."""
+        self.changed = True
+        """Whether `state` should be saved. The caller resets it."""
+        for entry in state.entries:  # the door's own absence counts against nobody
+            entry.heard_at = now
+            entry.seat = entry.seat if state.start == start else ""
+        self.look(now, 0, ())
+
+    @property
+    def state(self) -> DoorState:
+        """What a later door continues with."""
+        return DoorState(self._start, list(self._entries.values()), self._names)
+
+    def knows(self, applicant: Applicant) -> bool:
+        """Whether a machine was admitted before. It needs no open line to return."""
+        entry = self._entries.get(_key(applicant))
+        return entry is not None and entry.was_admitted
+
+    def account_named(self, name: str) -> str:
+        """Return the account that has a public name; empty if none has."""
+        return self._names.get(folded(name), "")
+
+    def ask(self, now: float, applicant: Applicant) -> Admitted | Queued | Refused:
+        """Answer a machine that wants a ticket."""
+        if self.account_named(applicant.name) not in ("", applicant.account):
+            return Refused(
+                f"somebody else is called {applicant.name} here. Choose another --name, or name the key file of that "
+                "account with --account"
+            )
+        entry = self._entries.get(_key(applicant))
+        if entry is None:
+            if self._unadmitted >= MAX_WAITING:
+                return Refused(f"{MAX_WAITING:,} machines wait already", final=False)
+            if self._sources[applicant.source] >= MAX_PER_SOURCE:
+                return Refused(f"{MAX_PER_SOURCE} machines with this address wait already", final=False)
+            entry = self._entries[_key(applicant)] = Entry(applicant, self._next_number, now)
+            self._next_number += 1
+            self._unadmitted += 1
+            self._sources[applicant.source] += 1
+            self.changed = True
+        if entry.seat:
+            return Admitted(entry.seat)
+        entry.heard_at = now
+        if not entry.place:  # the next look finds its true place
+            self.waiting += 1
+            entry.place = self.waiting
+        if entry.place > self._free:
+            return Queued(entry.place, (entry.place - self._free) * self._turn_s(now))
+        return self._admit(now, entry, applicant)
+
+    def _admit(self, now: float, entry: Entry, applicant: Applicant) -> Admitted:
+        tags = (hashlib.blake2b(f"{applicant.machine}{turn}".encode(), digest_size=2).hexdigest() for turn in count())
+        names = (str(MachineName(self._name, applicant.name, self._timeline, tag)) for tag in tags)
+        entry.seat = next(name for name in names if name not in self._seats)
+        entry.was_admitted = True
+        self._seats.add(entry.seat)
+        self._names.setdefault(folded(applicant.name), applicant.account)
+        if len(self._names) > MAX_REMEMBERED:
+            del self._names[next(iter(self._names))]
+        self._admissions.append(now)
+        self.changed = True
+        return Admitted(entry.seat)
+
+    def _turn_s(self, now: float) -> float:
+        """Return the time from one admission to the next, as the last ones suggest."""
+        recent = self._admissions
+        if len(recent) < 4:
+            return max(FIRST_TURN_S, now - (recent[-1] if recent else self._opened_at))
+        return (now - recent[0]) / (len(recent) - 1)
+
+    def look(self, now: float, room: int, present: Collection[str], banned: Collection[str] = ()) -> None:
+        """Take the state of the run, and number the queue anew.
+
+        Args:
+            room: how many more machines the run can take now.
+            present: the names of the machines that are in the run, or connect to it.
+            banned: accounts, whose machines lose their seats and places.
+        """
+        for entry in self._entries.values():
+            if entry.seat in present:
+                entry.heard_at = now
+            elif entry.seat and now - entry.heard_at > ARRIVAL_S:
+                entry.seat = ""
+                self.changed = True
+        kept = [one for one in self._entries.values() if _is_kept(now, one) and one.applicant.account not in banned]
+        kept = sorted(kept, key=attrgetter("number"))[-MAX_REMEMBERED:]
+        self.changed |= len(kept) != len(self._entries)
+        self._entries = {_key(one.applicant): one for one in kept}
+        self._seats = {one.seat for one in kept if one.seat}
+        self._sources = Counter(one.applicant.source for one in kept if not one.was_admitted)
+        self._unadmitted = self._sources.total()
+        self._free = max(0, room - sum(seat not in present for seat in self._seats))
+        self.waiting = 0
+        for entry in kept:
+            is_heard = now - entry.heard_at <= (MISSED_ASKS + 1) * ask_again_s(entry.place or self.waiting)
+            is_present = not entry.seat and (is_heard or now - self._opened_at < REOPENING_S)
+            self.waiting += is_present
+            entry.place = self.waiting if is_present else 0
+
+
+def _key(applicant: Applicant) -> tuple[str, str]:
+    return applicant.account, applicant.machine
+
+
+def _is_kept(now: float, entry: Entry) -> bool:
+    return now - entry.heard_at <= (KEEP_NUMBER_S if entry.was_admitted else KEEP_PLACE_S)

@@ -1,0 +1,128 @@
+"""The port of a door. Anybody can connect, so each address gets a fair share of it, and each connection a deadline."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import threading
+from collections import Counter
+from collections.abc import Callable
+from typing import Self
+
+from actors.transport.connections.acceptor import FairPlaces, FairRate, MemberSources, source_of
+from orchestrator.run.public.messages import MAX_REQUEST_BYTES, Request, read_request
+
+log = logging.getLogger("tessera.door")
+REQUESTS_PER_S = 400.0
+"""A full queue asks about 170 times a second."""
+MAX_CONNECTIONS = 256
+MAX_MEASURED = 4
+"""Uplinks that are measured at once. More would measure the door's own downlink."""
+REQUEST_S = 10.0
+PADDING_S = 60.0
+CHUNK = 64 << 10
+
+Respond = Callable[[Request, str, float], bytes]
+"""Takes a request, its source and its measured uplink in Mbit/s, and returns the frame of the answer."""
+
+
+class DoorPort:
+    """Listens in a thread while the block lasts, and calls `respond` there. Entering it raises OSError."""
+
+    def __init__(self, host: str, port: int, respond: Respond) -> None:
+        self._address = host, port
+        self._respond = respond
+        self._rate = FairRate(REQUESTS_PER_S, MemberSources())
+        self._places = FairPlaces[asyncio.StreamWriter](MAX_CONNECTIONS, MemberSources())
+        self._measured: set[str] = set()
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever, name="door", daemon=True)
+        self._server: asyncio.Server | None = None
+        self.refused: Counter[str] = Counter()
+        """The connections that got no answer, by reason."""
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        try:
+            listening = asyncio.start_server(self._serve, *self._address, limit=CHUNK)
+            self._server = asyncio.run_coroutine_threadsafe(listening, self._loop).result()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        asyncio.run_coroutine_threadsafe(self._close(), self._loop).result()
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
+
+    @property
+    def port(self) -> int:
+        """The port at which it listens."""
+        assert self._server is not None
+        return int(self._server.sockets[0].getsockname()[1])
+
+    async def _close(self) -> None:
+        if self._server is not None:
+            self._server.close()
+        left = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in left:
+            task.cancel()
+        await asyncio.gather(*left, return_exceptions=True)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        peer = writer.get_extra_info("peername")
+        source = source_of(peer[0]) if peer else ""
+        try:
+            if not self._rate.take(source, self._loop.time()):
+                self._refuse("an address asks too often")
+                return
+            if (displaced := self._places.add(writer, source)) is not None:
+                displaced.transport.abort()
+            await self._answer(reader, writer, source)
+        except (OSError, EOFError):  # a TimeoutError is an OSError
+            self._refuse("a connection was too slow, or broke")
+        except ValueError:
+            self._refuse("a request was malformed")
+        finally:
+            self._places.remove(writer)
+            writer.transport.abort()
+
+    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: str) -> None:
+        async with asyncio.timeout(REQUEST_S):
+            length = int.from_bytes(await reader.readexactly(4), "big")
+            if length > MAX_REQUEST_BYTES:
+                raise ValueError("it is too long")
+            request = read_request(await reader.readexactly(length))
+        mbps = 0.0
+        if request.padding and source not in self._measured and len(self._measured) < MAX_MEASURED:
+            self._measured.add(source)
+            try:
+                async with asyncio.timeout(PADDING_S):
+                    writer.write(b"\1")
+                    mbps = await self._measure(reader, request.padding)
+            finally:
+                self._measured.discard(source)
+        elif request.padding:
+            writer.write(b"\0")
+        async with asyncio.timeout(REQUEST_S):
+            writer.write(self._respond(request, source, mbps))
+            writer.close()
+            with contextlib.suppress(ConnectionError):
+                await writer.wait_closed()
+
+    async def _measure(self, reader: asyncio.StreamReader, size: int) -> float:
+        """Return the Mbit/s of the second half of the padding. In the first, TCP is still speeding up."""
+        began = 0.0
+        for part in (size - size // 2, size // 2):
+            began = self._loop.time()
+            for offset in range(0, part, CHUNK):
+                await reader.readexactly(min(CHUNK, part - offset))
+        return 8e-6 * (size // 2) / max(1e-4, self._loop.time() - began)
+
+    def _refuse(self, reason: str) -> None:
+        self.refused[reason] += 1
+        if self.refused[reason].bit_count() == 1:
+            log.info("The door has given no answer %d times, because %s", self.refused[reason], reason)

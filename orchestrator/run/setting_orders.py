@@ -1,0 +1,111 @@
+"""Turns the arguments of `tessera set` into the settings that the owner signs. Voters check only that signature."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from actors.interface.status import MeshStatus
+from actors.steps.consensus.change_order import MAX_SETTINGS_BYTES
+from orchestrator.config.checks import run_shape
+from orchestrator.config.given import from_argument
+from orchestrator.config.paths import with_absolute_paths
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.validation import validated
+from orchestrator.data.config import NO_CORPUS, MixedSource
+from orchestrator.data.fingerprint import covers_blocks
+from orchestrator.data.samples.source import OpenTokens
+from orchestrator.data.samples.steered import identity
+from orchestrator.output.shareable import shareable
+from sharding.plan.steering import COUNTS_UPDATES, DECAY_START, LAST_STEP, MIX, STEERABLE, Change, Mix, StepSettings
+
+_RELATIVE = re.compile(r"now|\+[0-9]{1,9}")
+
+
+def given_values(arguments: Sequence[str]) -> dict[str, Any]:
+    """Return the values in `key=value` arguments, with their types. Raises ConfigError."""
+    given: dict[str, Any] = {}
+    relative: dict[str, Any] = {}
+    for argument in arguments:
+        key, _, text = argument.partition("=")
+        if key in COUNTS_UPDATES and _RELATIVE.fullmatch(text):
+            relative[key] = "+0" if text == "now" else text
+        else:
+            given |= from_argument(argument)
+    typed = validated(given)
+    if fixed := [key for key in given if key not in STEERABLE]:
+        raise ConfigError(f"{fixed[0]} cannot change while a run trains. These can: {', '.join(STEERABLE)}.")
+    values = {key: getattr(getattr(typed, key.partition(".")[0]), key.partition(".")[2]) for key in given}
+    return values | relative
+
+
+def ordered_settings(
+    config: RunConfig, status: MeshStatus, values: Mapping[str, Any], say: Callable[[str], None]
+) -> str:
+    """Return `Change.settings` for values that the run can train with. Raises ValueError with one sentence.
+
+    A new mix is read here first, so that the owner signs the fingerprints of its sources.
+    """
+    if status.not_steerable:
+        raise ConfigError(f"Run {status.run_id} cannot be changed: {status.not_steerable}.")
+    values = dict(values)
+    steering = config.steering.after(status.changes)
+    if values.get(DECAY_START) is not None:
+        values.setdefault("optimizer.schedule", "wsd")
+    scalars = {key: value for key, value in values.items() if key != MIX}
+    after = steering.newest.with_values(steering.resolved(Change(status.step, json.dumps(scalars))))
+    updates = config.codec_steps.updates_before(status.step)
+    if isinstance(values.get(LAST_STEP), int) and values[LAST_STEP] <= updates:
+        raise ConfigError(f"The run is at step {updates} already. Set train.steps above it, or to +N for N more steps.")
+    _check(config, status, after)
+    if MIX in values:
+        values[MIX] = _mix(config, values[MIX], say)
+    settings = json.dumps(values, sort_keys=True)
+    if len(settings.encode()) > MAX_SETTINGS_BYTES:
+        raise ConfigError(f"A change can have {MAX_SETTINGS_BYTES:,} bytes. Use fewer sources, or shorter names.")
+    return settings
+
+
+def _check(config: RunConfig, status: MeshStatus, after: StepSettings) -> None:
+    decay_start = after.optimizer.decay_start
+    if after.optimizer.schedule == "wsd" and decay_start is not None and decay_start >= after.train.steps:
+        raise ConfigError(f"The decay would begin at step {decay_start}, and the run ends at step {after.train.steps}.")
+    if after.averaging.has_local_steps != config.averaging.has_local_steps:
+        raise ConfigError(
+            "averaging.interval cannot change between 1 and more while a run trains, since local steps have another "
+            "state. Resume the run with that value."
+        )
+    microbatches = after.train.num_microbatches
+    shape = dataclasses.replace(run_shape(config), microbatches=microbatches, interval=after.averaging.interval)
+    members = len(status.votes) + len(status.non_voters)
+    if not shape.can_begin(members):
+        raise ConfigError(
+            f"A round would have more microbatches than the messages of {members} members can name. Lower "
+            "train.num_microbatches or averaging.interval."
+        )
+
+
+def _mix(config: RunConfig, sources: Sequence[MixedSource], say: Callable[[str], None]) -> Mix:
+    if not sources or any(one.source in ("", NO_CORPUS) for one in sources):
+        raise ConfigError("data.mix needs its sources, as in 'data.mix=[{source: web, weight: 3}, {source: code}]'.")
+    opener = OpenTokens(config.data, config.train)
+    mix: Mix = []
+    for one in with_absolute_paths(
+        dataclasses.replace(config, data=dataclasses.replace(config.data, mix=list(sources)))
+    ).data.mix:
+        if "://" in one.source and shareable(one.source) != one.source:
+            raise ConfigError("data.mix: all members would see the credentials in this URL. Leave them out.")
+        entry = {"source": one.source, "weight": one.weight} | ({"field": one.field} if one.field else {})
+        say(f"Reading {one.source} ...")
+        tokens = opener.added_source(entry)
+        if tokens.description.tokenizer != config.data.tokenizer_hash:
+            raise ConfigError(f"data.mix: '{one.source}' has the ids of another tokenizer than the run.")
+        if config.layout.reserved_stages and "://" in one.source and not covers_blocks(identity(tokens)):
+            raise ConfigError(f"data.mix: contributors could not check '{one.source}'. Use `tessera tokenize` on it.")
+        if twin := next((other for other in mix if other["fingerprint"] == identity(tokens)), None):
+            raise ConfigError(f"data.mix: '{twin['source']}' and '{one.source}' have the same data. Name it once.")
+        mix.append(entry | {"fingerprint": identity(tokens)})
+    return mix
