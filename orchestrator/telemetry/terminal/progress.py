@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -30,6 +31,10 @@ WAIT_INTERVAL_S = 20.0
 """The seconds between lines that say for whom a run waits."""
 WAIT_TOLD_S = 3.0
 """A shorter wait of a hosted run gets no line."""
+CALM_S = 60.0
+"""The time that a club's members need at most to go from one run to the next. Nobody is called missing before."""
+CALM_WAIT = "waiting a moment for the other members"
+"""What the live display shows during that time."""
 PLAIN_PHASES = ("waiting", "building")
 """After its first line, a member of a club reads only of these phases of a start. The others take a moment."""
 COLOURS = {Severity.INFO: "", Severity.WARNING: "yellow", Severity.ERROR: "bold red"}
@@ -45,6 +50,34 @@ def incident_line(incident: Incident) -> str:
 def event_line(event: Event) -> str:
     """Return an event on one line, without control characters."""
     return shorten(f"{event.participant or 'run'}: {event.kind}: {event.detail}", 300)
+
+
+class _Wait:
+    """Follows for whom a run waits after its start, and since when."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._first_at = math.inf
+        self._since = 0.0
+        self.text = ""
+        self.is_calm = False
+        """Whether a club may only be changing its version: the host leaves the old run, and all find the new one."""
+
+    @property
+    def seconds(self) -> float:
+        return self._clock() - self._since
+
+    def take(self, status: MeshStatus) -> None:
+        if status.phase == RunPhase.STARTING:
+            self.text = ""
+            return
+        now = self._clock()
+        self._first_at = min(self._first_at, now)
+        if (text := waiting_for(status)) != self.text:
+            self._since = now
+        has_left = any(one.state == "left" and one.name in status.away for one in status.participants)
+        self.is_calm = status.hosted and now - (self._since if has_left and text else self._first_at) < CALM_S
+        self.text = text
 
 
 class LineProgress:
@@ -67,8 +100,7 @@ class LineProgress:
         self._stats = ProgressStats(steps, codec, clock)
         self._phase = ""
         self._phase_at = 0.0
-        self._waiting = ""
-        self._waiting_since = 0.0
+        self._wait = _Wait(clock)
 
     def phase(self, text: str) -> None:
         """Print what is done before training starts. Who is awaited changes often, and is printed less often."""
@@ -112,18 +144,17 @@ class LineProgress:
     def status(self, status: MeshStatus) -> None:
         """Print the steps of a round of local steps as they are completed, and for whom a hosted run waits."""
         if status.hosted and status.phase != RunPhase.STARTING:
-            self._say_waiting(waiting_for(status))
+            self._say_waiting(status)
         self._stats.steps = status.total_steps or self._stats.steps
         self._stats.set_participants(status.participants)
         for step in self._stats.add_round(status.round_losses):
             self._print(" | ".join(self._step(step, status.round_losses[step], [])))
 
-    def _say_waiting(self, text: str) -> None:
+    def _say_waiting(self, status: MeshStatus) -> None:
         """Print a wait once, if it lasts: members need a moment to find each other."""
-        if text != self._waiting:
-            self._waiting = text
-            self._waiting_since = self._clock()
-        if text != self._phase and self._clock() - self._waiting_since >= WAIT_TOLD_S:
+        self._wait.take(status)
+        text = self._wait.text
+        if text != self._phase and self._wait.seconds >= WAIT_TOLD_S and not self._wait.is_calm:
             self._phase = text
             if text:
                 self._print(f"· {text}")
@@ -182,6 +213,7 @@ class LiveProgress:
         self._status: MeshStatus | None = None
         self._clock = clock
         self._began = clock()
+        self._wait = _Wait(clock)
         self._error: Exception | None = None
         self._closed = False
         self._weights = WeightBars()
@@ -212,6 +244,7 @@ class LiveProgress:
     def status(self, status: MeshStatus) -> None:
         """Show the mesh."""
         self._check()
+        self._wait.take(status)
         self._status = status
         self._stats.steps = status.total_steps or self._stats.steps
         self._stats.set_participants(status.participants)
@@ -257,7 +290,7 @@ class LiveProgress:
 
     def _picture(self) -> RenderableType:
         status = self._status
-        needed = "" if status is None or status.phase == RunPhase.STARTING else waiting_for(status)
+        needed = CALM_WAIT if self._wait.text and self._wait.is_calm else self._wait.text
         if status is not None and status.phase == RunPhase.SERVING:
             title = Text(f"tessera {shorten(self._run_id, 26)}", "bold")
             doing = "answers" if self._is_plain else f"serving commit {status.commit}"

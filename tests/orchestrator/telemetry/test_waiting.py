@@ -15,6 +15,7 @@ from actors.run_events.membership import MemberLeft, PartitionDetected
 from actors.run_events.parameters import SnapshotRestored
 from actors.run_events.participant import ProcessRestarted
 from actors.run_events.planning import RolledBack
+from orchestrator.hosting.folder.start import RESTART_S
 from orchestrator.telemetry.incidents.arrivals import awaited
 from orchestrator.telemetry.incidents.log import IncidentLog
 from orchestrator.telemetry.incidents.waiting import only_way, waiting_for
@@ -22,7 +23,7 @@ from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.telemetry import Telemetry
 from orchestrator.telemetry.terminal.mesh_map import render_status
-from orchestrator.telemetry.terminal.progress import LineProgress
+from orchestrator.telemetry.terminal.progress import CALM_WAIT, LineProgress, LiveProgress
 from tests.orchestrator.telemetry import runs
 from tests.orchestrator.telemetry.test_incidents import back, dead, told
 
@@ -89,6 +90,41 @@ def test_terminal_page_and_status_name_who_is_away_without_alarm():
     with console.capture() as shown:
         console.print(render_status(status))
     assert "waiting for ben" in shown.get() and not any(word in shown.get() for word in ("PAUSED", "PARTITION", "lost"))
+
+
+@pytest.mark.parametrize(
+    ("run_s", "state", "calm_s"), [(0, "dead", RESTART_S), (NIGHT_S, "left", RESTART_S), (NIGHT_S, "dead", 3)]
+)
+def test_nobody_is_missed_while_a_club_may_be_changing_its_version(run_s, state, calm_s):
+    clock = runs.Clock()
+    console = Console(file=io.StringIO(), width=160)
+    lines = LineProgress(console, clock=clock)
+    whole = club(2, 2)
+    ada, ben = whole.participants
+    status = replace(club(2, 2, "ben"), participants=(ada, replace(ben, state=state)))
+    lines.status(whole)
+    said = []
+    for seconds in (run_s, calm_s - 1, 1):
+        clock.now += seconds
+        lines.status(status)
+        said.append(console.file.getvalue())
+    assert said == ["", "", "· waiting for ben (stage 1)\n"]
+
+
+@pytest.mark.parametrize(
+    ("hosted", "seconds", "is_named"), [(True, RESTART_S - 1, False), (True, RESTART_S, True), (False, 0, True)]
+)
+def test_the_live_display_names_nobody_in_the_first_minute_of_a_club(hosted, seconds, is_named):
+    clock = runs.Clock()
+    console = Console(file=io.StringIO(), width=160)
+    live = LiveProgress(console, clock=clock)
+    status = club(2, 2, "ben", hosted=hosted)
+    live.status(status)
+    clock.now += seconds
+    live.status(status)
+    live.close()
+    shown = console.file.getvalue()
+    assert ("waiting for ben (stage 1)" in shown, CALM_WAIT in shown) == (is_named, not is_named)
 
 
 def test_a_guest_without_a_stage_and_an_empty_stage_are_shown():
