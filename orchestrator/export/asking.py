@@ -17,7 +17,7 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.seal import key_name
 from checkpoint.kept import end_wishes, has_wish, is_kept, missing_bytes, wish_for
 from checkpoint.load import load_manifest
-from checkpoint.sealing.requests import withdraw
+from checkpoint.sealing.requests import WRONG_SHARES, withdraw
 from checkpoint.storage.file_lock import is_locked
 from checkpoint.storage.store import Store
 from orchestrator.export.places import find_checkpoint
@@ -91,7 +91,7 @@ class Consent:
         terms = pending.answers.wanted.terms
         for path in self.approvals:
             pending.take(path)
-        pending.answers.collect(store)
+        self._collect(pending, store)
         if self.request or not (pending.answers.is_complete or self.approvals):
             is_by_name = self._kept is not None and not self.request  # a club shows its trustees who asks
             own_key = "" if is_by_name else f", and that your key is {pending.recipient.fingerprint}"
@@ -117,6 +117,20 @@ class Consent:
         if self._kept is not None:
             self._await_files(store, manifest)
         return pending.answers.keys()
+
+    def _collect(self, pending: PendingExport, store: Store) -> None:
+        """Count the answers that have come. Raises TrusteeError if refusals have ended the request."""
+        pending.answers.collect(store)
+        if not pending.end_if_refused():
+            return
+        if self._kept is not None:
+            end_wishes(self._kept)
+        refusals = (one for one in pending.answers.refusals.values() if one.refusal != WRONG_SHARES)
+        refusers = sorted(self._named(one.trustee.name) for one in refusals)
+        raise TrusteeError(
+            f"Nothing was exported: {' and '.join(refusers)} {'has' if len(refusers) == 1 else 'have'} refused, which "
+            "leaves too few trustees to agree, so the request has ended."
+        )
 
     def _named(self, about_trustees: object) -> str:
         return re.sub(rf"(?<![\w-]){OWNER}(?![\w-])", self.founder, str(about_trustees))
@@ -178,7 +192,7 @@ class Consent:
         deadline = time.monotonic() + self.wait_s
         while not pending.answers.is_complete and time.monotonic() < deadline:
             time.sleep(LOCAL_POLL_S if store.is_local else REMOTE_POLL_S)
-            pending.answers.collect(store)
+            self._collect(pending, store)
             if (now := self._named(pending.answers)) != said:
                 said = now
                 self.say("Enough trustees have agreed." if pending.answers.is_complete else f"{said}.")

@@ -21,6 +21,7 @@ from orchestrator.member_page.access import check_runs_commands
 from orchestrator.member_page.club_view import objective_for_new_files
 from orchestrator.member_page.jobs import Jobs
 from orchestrator.telemetry.format.text import size
+from orchestrator.trustee.consent import pending_requests
 
 KINDS = ("invite", "file", "version", "backup", "export")
 UPLOAD = "upload"
@@ -93,6 +94,8 @@ class CommandRoutes:
         jobs = {kind: job for kind in KINDS if (job := self._jobs.view(kind))}
         if "file" in jobs:
             jobs["file"]["lines"] = [line.replace(f"{self._upload}/", "") for line in jobs["file"]["lines"]]
+        if "export" in jobs:
+            jobs["export"]["is_open"] = _has_open_request()
         invites = (self._folder / FILE).exists() if is_host is None else is_host
         return {"jobs": jobs, "invites": invites, "chooses_versions": bool(is_host and self._hand_over)}
 
@@ -209,6 +212,14 @@ class CommandRoutes:
 
     def _delete_upload(self) -> None:
         shutil.rmtree(self._upload, ignore_errors=True)
+
+
+def _has_open_request() -> bool:
+    """Whether there is an export to take back. One that the trustees have refused has ended by itself."""
+    try:
+        return bool(pending_requests())
+    except (ValueError, OSError):  # taking it back says what is wrong
+        return True
 
 
 def _at_home(path: str) -> str:

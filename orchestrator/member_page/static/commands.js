@@ -45,12 +45,12 @@ function line(kind, text) {
   return make('div', 'ticket', make('p', 'code', text), copyButton(() => text, 'Copy the command'));
 }
 
-function result(kind, {state, lines, arguments: given}) {
+function result(kind, {state, lines, arguments: given, is_open}) {
   const act = (label, route, className) => button(label, () => post(kind, `${kind}/${route}`), className);
   const isRunning = state === 'running';
   if (isHandingOver(kind, {state})) return [make('p', 'waiting', 'The club starts again for this, which may take a few minutes.')];
   const isChecked = given.includes('--dry-run') && !isRunning && state !== 'failed';
-  const isAsking = kind === 'export' && state !== 'done' && !given.includes('--withdraw');
+  const isAsking = kind === 'export' && state !== 'done' && (isRunning || is_open) && !given.includes('--withdraw');
   return [
     make('div', `output ${state}`, ...lines.map(text => line(kind, text))),
     make('div', 'actions',

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import io
 import re
+import time
 import zipfile
+from types import SimpleNamespace
 
 import pytest
 from rich.console import Console
 
 from actors.limits.allowance import LEAVE
+from checkpoint.kept import has_wish
+from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.life.events import RunEnded
@@ -21,6 +25,7 @@ from orchestrator.run.interrupts import INTERRUPTED
 from orchestrator.trustee.consent import pending_requests
 from tessera import club_system
 from tests.orchestrator.gateway.support import until
+from tests.orchestrator.hosting.homes import copy_kept_files
 from tests.orchestrator.member_page.conftest import opened
 from tests.releases.clubs import site_folder
 
@@ -147,9 +152,41 @@ def test_the_request_for_an_export_is_taken_back(page, finish, capsys):
     said = page.homes.run(capsys, "export", "club", "out", "--request", "export.request")
     ask(page, "export", version=1, path="my-model")
     assert "does not take part in the run now" in finish(page, "export")[1]
+    assert page.job("export")["is_open"]
     ask(page, "export", version=1, path="my-model")
     assert not ask(page, "export/withdraw")
     assert re.search(r"your request, ([\w-]+)", said)[1] in finish(page, "export")[1] and not pending_requests()
+
+
+@pytest.mark.parametrize("is_waiting", [True, False])
+def test_a_refused_export_ends_and_says_who_has_refused(page, finish, capsys, monkeypatch, is_waiting):
+    asked = []
+
+    def refuse(seconds=0.0):
+        assert not asked, "it still waits"
+        asked.extend(pending_requests())
+        assert has_wish(store, asked[0].checkpoint)
+        copy_kept_files(page.homes)
+        for name in ("Olga", "Bo"):
+            page.homes.at(name)
+            page.homes.run(capsys, "trustee", "refuse", asked[0].code)
+        copy_kept_files(page.homes)
+        page.homes.at("Ada")
+
+    store = Store.open(ClubFolder.find("club").url)
+    monkeypatch.setattr("orchestrator.export.asking.is_locked", lambda path: True)  # as if her run were going on
+    monkeypatch.setattr("orchestrator.export.asking.time", SimpleNamespace(monotonic=time.monotonic, sleep=refuse))
+    if not is_waiting:
+        page.homes.run(capsys, "export", "club", "out", "--wait", "1e-9", code=2)
+        refuse()
+    ask(page, "export", version=1, path="my-model")
+    state, said = finish(page, "export")
+    assert (state, said.splitlines()[-1]) == (
+        "failed",
+        "Nothing was exported: Bo and Olga have refused, which leaves too few trustees to agree, so the request has "
+        "ended.",
+    )
+    assert not page.job("export")["is_open"] and not has_wish(store, asked[0].checkpoint)
 
 
 @pytest.mark.slow
