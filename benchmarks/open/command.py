@@ -1,11 +1,11 @@
-"""scripts/bench open [--only predicted|messages|virtual ...] [--json PATH]"""
+"""scripts/bench open [--only predicted|messages|virtual|journey ...] [--json PATH]"""
 
 from __future__ import annotations
 
 import argparse
 import sys
 
-from benchmarks.open import predicted, virtual_homes
+from benchmarks.open import journey, predicted, virtual_homes
 from benchmarks.open.long_round import LongRound
 
 ROUNDS = {"": (300, 8, 2048, 128), "_1000_members": (1000, 8, 2048, 32)}
@@ -26,7 +26,12 @@ def _messages() -> dict[str, float]:
     return found
 
 
-PARTS = {"predicted": predicted.figures, "messages": _messages, "virtual": virtual_homes.figures}
+PARTS = {
+    "predicted": predicted.figures,
+    "messages": _messages,
+    "virtual": virtual_homes.figures,
+    "journey": journey.figures,
+}
 
 
 def options(parser: argparse.ArgumentParser) -> None:

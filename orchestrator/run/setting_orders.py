@@ -36,6 +36,8 @@ def given_values(arguments: Sequence[str]) -> dict[str, Any]:
         else:
             given |= from_argument(argument)
     typed = validated(given)
+    if typed.train.auto_steps:
+        raise ConfigError("train.steps needs a number here, or +N for N more steps.")
     if fixed := [key for key in given if key not in STEERABLE]:
         raise ConfigError(f"{fixed[0]} cannot change while a run trains. These can: {', '.join(STEERABLE)}.")
     values = {key: getattr(getattr(typed, key.partition(".")[0]), key.partition(".")[2]) for key in given}

@@ -117,5 +117,6 @@ def revoke(run_id: str, names: Sequence[str], address: str, owner: str, console:
             )
         for name in names:
             what = "is removed from the run" if name in taking_part else "does not take part now, and cannot join"
-            console.print(f"{name} {what}. To let its owner join again, print another ticket.", highlight=False)
+            again = "" if getattr(before, "contributors", ()) else " To let its owner join again, print another ticket."
+            console.print(f"{name} {what}.{again}", highlight=False)
     return 0

@@ -1,0 +1,111 @@
+"""Open runs in the joint world: what contributors cannot do, however many of them are one person."""
+
+from dataclasses import replace
+
+import pytest
+
+from actors.steps.checks import verdict
+from actors.steps.core import effects
+from orchestrator.simulation.network import Quality
+from orchestrator.simulation.strangers import seeds, sybil
+from orchestrator.simulation.strangers.audit import OpenAudit
+from orchestrator.simulation.strangers.world import OpenWorld
+from orchestrator.simulation.trace import Violation
+from sharding.plan.steering import Change
+from tests.effort import by_effort
+
+pytestmark = pytest.mark.slow
+
+
+def small_world(tmp_path, garbage=range(0), **train):
+    spec = seeds.open_spec(2, 1, str(tmp_path))
+    world = OpenWorld(0, replace(spec, train=replace(spec.train, **train)), Quality(0.02, 0.0), 0.4, garbage)
+    world.audit = OpenAudit(world)
+    world.until(lambda: 1 in world.invariants.decisions, 120)
+    return world
+
+
+def joined(world, count):
+    homes = [world.contribute(f"c{number}", wish=1) for number in range(count)]
+    world.until(lambda: world.decision.view.peers >= {home.peer for home in homes}, 300, "the contributors")
+    return homes
+
+
+def finish(world):
+    world.until(lambda: world.decision.finished, 3000, "the end of the run")
+    world.audit.finish()
+    world.check()
+
+
+@pytest.mark.parametrize("seed", range(by_effort(quick=1, usual=2, long=200)))
+def test_a_drawn_open_run_keeps_its_promises(seed):
+    assert seeds.one(seed).keys() & sybil.LEAVING
+
+
+def test_a_majority_of_contributors_gets_no_vote_no_reserved_stage_and_no_conviction(tmp_path):
+    with small_world(tmp_path, steps=14) as world:
+        homes = joined(world, 4)
+        assert {home.participant.stage for home in homes} == {0}
+        assert {one.name for one in world.decision.view.voting} == {"s0r0", "s1r0"}
+        for attack in (sybil.accuse, sybil.vote, sybil.steal, sybil.abort):
+            attack(world, homes[:3])
+            world.run(3)
+        finish(world)
+        assert not world.decision.rollbacks
+
+
+def test_the_audit_notices_if_contributors_could_convict(tmp_path, monkeypatch):
+    monkeypatch.setattr(verdict, "may_convict", lambda *_: True)
+    with small_world(tmp_path) as world, pytest.raises(Violation, match="honest_convictions"):
+        sybil.accuse(world, joined(world, 3))
+        world.run(60)
+
+
+def test_a_contributor_that_cheats_is_convicted_with_a_founders_word(tmp_path):
+    with small_world(tmp_path, max_spike_rollbacks=0) as world:
+        world.watch = lambda home, effect: None
+        world.invariants._checks_values = False
+        cheat, *_ = joined(world, 3)
+        cheat.inside(cheat.runtime.shards.execute, effects.Cheat("flip"))
+        world.until(lambda: world.decision.convicted, 300, "the conviction")
+        assert world.decision.convicted == (cheat.peer,)
+        (evidence,) = next(one.evidence for one in world.invariants.decisions.values() if one.evidence)
+        assert world.named("s0r0").peer in {one.twin for one in evidence.twins}
+
+
+@pytest.mark.parametrize("attack", [sybil.stall, sybil.freeze, sybil.vanish])
+def test_contributors_that_all_stop_cost_no_step(tmp_path, attack):
+    with small_world(tmp_path, steps=10) as world:
+        attack(world, joined(world, 3))
+        finish(world)
+        assert not world.decision.rollbacks
+
+
+def test_contributors_that_withhold_a_stage_from_its_founder_cost_the_steps_since_the_checkpoint(tmp_path):
+    with small_world(tmp_path, steps=12, local_snapshot_interval=0) as world:
+        homes = joined(world, 2)
+        world.until(lambda: world.decision.step >= 8, 300)
+        for home in homes:
+            execute = home.runtime.shards.execute
+            home.runtime.shards.execute = lambda one, do=execute: isinstance(one, effects.ExportState) or do(one)
+        world.crash(founder := world.named("s0r0"))
+        world.run(5)
+        world.restart(founder)
+        finish(world)
+        assert [commit for _, commit in world.decision.rollbacks] == [6]
+
+
+def test_a_ticket_from_before_a_resume_gets_no_stage(tmp_path):
+    with small_world(tmp_path) as world:
+        world.may_end = True
+        old, new = (world.contribute(f"door_Ada-{timeline}-0000") for timeline in (7, 0))
+        world.until(lambda: new.peer in world.decision.view.peers, 300)
+        assert old.peer not in world.decision.assignments
+        assert old.gone or "before the run was resumed" in old.runtime.failure
+
+
+def test_spikes_are_skipped_only_as_often_as_allowed(tmp_path):
+    with small_world(tmp_path, range(12 * 20, 12 * 40), max_spike_rollbacks=1) as world:
+        finish(world)
+        assert world.decision.changes == (Change(18, skipped=3 * 12),)
+        assert world.invariants.steps[18].loss > 2 * world.invariants.steps[17].loss

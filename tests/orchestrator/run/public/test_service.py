@@ -1,0 +1,288 @@
+"""A door on loopback, with a made-up status in place of a run."""
+
+import contextlib
+import socket
+import subprocess
+from dataclasses import replace
+from io import StringIO
+
+import pytest
+from rich.console import Console
+
+from actors.interface.status import ContributorStatus, MeshStatus, ParticipantStatus, RunPhase, VoteStatus
+from actors.participant.storage.state_dir import delete_owner, joined_folder, owner_folder
+from actors.steps.consensus.contributors import is_contributor_ticket
+from actors.transport.security.credentials import RunCrypto
+from actors.transport.security.identity import Identity, Owner
+from orchestrator.cli.joining.contributor import Contributor, RunFinishedError
+from orchestrator.cli.main import main
+from orchestrator.config.loading import load
+from orchestrator.config.run_config import ConfigError
+from orchestrator.joining import minimums
+from orchestrator.joining.account import own_account
+from orchestrator.joining.background import Waiting
+from orchestrator.joining.ticket_config import prepare
+from orchestrator.run.participants.invitations import write_invitation
+from orchestrator.run.participants.tickets import Ticket
+from orchestrator.run.public import client as client_module
+from orchestrator.run.public.accounts import account_check
+from orchestrator.run.public.capacity import room
+from orchestrator.run.public.client import DoorClient, NoDoorError
+from orchestrator.run.public.door import account_id
+from orchestrator.run.public.files import OwnerFiles
+from orchestrator.run.public.line import PublicLine
+from orchestrator.run.public.service import DoorService
+from tests.ports import free_ports
+
+OPEN = ["run_id=lab", "layout.stages=2", "layout.max_model_share=1", "layout.reserved_stages=[-1]"]
+
+
+@pytest.fixture(autouse=True)
+def own_state(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+
+
+@pytest.fixture
+def config():
+    return load(None, [*OPEN, "model.vocab_size=256", f"public.listen=127.0.0.1:{free_ports(1)[0]}"])
+
+
+def status_of(*speeds, **changes):
+    """Each stage has members with these speeds."""
+    members = [
+        ParticipantStatus(f"s{stage}r{n}", stage, "active", 0, 1, False, False, 1, 0.5, speed, "127.0.0.1:1", True)
+        for stage, replicas in enumerate(speeds or ([1.0], [1.0]))
+        for n, speed in enumerate(replicas)
+    ]
+    votes = tuple(VoteStatus(one.name, "", 0, "") for one in members)
+    plain = MeshStatus("lab", RunPhase.TRAINING, 1, 9, 1, "", "", tuple(members), (), (), {}, votes=votes, level=12)
+    return replace(plain, **changes)
+
+
+@contextlib.contextmanager
+def opened(config, founders=("founder",)):
+    service = DoorService(config, print)
+    with service.opened():
+        service.begin(config, list(founders))
+        service.look(status_of())
+        yield service
+
+
+def line_of(folder=None):
+    folder = folder or owner_folder("lab")
+    return OwnerFiles(folder).line_for(Owner.load(folder), "lab")
+
+
+def client_of(folder, name, line=None):
+    keys = (Identity.load_or_create(folder / name / part) for part in ("account", "machine"))
+    return DoorClient(line or line_of(), name, *keys)
+
+
+class Participant:
+    """Stands for the process of `tessera join TICKET`."""
+
+    def __init__(self, code=None):
+        self.returncode = code
+
+    def poll(self):
+        return self.returncode
+
+    def wait(self, seconds=None):
+        if self.returncode is None:
+            raise subprocess.TimeoutExpired("join", seconds)
+
+    def send_signal(self, number):
+        self.returncode = 130 if self.returncode is None else self.returncode
+
+
+def contributor_of(client, start, sleep=lambda seconds: None, settings=()):
+    folder = joined_folder("lab", client.name)
+    folder.mkdir(parents=True, exist_ok=True)
+    waiting = Waiting(folder, lambda why: None, Console(file=StringIO(), width=300), sleep)
+    return Contributor(client, settings, "", waiting, start)
+
+
+def test_a_ticket_of_the_door_makes_a_contributor_of_its_account_and_its_key_never_travels(config, tmp_path):
+    commands = []
+    with opened(config):
+        client = client_of(tmp_path, "Zoë")
+        assert Ticket.decode(client.ask("ticket").ticket).voucher.key == b""
+        assert contributor_of(client, lambda command: commands.append(command) or Participant(0)).run() == 0
+    ticket = Ticket.decode(commands[0][-1])
+    crypto = RunCrypto(Identity.load_or_create(prepare(ticket) / ticket.name), "lab")
+    assert is_contributor_ticket(crypto.ticket(crypto.credential), crypto.group(crypto.credential))
+    assert crypto.ticket(crypto.credential).startswith(f"{account_id(client.account.peer_id)}/")
+    assert not any(key.startswith(("checkpoint.url", "public.")) for key in ticket.settings)
+
+
+def test_a_contributor_waits_through_a_resume_and_joins_anew_without_its_old_files(config, tmp_path):
+    names = []
+    resumed = replace(config, checkpoint=replace(config.checkpoint, first_timeline=1))
+    with contextlib.ExitStack() as lab:
+        lab.enter_context(opened(config))
+
+        def start(command):
+            names.append(Ticket.decode(command[-1]).name)
+            if len(names) == 1:
+                lab.close()
+                delete_owner("lab")
+                lab.enter_context(opened(resumed))
+            return Participant(0 if len(names) > 1 else None)
+
+        assert contributor_of(client_of(tmp_path, "Ada"), start).run() == 0
+    assert [name[:11] for name in names] == ["door_Ada-0-", "door_Ada-1-"]
+    assert [joined_folder("lab", name).exists() for name in names] == [False, True]
+
+
+def test_those_who_wait_hear_their_place_and_the_end_of_the_run(config, tmp_path, monkeypatch):
+    monkeypatch.setattr("orchestrator.run.public.service.time.sleep", lambda seconds: None)
+    with opened(config) as service:
+        assert client_of(tmp_path, "Ada").ask("ticket").ticket
+        second = contributor_of(client_of(tmp_path, "Bo"), None, lambda seconds: service.finish())
+        with pytest.raises(RunFinishedError):
+            second.run()
+    assert "number 2 in the queue, and the wait may be about 1 min" in second._waiting.console.file.getvalue()
+
+
+def test_a_machine_that_falls_short_is_told_by_how_much(config, tmp_path, monkeypatch):
+    measured = "CPU", 2e12, minimums.FreeMemory(1 << 20, (), False), False
+    monkeypatch.setattr(minimums, "measured_device", lambda *_: measured)
+    with opened(replace(config, public=replace(config.public, min_tflops=5, min_up_mbps=10))) as service:
+        slow = contributor_of(client_of(tmp_path, "Ada"), None, settings=["limits.up_mbps=4"])
+        with pytest.raises(ConfigError, match=r"more than is free.*is 3 more than.*is 6.0 Mbit/s more than"):
+            slow.check_minimums()
+        assert service.news.waiting == 0
+
+
+def test_a_ban_outlives_a_resume_and_a_new_name_and_a_pardon_lifts_it(config, tmp_path):
+    with opened(config) as service:
+        ada, bo = client_of(tmp_path, "Ada"), client_of(tmp_path, "Bo")
+        cheats = tuple(
+            ContributorStatus(f"door_{one.name}-0-0000", account_id(one.account.peer_id), 0, is_convicted=True)
+            for one in (ada, bo)
+        )
+        service.look(status_of(contributors=cheats))
+        service.look(status_of(contributors=cheats[:1]))
+    with opened(config, ["another"]):
+        assert "wrong work" in replace(ada, name="Eve").ask("ticket").refusal
+        assert bo.ask("ticket").ticket
+
+
+def test_revoking_a_public_name_removes_all_machines_of_its_account(config, tmp_path):
+    with opened(config) as service:
+        ada = client_of(tmp_path, "Ada")
+        machines = [
+            ContributorStatus(f"door_{name}-0-0000", account_id(ada.account.peer_id), 0) for name in ("Ada", "A")
+        ]
+        statements = service.look(status_of(contributors=tuple(machines), revoked=("ada",)))
+        assert all(any(one.name.encode() in statement for statement in statements) for one in machines)
+    with opened(config):
+        assert ada.ask("terms").final
+
+
+def test_a_closed_line_admits_nobody_new_and_its_replacement_does(config, tmp_path, capsys):
+    with opened(config) as service:
+        assert main(["ticket", "lab", "--public"]) == main(["ticket", "lab", "--public"]) == 0
+        (printed,) = set(capsys.readouterr().out.splitlines())
+        first = PublicLine.decode(printed.split()[-1])
+        member = client_of(tmp_path, "Ada", first)
+        assert member.ask("ticket").ticket
+        assert main(["ticket", "lab", "--replace"]) == 0
+        second = PublicLine.decode(capsys.readouterr().out.split()[-1])
+        assert [first.revoked_as.encode() in one for one in service.look(status_of())] == [True]
+        assert service.news.line == second.encode()
+        assert "closed this line" in client_of(tmp_path, "Bo", first).ask("ticket").refusal
+        assert client_of(tmp_path, "Bo", second).ask("ticket").place
+        assert member.ask("ticket").ticket
+
+
+def test_a_run_without_reserved_stages_has_no_public_line(capsys):
+    Owner.create(owner_folder("closed"))
+    assert main(["ticket", "closed", "--public"]) == 2
+    assert "layout.reserved_stages" in capsys.readouterr().err
+
+
+def test_a_site_without_the_owners_key_admits_while_the_owners_door_is_closed(tmp_path):
+    ports = free_ports(2)
+    settings = [*OPEN, "layout.replicas=1", "model.vocab_size=256", f"mesh.invitation_dir={tmp_path / 'sent'}"]
+    members = write_invitation(load(None, settings[:-1]), tmp_path / "sent", ["192.0.2.1:7000", "192.0.2.2:7000"])
+    (tmp_path / "sent" / "owner").rename(tmp_path / "owner")
+    line = PublicLine.signed(Owner.load(tmp_path / "owner"), "lab", 1, tuple(f"127.0.0.1:{one}" for one in ports))
+    site = load(None, [*settings, f"mesh.participants=[{members[1].name}]", f"public.listen=127.0.0.1:{ports[1]}"])
+    with opened(site) as service:
+        assert Ticket.decode(client_of(tmp_path, "Ada", line).ask("ticket").ticket).name.startswith("door2_Ada-")
+        service.look(status_of(revoked=(line.revoked_as,)))
+        assert client_of(tmp_path, "Bo", line).ask("ticket").final
+
+
+def test_an_old_release_is_told_which_one_it_needs(config, tmp_path, monkeypatch):
+    monkeypatch.setattr(client_module, "NEWEST_LEVEL", 11)
+    with opened(config):
+        assert "level 12, such as Tessera 0." in client_of(tmp_path, "Ada").ask("terms").refusal
+
+
+def test_the_door_of_another_owner_is_not_believed_and_garbage_gets_no_answer(config, tmp_path):
+    with opened(config):
+        doors = line_of().doors
+        other = PublicLine.signed(Owner.create(tmp_path / "other"), "lab", 1, doors)
+        with pytest.raises(NoDoorError, match="another run answers"):
+            client_of(tmp_path, "Ada", other).ask("ticket")
+        for garbage in (b"GET / HTTP/1.1\r\n\r\n", b"\0\0\0\x50" + b"{" * 80):
+            with socket.create_connection(("127.0.0.1", int(doors[0].rpartition(":")[2]))) as connection:
+                connection.sendall(garbage)
+                with contextlib.suppress(ConnectionResetError):
+                    assert connection.recv(100) == b""
+        assert client_of(tmp_path, "Ada").uplink_mbps() > 0
+
+
+def test_every_changed_character_of_a_line_is_noticed(tmp_path):
+    text = PublicLine.signed(Owner.create(tmp_path), "lab", 1, ("lab.example:7480",)).encode()
+    assert PublicLine.decode(f" {text[:50]}\n{text[50:]} ").doors == ("lab.example:7480",)
+    for place in range(len("tessera-open1-"), len(text) - 1):
+        for damaged in (text[:place], text[:place] + "AB"[text[place] == "A"] + text[place + 1 :]):
+            with pytest.raises(ConfigError, match="damaged"):
+                PublicLine.decode(damaged)
+
+
+@pytest.mark.parametrize(
+    ("speeds", "changes", "free"),
+    [
+        (([1.0], [1.0]), {}, 1),
+        (([1.0] * 3, [1.0]), {}, 0),
+        (([1.0] * 6, [10.0]), {}, 2),
+        (([1.0] * 6, [10.0]), {"without_stage": ("x",)}, 1),
+        (([1.0] * 12, [10.0]), {}, 1),
+        (([1.0] * 16, [100.0]), {}, 0),
+        (([1.0], [1.0]), {"phase": RunPhase.PAUSED}, 0),
+    ],
+)
+def test_a_run_takes_as_many_as_its_replicas_feed_and_as_make_it_faster(config, speeds, changes, free):
+    assert room(config, status_of(*speeds, **changes)) == free
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_list_of_accounts_has_names_keys_or_both_and_is_read_again(tmp_path, encoding):
+    path = tmp_path / "accounts.txt"
+    path.write_text(f"# people\r\nZoë\r\nBo, {'b' * 64}\r\n{'C' * 64}  # any name\r\n", encoding)
+    check = account_check(f"list:{path}")
+    allowed = [("zoë", "1" * 64), ("Bo", "b" * 64), ("Cy", "c" * 64)]
+    assert [check(*one) for one in allowed] == [""] * 3
+    assert f"Bo {'1' * 64}" in check("Bo", "1" * 64)
+    path.write_text("Bo\n")
+    assert not check("Bo", "1" * 64)
+
+
+@pytest.mark.parametrize("setting", ["list:missing.txt", "list:", "unknown:x"])
+def test_accounts_that_cannot_be_used_are_one_sentence(setting):
+    with pytest.raises(ConfigError, match=r"public\.accounts"):
+        account_check(setting)
+
+
+def test_an_account_keeps_its_name_and_moves_to_another_machine_as_one_file(tmp_path, monkeypatch):
+    first = own_account("Ada")
+    assert (own_account().name, own_account().id) == ("Ada", first.id)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "second"))
+    assert (own_account("", str(first.identity.key_path)).name, own_account().id) == ("Ada", first.id)
+    for name in ("<b>", "Ada Lovelace", "-x", "x" * 33):
+        with pytest.raises(ConfigError, match="--name"):
+            own_account(name)
