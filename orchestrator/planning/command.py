@@ -17,12 +17,13 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.stored.shards import find_shards
 from orchestrator.output.files import dump, plain
 from orchestrator.planning.figures import participant_figures
+from orchestrator.planning.founders import founders_of
 from orchestrator.planning.layouts.forecasts import PlannedLayout
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.limits import speed_limit
 from orchestrator.planning.machines.participants_file import read_participants
 from orchestrator.planning.machines.this_machine import measured_flops
-from orchestrator.planning.plan_text import notes, reason, render_plan, settings
+from orchestrator.planning.plan_text import best_settings, notes, reason, render_plan
 from orchestrator.planning.run_plan import RunPlan, plan_run
 
 
@@ -78,11 +79,13 @@ def make_plan(
 
 def plan_json(plan: RunPlan) -> dict[str, Any]:
     """Return a plan as plain values."""
+    founders = founders_of(plan)
     return {
         "best": _layout(plan.best, plan),
         "reason": reason(plan),
-        "settings": settings(plan.best, plan.traffic_settings),
+        "settings": best_settings(plan),
         "notes": notes(plan),
+        "founders": founders and dataclasses.asdict(founders),
         "gain_of_doubling": plan.gain_of_doubling(),
         "chat_tokens_per_s": plan.chat_tokens_per_s,
         "configured": _layout(plan.configured, plan) if plan.configured is not None else None,

@@ -15,6 +15,7 @@ from actors.steps.core.shard_jobs import JobKind
 from orchestrator.planning.chat_speed import Drafts, planned_drafts
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.fitting import choice_sentence
+from orchestrator.planning.founders import founder_notes, founders_of
 from orchestrator.planning.layouts.forecasts import PlannedLayout
 from orchestrator.planning.layouts.stage_costs import extra_rounds
 from orchestrator.planning.limits import LimitKind, speed_limit
@@ -51,7 +52,7 @@ def render_plan(plan: RunPlan) -> RenderableType:
         Text(),
         Text(limits(plan)),
         Text(reason(plan), "bold"),
-        Text(settings(best, plan.traffic_settings), "cyan"),
+        Text(best_settings(plan), "cyan"),
         *map(Text, notes(plan)),
         *map(Text, chat_speed(plan)),
         Text(),
@@ -236,7 +237,9 @@ def notes(plan: RunPlan) -> list[str]:
     in_fp32 = plan.chosen.local.compute_type(plan.chosen.model.dtype, has_bf16=True) == "fp32"
     if in_fp32 and any(one.on_gpu for one in plan.participants):
         found.append("GPUs compute in fp32. With local.dtype=auto, those from RTX 30 on are at least twice as fast.")
-    if more := len(plan.best.members) - layout.stages * layout.replicas:
+    if plan.config.layout.reserved_stages:
+        found += founder_notes(plan)
+    elif more := len(plan.best.members) - layout.stages * layout.replicas:
         verb = "joins" if more == 1 else "join"
         found.append(
             f"{_number(more, 'more participant')} {verb} by ticket; the run puts each where it is needed most."
@@ -293,6 +296,13 @@ def settings(planned: PlannedLayout, others: Mapping[str, str] | None = None) ->
         **(others or {}),
     }
     return " ".join(f"{key}={value}" for key, value in given.items())
+
+
+def best_settings(plan: RunPlan) -> str:
+    """Return the settings of the best layout. An open run starts only its founders."""
+    founders = founders_of(plan)
+    replicas = {} if founders is None else {"layout.replicas": str(founders.replicas)}
+    return settings(plan.best, plan.traffic_settings | replicas)
 
 
 def _changes(plan: RunPlan) -> Table:

@@ -118,3 +118,18 @@ def test_transform_costs_only_the_stages_at_its_boundary_more_sums_and_fewer_byt
     stages = partition(plain.model, 3)
     assert [mixed.gradient_bytes(one) - plain.gradient_bytes(one) for one in stages] == [0, 8 * 27_490, 8 * 27_490]
     assert [mixed.of(one).sent < plain.of(one).sent for one in stages] == [False, True, True]
+
+
+def test_the_plan_of_an_open_run_starts_only_the_founders(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    people = tmp_path / "people.yaml"
+    people.write_text("- {name: home, count: 12, tokens_per_s: 100, up_mbps: 100}\n")
+    found = json.loads(plan(capsys, "layout.reserved_stages=[-1]", "--participants", str(people), "--json"))
+    best = found["best"]
+    [reserved] = found["founders"]["reserved"]
+    assert (reserved["stage"], reserved["machines"]) == (best["stages"] - 1, best["replicas_per_stage"][-1])
+    assert reserved["layers"].endswith("head")
+    assert 0 < reserved["up_mbps"] < 100 * reserved["machines"]
+    layout = load(None, [*SMALL, "layout.reserved_stages=[-1]", *found["settings"].split()]).layout
+    needed = reserved["machines"] + best["stages"] - 1
+    assert layout.stages * (layout.replicas - 1) < needed <= layout.stages * layout.replicas
+    assert any(f"the founders need {needed} machines" in note for note in found["notes"])

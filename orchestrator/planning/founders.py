@@ -1,0 +1,85 @@
+"""What the founders of an open run must compute themselves, since no contributor gets a reserved stage."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+from actors.transport.emulation.shaping import OVERHEAD
+from orchestrator.planning.figures import participant_figures
+from orchestrator.planning.layouts.placement import stages_of
+from orchestrator.planning.run_plan import RunPlan
+from orchestrator.telemetry.format.text import count, flops, layers, size
+
+
+@dataclass(frozen=True)
+class ReservedStage:
+    """What the founders of one reserved stage need to keep up with the planned speed."""
+
+    stage: int
+    layers: str
+    machines: int
+    """The number of machines like the planned ones."""
+    memory_gib: float
+    """The memory of each machine."""
+    tflops: float
+    """The speed of all machines together, while microbatches pass."""
+    up_mbps: float
+    """The uplink of all machines together for activations and gradients. Their averages come on top."""
+
+
+@dataclass(frozen=True)
+class Founders:
+    """The machines with which an open run begins."""
+
+    reserved: list[ReservedStage]
+    open_stages: int
+    """Each of them needs one founder."""
+    machines: int
+    replicas: int
+    """The `layout.replicas` that starts at least this many machines."""
+
+
+def founders_of(plan: RunPlan) -> Founders | None:
+    """Return the founders' part of the best layout; None unless the run is open."""
+    best = plan.best
+    reserved = replace(plan.config.layout, stages=best.layout.stages).reserved
+    if not reserved:
+        return None
+    stages = stages_of(best.layout.layers)
+    figures = participant_figures(best, plan)
+    pipeline = best.forecast.pipeline
+    found = []
+    for stage in (stages[number] for number in reserved):
+        replicas = best.step.stages[stage.index]
+        found.append(
+            ReservedStage(
+                stage=stage.index,
+                layers=layers(stage.first_layer, stage.last_layer, stage.embedding, stage.head),
+                machines=len(replicas),
+                memory_gib=max(figures[one].memory_gib for one in replicas),
+                tflops=best.tokens * plan.costs.of(stage).flops / pipeline.seconds / 1e12,
+                up_mbps=sum(pipeline.sent[one] for one in replicas) * OVERHEAD * 8e-6 / pipeline.seconds,
+            )
+        )
+    open_stages = len(stages) - len(reserved)
+    machines = open_stages + sum(one.machines for one in found)
+    return Founders(found, open_stages, machines, math.ceil(machines / len(stages)))
+
+
+def founder_notes(plan: RunPlan) -> Iterator[str]:
+    """Yield the sentences about the founders' machines."""
+    if (founders := founders_of(plan)) is None:
+        return
+    for one in founders.reserved:
+        yield (
+            f"Founders compute the reserved stage {one.stage} ({one.layers}), with {size(one.memory_gib * 2**30)} of "
+            f"memory on each machine. For {count(plan.best.tokens_per_s)} tokens/s that takes {one.machines:,} of "
+            f"these machines, or {flops(one.tflops * 1e12)} and {count(one.up_mbps)} Mbit/s of uplink together."
+        )
+    started = founders.replicas * plan.best.layout.stages
+    yield (
+        f"Each other stage needs one founder, so the founders need {founders.machines:,} machines. "
+        f"layout.replicas={founders.replicas} starts {started:,}, which move to reserved stages as contributors come."
+    )
