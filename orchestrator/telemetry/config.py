@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
 from annotated_types import Interval
+
+
+def is_task_name(entry: str) -> bool:
+    """Whether an entry of `eval_tasks` names one of lm-eval's tasks, and no file."""
+    return not ("/" in entry or ":" in entry or os.path.exists(entry))
 
 
 @dataclass(frozen=True)
@@ -33,5 +39,12 @@ class TelemetryConfig:
     prompts: list[str] = field(default_factory=list, hash=False)
     """A run that finishes and keeps its model prints what it writes for these, and what a pretrained model wrote
     before. The driver loads the whole model for that, as `tessera generate` does."""
+    eval_tasks: list[str] = field(default_factory=list, hash=False, kw_only=True)
+    """What is evaluated while the run trains: names of lm-eval's tasks, YAML files of such tasks, or data files, whose
+    loss is measured. It needs `serve.while_training`."""
+    eval_every: Annotated[int, Interval(ge=1, le=1_000_000_000)] = field(default=1000, kw_only=True)
+    """Steps between two such evaluations."""
+    eval_limit: Annotated[int, Interval(ge=0, le=1_000_000_000)] = field(default=0, kw_only=True)
+    """Examples of each task, or windows of each file, that they score. 0: all."""
     folder_suffix: str = ""
     """Follows the run id in the name of the report's folder. A club gives one to each run after its first."""

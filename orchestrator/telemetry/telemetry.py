@@ -172,6 +172,11 @@ class Telemetry:
         """The last committed step that the report has."""
         return self._report.newest
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether the outputs are closed, or being closed."""
+        return self._finished
+
     def talk_to(self, proxy: PageProxy) -> None:
         """Let the live page talk to the model behind this gateway."""
         self.gateway = proxy
@@ -203,6 +208,7 @@ class Telemetry:
         self._report.set_participants(status.participants)
         self._report.set_away(status.away)
         self._report.set_total_steps(status.total_steps)
+        self._report.set_changes(status.changes)
         if status.checkpoint is not None:
             self._report.add_checkpoint(status.checkpoint)
         if status.largest_share is not None:

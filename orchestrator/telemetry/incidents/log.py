@@ -34,6 +34,7 @@ from actors.run_events.participant import (
 )
 from actors.run_events.planning import RollbackProposed, RolledBack, ViewChanged
 from actors.run_events.run_end import ParticipantLeft, RunFinished
+from actors.run_events.steering import SettingsSteered
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.incidents.arrivals import Arrivals
 from orchestrator.telemetry.incidents.incident import Incident, Notice, about
@@ -102,7 +103,8 @@ class Notices:
         key = _key(event)
         known = self._known.get(key)
         if known is not None and at - known.began < REPEAT_S:
-            known.others += event.participant != known.participant and not known.is_settled
+            is_decided = event.name == SettingsSteered.__name__  # all report it, so their number says nothing
+            known.others += event.participant != known.participant and not (known.is_settled or is_decided)
             known.repeats += 1
             return
         text = f"a message or connection was refused: {event.detail}" if _is_refusal(event) else event.detail

@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from orchestrator.telemetry.format.changes import ShownChange
 from orchestrator.telemetry.format.text import split, trimmed
 from orchestrator.telemetry.page.markup import Markup, join, svg, tag, tooltip
 
@@ -18,6 +19,7 @@ TOP = 12.0
 BOTTOM = 34.0
 MAX_BANDS = 200
 MAX_BARS = 120
+MAX_MARKS = 100
 MANY_DOTS = 40
 MAX_DOTS = 100
 """More would hide the other lines, so only some points get a dot."""
@@ -83,8 +85,15 @@ class Series:
     """Of a thinned series, only the first point in this many steps is a fair sample; the others are peaks."""
 
 
-def line_chart(series: Sequence[Series], label: str, write: Callable[[float], str], *, zero: bool = False) -> Markup:
-    """Series as lines on common axes; an empty chart says so. Values must be finite."""
+def line_chart(
+    series: Sequence[Series],
+    label: str,
+    write: Callable[[float], str],
+    *,
+    zero: bool = False,
+    changes: Sequence[ShownChange] = (),
+) -> Markup:
+    """Series as lines on common axes, with a mark for each change; an empty chart says so. Values must be finite."""
     values = [y for s in series for _, y in s.points]
     if not values:
         return tag("p", "No data.", class_="empty")
@@ -96,7 +105,38 @@ def line_chart(series: Sequence[Series], label: str, write: Callable[[float], st
         _axes(across, up, write),
         *(_line(s, across, up) for s in series),
         _bands(series, across, write),
+        _marks(changes, across),
     )
+
+
+def change_legend(changes: Sequence[ShownChange]) -> list[tuple[str, str]]:
+    """Return name and class of the kinds of marks that a chart with these changes has."""
+    kinds = {_mark_class(one) for one in changes}
+    return [one for one in (("settings changed", "steered"), ("rollback after a spike", "spiked")) if one[1] in kinds]
+
+
+def _mark_class(change: ShownChange) -> str:
+    return "steered" if change.settings else "spiked"
+
+
+def _marks(changes: Sequence[ShownChange], across: Scale) -> Markup:
+    """A line at the first step of each change. Changes of one step share a tooltip, since one hides the other."""
+    marks = []
+    shown = [one for one in changes if across.low <= one.step + 1 <= across.high][-MAX_MARKS:]
+    for step, group in itertools.groupby(shown, lambda one: one.step + 1):
+        same = list(group)
+        x = across(step)
+        marks.append(
+            tag(
+                "g",
+                tooltip("\n".join([f"from step {step}", *(one.sentence for one in same)])),
+                tag("line", x1=x, x2=x, y1=TOP, y2=HEIGHT - BOTTOM),
+                tag("path", d=f"M{x - 5:.1f} {TOP - 8:g}h10l-5 9z"),
+                tag("rect", x=x - 4, y=0, width=8, height=HEIGHT - BOTTOM, class_="band"),
+                class_=f"change {_mark_class(same[-1])}",
+            )
+        )
+    return join(marks)
 
 
 def _scales(series: Sequence[Series], height: tuple[float, float]) -> tuple[Scale, Scale]:

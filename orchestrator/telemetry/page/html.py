@@ -9,9 +9,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from orchestrator.output.evaluations import COLUMNS, Figure
+from orchestrator.telemetry.format.changes import ShownChange
 from orchestrator.telemetry.format.states import look_of
 from orchestrator.telemetry.format.text import count, layers, loss, loss_unit, moment, share, size
-from orchestrator.telemetry.page.charts import Series, line_chart, samples, stacked_bars
+from orchestrator.telemetry.page.charts import Series, change_legend, line_chart, samples, stacked_bars
 from orchestrator.telemetry.page.markup import Markup, join, svg, tag
 from orchestrator.telemetry.page.mesh_picture import mesh_picture, stage_class
 from orchestrator.telemetry.page.page_style import SCRIPT, STYLE
@@ -27,6 +28,7 @@ PREFERENCES = {
 """The explanation and the format of each figure of a preference-tuning run."""
 MAX_DEVICE_KINDS = 8
 MAX_INCIDENTS = 500
+MAX_FIGURES = 500
 MAX_RANGES = 5
 DAY_S = 86_400
 
@@ -157,6 +159,10 @@ def _mesh(report: Mapping[str, Any]) -> Markup:
     return _section("The mesh", hint and f"Participants: {hint}.", _legend(entries), picture)
 
 
+def _changes(report: Mapping[str, Any]) -> list[ShownChange]:
+    return [ShownChange(**one) for one in report.get("changes", ())]
+
+
 def _loss(report: Mapping[str, Any]) -> Markup:
     training = [(step["step"] + 1, step["loss"]) for step in report["steps"] if step["loss"] is not None]
     held_out = [(point["step"], point["loss"]) for point in report["validation"] if point["loss"] is not None]
@@ -166,8 +172,9 @@ def _loss(report: Mapping[str, Any]) -> Markup:
     ]
     write = "{:.3g}".format
     precise = [s for s in series if s.points]
-    chart = line_chart(precise, "Loss over steps", lambda y: write(y) if y == round(y, 3) else loss(y))
-    legend = _legend([("training", "loss"), ("validation, held-out text", "held")])
+    changes = _changes(report)
+    chart = line_chart(precise, "Loss over steps", lambda y: write(y) if y == round(y, 3) else loss(y), changes=changes)
+    legend = _legend([("training", "loss"), ("validation, held-out text", "held"), *change_legend(changes)])
     return _section(f"Loss, {loss_unit(dict(report['config']))}", "", legend, tag("div", chart, class_="chart"))
 
 
@@ -186,9 +193,9 @@ def _preference(report: Mapping[str, Any], name: str) -> Markup:
 
 def _evaluations(figures: Sequence[Figure]) -> Markup:
     head = tag("thead", tag("tr", *(tag("th", name) for name in ("step", *COLUMNS))))
-    rows = [tag("tr", *(tag("td", cell) for cell in (f"{one.step:,}", *one.cells))) for one in figures]
+    rows = [tag("tr", *(tag("td", cell) for cell in (f"{one.step:,}", *one.cells))) for one in figures[-MAX_FIGURES:]]
     hint = "Measured by tessera eval. The base model is the one that the training started from; ± is a standard error."
-    return _section("Evaluations", hint, tag("table", head, tag("tbody", *rows)))
+    return _section("Evaluations", hint, tag("div", tag("table", head, tag("tbody", *rows)), class_="figures"))
 
 
 def _throughput(report: Mapping[str, Any]) -> Markup:
@@ -198,7 +205,7 @@ def _throughput(report: Mapping[str, Any]) -> Markup:
         if step["seconds"] is not None and step["seconds"] > 0
     ]
     series = [Series("tokens/s", "speed", points, every=_every(report))] if points else []
-    chart = line_chart(series, "Tokens per second over steps", count, zero=True)
+    chart = line_chart(series, "Tokens per second over steps", count, zero=True, changes=_changes(report))
     legend = _legend([("trained tokens / duration of the step", "speed")])
     return _section("Throughput, tokens/s", "", legend, tag("div", chart, class_="chart"))
 

@@ -66,6 +66,8 @@ _CHARTS = """
 .loss{--mark:var(--loss)}.held{--mark:var(--held)}.speed{--mark:var(--speed)}
 .boundary-bytes{--mark:var(--boundary)}.averaging-bytes{--mark:var(--averaging)}.control-bytes{--mark:var(--control)}
 .tick{fill:var(--soft);font-size:11.5px;font-variant-numeric:tabular-nums}.mid{text-anchor:middle}.end{text-anchor:end}
+.steered{--mark:var(--note)}.spiked{--mark:var(--bad)}
+.change line{stroke:var(--mark);stroke-dasharray:2 3;opacity:.7}.change path{fill:var(--mark)}
 .grid{stroke:var(--rule);stroke-width:1}
 .curve{fill:none;stroke:var(--mark);stroke-width:2;stroke-linejoin:round;stroke-linecap:round}
 .curve.thin{stroke-width:1.2;opacity:.55;stroke-dasharray:4 3}
@@ -106,7 +108,7 @@ min-height:22px}
 .times b{border-left:4px solid var(--stage);padding-left:7px}
 .spent{display:flex;height:14px;border-radius:3px;overflow:hidden}.spent i{background:var(--mark)}
 .tallies{max-height:264px;overflow-y:auto}
-table{border-collapse:collapse;width:100%;font-size:13px}.rows{max-height:420px;overflow:auto}
+table{border-collapse:collapse;width:100%;font-size:13px}.rows,.figures{max-height:420px;overflow:auto}
 th{text-align:left;color:var(--soft);font-weight:500;position:sticky;top:0;background:var(--card)}
 td,th{padding:5px 14px 5px 0;border-bottom:1px solid var(--rule);vertical-align:top;overflow-wrap:anywhere}
 td:first-child{white-space:nowrap;font-variant-numeric:tabular-nums;color:var(--soft)}
@@ -129,7 +131,7 @@ header .title{flex-basis:150px}h1{font-size:19px}td,th{padding-right:8px}
 .lane .who span{display:none}.tally{grid-template-columns:90px minmax(0,1fr) 74px}
 .times .tally{grid-template-columns:90px minmax(0,1fr)}.times .tally span{display:none}
 .scale span:nth-child(2),.scale span:nth-child(4){display:none}}
-@media print{body{background:#fff}section,.tile{break-inside:avoid}.tallies,.rows{max-height:none}}
+@media print{body{background:#fff}section,.tile{break-inside:avoid}.tallies,.rows,.figures{max-height:none}}
 """
 
 STYLE = _COLOURS + _STAGES + _TIMES + _PAGE + _CHARTS + _LISTS
@@ -155,7 +157,7 @@ document.addEventListener('scroll',()=>{tip.hidden=true},true);
 
 REFRESH = """
 // The page of a run that is under way shows the newest report. What the reader has opened or scrolled stays as it is.
-const lists='.tallies,.rows,.scroll,pre';
+const lists='.tallies,.rows,.figures,.scroll,pre';
 setInterval(async()=>{
 const chip=document.querySelector('.chip');
 let text;

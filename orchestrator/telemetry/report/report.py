@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -22,6 +22,7 @@ from actors.run_events.participant import PeerUnreachable
 from actors.run_events.planning import RolledBack, ViewChanged
 from actors.run_events.run_end import LessonLearned, StoppedEarly
 from actors.run_events.shares import SiteAboveShare
+from actors.run_events.steering import SettingsSteered
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from checkpoint.compat.moved import moved_name
 from checkpoint.format.names import CheckpointId
@@ -30,6 +31,7 @@ from orchestrator.installation.versions import versions
 from orchestrator.output.evaluations import read_figures
 from orchestrator.output.files import Journal, dump, plain, write_atomic
 from orchestrator.output.shareable import shareable_report
+from orchestrator.telemetry.format.changes import ShownChange, shown_changes
 from orchestrator.telemetry.incidents.log import IncidentLog
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.profile.bottleneck import codec_of
@@ -37,6 +39,7 @@ from orchestrator.telemetry.profile.run_profile import RunProfile, newest_timeli
 from orchestrator.telemetry.report.pace import Pace
 from orchestrator.telemetry.report.step_series import StepSeries
 from orchestrator.telemetry.report.totals import StepSums, totals
+from sharding.plan.steering import Change
 
 MAX_SEGMENTS = 100
 """The most segments of one participant. Beyond this, the shortest becomes part of the one before it."""
@@ -48,7 +51,8 @@ MAX_EVENTS_THINNED = 1000
 EVENT_KEYS = ("time", "kind", "participant", "detail", "data")
 MAX_HEARD = 2 * MAX_EVENTS
 SHARED_FACTS = frozenset(
-    one.__name__ for one in (MemberDied, MemberJoined, MemberLeft, PeerUnreachable, RolledBack, ViewChanged)
+    one.__name__
+    for one in (MemberDied, MemberJoined, MemberLeft, PeerUnreachable, RolledBack, SettingsSteered, ViewChanged)
 ) | {one.__name__ for one in (MemberConvicted, PartDisputed, RoundDisputed, WorkDisputed, StoppedEarly, LessonLearned)}
 """Events that every participant reports."""
 SAME_FACT_S = 60.0
@@ -196,6 +200,11 @@ class Report:
         """Take the number of the last commit, which `tessera set` can change. 0 changes nothing."""
         self._total_steps = steps or self._total_steps
 
+    def set_changes(self, changes: Sequence[Change]) -> None:
+        """Take the decided changes of settings and skips of samples. A participant that is behind knows fewer."""
+        if len(changes) >= len(self._changes):
+            self._changes = shown_changes(changes)
+
     def clear(self) -> None:
         """Forget all steps, events and participants, as when they turn out to be of another run with this id."""
         self.pace = Pace()
@@ -229,11 +238,13 @@ class Report:
         self._outcome: str | None = None
         self._failure = ""
         self._evaluations: list[dict[str, Any]] = []
+        self._changes: list[ShownChange] = []
 
     def restore(self, earlier: Mapping[str, Any]) -> None:
         """Take from an earlier report.json what no journal has. Raises LookupError, TypeError, ValueError."""
         self._started = min(self._started, float(earlier["started"]))
         self._lanes.restore(earlier["participants"])
+        self._changes = [ShownChange(**one) for one in earlier.get("changes", ())]
         if earlier.get("max_group_share") is not None:
             self.add_share(float(earlier["max_group_share"]), str(earlier["max_share_group"]))
 
@@ -407,6 +418,7 @@ class Report:
             "steps": steps,
             "validation": validation,
             "evaluations": self._evaluations,
+            "changes": [dataclasses.asdict(one) for one in self._changes],
             "events": [{key: getattr(event, key) for key in EVENT_KEYS} for event in self.events()],
             "incidents": self.incidents.to_list(),
             "totals": totals(steps, validation, series.sums if series.is_thinned else None)

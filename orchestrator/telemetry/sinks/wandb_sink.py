@@ -18,7 +18,10 @@ from actors.interface.status import Event, MeshStatus
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.data.lessons.scores import set_figures
 from orchestrator.output.shareable import shareable
+from orchestrator.telemetry.format.changes import shown_changes
+from orchestrator.telemetry.incidents.evaluations import Evaluated
 from orchestrator.telemetry.incidents.incident import Incident
+from sharding.plan.steering import Change
 
 log = logging.getLogger("tessera.telemetry")
 MODES = ("offline", "online", "disabled")
@@ -56,13 +59,18 @@ class WandbSink:
         self._closing = threading.Event()
         self._exit_code = 0
         self._dropped = 0
+        self._changes = 0
+        """The number of the run's changes that were logged."""
         self._thread = threading.Thread(target=self._work, name="tessera-wandb", daemon=True)
         self._thread.start()
 
     def commit(self, record: CommitRecord) -> None:
         """Queue a step."""
+        self._log(values(record))
+
+    def _log(self, figures: dict[str, Any]) -> None:
         try:
-            self._queue.put_nowait(values(record))
+            self._queue.put_nowait(figures)
         except queue.Full:
             self._dropped += 1
 
@@ -70,13 +78,19 @@ class WandbSink:
         """Log nothing."""
 
     def event(self, event: Event) -> None:
-        """Log nothing."""
+        """Queue the figures of a scheduled evaluation."""
+        if event.name == Evaluated.__name__:
+            figures = {f"eval/{one['task']}/{one['metric']}": one["value"] for one in event.data["figures"]}
+            self._log(figures | {"step": event.data["commit"]})
 
     def incident(self, incident: Incident) -> None:
         """Log nothing."""
 
     def status(self, status: MeshStatus) -> None:
-        """Log nothing."""
+        """Queue the changes of settings and the skips of samples that are new."""
+        for change in status.changes[self._changes :]:
+            self._log(change_values(change))
+            self._changes += 1
 
     def close(self, outcome: str = "", failure: str = "") -> None:
         """Let wandb finish, for CLOSE_S seconds at most."""
@@ -139,6 +153,14 @@ def _remove_exit_hook() -> None:
         import wandb
 
         wandb.teardown()
+
+
+def change_values(change: Change) -> dict[str, Any]:
+    """Return a change for wandb: a sentence, and each number as a point that its plots can show."""
+    numbers = {key: value for key, value in change.values.items() if isinstance(value, int | float)}
+    numbers |= {"settings": len(change.values)} if change.values else {"skipped_samples": change.skipped}
+    [shown] = shown_changes([change])
+    return {f"change/{key}": value for key, value in numbers.items()} | {"change": shown.sentence, "step": change.step}
 
 
 def values(record: CommitRecord) -> dict[str, Any]:

@@ -1,0 +1,31 @@
+"""The owner's changes and the rollbacks after spikes, as reports and pages have them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from orchestrator.output.shareable import shareable
+from sharding.plan.steering import Change, described
+
+
+@dataclass(frozen=True)
+class ShownChange:
+    """A decided change, without the folders and credentials of its sources."""
+
+    step: int
+    """The first step that it applies to, counted from 0."""
+    settings: str = ""
+    """The new values, as `key=value`; empty for a rollback after a spike."""
+    skipped: int = 0
+    """The samples that were left out after a spike."""
+
+    @property
+    def sentence(self) -> str:
+        """What has happened."""
+        return self.settings or f"rollback after a loss spike, {self.skipped:,} samples skipped"
+
+
+def shown_changes(changes: Iterable[Change]) -> list[ShownChange]:
+    """Return the changes of a decision or a status."""
+    return [ShownChange(one.step, described(shareable(one.values)), one.skipped) for one in changes]
