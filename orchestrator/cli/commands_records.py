@@ -24,21 +24,49 @@ def _add_verify(commands: Subcommands) -> None:
         "Check that a run and its report are what the participants have signed, and who has computed what.",
         "tessera verify outputs/1217-093000-otter",
         "tessera verify report.json --owner ca.pem",
+        "tessera verify https://example.org/open-8b/",
     )
-    complete_with(verify.add_argument("run", help="folder of the report, report.json, or run id"), complete_run)
+    run = verify.add_argument(
+        "run", help="folder of the report, report.json, run id, or URL or folder of a public page"
+    )
+    complete_with(run, complete_run)
     verify.add_argument(
         "--owner", default="", metavar="FILE", help="the run owner's certificate, ca.pem (default: accept any owner)"
     )
     add_version_choice(verify, "the newest")
+    rows = verify.add_mutually_exclusive_group()
+    rows.add_argument("--name", default="", help="of a public page, check this name or account (default: yours)")
+    rows.add_argument("--all", action="store_true", help="check all of its rows")
+    verify.add_argument("--line", default="", help="the public line of its owner (default: the one you joined with)")
     verify.add_argument("--json", action="store_true", help="print JSON")
 
 
 def _verify(options: argparse.Namespace, console: Console) -> int:
     from orchestrator.cli.versions import verified_folder
+    from orchestrator.config.run_config import ConfigError
+    from orchestrator.public_page.check import is_page
     from orchestrator.verification.command import verify_run
 
+    if is_page(options.run):
+        return _verify_page(options, console)
+    if options.name or options.all or options.line:
+        raise ConfigError(f"--name, --all and --line are for a public page, and {options.run} is none.")
     folder = verified_folder(options.run, options.version)
     return verify_run(folder, options.owner, as_json=options.json, console=console)
+
+
+def _verify_page(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.expected_owner import expected_owner
+    from orchestrator.config.run_config import ConfigError
+    from orchestrator.joining.account import stored_account
+    from orchestrator.public_page.check import verify_page
+
+    if options.version:
+        raise ConfigError("--version is for a club, and a public page has no versions. Leave it out.")
+    own = None if options.all or options.name else stored_account()
+    is_owner = expected_owner(options.line, options.owner)
+    account = own.id if own else ""
+    return verify_page(options.run, is_owner, account=account, name=options.name, as_json=options.json, console=console)
 
 
 def _add_shares(commands: Subcommands) -> None:

@@ -10,6 +10,7 @@ from checkpoint.storage.urls import local_path
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NAMED_SOURCES, is_hub_name
+from orchestrator.telemetry.config import is_task_name
 from sharding.local_config import LocalConfig
 from sharding.pretrained.hub import is_folder
 
@@ -53,7 +54,12 @@ def with_absolute_paths(config: RunConfig) -> RunConfig:
             rendezvous=_absolute_url(mesh.rendezvous, "mesh.rendezvous"),
         ),
         local=_absolute_offload(config.local),
-        telemetry=dataclasses.replace(telemetry, output=_absolute_folder(telemetry.output, "telemetry.output")),
+        telemetry=dataclasses.replace(
+            telemetry,
+            output=_absolute_folder(telemetry.output, "telemetry.output"),
+            eval_tasks=[one if is_task_name(one) else _absolute_corpus(one) for one in telemetry.eval_tasks],
+        ),
+        public=dataclasses.replace(config.public, page=_absolute_url(config.public.page, "public.page")),
         checkpoint=dataclasses.replace(
             checkpoint,
             url=_absolute_url(checkpoint.url, "checkpoint.url"),
@@ -62,6 +68,7 @@ def with_absolute_paths(config: RunConfig) -> RunConfig:
     )
     _check_outside_job("telemetry.output", telemetry.output, absolute.telemetry.output, "Ray deletes after the job")
     _check_outside_job("checkpoint.url", checkpoint.url, absolute.checkpoint.url, "Ray deletes after the job")
+    _check_outside_job("public.page", config.public.page, absolute.public.page, "Ray deletes after the job")
     _check_outside_job("mesh.invitation_dir", mesh.invitation_dir, absolute.mesh.invitation_dir, "others can read")
     return absolute
 

@@ -29,3 +29,8 @@ class PublicConfig:
     accounts: str = ""
     """Require an account: `list:FILE`, with a name, a key or both on each line, or `NAME:ARGUMENT` for an installed
     plug-in. Empty: anybody may join."""
+    page: str = ""
+    """A folder or fsspec URL to which the owner's site writes the public page, with the signed records. Keep it when
+    the run is resumed, since it has the history."""
+    install: str = ""
+    """The public URL of Tessera's git repository or wheel. The page then has a line that installs it."""

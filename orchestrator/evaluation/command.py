@@ -16,7 +16,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 from rich.text import Text
 
-from orchestrator.evaluation.file_loss import FileLoss
+from orchestrator.evaluation.file_loss import FILE_WINDOW, FileLoss
 from orchestrator.evaluation.grants import read_grant
 from orchestrator.evaluation.subjects import Advance, Subject
 from orchestrator.evaluation.targets import Target, local_target, run_target
@@ -27,8 +27,6 @@ from orchestrator.output.files import dump, write_atomic
 from orchestrator.telemetry.page.html import render_page
 
 OWN = "The model"
-FILE_WINDOW = 2048
-"""Tokens of plain text, unless the user says otherwise. Attention over a whole modern context would take very long."""
 
 
 def eval_command(options: argparse.Namespace, console: Console) -> int:

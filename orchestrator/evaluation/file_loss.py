@@ -21,6 +21,8 @@ from orchestrator.evaluation.subjects import Advance, Subject, Text
 from orchestrator.output.evaluations import Figure
 from orchestrator.run.data_summary import reading_lines
 
+FILE_WINDOW = 2048
+"""Tokens of plain text, unless the user says otherwise. Attention over a whole modern context would take very long."""
 SAMPLES_AT_ONCE = 64
 _ADVICE = {
     r"set train\.objective=dpo, or to learn only the first": "to score the first",

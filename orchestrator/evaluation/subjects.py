@@ -97,7 +97,8 @@ class MeshSubject:
     """The runner with the event loop of the model."""
     common: Request
     """A request with what is the same in all requests, such as the grant."""
-    commit: int
+    commit: int | None
+    """The commit that has to answer; None for any, in a run that trains."""
 
     def score(self, texts: Sequence[Text], advance: Advance) -> list[list[Score]]:
         """See `Subject`. The choices of one question go one after the other, so that they share its cache."""
@@ -127,7 +128,7 @@ class MeshSubject:
         return self.runner.run(_for_all([[one] for one in questions], answer, advance))
 
     def _checked(self, update: Update) -> Update:
-        if update.commit != self.commit and not self.common.is_base:
+        if self.commit not in (None, update.commit) and not self.common.is_base:
             raise ValueError("The run has trained on during the evaluation. Evaluate one that only serves.")
         return update
 

@@ -53,7 +53,7 @@ class LedgerFile:
         return self._slots
 
     def _take_beginning(self, line: Mapping[str, Any]) -> None:
-        if not _continues(line):
+        if not continues_run(line):
             self._slots = Ranges()
             self._lines = LineWriter()
         self._beginning = line
@@ -141,7 +141,7 @@ class Ledger:
         for start, end, line in placed_lines(self._path):
             if "genesis" in line:
                 first = line
-                self._stretches = self._stretches if _continues(line) else []
+                self._stretches = self._stretches if continues_run(line) else []
                 continue
             first = first or line
             slot = _slot(line)
@@ -198,7 +198,7 @@ def _run_of(line: Mapping[str, Any]) -> RunIdentity | None:
         return None
 
 
-def _continues(line: Mapping[str, Any]) -> bool:
+def continues_run(line: Mapping[str, Any]) -> bool:
     """Whether the decisions before a line with a genesis are of the same run."""
     return _is_joined(line) or line.get("continues") is True
 

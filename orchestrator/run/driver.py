@@ -25,12 +25,14 @@ from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
 from actors.participant.storage.state_dir import delete_owner, owner_folder_at
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import StoreNotShared
-from actors.run_events.driver import CheckpointSkipped, StartedByJob
+from actors.run_events.driver import CheckpointSkipped, StartedByJob, TelemetryOutputDelayed
 from actors.steps.consensus.commit_record import CommitRecord
+from actors.transport.security.identity import Owner, authority_id
 from checkpoint.catalog import is_far_above
 from checkpoint.format.names import CheckpointId
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.installation.import_path import ROOT
+from orchestrator.output.shareable import shareable
 from orchestrator.output.standard_streams import can_ask, finish_output, others_write_to, write_in_background
 from orchestrator.run.averaging_advice import AveragingWatch, expected_slow_averaging
 from orchestrator.run.checkpoints.final_checkpoint import has_store, is_saved, show_checkpoint
@@ -42,6 +44,7 @@ from orchestrator.run.cluster.connection import ClusterUnreachableError, connect
 from orchestrator.run.cluster.shard_resources import share_cluster
 from orchestrator.run.driver_faults import DriverFaults
 from orchestrator.run.errors import RunFailedError, StopRequestedError, TerminatedError
+from orchestrator.run.evaluations import ScheduledEvaluations, evaluation_job
 from orchestrator.run.interrupts import (
     INTERRUPTED,
     ignore_sigterm,
@@ -164,6 +167,7 @@ class Driver:
         self._gateway: RunGateway | None = None
         self._missed: MissedRecords | None = None
         self._door: DoorService | None = None
+        self._evaluations: ScheduledEvaluations | None = None
         self.is_outlived = False
         """Whether all participants of this driver have left, and others continue the run."""
         self.telemetry = open_telemetry(
@@ -188,6 +192,7 @@ class Driver:
         note: Path | None = None
         try:
             with sigterm_raises(), self._opened_door(start):
+                self._schedule_evaluations(start)
                 self._open_gateway(start)
                 if config.mesh.hosted:  # its command has locked the folder, so the last known step can be shown at once
                     telemetry.record(folder, resume=resumes)
@@ -199,6 +204,7 @@ class Driver:
                 check_unused(config)
                 telemetry.record(folder, resume=resumes)
                 note = _write_note(config, cluster)
+                self._open_page(start)
                 if job := submission_id():
                     telemetry.report(StartedByJob(job, ray.get_runtime_context().get_job_id()))
                 here = participants_here(config)
@@ -234,6 +240,8 @@ class Driver:
             raise
         finally:
             with ignored_interrupts():
+                if self._evaluations is not None:
+                    self._evaluations.close()
                 self._close_gateway()
                 self._end_for_guests(outcome, failure)
                 _end_participants(self._started, quick=outcome == "stopped")
@@ -255,10 +263,49 @@ class Driver:
         """Return the block in which a founding site of an open run admits strangers. Raises ConfigError."""
         if not (start.layout.reserved_stages and self._site.founds and self._site.trains):
             return contextlib.nullcontext()
+        from orchestrator.public_page.publisher import public_install_command
         from orchestrator.run.public.service import DoorService
 
+        public_install_command(start.public.install)
         self._door = DoorService(start, self._say)
         return self._door.opened()
+
+    @property
+    def _is_owner(self) -> bool:
+        """Whether this site has the owner's key. Of sites with one config, only that one publishes and evaluates."""
+        return self._site.starts_all or (owner_folder_at(self._site, self._config.run_id) / "owner.key").exists()
+
+    def _open_page(self, start: RunConfig) -> None:
+        """Begin to write the public page. The report files are open, so the newest ledger is that of this start."""
+        door = self._door
+        if not start.public.page or door is None:
+            return
+        if not self._is_owner:
+            self._say("The site with the owner's key writes public.page, and this one does not.")
+            return
+        from orchestrator.public_page.publisher import PagePublisher
+
+        def news() -> tuple[int, str]:
+            found = door.news
+            return found.waiting, found.line
+
+        def on_problem(problem: str) -> None:
+            if self.telemetry.has_ended:  # the display is closed
+                self._say(f"The public page is not up to date: {problem}.")
+            self.telemetry.report(TelemetryOutputDelayed("the public page", problem))
+
+        owner = authority_id(Owner.load(owner_folder_at(self._site, start.run_id)).ca_pem)
+        self.telemetry.add("the public page", lambda: PagePublisher(start, self._folder, owner, news, on_problem))
+        self._say(f"Public page: {shareable(page) if '://' in (page := start.public.page) else page}")
+
+    def _schedule_evaluations(self, start: RunConfig) -> None:
+        """Raises ConfigError."""
+        if start.telemetry.eval_tasks and self._is_owner:
+            schedule = (start.telemetry.eval_every, start.checkpoint.first_commit)
+            report = self.telemetry.report
+            self._evaluations = ScheduledEvaluations(evaluation_job(start), *schedule, self._folder, report)
+        elif start.telemetry.eval_tasks:
+            self._say("The site with the owner's key runs telemetry.eval_tasks, and this one does not.")
 
     def _open_gateway(self, start: RunConfig) -> None:
         """Listen for requests if the run answers any. Raises ConfigError."""
@@ -393,6 +440,8 @@ class Driver:
             if self._door is not None and (revocations := self._door.look(status)):
                 for participant in started:
                     participant.actor.revoke.remote(revocations)
+            if self._evaluations is not None:
+                self._evaluations.look(status)
             if self._missed is not None:
                 self._missed.look()
 
@@ -505,7 +554,7 @@ class Driver:
     @property
     def _stop_reason(self) -> str:
         """Says who has stopped the run. Any invited site may do that."""
-        if (owner_folder_at(self._site, self._config.run_id) / "owner.key").exists() or self._site.starts_all:
+        if self._is_owner:
             return STOP_REASON
         return f"stopped at the site of {', '.join(one.spec.name for one in self._started[:3])}"
 

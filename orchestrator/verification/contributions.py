@@ -36,6 +36,11 @@ def parameters_of(genesis: Genesis) -> list[int]:
     return [stage_parameters(model, stage) for stage in partition(model, layout["stages"], layout["layers_per_stage"])]
 
 
+def microbatch_tokens(tokens: int, work: Mapping[str, tuple[int, ...]]) -> int:
+    """Return the tokens of one microbatch, from the tokens and the work of a decision."""
+    return tokens // max(1, len({index for indices in work.values() for index in indices}))
+
+
 def contributions(
     run: ProvenRun, parameters: Sequence[int], before: int | None = None, *, earned: bool = False
 ) -> list[Contribution]:
@@ -59,7 +64,7 @@ def contributions(
             continue
         names = {member.peer_id: member.name for member in decision.members}
         stages = {peer: record.stages[names[peer]] for peer in work}
-        tokens = record.tokens // max(1, len({index for indices in work.values() for index in indices}))
+        tokens = microbatch_tokens(record.tokens, work)
         confirmed = _confirmed(run, decision, work, stages)
         for peer, indices in work.items():
             if peer in forfeits and record.commit > forfeits[peer]:

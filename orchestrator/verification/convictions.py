@@ -57,11 +57,15 @@ class Convictions:
         for peer in decision.newly_convicted(before) if before is not None else decision.convicted:
             member = before.view.member(peer) if before is not None else None
             why = grounds(decision.evidence[0]) if is_next else "this site has not seen the evidence"
-            # A commit waits only so long for open checks, so the evidence can be about a round that is committed.
-            wrong_at = [step_of(one.step_id) for one in decision.evidence if one.peer == peer]
             name = member.name if member else peer[:12]
-            self.found.append(Conviction(name, peer, decision.step, why, min([decision.step, *wrong_at])))
+            self.found.append(Conviction(name, peer, decision.step, why, first_forfeited(decision, peer)))
         return ""
+
+
+def first_forfeited(decision: Decision, peer: str) -> int:
+    """Return the step from which a peer that this decision convicts earns nothing."""
+    # A commit waits only so long for open checks, so the evidence can be about a round that is committed.
+    return min([decision.step, *(step_of(one.step_id) for one in decision.evidence if one.peer == peer)])
 
 
 def unproven(report: Mapping[str, Any], convictions: Iterable[Conviction]) -> Iterator[str]:

@@ -1,0 +1,10 @@
+"""The public page of an open run: a static folder, with the signed records from which anybody can check it.
+
+    index.html, run.json        what people and programs read (`html.py`, `summary.py`)
+    records/START.json          the genesis of each start of the run
+    records/START-N.jsonl       its decisions, in segments that only grow (`segments.py`)
+    state.json                  what the writer needs to go on without reading the records again
+
+`publisher.py` is the driver's thread, which calls `writer.py`. `check.py` is `tessera verify` for such a folder. Both
+count credit with `standings.py`.
+"""

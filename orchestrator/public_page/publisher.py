@@ -1,0 +1,200 @@
+"""The output of a driver that writes the public page, in a thread, so that no store can delay or stop the run."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from actors.interface.status import Event, MeshStatus, RunPhase
+from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.contributors import MachineName
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.installation.install_line import install_command
+from orchestrator.output.evaluations import Figure
+from orchestrator.output.shareable import shareable
+from orchestrator.planning.layouts.stage_costs import StageCosts
+from orchestrator.public_page.curves import MAX_FIGURES
+from orchestrator.public_page.folder import PageFolder
+from orchestrator.public_page.summary import Joining, Stage, Summary
+from orchestrator.public_page.writer import PageWriter
+from orchestrator.telemetry.format.text import layers
+from orchestrator.telemetry.incidents.evaluations import Evaluated
+from orchestrator.telemetry.incidents.incident import Incident
+from sharding.plan.partition import partition
+from sharding.plan.presets import parameter_count
+
+log = logging.getLogger("tessera.page")
+FIRST_INTERVAL_S = 5.0
+INTERVAL_S = 60.0
+"""The time between two versions of the page doubles from the first one up to this."""
+MAX_SHARE = 0.05
+"""The part of a core that the thread may take. With more work, it waits longer."""
+CLOSE_S = 20.0
+"""How long the end of a run waits for the last version."""
+STATES = {RunPhase.STARTING: "starting", RunPhase.TRAINING: "training", RunPhase.FINISHED: "finished"}
+
+
+def public_install_command(source: str) -> str:
+    """Return the command for `public.install`; empty without one. Raises ConfigError."""
+    try:
+        if source and (urlsplit(source).scheme.removeprefix("git+") != "https" or "@" in urlsplit(source).netloc):
+            raise ValueError("everybody sees it, so it must be an https:// URL without credentials")
+        return source and install_command(source)
+    except ValueError as error:
+        raise ConfigError(f"public.install: {error}.") from None
+
+
+class PagePublisher:
+    """A `Sink`. It takes decisions from the ledger on the disk, and only the present state from the driver.
+
+    Args:
+        config: of the run.
+        report: its report folder.
+        owner: its owner's public key, in hex.
+        door: returns the length of the queue, and the open line.
+        on_problem: is told, within `status` and `close`, why the page cannot be written; once for each outage.
+    """
+
+    def __init__(
+        self,
+        config: RunConfig,
+        report: Path,
+        owner: str,
+        door: Callable[[], tuple[int, str]],
+        on_problem: Callable[[str], None],
+    ) -> None:
+        self._config = config
+        self._report = report
+        self._owner = owner
+        self._door = door
+        self._on_problem = on_problem
+        self._writer: PageWriter | None = None
+        self._terms: Joining | None = None
+        self._status: MeshStatus | None = None
+        self._figures: deque[Figure] = deque(maxlen=MAX_FIGURES)
+        self._outcome = ""
+        self._problem = ""
+        self._is_told = False
+        self._closing = threading.Event()
+        self._thread = threading.Thread(target=self._work, name="tessera-page", daemon=True)
+        self._thread.start()
+
+    def phase(self, text: str) -> None:
+        """Show nothing."""
+
+    def commit(self, record: CommitRecord) -> None:
+        """Take nothing: the ledger has it with its signatures."""
+
+    def incident(self, incident: Incident) -> None:
+        """Show nothing: incidents name machines and addresses."""
+
+    def event(self, event: Event) -> None:
+        """Take the figures of a scheduled evaluation."""
+        if event.name == Evaluated.__name__:
+            self._figures.extend(Figure(**one) for one in event.data["figures"])
+
+    def status(self, status: MeshStatus) -> None:
+        """Take the members, and tell of a new outage."""
+        self._status = status
+        problem = self._problem
+        if problem and not self._is_told:
+            self._on_problem(problem)
+        self._is_told = bool(problem)
+
+    def close(self, outcome: str = "", failure: str = "") -> None:
+        """Write the last version, for CLOSE_S seconds at most."""
+        self._outcome = outcome and ("finished" if outcome == "finished" else "stopped")
+        self._closing.set()
+        self._thread.join(CLOSE_S)
+        if problem := "its store is too slow" if self._thread.is_alive() else self._problem:
+            self._on_problem(problem)
+
+    def _work(self) -> None:
+        interval_s = FIRST_INTERVAL_S
+        while not self._closing.is_set():
+            began = time.thread_time()
+            self._publish(is_last=False)
+            self._closing.wait(max(interval_s, min((time.thread_time() - began) / MAX_SHARE, 10 * INTERVAL_S)))
+            interval_s = min(2 * interval_s, INTERVAL_S)
+        self._publish(is_last=True)
+
+    def _publish(self, *, is_last: bool) -> None:
+        config = self._config
+        figures = list(self._figures.copy())
+        try:
+            if self._writer is None:
+                self._writer = PageWriter(PageFolder(config.public.page), self._report, config.run_id, self._owner)
+            self._writer.publish(self._now(), figures, is_last=is_last)
+        except Exception as error:  # the page never stops a run
+            log.debug("The public page cannot be written", exc_info=True)
+            self._writer = None
+            self._problem = f"{shareable(config.public.page)}: {str(error).rstrip('.') or type(error).__name__}"
+        else:
+            self._problem = ""
+            for _ in figures:
+                self._figures.popleft()
+
+    def _now(self) -> Summary:
+        """Return the part of the page that no record has."""
+        config = self._config
+        status = self._status
+        state = self._outcome or ("starting" if status is None else STATES.get(status.phase, "paused"))
+        queue, line = (0, "") if state == "finished" else self._door()
+        self._terms = self._terms or _terms(config)
+        here = None if state == "stopped" else status
+        members = [one for one in here.contributors if one.is_member and not one.is_convicted] if here else []
+        return Summary(
+            run_id=config.run_id,
+            owner=self._owner,
+            updated=round(time.time(), 3),
+            state=state,
+            parameters=parameter_count(config.model),
+            total_steps=(status.total_steps if status else 0) or config.total_steps,
+            stages=_stages(config, here),
+            online={} if state == "finished" else dict(Counter(one.account for one in members)),
+            joining=replace(self._terms, line=line, queue=queue),
+        )
+
+
+def _terms(config: RunConfig) -> Joining:
+    layout = config.layout
+    public = config.public
+    costs = StageCosts(config)
+    stages = partition(costs.model, layout.stages, layout.layers_per_stage)
+    opened = (one for one in stages if one.index not in layout.reserved)
+    memory = min(costs.memory(one, config.train, max(2, layout.replicas), on_gpu=True) for one in opened)
+    return Joining(
+        install=public_install_command(public.install),
+        memory_gib=round(memory / 2**30, 3),
+        min_tflops=public.min_tflops,
+        min_up_mbps=public.min_up_mbps,
+        needs_account=bool(public.accounts),
+    )
+
+
+def _stages(config: RunConfig, status: MeshStatus | None) -> list[Stage]:
+    layout = config.layout
+    contributors = status.contributors if status else ()
+    names = {one.name for one in contributors}
+    founders = Counter(
+        one.stage
+        for one in (status.participants if status else ())
+        if one.state in ("active", "draining") and one.name not in names and MachineName.parse(one.name) is None
+    )
+    guests = Counter((one.stage, one.is_member) for one in contributors if not one.is_convicted)
+    return [
+        Stage(
+            layers(one.first_layer, one.last_layer, one.embedding, one.head),
+            one.index in layout.reserved,
+            founders[one.index],
+            guests[one.index, True],
+            guests[one.index, False],
+        )
+        for one in partition(config.model, layout.stages, layout.layers_per_stage)
+    ]

@@ -1,0 +1,190 @@
+"""Brings a public page up to date with the ledgers of a report folder. Its work grows only with what is new."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Literal
+
+from pydantic import TypeAdapter
+
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.proof import ProvenDecision
+from actors.transport.security.identity import authority_id
+from orchestrator.ledger.genesis import Genesis, LedgerError
+from orchestrator.ledger.ledger_file import FORMAT
+from orchestrator.ledger.ledger_tail import LedgerTail, ledgers_in
+from orchestrator.output.evaluations import Figure
+from orchestrator.public_page.curves import Curves
+from orchestrator.public_page.folder import INDEX, STATE, SUMMARY, PageFolder
+from orchestrator.public_page.html import render_public_page
+from orchestrator.public_page.segments import (
+    SEGMENT_BYTES,
+    SegmentWriter,
+    genesis_name,
+    read_segment,
+    segment_name,
+    start_id,
+)
+from orchestrator.public_page.standings import Standings
+from orchestrator.public_page.summary import Records, Summary, rows_of
+
+
+@dataclass
+class PageState:
+    """The content of `state.json`."""
+
+    run_id: str
+    owner: str
+    standings: Standings = field(default_factory=Standings)
+    curves: Curves = field(default_factory=Curves)
+    segment_bytes: int = 0
+    """The part of the last segment that is counted here. The writer may have ended after it has uploaded more."""
+    format: Literal["tessera.page-state/1"] = "tessera.page-state/1"
+
+
+_STATE = TypeAdapter(PageState)
+_SUMMARY = TypeAdapter(Summary)
+
+
+class PageWriter:
+    """Continues the page in a folder. Records are written first and the page last, so a reader finds all that it names.
+
+    It raises ValueError and OSError, and must not be used after that. A new one goes on from the folder, and finds what
+    that lacks in the ledgers. So nothing waits in memory while a store fails.
+
+    Args:
+        folder: of the page.
+        report: the folder with the ledgers of this start and of earlier ones.
+        run_id: of the run.
+        owner: its owner's public key, in hex.
+    """
+
+    def __init__(self, folder: PageFolder, report: Path, run_id: str, owner: str) -> None:
+        self._folder = folder
+        self._state = state = _stored_state(folder) or PageState(run_id, owner)
+        if (state.run_id, state.owner) != (run_id, owner):
+            which = "with another owner" if state.run_id == run_id else state.run_id
+            raise ValueError(f"it has the page of the run {which}. Empty it, or choose another folder")
+        self._standings = state.standings
+        self._segment = SegmentWriter()
+        self._number = 0
+        """The number of that segment."""
+        self._is_saved = True
+        if self._standings.starts and (start := self._standings.starts[-1]).segments:
+            self._number = len(start.segments) - 1
+            self._segment = SegmentWriter(self._stored(start.id, self._number)[: state.segment_bytes])
+        *earlier, newest = ledgers_in(report)
+        self._tail = LedgerTail(newest)
+        self._catch_up(earlier)
+
+    def _catch_up(self, paths: Sequence[Path]) -> None:
+        """Add what earlier starts have not published, as when the lab was killed."""
+        known = {start.id for start in self._standings.starts}
+        tails: list[LedgerTail] = []
+        for tail in (self._tail, *map(LedgerTail, reversed(paths))):
+            tail.look()
+            tails.append(tail)
+            if tail.genesis is not None and start_id(tail.genesis) in known:
+                break
+        for tail in reversed(tails[1:]):
+            self._follow(tail, is_complete=True)
+
+    def publish(self, now: Summary, figures: Sequence[Figure] = (), *, is_last: bool = False) -> None:
+        """Add new decisions and these results of evaluations, and write the page with what `now` says of the run."""
+        self._tail.look()
+        self._follow(self._tail, is_complete=is_last)
+        if figures and self._standings.branches:
+            self._state.curves.add_figures(figures, self._standings)
+            self._is_saved = False
+        self._save()
+        summary = self._completed(now)
+        self._folder.write(SUMMARY, _SUMMARY.dump_json(summary))
+        self._folder.write(INDEX, render_public_page(summary).encode())
+
+    def _follow(self, tail: LedgerTail, *, is_complete: bool) -> None:
+        genesis = tail.genesis
+        if genesis is None or not genesis.is_known:
+            return
+        if (genesis.run_id, authority_id(genesis.authority.encode())) != (self._state.run_id, self._state.owner):
+            return
+        starts = self._standings.starts
+        is_new = not starts or starts[-1].id != start_id(genesis)
+        if is_new and any(start.id == start_id(genesis) for start in starts):
+            return
+        for proven in tail.after(0 if is_new else starts[-1].last_slot, is_complete=is_complete):
+            if is_new:
+                self._begin(genesis)
+                is_new = False
+            self._add(proven)
+
+    def _begin(self, genesis: Genesis) -> None:
+        self._save()
+        beginning = {"format": FORMAT, "genesis": genesis.to_dict()}
+        self._folder.write(genesis_name(start_id(genesis)), json.dumps(beginning).encode())
+        self._segment = SegmentWriter()
+        self._number = 0
+        self._standings.begin(genesis, self._read)
+
+    def _add(self, proven: ProvenDecision) -> None:
+        if len(self._segment.data) >= SEGMENT_BYTES:
+            self._save()
+            self._segment = SegmentWriter()
+            self._number += 1
+        self._segment.add(proven)
+        self._standings.add(proven.decision, self._number, self._read)
+        self._state.curves.add(proven.decision, self._standings)
+        self._is_saved = False
+
+    def _save(self) -> None:
+        if self._is_saved:
+            return
+        data = bytes(self._segment.data)
+        self._folder.write(segment_name(self._standings.starts[-1].id, self._number), data)
+        self._state.segment_bytes = len(data)
+        self._folder.write(STATE, _STATE.dump_json(self._state))
+        self._is_saved = True
+
+    def _read(self, start: str, number: int) -> Iterator[Decision]:
+        is_open = (start, number) == (self._standings.starts[-1].id, self._number)
+        data = bytes(self._segment.data) if is_open else self._stored(start, number)
+        return (proven.decision for proven in read_segment(data))
+
+    def _stored(self, start: str, number: int) -> bytes:
+        if (data := self._folder.read(segment_name(start, number))) is None:
+            raise LedgerError(f"its file {segment_name(start, number)} is gone. {_REBUILD}")
+        return data
+
+    def _completed(self, now: Summary) -> Summary:
+        standings = self._standings
+        curves = self._state.curves
+        steps, tokens, seconds = (sum(one[place] for one in curves.recent) for place in range(3))
+        return replace(
+            now,
+            step=standings.commit,
+            tokens=standings.tokens,
+            tokens_per_s=tokens / seconds if seconds > 0 else None,
+            remaining_s=max(0, now.total_steps - standings.commit) * seconds / steps if steps else None,
+            newest_loss=curves.newest_loss,
+            loss=curves.loss(standings),
+            validation=curves.validation(standings),
+            speed=curves.speed(standings),
+            evaluations=curves.evaluations(standings),
+            changes=curves.shown_changes(standings),
+            leaderboard=rows_of(standings),
+            missing_steps=standings.missing_steps(),
+            records=[Records(one.id, len(one.segments), one.last_slot) for one in standings.starts],
+        )
+
+
+_REBUILD = f"Delete its {STATE}, and the page is made again from the ledgers in the report folder"
+
+
+def _stored_state(folder: PageFolder) -> PageState | None:
+    data = folder.read(STATE)
+    try:
+        return None if data is None else _STATE.validate_json(data)
+    except ValueError:
+        raise ValueError(f"its {STATE} is damaged, or of a newer release. {_REBUILD}") from None

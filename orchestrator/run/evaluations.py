@@ -1,0 +1,195 @@
+"""Starts the evaluations of `telemetry.eval_tasks` on their schedule, one at a time, and reports their results.
+
+Each is a process of its own (`orchestrator.evaluation.while_training`), so that a task can neither block the driver nor
+keep memory in it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import IO
+
+from pydantic import TypeAdapter
+
+from actors.interface.serving_setup import score_rules
+from actors.interface.spec import ParticipantSections
+from actors.interface.status import MeshStatus, RunPhase
+from actors.run_events.base import RunEvent
+from actors.serving.grants import ScoreRules
+from checkpoint.sealing.keys import PrivateKey
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.installation.import_path import ROOT
+from orchestrator.output.evaluations import Figure, add_figures
+from orchestrator.telemetry.config import is_task_name
+from orchestrator.telemetry.incidents.evaluations import Evaluated, EvaluationFailed, EvaluationSkipped
+from orchestrator.trustee.key_folder import played_keys
+
+PROGRAM = (sys.executable, "-m", "orchestrator.evaluation.while_training")
+LOG = "evaluation.log"
+"""The file in the report's folder with what the newest evaluation has printed."""
+MAX_HOURS = 12
+"""An evaluation that takes longer is ended, so that one that hangs does not prevent all later ones."""
+
+
+@dataclass(frozen=True)
+class Job:
+    """What an evaluation is to do. Without `trustees`, scores need no grant."""
+
+    run_id: str
+    tasks: list[str]
+    limit: int = 0
+    owner: str = ""
+    training: str = ""
+    trustees: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Result:
+    """The figures, and the first and the last commit that have answered; or why there are none."""
+
+    figures: list[Figure] = field(default_factory=list)
+    first_commit: int = 0
+    commit: int = 0
+    problem: str = ""
+
+
+def trustee_keys(trustees: Sequence[str]) -> list[PrivateKey]:
+    """Return the keys of those of a run's trustees that this machine plays."""
+    return [one.key for one in played_keys() if str(one.key.public) in trustees]
+
+
+def evaluation_job(config: RunConfig) -> Job:
+    """Return the job of a run with resolved settings. Raises ConfigError if it could never be done."""
+    tasks = config.telemetry.eval_tasks
+    if config.mesh.hosted or not config.site.trains:
+        raise ConfigError("telemetry.eval_tasks is for `tessera train`. Evaluate this run with `tessera eval --run`.")
+    if not config.serve.while_training:
+        raise ConfigError(
+            "telemetry.eval_tasks asks the stages while they train, so it needs serve.while_training=true."
+        )
+    if missing := [one for one in tasks if os.path.isabs(one) and "*" not in one and not os.path.exists(one)]:
+        raise ConfigError(f"telemetry.eval_tasks names the file {missing[0]}, which does not exist.")
+    needs_harness = any(is_task_name(one) or one.endswith((".yaml", ".yml")) for one in tasks)
+    if needs_harness and importlib.util.find_spec("lm_eval") is None:
+        raise ConfigError("telemetry.eval_tasks needs lm-evaluation-harness: install the extra `eval`.")
+    rules = score_rules(ParticipantSections(**ParticipantSections.taken_from(config)))
+    if rules.is_head_public:
+        rules = ScoreRules()
+    elif not rules.trustees:
+        raise ConfigError(
+            "telemetry.eval_tasks needs scores, which only trustees can grant: set checkpoint.trustees=[owner]."
+        )
+    elif (keys := len(trustee_keys(rules.trustees))) < rules.threshold:
+        raise ConfigError(
+            f"telemetry.eval_tasks needs grants of {rules.threshold} of the trustees, and this machine has the keys of "
+            f"{keys}. Evaluate checkpoints with `tessera eval` instead."
+        )
+    return Job(config.run_id, tasks, config.telemetry.eval_limit, rules.owner, rules.training, rules.trustees)
+
+
+class ScheduledEvaluations:
+    """The driver calls `look` with each status, and `close` before it ends the participants. Neither waits or raises.
+
+    Args:
+        job: what each evaluation does.
+        every: one is due whenever the run passes a multiple of this many steps.
+        first_commit: with which the run begins.
+        folder: of the report.
+        report: takes the events.
+        program: the command of an evaluation.
+        clock: in seconds.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        every: int,
+        first_commit: int,
+        folder: Path,
+        report: Callable[[RunEvent], None],
+        program: Sequence[str] = PROGRAM,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._job = job
+        self._every = every
+        self._folder = folder
+        self._report = report
+        self._program = program
+        self._clock = clock
+        self._period = first_commit // every
+        self._running: _Running | None = None
+
+    def look(self, status: MeshStatus) -> None:
+        """Report an evaluation that has ended, and start one that is due."""
+        running = self._running
+        if running is not None and running.process.poll() is not None:
+            self._end(running, f"its process has failed; see {LOG}")
+        elif running is not None and self._clock() - running.began > MAX_HOURS * 3600:
+            self._end(running, f"it was ended after {MAX_HOURS} hours")
+        if status.phase != RunPhase.TRAINING or status.commit < 0:
+            return
+        is_due = status.commit // self._every > self._period
+        self._period = status.commit // self._every  # it falls with a rollback
+        if is_due and self._running is None:
+            self._start(status.commit)
+        elif is_due and self._running is not None and not self._running.has_delayed:
+            self._running.has_delayed = True
+            self._report(EvaluationSkipped(self._running.commit))
+
+    def close(self) -> None:
+        """End the evaluation under way."""
+        if self._running is not None:
+            self._end(self._running, "the run has ended first")
+
+    def _start(self, commit: int) -> None:
+        try:
+            with contextlib.ExitStack() as files, (self._folder / LOG).open("wb") as log:
+                output = files.enter_context(tempfile.TemporaryFile())
+                # In a session of its own, Ctrl+C reaches only the driver.
+                process = subprocess.Popen(
+                    self._program, 0, stdin=subprocess.PIPE, stdout=output, stderr=log, cwd=ROOT, start_new_session=True
+                )
+                files.pop_all()
+        except OSError as error:
+            self._report(EvaluationFailed(commit, str(error)))
+            return
+        self._running = _Running(process, output, commit, self._clock())
+        assert process.stdin is not None
+        with contextlib.suppress(OSError):  # it has ended already, which the next look reports
+            process.stdin.write(TypeAdapter(Job).dump_json(self._job) + b"\n")
+
+    def _end(self, running: _Running, otherwise: str) -> None:
+        """Report the result of an evaluation, or why it has none."""
+        self._running = None
+        with running.process, running.output:
+            running.process.kill()
+            running.output.seek(0)
+            try:
+                result = TypeAdapter(Result).validate_json(running.output.read())
+            except ValueError:
+                result = Result(problem=otherwise)
+        if result.problem:
+            self._report(EvaluationFailed(running.commit, result.problem.rstrip(".")))
+            return
+        with contextlib.suppress(OSError):  # the event has the figures, too
+            add_figures(self._folder, result.figures)
+        self._report(Evaluated(result.first_commit, result.commit, tuple(result.figures)))
+
+
+@dataclass
+class _Running:
+    process: subprocess.Popen[bytes]
+    output: IO[bytes]
+    commit: int
+    began: float
+    has_delayed: bool = False
+    """Whether a later evaluation was skipped for it."""
