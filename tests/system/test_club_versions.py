@@ -20,6 +20,7 @@ from orchestrator.hosting.log.changes import Word
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.versions.version_data import empty_data_folder, with_club_validation
 from orchestrator.member_page.jobs import Jobs
+from orchestrator.member_page.page import PORT_FILE
 from orchestrator.run.reference import train_whole_model
 from orchestrator.run.resolve import resolve_data
 from sharding.model.stage import whole_model
@@ -153,7 +154,10 @@ def reference_losses(home, scratch, steps):
 @needs_chromium
 def test_a_club_in_training_finishes_and_trains_on_through_a_power_cut(tmp_path, forking, monkeypatch):
     """Everybody types one command, and one word after the power cut. They do all else on their pages."""
-    homes, port = unpack_club("training", tmp_path), free_ports(1)[0]
+    homes = unpack_club("training", tmp_path)
+    port, *page_ports = free_ports(1 + len(PEOPLE))
+    for name, page_port in zip(PEOPLE, page_ports, strict=True):  # all clubs on this machine try the usual ports
+        (site_folder(homes[name]) / PORT_FILE).write_text(str(page_port))
     homes["Di"] = tmp_path / "Di"
     shutil.copytree(homes["Ada"] / "model", homes["Di"] / "model")
     write_chats(homes["Olga"] / "more.jsonl", range(24))
@@ -187,6 +191,8 @@ def test_a_club_in_training_finishes_and_trains_on_through_a_power_cut(tmp_path,
         report = club.report("club-v2")
         use_the_page(club, first, newcomer=["model.pretrained=./model"])
         assert [one.commands for one in club.friends] == [2, 2, 2, 1]
+        for one, page_port in zip(founders, page_ports, strict=True):
+            assert set(re.findall(r"Your page, with the chat: \S+:(\d+)", one.said())) == {str(page_port)}
 
     chats.write_bytes(first_chats)
     monkeypatch.setenv("XDG_STATE_HOME", str(state_home(ada.folder)))

@@ -40,6 +40,9 @@ def _hand_over(address: str, arguments: list[str]) -> None:
 
     handlers = {number: signal.signal(number, pass_on) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
     os.environ["TESSERA_FORK_CLIENT"] = str(os.getpid())
+    held = os.environ.pop("TESSERA_PAGE_SOCKET", "").split(" ")
+    if held[0] == str(os.getpid()):  # the fork does not inherit the page's socket, so it has to bind the port anew
+        os.close(int(held[1]))
     run_in_fork(address, arguments)
     for number, handler in handlers.items():
         signal.signal(number, handler)
