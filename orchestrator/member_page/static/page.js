@@ -56,9 +56,9 @@ function people({people, me}) {
   return people?.map(({name, stage, is_on, roles}) => make(
     'div', 'row',
     make('span', `dot ${is_on ? 'good' : ''}`),
-    make('b', 'name', name),
-    make('span', 'soft', [...name === me ? ['you'] : [], ...roles, `holds stage ${stage}`].join(', ')),
+    make('b', '', name),
     make('span', 'end soft', is_on === null ? 'not known' : is_on ? 'on' : 'not reached'),
+    make('span', 'roles hint', [...name === me ? ['you'] : [], ...roles, `holds stage ${stage}`].join(', ')),
   ));
 }
 

@@ -37,7 +37,7 @@ A **square** bed of 2*3*4 bricks is easier to build."""
 IS_LEFT_TO_INPUT_METHOD = """() => document.activeElement.dispatchEvent(
     new KeyboardEvent('keydown', {key: 'Enter', keyCode: 229, cancelable: true}))"""
 FRACTION = "() => [...document.querySelectorAll('mfrac > *')].map(one => one.getBoundingClientRect().y)"
-LINES_OF_NAMES = """() => [...document.querySelectorAll('#people b')].map(
+LINES = """selector => [...document.querySelectorAll(selector)].map(
     one => Math.round(one.offsetHeight / parseFloat(getComputedStyle(one).lineHeight)))"""
 CHOOSE_FILE = """(name, text) => {
     const chosen = new DataTransfer();
@@ -88,7 +88,7 @@ def test_markup_of_the_model_a_question_and_a_file_stays_text_on_wide_and_narrow
 
         tab.click(selector="#show-club")
         tab.screenshot("markup-wide")
-        assert tab.run(LINES_OF_NAMES) == [1, 1, 1]
+        assert tab.run(LINES, "#people b") == [1, 1, 1]
         tab.resize(NARROW)
         tab.screenshot("markup-narrow-club")
         tab.click("Remove")
@@ -194,6 +194,7 @@ def test_the_host_invites_adds_a_file_and_starts_the_next_version(browser, host_
         finish(page, "file")
         tab.contains(".output", "has a spoon")
         tab.screenshot("commands-wide")
+        assert tab.run(LINES, "#people .roles") == [1, 1, 1]  # the host has the most
         tab.click("Send it to the club")
         finish(page, "file")
         tab.contains("#will-learn", MARKUP)
