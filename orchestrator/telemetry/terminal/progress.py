@@ -53,10 +53,13 @@ def event_line(event: Event) -> str:
 
 
 class _Wait:
-    """Follows for whom a run waits after its start, and since when."""
+    """Follows for whom a run waits, and since when."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
+        self._began = clock()
+        self._at_start = ""
+        """For whom a club's run waits before it has started. That reaches a display as a phase."""
         self._first_at = math.inf
         self._since = 0.0
         self.text = ""
@@ -67,8 +70,13 @@ class _Wait:
     def seconds(self) -> float:
         return self._clock() - self._since
 
+    def is_too_early(self, phase: str) -> bool:
+        """Whether a phase calls members of a club missing whose commands may still be starting again."""
+        return bool(phase) and phase == self._at_start and self._clock() - self._began < CALM_S
+
     def take(self, status: MeshStatus) -> None:
         if status.phase == RunPhase.STARTING:
+            self._at_start = waiting_for(status) if status.hosted else ""
             self.text = ""
             return
         now = self._clock()
@@ -105,6 +113,8 @@ class LineProgress:
     def phase(self, text: str) -> None:
         """Print what is done before training starts. Who is awaited changes often, and is printed less often."""
         if self._is_plain and self._phase and not text.startswith(PLAIN_PHASES):
+            return
+        if self._wait.is_too_early(text):
             return
         what = text.partition(":")[0]
         now = self._clock()
@@ -143,16 +153,16 @@ class LineProgress:
 
     def status(self, status: MeshStatus) -> None:
         """Print the steps of a round of local steps as they are completed, and for whom a hosted run waits."""
+        self._wait.take(status)
         if status.hosted and status.phase != RunPhase.STARTING:
-            self._say_waiting(status)
+            self._say_waiting()
         self._stats.steps = status.total_steps or self._stats.steps
         self._stats.set_participants(status.participants)
         for step in self._stats.add_round(status.round_losses):
             self._print(" | ".join(self._step(step, status.round_losses[step], [])))
 
-    def _say_waiting(self, status: MeshStatus) -> None:
+    def _say_waiting(self) -> None:
         """Print a wait once, if it lasts: members need a moment to find each other."""
-        self._wait.take(status)
         text = self._wait.text
         if text != self._phase and self._wait.seconds >= WAIT_TOLD_S and not self._wait.is_calm:
             self._phase = text
@@ -229,7 +239,7 @@ class LiveProgress:
     def phase(self, text: str) -> None:
         """Show what is done before training starts."""
         self._check()
-        self._phase = text
+        self._phase = CALM_WAIT if self._wait.is_too_early(text) else text
 
     def go_on(self, report: Report) -> None:
         """Continue after the steps of a report."""

@@ -127,6 +127,22 @@ def test_the_live_display_names_nobody_in_the_first_minute_of_a_club(hosted, sec
     assert ("waiting for ben (stage 1)" in shown, CALM_WAIT in shown) == (is_named, not is_named)
 
 
+@pytest.mark.parametrize("display", [LineProgress, LiveProgress])
+@pytest.mark.parametrize(
+    ("hosted", "seconds", "is_named"), [(True, RESTART_S - 1, False), (True, RESTART_S, True), (False, 0, True)]
+)
+def test_a_club_that_is_starting_misses_nobody_for_a_minute(display, hosted, seconds, is_named):
+    clock = runs.Clock()
+    console = Console(file=io.StringIO(), width=160)
+    progress = display(console, clock=clock)
+    status = club(2, 2, "ben", phase="starting", hosted=hosted)
+    clock.now += seconds
+    progress.status(status)
+    progress.phase(awaited(status, []))
+    progress.close()
+    assert ("waiting for ben (stage 1)" in console.file.getvalue()) == is_named
+
+
 def test_a_guest_without_a_stage_and_an_empty_stage_are_shown():
     status, console = club(1, 2, hosted=False, phase="starting", without_stage=("[gus]",)), watched()[3]
     assert awaited(status, []) == "waiting for a machine for stage 1"
