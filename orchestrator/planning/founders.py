@@ -76,7 +76,8 @@ def founder_notes(plan: RunPlan) -> Iterator[str]:
         yield (
             f"Founders compute the reserved stage {one.stage} ({one.layers}), with {size(one.memory_gib * 2**30)} of "
             f"memory on each machine. For {count(plan.best.tokens_per_s)} tokens/s that takes {one.machines:,} of "
-            f"these machines, or {flops(one.tflops * 1e12)} and {count(one.up_mbps)} Mbit/s of uplink together."
+            f"these machines, or {flops(one.tflops * 1e12)} and {count(one.up_mbps)} Mbit/s of uplink together, "
+            "and more for their averages."
         )
     started = founders.replicas * plan.best.layout.stages
     yield (

@@ -1,7 +1,7 @@
 """The public page of an open run: a static folder, with the signed records from which anybody can check it.
 
     index.html, run.json        what people and programs read (`html.py`, `summary.py`)
-    records/START.json          the genesis of each start of the run
+    records/START.json          the genesis of each start of the run (`public_genesis.py`)
     records/START-N.jsonl       its decisions, in segments that only grow (`segments.py`)
     state.json                  what the writer needs to go on without reading the records again
 

@@ -18,10 +18,10 @@ from rich.console import Console
 from actors.steps.consensus.decision import Decision
 from actors.transport.security.identity import authority_id
 from orchestrator.ledger.genesis import Genesis, LedgerError
-from orchestrator.ledger.ledger_file import FORMAT
 from orchestrator.output.plain_names import visible
 from orchestrator.public_page.folder import INDEX, SUMMARY, PageFolder, page_url
 from orchestrator.public_page.html import MAX_ROWS, UPDATED, row_cells
+from orchestrator.public_page.public_genesis import read_genesis
 from orchestrator.public_page.segments import genesis_name, read_segment, segment_name, start_id
 from orchestrator.public_page.standings import Standings
 from orchestrator.public_page.summary import Records, Row, Summary, rows_of
@@ -129,15 +129,7 @@ class _Count:
 
     def _genesis(self, start: str) -> Genesis:
         name = genesis_name(start)
-        data = self._file(name)
-        try:
-            line = dict(json.loads(data))
-        except (ValueError, TypeError, RecursionError):
-            raise LedgerError(f"{name} is damaged.") from None
-        if line.get("format") != FORMAT:
-            raise LedgerError(f"{name} has a format that this Tessera does not read. Install the run's release.")
-        genesis = Genesis.from_dict(line.get("genesis"))
-        genesis.check()
+        genesis = read_genesis(self._file(name), name)
         if (genesis.run_id, authority_id(genesis.authority.encode())) != (self._summary.run_id, self._summary.owner):
             raise LedgerError(f"{name} is of another run or owner than the page.")
         if start_id(genesis) != start or any(one.id == start for one in self.standings.starts):

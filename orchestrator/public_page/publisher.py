@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 from actors.interface.status import Event, MeshStatus, RunPhase
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.contributors import MachineName
+from actors.transport.security.identity import Owner, authority_id
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.installation.install_line import install_command
 from orchestrator.output.evaluations import Figure
@@ -56,7 +57,7 @@ class PagePublisher:
     Args:
         config: of the run.
         report: its report folder.
-        owner: its owner's public key, in hex.
+        owner: the key of its owner.
         door: returns the length of the queue, and the open line.
         on_problem: is told, within `status` and `close`, why the page cannot be written; once for each outage.
     """
@@ -65,7 +66,7 @@ class PagePublisher:
         self,
         config: RunConfig,
         report: Path,
-        owner: str,
+        owner: Owner,
         door: Callable[[], tuple[int, str]],
         on_problem: Callable[[str], None],
     ) -> None:
@@ -151,7 +152,7 @@ class PagePublisher:
         members = [one for one in here.contributors if one.is_member and not one.is_convicted] if here else []
         return Summary(
             run_id=config.run_id,
-            owner=self._owner,
+            owner=authority_id(self._owner.ca_pem),
             updated=round(time.time(), 3),
             state=state,
             parameters=parameter_count(config.model),

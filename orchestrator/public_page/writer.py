@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -12,14 +11,14 @@ from pydantic import TypeAdapter
 
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import ProvenDecision
-from actors.transport.security.identity import authority_id
+from actors.transport.security.identity import Owner, authority_id
 from orchestrator.ledger.genesis import Genesis, LedgerError
-from orchestrator.ledger.ledger_file import FORMAT
 from orchestrator.ledger.ledger_tail import LedgerTail, ledgers_in
 from orchestrator.output.evaluations import Figure
 from orchestrator.public_page.curves import Curves
 from orchestrator.public_page.folder import INDEX, STATE, SUMMARY, PageFolder
 from orchestrator.public_page.html import render_public_page
+from orchestrator.public_page.public_genesis import genesis_file
 from orchestrator.public_page.segments import (
     SEGMENT_BYTES,
     SegmentWriter,
@@ -59,13 +58,15 @@ class PageWriter:
         folder: of the page.
         report: the folder with the ledgers of this start and of earlier ones.
         run_id: of the run.
-        owner: its owner's public key, in hex.
+        owner: the key of its owner.
     """
 
-    def __init__(self, folder: PageFolder, report: Path, run_id: str, owner: str) -> None:
+    def __init__(self, folder: PageFolder, report: Path, run_id: str, owner: Owner) -> None:
+        self._owner = owner
+        key = authority_id(owner.ca_pem)
         self._folder = folder
-        self._state = state = _stored_state(folder) or PageState(run_id, owner)
-        if (state.run_id, state.owner) != (run_id, owner):
+        self._state = state = _stored_state(folder) or PageState(run_id, key)
+        if (state.run_id, state.owner) != (run_id, key):
             which = "with another owner" if state.run_id == run_id else state.run_id
             raise ValueError(f"it has the page of the run {which}. Empty it, or choose another folder")
         self._standings = state.standings
@@ -122,8 +123,7 @@ class PageWriter:
 
     def _begin(self, genesis: Genesis) -> None:
         self._save()
-        beginning = {"format": FORMAT, "genesis": genesis.to_dict()}
-        self._folder.write(genesis_name(start_id(genesis)), json.dumps(beginning).encode())
+        self._folder.write(genesis_name(start_id(genesis)), genesis_file(genesis, self._owner))
         self._segment = SegmentWriter()
         self._number = 0
         self._standings.begin(genesis, self._read)

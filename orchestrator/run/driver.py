@@ -27,7 +27,7 @@ from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import StoreNotShared
 from actors.run_events.driver import CheckpointSkipped, StartedByJob, TelemetryOutputDelayed
 from actors.steps.consensus.commit_record import CommitRecord
-from actors.transport.security.identity import Owner, authority_id
+from actors.transport.security.identity import Owner
 from checkpoint.catalog import is_far_above
 from checkpoint.format.names import CheckpointId
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -294,7 +294,7 @@ class Driver:
                 self._say(f"The public page is not up to date: {problem}.")
             self.telemetry.report(TelemetryOutputDelayed("the public page", problem))
 
-        owner = authority_id(Owner.load(owner_folder_at(self._site, start.run_id)).ca_pem)
+        owner = Owner.load(owner_folder_at(self._site, start.run_id))
         self.telemetry.add("the public page", lambda: PagePublisher(start, self._folder, owner, news, on_problem))
         self._say(f"Public page: {shareable(page) if '://' in (page := start.public.page) else page}")
 

@@ -135,12 +135,13 @@ class ScheduledEvaluations:
             self._end(running, f"its process has failed; see {LOG}")
         elif running is not None and self._clock() - running.began > MAX_HOURS * 3600:
             self._end(running, f"it was ended after {MAX_HOURS} hours")
-        if status.phase != RunPhase.TRAINING or status.commit < 0:
+        if status.phase != RunPhase.TRAINING or status.latest is None:
             return
-        is_due = status.commit // self._every > self._period
-        self._period = status.commit // self._every  # it falls with a rollback
+        commit = status.latest.commit  # `status.commit` is 0 while that participant loads its state
+        is_due = commit // self._every > self._period
+        self._period = commit // self._every  # it falls with a rollback
         if is_due and self._running is None:
-            self._start(status.commit)
+            self._start(commit)
         elif is_due and self._running is not None and not self._running.has_delayed:
             self._running.has_delayed = True
             self._report(EvaluationSkipped(self._running.commit))

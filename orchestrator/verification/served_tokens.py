@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from actors.accounting.tallies import Row, Tally, TallyBook, Witness
+from actors.steps.consensus.contributors import public_name
 from actors.steps.consensus.proof import ProvenDecision
 from actors.transport.security.identity import is_signed
 from orchestrator.ledger.genesis import Genesis, LedgerError
@@ -47,15 +48,19 @@ def members_of(genesis: Genesis, decisions: Iterable[ProvenDecision], run: Prove
     liars = set[str]()
     view = -1
     groups: dict[str, str] = {}
+    contributors = set[str]()
     for decision in (proven.decision for proven in islice(decisions, run.decisions)):
         liars.update(decision.liars_removed)
         if decision.view_number != view:
             names = names | {one.peer_id: one.name for one in decision.members}
             view = decision.view_number
             groups |= decision.group_by_peer
+            contributors |= decision.contributors
     convicted = (one for one in run.convictions if one.peer_id not in liars)
     forfeits = {one.peer_id: one.forfeits_from for one in convicted if one.forfeits_from is not None}
-    return Members(names, frozenset({*liars, *forfeits}), people_of(names, groups), forfeits)
+    # Two accounts may have chosen the same name.
+    accounts = {peer: f"{public_name(names[peer])} ({groups[peer]})" for peer in contributors & names.keys()}
+    return Members(names, frozenset({*liars, *forfeits}), people_of(names, groups) | accounts, forfeits)
 
 
 @dataclass

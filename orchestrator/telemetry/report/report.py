@@ -194,6 +194,7 @@ class Report:
         self._expected = participants
         self._total_steps = total_steps
         self.is_hosted = bool(self._config.get("mesh", {}).get("hosted"))
+        self._changes: list[ShownChange] = []
         self.clear()
 
     def set_total_steps(self, steps: int) -> None:
@@ -238,7 +239,7 @@ class Report:
         self._outcome: str | None = None
         self._failure = ""
         self._evaluations: list[dict[str, Any]] = []
-        self._changes: list[ShownChange] = []
+        self._changes = []
 
     def restore(self, earlier: Mapping[str, Any]) -> None:
         """Take from an earlier report.json what no journal has. Raises LookupError, TypeError, ValueError."""

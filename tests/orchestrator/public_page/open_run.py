@@ -38,7 +38,7 @@ class OpenRun:
         self._ledger: LedgerFile | None = None
         self.start()
 
-    def start(self, timeline: int = 0, resumed: tuple[int, int] | None = None) -> None:
+    def start(self, timeline: int = 0, resumed: tuple[int, int] | None = None, **checkpoint: str) -> None:
         """Begin the run, or resume it from a timeline and a commit. All machines get new keys."""
         self.close()
         stages = {"first": 0, **dict.fromkeys(self._machines, 0), "last": 1}
@@ -48,6 +48,7 @@ class OpenRun:
         founders = (members["first"], members["last"])
         settings = shared_values(self.config)
         settings["checkpoint"]["first_timeline"] = timeline
+        settings["checkpoint"] |= checkpoint
         settings["checkpoint"]["resume_timeline"], settings["checkpoint"]["resume_commit"] = resumed or (None, None)
         signature = self.owner.sign(founding_text("open", founders)).hex()
         self.genesis = Genesis("open", founders, self.owner.ca_pem.decode(), signature, settings)
@@ -86,7 +87,7 @@ class OpenRun:
             self._ledger.close()
 
     def writer(self, folder: PageFolder | None = None) -> PageWriter:
-        return PageWriter(folder or PageFolder(str(self.page)), self.report, "open", self.owner_key)
+        return PageWriter(folder or PageFolder(str(self.page)), self.report, "open", self.owner)
 
     @property
     def now(self) -> Summary:

@@ -12,6 +12,7 @@ from dataclasses import replace
 import pytest
 
 from actors.steps.consensus.decision import Decision
+from actors.transport.security.identity import Owner
 from checkpoint.format.errors import StoreError
 from orchestrator.config.run_config import ConfigError
 from orchestrator.ledger.ledger_file import Ledger
@@ -74,9 +75,9 @@ def test_lost_steps_earn_nothing_and_the_shares_are_those_of_tessera_shares(run)
     stored = StoredRuns()
     stored.search([run.report])
     lineage = lineage_of(stored, stored.add(run.report))
-    shares = shares_of(lineage.runs, SharesConfig(), lambda _, name, peer: name[5:8] if "_" in name else "founders")
+    shares = shares_of(lineage.runs, SharesConfig(), lambda _, name, peer: "founders" * (name in ("first", "last")))
     assert {row["name"]: row["share"] for row in found["leaderboard"]} == {
-        one.name: pytest.approx(float(one.share)) for one in shares
+        one.name.split()[0]: pytest.approx(float(one.share)) for one in shares
     }
 
 
@@ -163,7 +164,7 @@ def test_nothing_is_lost_or_counted_twice_after_a_failed_upload(run, failing):
 def test_the_page_of_another_run_is_not_replaced(run):
     run.publish()
     with pytest.raises(ValueError, match="page of the run with another owner"):
-        writer.PageWriter(PageFolder(str(run.page)), run.report, "open", "00" * 32)
+        writer.PageWriter(PageFolder(str(run.page)), run.report, "open", Owner.create(run.page / "other"))
 
 
 def test_a_missing_decision_is_awaited_once(run):
@@ -186,10 +187,16 @@ def test_the_sources_of_a_changed_mix_stay_private_and_the_signatures_still_fit(
     segments = sorted(run.page.glob("records/*.jsonl"))
     published = [one.decision for path in segments for one in read_segment(path.read_bytes())]
     assert [one.digest for one in published] == [one.decision.digest for one in Ledger(run.report)]
+    run.start(1, resumed=(0, 6), changes=json.dumps({"mixes": [[48, mix]]}))
+    run.train(1)
+    run.publish()
     texts = [repr(published), *(path.read_text() for path in run.page.rglob("*.*"))]
     assert not [text for text in texts if re.search("/home/lab|nas.lab", text)]
     assert summary(run)["changes"][0]["settings"] == "data.mix=75% web + 25% code"
     assert is_proven(run)
+    resumed = run.page / "records" / f"{summary(run)['records'][1]['start']}.json"
+    resumed.write_text(resumed.read_text().replace('"resume_commit": 6', '"resume_commit": 7'))
+    assert "has not signed the settings" in check_page(str(run.page), lambda run_id, owner: True).problems[0]
 
 
 def test_names_stay_text_and_the_page_loads_nothing(tmp_path):
@@ -229,7 +236,7 @@ def test_a_bucket_gets_the_types_of_the_files():
 def publish_until_closed(run, page):
     problems = []
     config = replace(run.config, public=replace(run.config.public, page=str(page)))
-    sink = publisher.PagePublisher(config, run.report, run.owner_key, lambda: (7, "tessera-open1-x"), problems.append)
+    sink = publisher.PagePublisher(config, run.report, run.owner, lambda: (7, "tessera-open1-x"), problems.append)
     sink.status(runs.status(runs.participants(4, 2), 2, 100))
     return sink, problems
 

@@ -12,6 +12,7 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.output.evaluations import read_figures
 from orchestrator.run.evaluations import MAX_HOURS, Job, ScheduledEvaluations, evaluation_job
 from orchestrator.trustee.sealed_run import with_trustees
+from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.telemetry.runs import Clock, status
 
 SCORES = """
@@ -33,7 +34,7 @@ def schedule(folder, program, clock=None, first_commit=0):
 
 def look(evaluations, *commits):
     for commit in commits:
-        evaluations.look(status([], commit, 100))
+        evaluations.look(replace(status([], 0, 100), latest=commit_record(commit - 1)))
 
 
 @pytest.mark.parametrize(
@@ -45,7 +46,7 @@ def look(evaluations, *commits):
 )
 def test_the_result_or_the_failure_is_reported(tmp_path, program, sentence):
     evaluations, events = schedule(tmp_path, program)
-    look(evaluations, 0, 9, 10)
+    look(evaluations, 1, 9, 10)
     evaluations._running.process.wait()
     look(evaluations, 12, 19)
     evaluations.close()
