@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from actors.transport.security.identity import Owner
@@ -36,7 +36,7 @@ def genesis_file(genesis: Genesis, owner: Owner) -> bytes:
     line: dict[str, Any] = {"format": FORMAT, "genesis": genesis.to_dict()}
     settings = _without_places(genesis.settings)
     if settings != genesis.settings:
-        abridged = _Abridged(**(vars(genesis) | {"settings": settings}), real_hash=genesis.config_hash)
+        abridged = _Abridged(**vars(replace(genesis, settings=settings)), real_hash=genesis.config_hash)
         line["genesis"]["settings"] = settings
         line["withheld"] = [abridged.real_hash, owner.sign(abridged.text).hex()]
     return json.dumps(line).encode()
