@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 
 from checkpoint.format.errors import DamagedError, NoCheckpointError, UnsupportedVersionError
-from checkpoint.format.manifest import Manifest
+from checkpoint.format.manifest import MIX_START, OPEN, Manifest
 from checkpoint.format.names import DCP_METADATA, CheckpointId, data_file
 from checkpoint.format.receipts import PartReceipt
 from checkpoint.kept import is_kept
@@ -102,8 +102,9 @@ def _with_loss_judged(found: CatalogEntry, older: Iterable[Manifest | None]) -> 
     manifest = found.manifest
     if found.state is not CheckpointState.GOOD or manifest is None or manifest.loss is None:
         return found
-    data = manifest.data_position.get("fingerprint")
-    comparable = [one for one in older if one is not None and one.data_position.get("fingerprint") == data]
+    if manifest.data_position.get(OPEN):
+        return found
+    comparable = [one for one in older if one is not None and _data_of(one) == _data_of(manifest)]
     losses = {one.loss: one.id.folder for one in comparable if one.loss is not None}
     fine_tuning = bool(manifest.data_position.get("fine_tuning"))
     if not losses or not is_far_above(manifest.loss, min(losses), fine_tuning=fine_tuning):
@@ -113,6 +114,11 @@ def _with_loss_judged(found: CatalogEntry, older: Iterable[Manifest | None]) -> 
         f"{losses[min(losses)]}: the training had diverged."
     )
     return replace(found, state=CheckpointState.DIVERGED, problems=(problem,))
+
+
+def _data_of(manifest: Manifest) -> tuple[object, ...]:
+    """Return what two checkpoints have in common if their losses can be compared."""
+    return tuple(map(manifest.data_position.get, ("fingerprint", MIX_START, OPEN)))
 
 
 def _older_manifests(store: Store, ids: Sequence[CheckpointId]) -> Iterator[Manifest]:

@@ -240,7 +240,10 @@ class FailureDetector:
     def _doubts(self, statement: FailureStatement) -> bool:
         reporter = statement.reporter
         context = self._context
-        return reporter != context.local_id and context.voices.doubted(reporter, context.now)
+        known = context.table.records
+        is_stranger = reporter in known and context.is_stranger(known[reporter])
+        is_outranked = is_stranger and not context.is_stranger(known[statement.subject])
+        return reporter != context.local_id and (is_outranked or context.voices.doubted(reporter, context.now))
 
     def _check_doubted(self, subject: str) -> None:
         """A member that is not believed says that another one has failed: this member finds out itself."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 import random
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from actors.membership.dissemination import Dissemination
 from actors.membership.failure_detector import FailureDetector, PartitionDetector
@@ -104,6 +104,10 @@ class Membership:
         self._next_at = now
         self.left = False
         """This member has left; the core does nothing more."""
+
+    def doubt(self, is_stranger: Callable[[MemberRecord], bool]) -> None:
+        """From now on, probe a member that is no stranger before believing a stranger that it has failed."""
+        self._context.is_stranger = is_stranger
 
     # State
 

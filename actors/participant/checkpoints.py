@@ -33,7 +33,7 @@ from checkpoint.commit import commit
 from checkpoint.format.best_step import BEST, BestStep
 from checkpoint.format.errors import CheckpointError, StoreError
 from checkpoint.format.holdings import Holding
-from checkpoint.format.manifest import CHANGES, VERSION, Manifest
+from checkpoint.format.manifest import CHANGES, MIX_START, OPEN, VERSION, Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.receipts import PartReceipt, StageReceipt
 from checkpoint.format.seal import SEALED_VERSION
@@ -264,6 +264,10 @@ def commit_checkpoint(
     position = {"step": commit_number, "samples": steering.sample_at(commit_number), "fingerprint": spec.fingerprint}
     if history := steering.history_at(commit_number):
         position[CHANGES] = history.to_text()
+    if history.mixes:
+        position[MIX_START] = history.mixes[-1][0]
+    if layout.reserved_stages:
+        position[OPEN] = True
     manifest = Manifest(
         id,
         spec.run_id,

@@ -57,6 +57,7 @@ from actors.shards.profiler import StepProfiler
 from actors.shards.supervisor import MakeShards, ShardSupervisor, describe_failure
 from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.contributors import is_contributor_ticket
 from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.membership_messages import (
     ChangeSettings,
@@ -213,6 +214,8 @@ class ParticipantRuntime:
             rng,
             self._broken,
         )
+        if spec.layout.reserved_stages:
+            self.gossip.core.doubt(lambda record: is_contributor_ticket(record.ticket, record.group))
         self._peers = PeerLinks(
             self.gossip, self.transport, self.shards.resolve, self._spawn, self.handle, event_log.add, send_limits(spec)
         )

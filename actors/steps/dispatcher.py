@@ -11,6 +11,7 @@ from typing import Any
 
 from actors.run_events.participant import ClaimRefused, PeerUnreachable
 from actors.steps.consensus.leader_messages import Plan, StartAveraging
+from actors.steps.consensus.membership_messages import ChangeSettings
 from actors.steps.consensus.messages import DecisionRequest
 from actors.steps.core import events
 from actors.steps.core.effects import SuspectPeer
@@ -50,7 +51,7 @@ ORDER: tuple[tuple[type[Part], type[Part], str], ...] = (
 """Parts of which the first sees each hook before the second, and why. All others see it in any order."""
 ADMITTING = {"slot_begun", "parameters_ready", "parameters_hashed"}
 """Hooks after which messages that were kept are tried again."""
-FOUNDERS_ONLY = (CheckpointAnnounced, PartWritten, StageComplete, StoreAccess)
+FOUNDERS_ONLY = (CheckpointAnnounced, PartWritten, StageComplete, StoreAccess, ChangeSettings)
 MAX_OWN_MESSAGES = 100_000
 """Messages to itself within one event: more are a fault of this program."""
 
@@ -283,7 +284,7 @@ class Dispatcher:
             context.ignore("work in a run that does not train")
             return False
         if isinstance(message, FOUNDERS_ONLY) and is_contributor(context, peer):
-            context.ignore("a contributor's word about checkpoints")
+            context.ignore("a contributor's word about checkpoints or settings")
             return False
         match message:
             case StepMessage():

@@ -21,6 +21,10 @@ FORMAT = "tessera-checkpoint"
 VERSION = 2
 TIMELINE_FIELDS = {1: "history", 2: "timeline", SEALED_VERSION: "timeline"}
 """Format versions that can be read -> their name of the timeline."""
+OPEN = "open"
+"""Key of `data_position`: strangers have reported the loss, so it is no reason to refuse a checkpoint."""
+MIX_START = "mix_start"
+"""Key of `data_position`: the first sample of the newest mix, if the owner has changed it."""
 CHANGES = "changes"
 """The entry of `data_position` with what `tessera set` has changed, if anything."""
 MAX_MANIFEST_BYTES = 32 << 20

@@ -54,6 +54,8 @@ def set_settings(run_id: str, arguments: Sequence[str], address: str, owner: str
             why = "another change came first" if decided else "the run has trained its last step"
             raise ConfigError(f"Nothing was changed, because {why}. See `tessera set {run_id}`.")
     say(f"From step {decided[0].step} on, run {run_id} has {described(steering.resolved(decided[0]))}.")
+    if config.checkpoint.url:
+        say("A checkpoint follows this round. If you stop the run before that, give the change again.")
     return 0
 
 

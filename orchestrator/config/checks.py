@@ -136,6 +136,8 @@ def _check_open(config: RunConfig) -> None:
         raise ConfigError("layout.reserved_stages leaves no stage for contributors. Reserve fewer, or use more stages.")
     if config.mesh.hosted:
         raise ConfigError("layout.reserved_stages is for `tessera train`: a club stays closed. Leave it out.")
+    if config.train.patience:
+        raise ConfigError("With train.patience, contributors could end an open run by false losses. Leave it out.")
     for key, address in (("listen", public.listen), *(("doors", one) for one in public.doors)):
         try:
             split_address(address)

@@ -62,13 +62,15 @@ def start_in_background(run_id: str, name: str, console: Console) -> int:
     return 0
 
 
-def service_unit(run_id: str) -> str:
+def service_unit(run_id: str, final_code: int = 0) -> str:
     """Return a systemd unit that runs this command after each start of the machine; on a Mac, launchd's file.
 
+    `final_code`: an exit code after which it is of no use to start again.
     Raises ConfigError for a path that a unit cannot hold.
     """
     if sys.platform == "darwin":
         return _launchd_agent(run_id)
+    final = f"RestartPreventExitStatus={final_code}\n" if final_code else ""
     command = " ".join([_unit_program(sys.executable), *map(_unit_word, own_command(SERVICE)[1:])])
     return f"""\
 [Unit]
@@ -88,7 +90,7 @@ OOMPolicy=continue
 Restart=on-failure
 RestartSec=60
 SuccessExitStatus=130
-
+{final}
 [Install]
 WantedBy=default.target
 """

@@ -27,6 +27,7 @@ class Machine:
     device: str
     tflops: float
     up_mbps: float
+    """0 if it is not known."""
     free: FreeMemory
 
     @property
@@ -34,7 +35,8 @@ class Machine:
         """Says it to its owner."""
         memory = size(max(self.free.gpus, default=self.free.machine))
         speed = f"{self.tflops:.3g} TFLOP/s"
-        return f"This machine has {speed} ({self.device}), {memory} free, and an uplink of {_mbps(self.up_mbps)}."
+        uplink = f"an uplink of {_mbps(self.up_mbps)}" if self.up_mbps else "an uplink that no door had time to measure"
+        return f"This machine has {speed} ({self.device}), {memory} free, and {uplink}."
 
 
 def contributor_config(line: PublicLine, name: str, terms: Terms, folder: Path, settings: Sequence[str]) -> RunConfig:
@@ -64,7 +66,7 @@ def shortfalls(config: RunConfig, terms: Terms, machine: Machine) -> Iterator[st
             f"it needs {terms.min_tflops:.3g} TFLOP/s, which is {terms.min_tflops - machine.tflops:.3g} more than this "
             f"machine's {machine.tflops:.3g}"
         )
-    if machine.up_mbps < terms.min_up_mbps:
+    if 0 < machine.up_mbps < terms.min_up_mbps:
         yield (
             f"it needs an uplink of {_mbps(terms.min_up_mbps)}, which is {_mbps(terms.min_up_mbps - machine.up_mbps)} "
             f"more than this machine's {_mbps(machine.up_mbps)}"

@@ -52,6 +52,8 @@ class Change:
     """The owner's signature of the settings; empty for a skip."""
     skipped: int = 0
     """The number of samples that are left out before this step."""
+    moved: int = 0
+    """By how many steps rollbacks have moved it. `+500` still counts from the step at which it was decided."""
 
     @cached_property
     def values(self) -> dict[str, Any]:
@@ -176,7 +178,7 @@ class Steering:
 
     def resolved(self, change: Change) -> dict[str, Any]:
         """Return the settings of a change, with numbers in place of `+500`. No run ends before its present step."""
-        updates = self.codec_steps.updates_before(change.step)
+        updates = self.codec_steps.updates_before(change.step + change.moved)
         values = dict(change.values)
         for key in COUNTS_UPDATES:
             if isinstance(values.get(key), str):
@@ -209,7 +211,9 @@ class Steering:
 
 def moved_to(changes: Iterable[Change], commit: int) -> tuple[Change, ...]:
     """Return the changes after a rollback to a commit. The steps that are repeated have the newest settings."""
-    return tuple(replace(one, step=commit) if one.step > commit else one for one in changes)
+    return tuple(
+        replace(one, step=commit, moved=one.moved + one.step - commit) if one.step > commit else one for one in changes
+    )
 
 
 def described(values: Mapping[str, Any]) -> str:

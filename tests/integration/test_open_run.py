@@ -1,7 +1,9 @@
 """Open runs in the joint world: what contributors cannot do, however many of them are one person."""
 
+import math
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from actors.steps.checks import verdict
@@ -17,8 +19,8 @@ from tests.effort import by_effort
 pytestmark = pytest.mark.slow
 
 
-def small_world(tmp_path, garbage=range(0), **train):
-    spec = seeds.open_spec(2, 1, str(tmp_path))
+def small_world(tmp_path, garbage=range(0), interval=1, **train):
+    spec = seeds.open_spec(2, 1, str(tmp_path), interval=interval)
     world = OpenWorld(0, replace(spec, train=replace(spec.train, **train)), Quality(0.02, 0.0), 0.4, garbage)
     world.audit = OpenAudit(world)
     world.until(lambda: 1 in world.invariants.decisions, 120)
@@ -71,6 +73,28 @@ def test_a_contributor_that_cheats_is_convicted_with_a_founders_word(tmp_path):
         assert world.decision.convicted == (cheat.peer,)
         (evidence,) = next(one.evidence for one in world.invariants.decisions.values() if one.evidence)
         assert world.named("s0r0").peer in {one.twin for one in evidence.twins}
+
+
+def test_contributors_cannot_declare_founders_dead(tmp_path):
+    with small_world(tmp_path) as world:
+        sybil.defame(world, joined(world, 2))
+        world.run(10)
+        for home in world.founders:
+            assert home.runtime.gossip.core._context.refused["doubted"]
+            assert not [event for _, event in home.runtime.log.events if " is dead" in event.text]
+            assert home.runtime.gossip.core.member_count == 4
+
+
+@pytest.mark.parametrize("interval", [1, 3])
+def test_a_contributor_whose_values_are_not_finite_does_not_end_the_run(tmp_path, interval):
+    with small_world(tmp_path, steps=12, interval=interval) as world:
+        (home,) = joined(world, 1)
+        engine = home.shards.engine
+        forward = engine.forward
+        engine.forward = lambda *given: tuple(one * np.float32("nan") for one in forward(*given))
+        finish(world)
+        assert not world.decision.rollbacks
+        assert all(math.isfinite(record.loss) for record in world.invariants.steps.values())
 
 
 @pytest.mark.parametrize("attack", [sybil.stall, sybil.freeze, sybil.vanish])

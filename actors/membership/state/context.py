@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from collections.abc import Callable
 
 from actors.membership.state.broadcast import Broadcasts
 from actors.membership.state.events import Changed, Effect, MemberChange, Send
 from actors.membership.state.messages import Message
 from actors.membership.state.profile import MembershipProfile
-from actors.membership.state.statements import StatementSigner
+from actors.membership.state.statements import MemberRecord, StatementSigner
 from actors.membership.state.suspicion import Suspicion
 from actors.membership.state.table import MemberTable
 from actors.membership.state.voices import Voices
@@ -59,6 +60,8 @@ class MembershipContext:
         self.broadcasts = Broadcasts(profile.min_transmits)
         self.suspicions: dict[str, Suspicion] = {}
         self.voices = Voices()
+        self.is_stranger: Callable[[MemberRecord], bool] = lambda record: False
+        """Whether a member's reports count only against others of its kind."""
         self.heard_at: dict[str, float] = {}
         """When each member in the view last sent something to this one."""
         self.refused: Counter[str] = Counter()

@@ -27,6 +27,11 @@ def is_contributor(context: StepContext, peer: str) -> bool:
     return peer in context.decision.contributors or (by_certificate and peer not in context.decision.assignments)
 
 
+def counts_against(context: StepContext, witness: str, subject: str) -> bool:
+    """Whether one participant's word about another one counts."""
+    return not is_contributor(context, witness) or is_contributor(context, subject)
+
+
 def founders_among(context: StepContext, peers: Iterable[str]) -> list[str]:
     """Return those of the participants that are no contributors, in their order."""
     if not context.setup.layout.reserved_stages:

@@ -48,6 +48,11 @@ def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) ->
     given = dict(decision.above_share)
     if stage in decision.reserved and peer in decision.contributors:
         return False
+    if stage in decision.reserved and setup.checkpoint.is_sealed:  # false names give a site all other stages
+        held = layers_held(decision, model, group_of(decision, peer))
+        lacking = model.layers(decision.reserved) - held
+        if len(decision.reserved) > 1 and lacking and lacking <= model.layers([stage]):
+            return False
     if not allowed(setup, (*decision.assignments.get(peer, ()), stage)) or not setup.admits(peer, stage):
         return False
     return setup.stages == 1 or all(

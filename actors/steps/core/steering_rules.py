@@ -68,7 +68,7 @@ def changes_error(context: StepContext, decision: Decision) -> str:
     if decision.changes[:-1] != known or len(decision.changes) <= len(known):
         return "it rewrites earlier changes of settings"
     new = decision.changes[-1]
-    if decision.record is not None or new.step != decision.step:
+    if decision.record is not None or new.step != decision.step or new.moved:
         return "it changes settings, and not between two rounds"
     if not new.signature:
         is_skip = new == Change(new.step, skipped=new.skipped) and 0 < new.skipped <= most_skipped(context, new.step)

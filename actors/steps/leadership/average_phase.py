@@ -112,6 +112,8 @@ class AveragePhase(Phase):
             return self._settle(outcome)
         for peer, how in outcome.contradicting.items():
             self._slot.exclude(peer, how)
+        if outcome.spoilt:
+            planner.discard_all(self._slot.broadcast.number + 1)
         if outcome.fatal:
             self._fail(outcome)
             return self.name

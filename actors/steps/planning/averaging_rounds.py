@@ -54,6 +54,8 @@ class AveragingOutcome:
     """Members without which the step continues, as they contradict others again and again -> how."""
     disputed: tuple[int, ...] = ()
     """Stages whose replicas report different parameters again and again, without a majority."""
+    spoilt: bool = False
+    """Whether the others must discard their gradients, too, since those that are left out may have spoilt them."""
 
 
 def _is_too_large(decision: Decision) -> bool:
@@ -83,6 +85,7 @@ class AveragingRounds:
         """Members that have reported progress since the round last got more time."""
         self._wrong = 0
         """How often the reports did not match in this slot."""
+        self._was_spoilt = False
         self._counted_at = 0.0
         """When every stage had counted every microbatch."""
 
@@ -132,7 +135,8 @@ class AveragingRounds:
     def advances(self, sender: str, number: tuple[int, int, int]) -> bool:
         """Note that a member reports progress in the round of an order. Return whether more say so than may lie."""
         order = self._order
-        if order is not None and number == (order.slot, order.ballot, order.number) and sender in self.members:
+        is_believed = sender in self.members and sender not in self._context.decision.contributors
+        if order is not None and number == (order.slot, order.ballot, order.number) and is_believed:
             self._advancing.add(sender)
         enough = len(self._advancing) > self._context.view.tolerated
         if enough:
@@ -159,6 +163,8 @@ class AveragingRounds:
         stage_of = self._member_reports.stage_of
         members = self.members
         missing = {peer for peer in message.missing if peer in members and stage_of(peer) == stage_of(sender)}
+        if sender in (contributors := self._context.decision.contributors):
+            missing &= contributors
         accused = self._accused.setdefault(sender, set())
         accused.update(missing)
         # A liar could otherwise have all other replicas of its stage left out, one after the other.
@@ -251,9 +257,15 @@ class AveragingRounds:
         infinite = [peer for peer, report in self.reports.items() if not math.isfinite(report.sum_of_squares)]
         if diverged and len(infinite) <= self._context.view.tolerated:
             left_out = dict.fromkeys(infinite, "it alone reports a gradient that is not finite")
-        if not left_out:  # contributors must not end the run: the founders repeat the round without them
-            suspects = self._context.decision.contributors.intersection(infinite if diverged else self.reports)
-            left_out = dict.fromkeys(sorted(suspects), "its stage has no usable average with its contributors")
+        contributors = self._context.decision.contributors & self._context.view.peers
+        is_open = bool(self._context.decision.contributors)
+        if diverged and is_open and not self._was_spoilt:
+            self._was_spoilt = True  # one that has sent values that are not finite may be in any stage, or gone
+            reasons = dict.fromkeys(sorted(contributors), "the founders repeat the round alone")
+            return AveragingOutcome(error=error, diverged=True, contradicting=reasons, spoilt=True)
+        if not left_out:  # contributors must not end the run
+            suspects = sorted(contributors.intersection(self.reports))
+            left_out = dict.fromkeys(suspects, "its stage has no usable average with its contributors")
         hashes = {stage: {self.reports[peer].parameter_hash for peer in group} for stage, group in order.groups.items()}
         disputed = tuple(stage for stage, found in hashes.items() if len(found) > 1)
         return AveragingOutcome(

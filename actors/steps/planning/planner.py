@@ -273,6 +273,14 @@ class Planner:
             self.planned = False
             context.notify(CountedTwice(self.step, context.named(peer)))
 
+    def discard_all(self, number: int) -> None:
+        """Let order `number` tell all workers to discard their gradients."""
+        member_reports = self._member_reports
+        for peer in member_reports.workers():
+            member_reports.resetting[peer] = number
+            member_reports.counted.forget(peer)
+        self.round.losses.clear()
+
     def stalled(self) -> None:
         """No microbatch was completed in time, so all start again, on other routes if possible."""
         self._stalls += 1

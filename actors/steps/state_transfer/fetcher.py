@@ -13,6 +13,7 @@ from actors.steps.averaging.formats import AverageFormat, format_of_step
 from actors.steps.core.arrays import average_digest, chunk_size
 from actors.steps.core.effects import ApplyUpdate, LoadState, StoreChunk
 from actors.steps.core.events import ChunkStored, ShardsReady, StateLoaded, StateNotLoaded
+from actors.steps.core.founders import counts_against
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import Tensors
@@ -376,6 +377,7 @@ class StateFetcher(Part):
         context = self._context
         mine = message.commit == context.held.commit and message.parameter_hash == context.held.parameter_hash
         to_be_believed = not context.paxos.is_admitted or peer == context.leader.peer_id
+        to_be_believed &= counts_against(context, peer, context.me.peer_id)
         if not mine or not to_be_believed or self._busy is not None:
             context.ignore("an unfounded mismatch")
             return False

@@ -13,7 +13,7 @@ from actors.steps.consensus.membership_messages import (
     StageRequest,
     StateAttestation,
 )
-from actors.steps.core.founders import is_contributor
+from actors.steps.core.founders import counts_against
 from actors.steps.core.step_state import StepContext
 
 JOIN_HEARTBEATS = 10
@@ -82,14 +82,19 @@ class AdmissionQueue:
                 self._asked_at.setdefault(sender, self._context.now)
             case LeaveRequest():
                 self.leaving[sender] = message.generation
+            case StateAttestation() if not counts_against(self._context, sender, message.peer):
+                self._context.ignore("a contributor's word about a founder's state")
+                return False
             case StateAttestation():
                 self.attested[message.peer] = (message.generation, message.commit)
         return True
 
     def _is_void(self, peer: str) -> bool:
+        """Whether a door has made a participant's ticket for an earlier start, also if the run is closed since."""
         context = self._context
-        machine = MachineName.parse(context.peers.names.get(peer, "")) if is_contributor(context, peer) else None
-        return machine is not None and machine.timeline != context.setup.first_timeline
+        machine = MachineName.parse(context.peers.names.get(peer, "")) if peer in context.peers.tickets else None
+        is_open = bool(context.setup.layout.reserved_stages)
+        return machine is not None and not (is_open and machine.timeline == context.setup.first_timeline)
 
     def waited_for_stage(self, peer: str) -> float:
         """Return the seconds since a participant first asked for a stage."""

@@ -15,7 +15,7 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.membership_messages import AdmissionRequest
-from actors.steps.core.founders import founders_among
+from actors.steps.core.founders import founders_among, is_contributor
 from actors.steps.core.level_rules import next_level
 from actors.steps.core.named_manifests import manifests_to_name
 from actors.steps.core.pardon_rules import pardons_with
@@ -137,9 +137,11 @@ class _Draft:
         context = self._context
         waiting = self._admission_queue
         served = self._member_reports.served_stages()
+        with_founder = served.difference(self._member_reports.missing_stages())
         long_waiting = waiting.long_waiting()
         for peer, join in waiting.joiners.items():
-            attested = join.stage not in served or _attested(context, waiting, peer, join)
+            attesters = served if is_contributor(context, peer) else with_founder
+            attested = join.stage not in attesters or _attested(context, waiting, peer, join)
             taken = any(member.name == join.name for other, member in self.members.items() if other != peer)
             may = attested and not taken and may_hold(context, peer, join.stage)
             ready = join.report.commit == context.step or (join.stage in lost and has_store(context, peer))

@@ -7,6 +7,7 @@ replace a participant whose run has been resumed.
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 import shlex
 import shutil
@@ -20,13 +21,15 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from rich.console import Console
 
-from actors.limits.allowance import LEAVE
+from actors.limits.allowance import LEAVE, PAUSE, PAUSED, USAGE
 from actors.participant.storage.state_dir import joined_folder, joined_folders
 from actors.steps.consensus.contributors import MachineName
 from actors.transport.security.identity import Identity
 from actors.transport.security.vouchers import Voucher
+from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.cli.joining.join import How
 from orchestrator.config.run_config import ConfigError
 from orchestrator.joining.account import own_account
@@ -47,6 +50,8 @@ RETRY_S = 10.0
 NEWS_S = 15.0
 """The seconds between two requests: while no door answers, and while this machine works."""
 MAX_SILENCE_S = 14 * 86400.0
+MEASUREMENTS = 12
+"""After this many attempts, the uplink counts as enough: others could keep a door busy for ever."""
 MAX_FAILURES = 5
 STEADY_S = 600.0
 """The command ends after this many participants in a row that have each ended sooner, in one start of the run."""
@@ -68,7 +73,7 @@ def contribute(
     """
     account = own_account(name, account_file)
     if how is How.SERVICE:
-        sys.stdout.write(service_unit(line.run_id))
+        sys.stdout.write(service_unit(line.run_id, final_code=2))
         return 0
     say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
     folder = joined_folder(line.run_id, account.name)
@@ -124,23 +129,29 @@ class Contributor:
         config = contributor_config(client.line, client.name, terms, folder, self._settings)
         check_consent(config.model, folder, self._block, self._waiting.console)
         self._block = config.model.block
-        up_mbps = 0.0
-        while not up_mbps:
-            with contextlib.suppress(NoDoorError):
-                up_mbps = client.uplink_mbps()
-            if not up_mbps:
-                self._waiting.wait("the run is busy measuring other machines", RETRY_S)
-                self._ask("news")
-        machine = measure(config, up_mbps)
+        machine = measure(config, self._uplink_mbps(MEASUREMENTS if terms.min_up_mbps else 1))
         self._say(machine.sentence)
         if missed := list(shortfalls(config, terms, machine)):
             raise ConfigError(f"Run {self._run_id} cannot use this machine: {'; and '.join(missed)}.")
+
+    def _uplink_mbps(self, attempts: int) -> float:
+        """Return 0 if no door has time to measure it."""
+        for attempt in range(attempts):
+            if attempt:
+                self._waiting.wait("the run is busy measuring other machines", RETRY_S)
+                self._ask("news")
+            with contextlib.suppress(NoDoorError):
+                if mbps := self._client.uplink_mbps():
+                    return mbps
+        return 0.0
 
     def run(self) -> int:
         """Queue and work, again and again. Return the exit code. Raises ConfigError and RunFinishedError."""
         failures = 0
         last_start = ""
         while True:
+            while (self._waiting.folder / PAUSE).exists():
+                self._waiting.wait(PAUSED, RETRY_S)
             answer = self._queue()
             failures = failures if answer.start == last_start else 0
             last_start = answer.start
@@ -196,6 +207,8 @@ class Contributor:
             raise ConfigError("The door has sent a ticket for something else than this line. Tell the run's owner.")
         ticket = replace(ticket, voucher=Voucher(ticket.voucher.certificate, self._client.machine.private_bytes))
         folder = self._fresh_folder(ticket.name, admission.start)
+        _give_key(folder / ticket.name, self._client.machine)
+        _copy(self._waiting.folder, folder, PAUSE, USAGE)
         allowed = ["--allow-block", self._block] if self._block else []
         process = self._start([*PROGRAM, "join", ticket.encode(), *self._settings, *allowed])
         try:
@@ -210,6 +223,7 @@ class Contributor:
             raise
         finally:
             _end(process)
+            _copy(folder, self._waiting.folder, USAGE)
         if (folder / LEAVE).exists():
             raise KeyboardInterrupt
         return process.returncode
@@ -245,6 +259,23 @@ class Contributor:
         folder.mkdir(mode=0o700, exist_ok=True)
         (folder / "start").write_text(start)
         return folder
+
+
+def _give_key(folder: Path, machine: Identity) -> None:
+    """Give the participant the same key under every name, since a voucher counts for one, and a new certificate."""
+    seed = hashlib.blake2b(machine.private_bytes, digest_size=32, person=b"participant").digest()
+    identity = Identity(folder, Ed25519PrivateKey.from_private_bytes(seed))
+    folder.mkdir(mode=0o700, exist_ok=True)
+    with atomic_write(identity.key_path) as output:
+        output.write(identity.private_pem)
+    identity.cert_path.unlink(missing_ok=True)
+
+
+def _copy(source: Path, target: Path, *names: str) -> None:
+    """Carry what this machine's limits remember from one participant to the next."""
+    for name in names:
+        with contextlib.suppress(FileNotFoundError):
+            shutil.copyfile(source / name, target / name)
 
 
 def _start(command: list[str]) -> subprocess.Popen[bytes]:

@@ -19,7 +19,7 @@ from actors.run_events.steering import SettingsSteered
 from checkpoint.catalog import CatalogEntry, CheckpointState, checkpoint_ids, inspect, next_timeline
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import CheckpointError, StoreError
-from checkpoint.format.manifest import Manifest
+from checkpoint.format.manifest import OPEN, Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
 from checkpoint.storage.claim_lease import has_run_out
@@ -255,13 +255,13 @@ def _with_saved_tokens(config: RunConfig, manifest: Manifest, report_event: Call
 def resumed_loss(config: RunConfig) -> float | None:
     """Return the loss at the checkpoint that a run resumes from; None if it is not known for the run's data."""
     settings = config.checkpoint
-    if settings.resumed is None or not config.site.manages:
+    if settings.resumed is None or not config.site.manages or config.layout.reserved_stages:  # strangers report losses
         return None
     try:
         manifest = load_manifest(Store.open(settings.resume), settings.resumed)
     except CheckpointError:  # the participants report it
         return None
-    return manifest.loss if is_same_corpus(manifest, config) else None
+    return manifest.loss if is_same_corpus(manifest, config) and OPEN not in manifest.data_position else None
 
 
 def _with_first_timeline(config: RunConfig, settings: CheckpointConfig) -> CheckpointConfig:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Set
 
 from actors.interface.status import MeshStatus, RunPhase
 from orchestrator.config.checks import run_shape
@@ -22,8 +23,16 @@ def present(status: MeshStatus) -> set[str]:
     return {one.name for one in status.contributors if not one.is_convicted} | set(status.without_stage)
 
 
-def room(config: RunConfig, status: MeshStatus) -> int:
-    """Return how many machines may be admitted: as many as the replicas can feed at once, and as the run can use."""
+def joining(status: MeshStatus) -> set[str]:
+    """Return those of `present` that do not compute yet."""
+    return present(status) - {one.name for one in (*status.votes, *status.non_voters)}
+
+
+def room(config: RunConfig, status: MeshStatus, stuck: Set[str] = frozenset()) -> int:
+    """Return how many machines may be admitted: as many as the replicas can feed at once, and as the run can use.
+
+    `stuck`: those that have been joining for too long to keep others waiting.
+    """
     if status.phase != RunPhase.TRAINING:
         return 0
     members = {one.name for one in (*status.votes, *status.non_voters)}
@@ -33,17 +42,17 @@ def room(config: RunConfig, status: MeshStatus) -> int:
             speeds[one.stage].append(one.tokens_per_s)
     reserved = config.layout.reserved
     opened = [replicas for stage, replicas in enumerate(speeds) if stage not in reserved]
-    here = present(status)
-    joining = len(here - members)
-    fed = sum(max(1, len(replicas) // SOURCES) for replicas in opened) - joining
+    here = present(status) - stuck
+    coming = len(here - members)
+    fed = sum(max(1, len(replicas) // SOURCES) for replicas in opened) - coming
     if config.public.max_contributors:
         used = config.public.max_contributors - len(here)
     else:
         wanted = HEADROOM * min(sum(speeds[stage]) for stage in reserved)
         microbatches = config.steering.after(status.changes).newest.train.num_microbatches
-        used = sum(_lacking(replicas, wanted, microbatches) for replicas in opened) - joining
-    count = max(0, min(fed, used, MAX_MEMBERS - len(members) - joining))
-    return count if run_shape(config).can_begin(len(members) + joining + count) else 0
+        used = sum(_lacking(replicas, wanted, microbatches) for replicas in opened) - coming
+    count = max(0, min(fed, used, MAX_MEMBERS - len(members) - coming))
+    return count if run_shape(config).can_begin(len(members) + coming + count) else 0
 
 
 def _lacking(speeds: list[float], wanted: float, microbatches: int) -> int:

@@ -70,6 +70,8 @@ class Entry:
     seat: str = ""
     """The name in its ticket, while it has a seat."""
     was_admitted: bool = False
+    has_come: bool = False
+    """Whether the run has shown it since its last admission."""
     place: int = 0
     """Its place among those who are present; 0 while it is absent."""
 
@@ -192,6 +194,7 @@ class Door:
         names = (str(MachineName(self._name, applicant.name, self._timeline, tag)) for tag in tags)
         entry.seat = next(name for name in names if name not in self._seats)
         entry.was_admitted = True
+        entry.has_come = False
         self._seats.add(entry.seat)
         self._names.setdefault(folded(applicant.name), applicant.account)
         if len(self._names) > MAX_REMEMBERED:
@@ -218,8 +221,12 @@ class Door:
         for entry in self._entries.values():
             if entry.seat in present:
                 entry.heard_at = now
+                entry.has_come = True
             elif entry.seat and now - entry.heard_at > ARRIVAL_S:
                 entry.seat = ""
+                if not entry.has_come:  # or it could take the next free seat for ever
+                    entry.number = self._next_number
+                    self._next_number += 1
                 self.changed = True
         kept = [one for one in self._entries.values() if _is_kept(now, one) and one.applicant.account not in banned]
         kept = sorted(kept, key=attrgetter("number"))[-MAX_REMEMBERED:]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import logging
+import re
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -13,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from actors.interface.listen_address import AUTO
-from actors.interface.status import MeshStatus
+from actors.interface.status import MeshStatus, ParticipantStatus
 from actors.membership.state.statements import revocation
 from actors.participant.storage.state_dir import DOOR, owner_folder_at
 from actors.steps.consensus.contributors import MachineName, public_name
@@ -33,7 +34,7 @@ from orchestrator.run.participants.invitations import RunData, read_invitation
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.participants.tickets import Ticket, reachable_addresses
 from orchestrator.run.public.accounts import account_check
-from orchestrator.run.public.capacity import present, room
+from orchestrator.run.public.capacity import joining, present, room
 from orchestrator.run.public.door import Admitted, Applicant, Door, Queued, Refused, account_id, ask_again_s, folded
 from orchestrator.run.public.files import DoorFiles, OwnerFiles
 from orchestrator.run.public.line import PublicLine
@@ -44,6 +45,8 @@ log = logging.getLogger("tessera.door")
 TICKET_DAYS = 30
 """The owner's driver renews the tickets of members."""
 SAVE_S = 5.0
+JOINING_S = 3600.0
+"""A machine that does not compute after this long no longer keeps the queue waiting."""
 CONVICTED = "convicted"
 """Marks a ban that a pardon lifts."""
 
@@ -84,7 +87,10 @@ class DoorService:
         self._owner_key = authority_id(self._delegate.ca_pem)
         self._state = self._files.load()
         self._bans = self._files.bans.read()
-        self._revoked = set(self._files.revoked.read())
+        self._revoked = set(map(folded, self._files.revoked.read()))
+        self._founders: set[str] = set()
+        """The `folded` names of all founders that the run has shown."""
+        self._joining_since: dict[str, float] = {}
         self._lock = threading.Lock()
         self._door: Door | None = None
         self._status: MeshStatus | None = None
@@ -133,6 +139,7 @@ class DoorService:
     def look(self, status: MeshStatus) -> list[bytes]:
         """Take the state of the run; return the revocations that the driver has to give its participants."""
         revoked = set(status.revoked)
+        self._founders |= {folded(one.name) for one in _founders(status)}
         try:
             revoked |= self._owner_files.revoked.read().keys() if self._owner is not None else set()
             with self._lock:
@@ -142,7 +149,10 @@ class DoorService:
         with self._lock:
             self._status = status
             if self._door is not None:
-                self._door.look(self._clock(), room(self._config, status), present(status), self._bans)
+                now = self._clock()
+                self._joining_since = {name: self._joining_since.get(name, now) for name in joining(status)}
+                stuck = {name for name, since in self._joining_since.items() if now - since > JOINING_S}
+                self._door.look(now, room(self._config, status, stuck), present(status), self._bans)
         if self._clock() >= self._saved_at + SAVE_S:
             self._save()
         if self._owner is None:
@@ -171,8 +181,9 @@ class DoorService:
             if self._door is not None and (account := self._door.account_named(name)):
                 bans[account] = f"{name} revoked"
         self._bans = bans
-        lasting = {folded(name) for name in revoked if MachineName.parse(name) is None} - self._revoked
-        self._revoked |= lasting
+        known = self._revoked | self._founders  # the next start has founders of the same names
+        lasting = {name for name in revoked if MachineName.parse(name) is None and folded(name) not in known}
+        self._revoked |= set(map(folded, lasting))
         if bans != before:
             self._files.bans.write(bans)
         if lasting:
@@ -240,6 +251,8 @@ class DoorService:
             return f"it needs a release of protocol level {status.level}, such as Tessera {VERSION}. Install that one"
         if wrong := name_error(request.name):
             return wrong
+        if folded(request.name) in self._founders or re.fullmatch(f"{DOOR}[0-9]*", folded(request.name)):
+            return f"{request.name} names a part of the run itself. Choose another --name"  # a ban would hit that, too
         try:
             line = PublicLine.decode(request.line)
         except ConfigError:
@@ -254,10 +267,8 @@ class DoorService:
         return self._check_account(request.name, request.key)
 
     def _ticket(self, applicant: Applicant, name: str, terms: Terms, status: MeshStatus) -> Answer:
-        contributors = {one.name for one in status.contributors}
-        founders = tuple(one for one in status.participants if one.name not in contributors)
         try:
-            addresses = reachable_addresses(replace(status, participants=founders), {})
+            addresses = reachable_addresses(replace(status, participants=_founders(status)), {})
         except ConfigError:
             return Answer(refusal="no founder can be reached")
         key = bytes.fromhex(applicant.machine)
@@ -277,15 +288,27 @@ class DoorService:
         return Answer(ticket=ticket.encode())
 
 
+def _founders(status: MeshStatus) -> tuple[ParticipantStatus, ...]:
+    contributors = {one.name for one in status.contributors} | set(status.without_stage)
+    return tuple(one for one in status.participants if one.name not in contributors and not MachineName.parse(one.name))
+
+
 def contributors_settings(config: RunConfig, say: Callable[[str], None]) -> dict[str, Any]:
     """Return the settings in a contributor's ticket. It reads the data itself only if it can check each block."""
     settings = shared_settings(as_yaml(config))
     is_shared = settings.get("data.source") != NO_CORPUS
-    if is_shared and (unchecked := [name for name in unchecked_sources(config.data) if "://" in name]):
+    secret = {key for key, value in settings.items() if "://" in str(value) and shareable(value) != value}
+    has_secret = any(key.startswith("data.") for key in secret)
+    unchecked = [name for name in unchecked_sources(config.data) if "://" in name] if is_shared else []
+    if is_shared and has_secret:
+        say("Only founders read the data, since its URL has credentials.")
+    elif unchecked:
         say(
             f"Only founders read {shareable(unchecked[0])}, since contributors could not check its blocks. The shards "
             "of `tessera tokenize` have hashes for that."
         )
+    settings = {key: value for key, value in settings.items() if key not in secret}
+    if has_secret or unchecked:
         settings = {key: value for key, value in settings.items() if key not in ("data.mix", "data.validation")}
         settings["data.source"] = NO_CORPUS
     return settings

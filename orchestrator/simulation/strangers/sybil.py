@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
+from actors.membership.state.messages import Gossip
+from actors.membership.state.statements import Evidence as Failure
+from actors.membership.state.statements import FailureState
 from actors.steps.checks.messages import Accusation, PartAccusation
 from actors.steps.checks.verdict import signed
 from actors.steps.consensus.change_order import ChangeOrder
@@ -97,6 +100,28 @@ def steal(world: OpenWorld, homes: Sequence[Home]) -> None:
     _send_all(world, homes, make)
 
 
+def defame(world: OpenWorld, homes: Sequence[Home]) -> None:
+    """Gossip that every founder is dead."""
+
+    def send(home: Home) -> None:
+        if home.runtime is None:
+            return
+        context = home.runtime.gossip.core._context
+        founders = [one for founder in world.founders if (one := context.table.records.get(founder.peer))]
+        verdicts = tuple(
+            context.signer.sign_failure(
+                one.peer_id, one.incarnation, FailureState.DEAD, Failure.REFUSED, home.peer
+            ).wire
+            for one in founders
+        )
+        for one in founders:
+            context.send(one.peer_id, Gossip(verdicts))
+
+    for home in homes:
+        if home.up:
+            home.inside(send, home)
+
+
 def vanish(world: OpenWorld, homes: Sequence[Home]) -> None:
     """Switch all machines off for good."""
     for home in homes if not world.closed else ():
@@ -118,7 +143,7 @@ def stall(world: OpenWorld, homes: Sequence[Home]) -> None:
 
 
 ATTACKS: dict[str, Callable[[OpenWorld, Sequence[Home]], None]] = {
-    one.__name__: one for one in (accuse, vote, steal, abort, vanish, freeze, stall)
+    one.__name__: one for one in (accuse, vote, steal, defame, abort, vanish, freeze, stall)
 }
 LEAVING = ("abort", "vanish", "freeze", "stall")
 """After one of these, its machines do nothing else."""

@@ -30,11 +30,11 @@ def test_samples_go_on_without_a_gap_when_the_step_size_changes_and_with_one_aft
     assert [steering.at(step).train.num_microbatches for step in (9, 10)] == [4, 6]
 
 
-def test_relative_steps_count_from_the_decided_step_and_move_with_a_rollback():
+def test_relative_steps_count_from_the_decided_step_also_after_a_rollback():
     changes = [change(30, train__steps="+10", optimizer__decay_start="+0")]
     assert PLAIN.after(changes).total_steps == 40
-    moved = PLAIN.after(moved_to(changes, 20))
-    assert (moved.total_steps, moved.newest.optimizer.decay_start) == (30, 20)
+    moved = PLAIN.after(moved_to(moved_to(changes, 25), 20))
+    assert (moved.total_steps, moved.newest.optimizer.decay_start) == (40, 30)
 
 
 def test_an_end_that_was_passed_before_the_decision_leaves_one_step_for_the_last_checkpoint():

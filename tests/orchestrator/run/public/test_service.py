@@ -3,13 +3,16 @@
 import contextlib
 import socket
 import subprocess
+import time
 from dataclasses import replace
+from functools import partial
 from io import StringIO
 
 import pytest
 from rich.console import Console
 
 from actors.interface.status import ContributorStatus, MeshStatus, ParticipantStatus, RunPhase, VoteStatus
+from actors.limits.allowance import LEAVE, PAUSE, USAGE
 from actors.participant.storage.state_dir import delete_owner, joined_folder, owner_folder
 from actors.steps.consensus.contributors import is_contributor_ticket
 from actors.transport.security.credentials import RunCrypto
@@ -31,7 +34,7 @@ from orchestrator.run.public.client import DoorClient, NoDoorError
 from orchestrator.run.public.door import account_id
 from orchestrator.run.public.files import OwnerFiles
 from orchestrator.run.public.line import PublicLine
-from orchestrator.run.public.service import DoorService
+from orchestrator.run.public.service import DoorService, contributors_settings
 from tests.ports import free_ports
 
 OPEN = ["run_id=lab", "layout.stages=2", "layout.max_model_share=1", "layout.reserved_stages=[-1]"]
@@ -132,6 +135,53 @@ def test_a_contributor_waits_through_a_resume_and_joins_anew_without_its_old_fil
         assert contributor_of(client_of(tmp_path, "Ada"), start).run() == 0
     assert [name[:11] for name in names] == ["door_Ada-0-", "door_Ada-1-"]
     assert [joined_folder("lab", name).exists() for name in names] == [False, True]
+
+
+def test_a_machine_keeps_its_key_and_its_daily_traffic_under_another_name(config, tmp_path):
+    seen = []
+
+    def start(command):
+        ticket = Ticket.decode(command[-1])
+        folder = prepare(ticket)
+        seen.append((Identity.load_or_create(folder / ticket.name).peer_id, (folder / USAGE).exists()))
+        (folder / USAGE).write_text("{}")
+        return Participant(0)
+
+    for timeline in (0, 1):
+        with opened(replace(config, checkpoint=replace(config.checkpoint, first_timeline=timeline))):
+            contributor_of(client_of(tmp_path, "Ada"), start).run()
+    assert seen == [(seen[0][0], False), (seen[0][0], True)]
+
+
+def test_a_paused_machine_takes_no_seat(config, tmp_path):
+    with opened(config):
+        ada = contributor_of(client_of(tmp_path, "Ada"), None, lambda seconds: (folder / LEAVE).touch())
+        folder = joined_folder("lab", "Ada")
+        (folder / PAUSE).touch()
+        with pytest.raises(KeyboardInterrupt):
+            ada.run()
+        assert client_of(tmp_path, "Bo").ask("ticket").ticket
+
+
+def test_names_of_the_run_itself_are_refused_and_a_revoked_founder_returns_with_a_resume(config, tmp_path):
+    with opened(config) as service:
+        assert all(client_of(tmp_path, name).ask("ticket").final for name in ("Door", "door2", "S0R0"))
+        service.look(status_of(revoked=("s0r0", "Guest")))
+    assert list(OwnerFiles(owner_folder("lab")).revoked.read()) == ["Guest"]
+
+
+def test_a_machine_that_never_begins_to_compute_keeps_the_queue_for_an_hour(config, tmp_path):
+    with opened(config) as service:
+        for now, has_room in ((0.0, False), (3601.0, True)):
+            service._clock = partial(float, time.time() + now)
+            service.look(status_of(without_stage=("door_Bo-0-0000",)))
+            assert bool(client_of(tmp_path, "Ada").ask("ticket").ticket) == has_room
+
+
+def test_credentials_in_a_url_stay_with_the_founders(config, monkeypatch):
+    monkeypatch.setattr("orchestrator.run.public.service.unchecked_sources", lambda data: [])
+    data = replace(config.data, source="https://lab:secret@data.example/shards")
+    assert "secret" not in str(contributors_settings(replace(config, data=data), print))
 
 
 def test_those_who_wait_hear_their_place_and_the_end_of_the_run(config, tmp_path, monkeypatch):
