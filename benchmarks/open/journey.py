@@ -7,6 +7,7 @@ the mix and begins the decay, and the lab loses power and submits the same job a
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
 import shutil
@@ -110,7 +111,9 @@ class Story:
 
     def verified_rows(self, stranger: Friend) -> tuple[int, int]:
         """Return the rows of the leaderboard that a stranger can prove, and all rows."""
-        return 0, 0
+        said = stranger.run("verify", str(self.owner.folder / "page"), "--all", "--json", "--line", self.line)
+        checked = json.loads(said[said.index("{") :])
+        return checked["rows_verified"], len(checked["rows"])
 
 
 def steps_lost_by_steering(decisions: Sequence[Decision]) -> int:

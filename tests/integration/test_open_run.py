@@ -81,8 +81,8 @@ def test_contributors_cannot_declare_founders_dead(tmp_path):
         world.run(10)
         for home in world.founders:
             assert home.runtime.gossip.core._context.refused["doubted"]
-            assert not [event for _, event in home.runtime.log.events if " is dead" in event.text]
-            assert home.runtime.gossip.core.member_count == 4
+            assert not [event for _, event in home.runtime.log.events if " is dead" in event.detail]
+            assert len(home.runtime.gossip.core.live) == 3
 
 
 @pytest.mark.parametrize("interval", [1, 3])
@@ -94,7 +94,7 @@ def test_a_contributor_whose_values_are_not_finite_does_not_end_the_run(tmp_path
         engine.forward = lambda *given: tuple(one * np.float32("nan") for one in forward(*given))
         finish(world)
         assert not world.decision.rollbacks
-        assert all(math.isfinite(record.loss) for record in world.invariants.steps.values())
+        assert all(math.isfinite(world.invariants.steps[step].loss) for step in range(12))
 
 
 @pytest.mark.parametrize("attack", [sybil.stall, sybil.freeze, sybil.vanish])

@@ -107,6 +107,8 @@ class Witness(Part, PassWatch):
         """Member -> its passes that twins have confirmed."""
         self._opening: PlanNumber | None = None
         """The first plan of the round."""
+        self._has_seen_commit = False
+        """Whether this process was there when the round began."""
         self._held: Callable[[], None] | None = None
 
     def decided(self, change: DecisionChange) -> None:
@@ -114,6 +116,7 @@ class Witness(Part, PassWatch):
         context = self._context
         view = self._context.view
         self._drop_held()
+        self._has_seen_commit |= change.ends_work or not change.before.view_number
         if change.ends_work or change.stage_changed:
             for seed in self._checks:
                 context.timeouts.cancel(("check", seed))
@@ -146,8 +149,11 @@ class Witness(Part, PassWatch):
     # Passes
 
     def round_opened(self, plan: PlanNumber) -> None:
-        """A replica takes its first inner step only after all its passes of this plan."""
-        self._opening = plan
+        """A replica takes its first inner step only after all its passes of this plan.
+
+        After a restart the plan may come again, and this process may ask for passes that an earlier one has had.
+        """
+        self._opening = plan if self._has_seen_commit else None
 
     def admits(self, message: Forward | Backward, payload: Payload) -> bool:
         """Whether the sender has signed what has come, and does not evade the checks that can convict it."""

@@ -239,7 +239,9 @@ class WorkPhase(Phase):
         # In a large mesh, a report may name microbatches of the plan before the leader hears that they are done.
         has_only_added = is_large and (before or {}).keys() <= (after or {}).keys()
         as_planned = has_only_added and slot.planner.follows_plan(sender, (after or {}).keys() - (before or {}))
-        if known != reports.known_of(sender) or not (before == after or as_planned):
+        is_same = before == after or (before and after and before.keys() == after.keys())  # a loss may be NaN
+        is_out = sender in reports.excluded and sender in self._context.decision.contributors
+        if not is_out and (known != reports.known_of(sender) or not (is_same or as_planned)):
             slot.disruptions.count(sender)
         elif slot.paused is None:
             return self.name if slot.planner.is_under_way or not is_large else self.consider_soon()

@@ -122,6 +122,8 @@ class Outbox:
         """Started messages without acknowledgement, in the order of sending; then ordinary messages that wait."""
         self._next = 0
         """Index in `_unacked` of the next message to start."""
+        self._ever_started = 0
+        """Messages that were started over any connection, counted like `_base`."""
         self._ordinary_waiting = 0
         """Ordinary messages in `_unacked` that have not started."""
         self._background: deque[Frame] = deque()
@@ -200,6 +202,9 @@ class Outbox:
             raise WireError("bad-ack", f"{received} messages received, but {self._base} were acknowledged before")
         self._current.clear()
         self._unsequenced.clear()
+        # The hello of a connection that the peer had abandoned may have set `_next` back behind what it has.
+        self._ever_started = max(self._ever_started, self._base + self._next)
+        self._next = self._ever_started - self._base
         self.ack(received)
         self._next = 0
         self._ordinary_waiting = sum(not frame.kind.background for frame in self._unacked)
@@ -211,7 +216,7 @@ class Outbox:
         for queue in (self._unacked, self._background, self._unsequenced):
             queue.clear()
         self._current.clear()
-        self._base = self._next = self._ordinary_waiting = 0
+        self._base = self._next = self._ever_started = self._ordinary_waiting = 0
 
     def _admit(self, frame: Frame) -> None:
         self._unacked.append(frame)

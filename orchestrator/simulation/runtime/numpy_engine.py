@@ -189,6 +189,8 @@ class NumpyEngine:
     def discard(self) -> None:
         """Reset stashes and accumulated gradients, and return to the parameters of the commit."""
         self._values = dict(self._start)
+        # The real engine forgets all moments of a discarded round. Here that matters only if they are spoilt.
+        self._momenta = {name: np.nan_to_num(one, posinf=0, neginf=0) for name, one in self._momenta.items()}
         self._open = 0
         self._stash.clear()
         self.pairs.clear()

@@ -90,3 +90,12 @@ async def test_acknowledgements_free_both_budgets() -> None:
     await waiting[1]
     assert pull(outbox) == whole(of(BackgroundBulk(2)))
     assert outbox.budget(of(Bulk(1)).kind) is not outbox.budget(of(BackgroundBulk(1)).kind)
+
+
+@scene
+async def test_the_hello_of_an_abandoned_connection_does_not_spoil_the_next_one() -> None:
+    outbox = await filled(Bulk(1), Bulk(2), Bulk(3))
+    pull(outbox)
+    outbox.resume(0)
+    outbox.resume(2)
+    assert pull(outbox) == whole(of(Bulk(3)))
