@@ -40,12 +40,12 @@ SETTINGS = (
     "checkpoint.resume=store",
     "public.min_up_mbps=5",
     "public.page=page",
+    "telemetry.output=outputs",
     "telemetry.wandb=disabled",
 )
 """Beside `open_small.yaml`. Paths are in the lab's home."""
-PACE = "limits.compute_share=0.04"
+PACE = "limits.compute_share=0.3"
 """The reserved stage sets the pace, so that the run costs little processor time while strangers start."""
-DECAY_STEPS = 160
 
 
 class Story:
@@ -86,10 +86,10 @@ class Story:
         """Wait until a stranger's command has ended."""
         self.wait(lambda: stranger.process and stranger.process.poll() is not None, f"the refusal of {stranger.name}")
 
-    def steer(self, source: str, steps: int) -> None:
+    def steer(self, source: str) -> None:
         """Change the mix, begin the decay, and wait for the checkpoint that has both."""
         self.owner.run("set", RUN, f"data.mix=[{{source: stdlib, weight: 3}}, {{source: {source}}}]")
-        said = self.owner.run("set", RUN, "optimizer.decay_start=now", f"train.steps=+{steps}")
+        said = self.owner.run("set", RUN, "optimizer.decay_start=now", "train.steps=+50000")
         step = int(re.findall(r"From step (\d+)", said)[0])
 
         def is_saved() -> bool:
@@ -102,8 +102,9 @@ class Story:
         (path,) = self.owner.folder.glob(f"*/{RUN}/decisions.jsonl")
         return [one.decision for one in Ledger(path.parent)]
 
-    def await_end(self, members: Sequence[Friend]) -> None:
-        """Wait until the run has finished for the lab and for these strangers."""
+    def finish(self, members: Sequence[Friend]) -> None:
+        """Bring the last step near, and wait until the run has finished for the lab and for these strangers."""
+        self.owner.run("set", RUN, "train.steps=+8")
         processes = [one.process for one in (self.owner, *members) if one.process is not None]
         if codes := [code for process in processes if (code := process.wait(HANGS_S))]:
             outputs = "\n".join(f"--- {one.name}\n{one.said()[-3000:]}" for one in (self.owner, *members))
@@ -157,7 +158,7 @@ class Lab(Friend):
 
 def settings_in(home: Path) -> list[str]:
     """Return `SETTINGS` with absolute paths."""
-    return [re.sub(r"=(store|page)$", lambda found: f"={home / found[1]}", one) for one in SETTINGS]
+    return [re.sub(r"=(store|page|outputs)$", lambda found: f"={home / found[1]}", one) for one in SETTINGS]
 
 
 @contextlib.contextmanager
@@ -202,13 +203,13 @@ def play(folder: Path) -> dict[str, float]:
         story.wait(lambda: di.has_said("in the queue"), "a place in the queue")
         story.await_refusal(cheat)
         story.wait(lambda: story.has_joined(di), "the one who has queued")
-        story.steer(shards, DECAY_STEPS)
+        story.steer(shards)
         decisions = story.decisions()
         owner.cut_power()
         owner.start_ray(story)
         owner.submit(*train)
         story.wait(lambda: all(story.has_joined(one, 2) for one in (ada, bo, di)), "their return")
-        story.await_end([ada, bo, di])
+        story.finish([ada, bo, di])
         repeated = sum(one.commands - 1 for one in story.strangers)
         proven, rows = story.verified_rows(ada)
         removed = cheat.has_said("has sent wrong work") and len(decisions[-1].convicted)

@@ -7,6 +7,7 @@ import os
 import shlex
 import sys
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 
 from rich import progress
 from rich.console import Console
@@ -15,6 +16,7 @@ from checkpoint.storage.urls import local_path
 from checkpoint.storage.user_folders import absolute_path
 from checkpoint.storage.written_paths import meant_path
 from orchestrator.config.loading import as_settings, as_yaml, load
+from orchestrator.config.paths import check_outside_job
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.stored.shard_writer import Progress, Written, write_shards
@@ -51,7 +53,9 @@ def tokenize_command(options: argparse.Namespace, console: Console) -> int:
     if options.dry_run:
         sys.stdout.write(as_yaml(config, values_of=as_settings))
         return 0
-    path = local_path(url)
+    if (path := local_path(url)) is not None:
+        check_outside_job("URL", url, str(absolute_path(path, "URL")), "Ray deletes after the job")
+    config = replace(config, telemetry=replace(config.telemetry, output="~"))  # it writes no report, also in a Ray job
     columns = progress.BarColumn(), progress.TaskProgressColumn(), progress.TimeRemainingColumn()
     text = progress.TextColumn("{task.description}")
     logged = Progress("")

@@ -66,10 +66,10 @@ def with_absolute_paths(config: RunConfig) -> RunConfig:
             resume=_absolute_url(checkpoint.resume, "checkpoint.resume"),
         ),
     )
-    _check_outside_job("telemetry.output", telemetry.output, absolute.telemetry.output, "Ray deletes after the job")
-    _check_outside_job("checkpoint.url", checkpoint.url, absolute.checkpoint.url, "Ray deletes after the job")
-    _check_outside_job("public.page", config.public.page, absolute.public.page, "Ray deletes after the job")
-    _check_outside_job("mesh.invitation_dir", mesh.invitation_dir, absolute.mesh.invitation_dir, "others can read")
+    check_outside_job("telemetry.output", telemetry.output, absolute.telemetry.output, "Ray deletes after the job")
+    check_outside_job("checkpoint.url", checkpoint.url, absolute.checkpoint.url, "Ray deletes after the job")
+    check_outside_job("public.page", config.public.page, absolute.public.page, "Ray deletes after the job")
+    check_outside_job("mesh.invitation_dir", mesh.invitation_dir, absolute.mesh.invitation_dir, "others can read")
     return absolute
 
 
@@ -111,7 +111,7 @@ def _absolute_url(url: str, key: str) -> str:
     return str(absolute_path(path, key))
 
 
-def _check_outside_job(key: str, given: str, path: str, reason: str) -> None:
+def check_outside_job(key: str, given: str, path: str, reason: str) -> None:
     """Raise ConfigError if a path is in the working directory of a Ray job, which `reason` describes."""
     if JOB_FILES in Path(path).parts:
         raise ConfigError(
