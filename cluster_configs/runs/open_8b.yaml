@@ -1,4 +1,4 @@
-# A lab and homes with a card of 24 GB pre-train a model of 8 billion parameters: see docs/howto/open_run.md. Plan first,
+# A lab and homes with a card of 24 GB pre-train a model of 8 billion parameters. Plan first,
 # since layout and averaging depend on the machines and on how long they stay:
 #   tessera plan --config open_8b.yaml --participants open_8b.participants.yml
 # Then add your data.source, data.tokenizer and bucket. open_small.yaml has the same shape, and runs on one machine.

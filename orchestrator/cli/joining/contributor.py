@@ -50,8 +50,9 @@ RETRY_S = 10.0
 NEWS_S = 15.0
 """The seconds between two requests: while no door answers, and while this machine works."""
 MAX_SILENCE_S = 14 * 86400.0
-MEASUREMENTS = 12
-"""After this many attempts, the uplink counts as enough: others could keep a door busy for ever."""
+LOW_RATES = 4
+MEASUREMENTS = 24
+"""An uplink is too slow after `LOW_RATES`. Without any rate it counts as enough: others could keep a door busy."""
 MAX_FAILURES = 5
 STEADY_S = 600.0
 """The command ends after this many participants in a row that have each ended sooner, in one start of the run."""
@@ -129,21 +130,23 @@ class Contributor:
         config = contributor_config(client.line, client.name, terms, folder, self._settings)
         check_consent(config.model, folder, self._block, self._waiting.console)
         self._block = config.model.block
-        machine = measure(config, self._uplink_mbps(MEASUREMENTS if terms.min_up_mbps else 1))
+        machine = measure(config, self._uplink_mbps(terms.min_up_mbps))
         self._say(machine.sentence)
         if missed := list(shortfalls(config, terms, machine)):
             raise ConfigError(f"Run {self._run_id} cannot use this machine: {'; and '.join(missed)}.")
 
-    def _uplink_mbps(self, attempts: int) -> float:
-        """Return 0 if no door has time to measure it."""
-        for attempt in range(attempts):
+    def _uplink_mbps(self, least: float) -> float:
+        """Return the best of a few rates, since other traffic only lowers them; 0 if no door has time to measure."""
+        rates: list[float] = []
+        for attempt in range(MEASUREMENTS):
             if attempt:
-                self._waiting.wait("the run is busy measuring other machines", RETRY_S)
+                self._waiting.wait("it measures its uplink again", RETRY_S / 2)
                 self._ask("news")
             with contextlib.suppress(NoDoorError):
-                if mbps := self._client.uplink_mbps():
-                    return mbps
-        return 0.0
+                rates += filter(None, [self._client.uplink_mbps()])
+            if max(rates, default=0.0) >= least or len(rates) >= LOW_RATES:
+                break
+        return max(rates, default=0.0)
 
     def run(self) -> int:
         """Queue and work, again and again. Return the exit code. Raises ConfigError and RunFinishedError."""

@@ -59,8 +59,8 @@ class CarelessPlayer(Player):
         self._has_departure = False
         """Whether anybody has asked for a removal. With a second one, both copies of a stage could go at once."""
         self._first_commands: dict[str, Callable[[], object]] = {}
-        self._filled: set[int] = set()
-        """The stages for which somebody was invited at the end."""
+        self._filled: set[tuple[int, str]] = set()
+        """The stages for which somebody was invited at the end, and by which authority: a new host voids tickets."""
         self._export: Export | None = None
         """The last one that somebody has asked for."""
         self._consents: dict[str, set[str]] = {}
@@ -351,13 +351,13 @@ class CarelessPlayer(Player):
         seats = [one for one in state.charter.seats if len(self.world.machines[one.name].programs) < 2]
         for stage, layers in enumerate(state.model.layer_shares.stages):
             if (
-                stage not in self._filled
+                (stage, state.charter.authority) not in self._filled
                 and self._can_host(host)
                 and not any(one.layers >= set(layers) for one in seats)
             ):
                 with self._typing(host):  # her machine may not know yet that she is the host
                     self._invite(host, stage)
-                    self._filled.add(stage)
+                    self._filled.add((stage, state.charter.authority))
 
     def _answers(self, state: ClubState) -> bool:
         """Whether all seated members are in the log's run, which the host has begun, and a request was answered."""

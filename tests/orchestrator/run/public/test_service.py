@@ -204,6 +204,14 @@ def test_a_machine_that_falls_short_is_told_by_how_much(config, tmp_path, monkey
         assert service.news.waiting == 0
 
 
+@pytest.mark.parametrize(("rates", "found"), [([2, 0, 20], 20), ([2, 3, 2, 1], 3), ([0] * 24, 0)])
+def test_an_uplink_is_measured_again_before_it_counts_as_too_slow(config, tmp_path, rates, found):
+    with opened(config):
+        client = client_of(tmp_path, "Ada")
+        client.uplink_mbps = iter(rates).__next__
+        assert contributor_of(client, None)._uplink_mbps(5) == found
+
+
 def test_a_ban_outlives_a_resume_and_a_new_name_and_a_pardon_lifts_it(config, tmp_path):
     with opened(config) as service:
         ada, bo = client_of(tmp_path, "Ada"), client_of(tmp_path, "Bo")
