@@ -18,6 +18,8 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
 
+import psutil
+
 from actors.steps.consensus.decision import Decision
 from benchmarks.testbed.netlab.club import HANGS_S, Friend, say
 from benchmarks.testbed.netlab.lab import ROOT, inside, lab, unavailable
@@ -228,5 +230,12 @@ def figures() -> dict[str, float]:
     """Return the figures of `bench open --only journey`."""
     if why := unavailable(nat=True):
         raise SystemExit(f"The journey {why}.")
+    began = _busy_s()
     with tempfile.TemporaryDirectory(prefix="tessera-open-") as folder:
-        return play(Path(folder))
+        return play(Path(folder)) | {"core_minutes": (_busy_s() - began) / 60}
+
+
+def _busy_s() -> float:
+    """Return the processor time of this whole machine, since killed processes report none."""
+    times = psutil.cpu_times()
+    return float(times.user + times.nice + times.system)
