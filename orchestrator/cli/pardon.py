@@ -8,6 +8,7 @@ from functools import partial
 from rich.console import Console
 
 from actors.interface.status import MeshStatus
+from actors.steps.consensus.contributors import public_name
 from actors.steps.consensus.pardon import PARDONS_LEVEL, Pardon
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.owner_orders import give_order
@@ -17,6 +18,8 @@ from orchestrator.telemetry.incidents.incident import names
 
 def pardon_for(status: MeshStatus, name: str) -> Pardon:
     """Return what the owner has to sign for a member. Raises ConfigError."""
+    machines = (one for one in status.convicted if public_name(one) == name)
+    name = name if name in status.convicted else next(machines, name)
     if name not in status.convicted:
         others = f", only {names(status.convicted)}" if status.convicted else ""
         raise ConfigError(f"Run {status.run_id} has not removed {name} for wrong work{others}.")

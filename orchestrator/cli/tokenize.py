@@ -23,6 +23,7 @@ from orchestrator.data.stored.shard_writer import Progress, Written, write_shard
 from orchestrator.data.stored.workers import ThisProcess, Workers
 from orchestrator.export.text_stream import without_control_codes
 from orchestrator.run.data_summary import reading_lines
+from orchestrator.run.local.ray_job import submission_id
 from orchestrator.telemetry.format.text import count, size
 from tessera.own_parts import prepared
 
@@ -90,8 +91,8 @@ def tokenize_command(options: argparse.Namespace, console: Console) -> int:
 
 
 def _workers(config: RunConfig) -> AbstractContextManager[Workers]:
-    """Return the cluster of `ray.address` or RAY_ADDRESS, which `ray job submit` sets; without one, this process."""
-    address = config.ray.address or os.environ.get("RAY_ADDRESS")
+    """Return the cluster of `ray.address`, or that of the Ray job; without one, this process."""
+    address = config.ray.address or (submission_id() and os.environ.get("RAY_ADDRESS"))
     if not address:
         return nullcontext(ThisProcess())
     from orchestrator.run.cluster.ray_workers import ray_workers  # it imports Ray

@@ -59,7 +59,11 @@ def with_absolute_paths(config: RunConfig) -> RunConfig:
             output=_absolute_folder(telemetry.output, "telemetry.output"),
             eval_tasks=[one if is_task_name(one) else _absolute_corpus(one) for one in telemetry.eval_tasks],
         ),
-        public=dataclasses.replace(config.public, page=_absolute_url(config.public.page, "public.page")),
+        public=dataclasses.replace(
+            config.public,
+            page=_absolute_url(config.public.page, "public.page"),
+            accounts=_absolute_list(config.public.accounts),
+        ),
         checkpoint=dataclasses.replace(
             checkpoint,
             url=_absolute_url(checkpoint.url, "checkpoint.url"),
@@ -71,6 +75,15 @@ def with_absolute_paths(config: RunConfig) -> RunConfig:
     check_outside_job("public.page", config.public.page, absolute.public.page, "Ray deletes after the job")
     check_outside_job("mesh.invitation_dir", mesh.invitation_dir, absolute.mesh.invitation_dir, "others can read")
     return absolute
+
+
+def _absolute_list(accounts: str) -> str:
+    kind, _, file = accounts.partition(":")
+    if kind != "list" or not file:
+        return accounts
+    path = _absolute_folder(file, "public.accounts")
+    check_outside_job("public.accounts", accounts, path, "is a copy that no edit reaches")
+    return f"list:{path}"
 
 
 def _absolute_corpus(source: str) -> str:

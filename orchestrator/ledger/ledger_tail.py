@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -24,6 +25,10 @@ class LedgerTail:
 
     def __init__(self, path: Path) -> None:
         self._path = path
+        self._begin(0)
+
+    def _begin(self, inode: int) -> None:
+        self._inode = inode
         self._end = 0
         self._rosters: dict[str, int] = {}
         """See `LineReader`."""
@@ -34,7 +39,10 @@ class LedgerTail:
         self.genesis: Genesis | None = None
 
     def look(self) -> None:
-        """Find the lines that were added."""
+        """Find the lines that were added, or those of a file that has taken its place."""
+        with contextlib.suppress(FileNotFoundError):
+            if (inode := self._path.stat().st_ino) != self._inode:
+                self._begin(inode)
         for start, end, line in placed_lines(self._path, self._end):
             if "genesis" in line:
                 self.genesis = Genesis.from_dict(line["genesis"], joined=True)

@@ -88,6 +88,11 @@ def check_page(url: str, is_owner: IsOwner) -> PageCheck:
     found.decisions = count.decisions
     found.step = count.standings.commit
     found.missing_steps = count.standings.missing_steps()
+    if not found.problems and (summary.step, summary.tokens) != (found.step, count.standings.tokens):
+        found.problems.append(
+            f"The page claims {summary.step:,} steps and {summary.tokens:,} tokens, and its records have "
+            f"{found.step:,} and {count.standings.tokens:,}."
+        )
     found.rows = list(_compared(rows_of(count.standings), summary.leaderboard, shown))
     return found
 
@@ -154,14 +159,16 @@ class _ShownPage(HTMLParser):
         self.rows: list[tuple[str, dict[str, str]]] = []
         """Each account, with the texts of its cells."""
         self._cell = ""
+        self._is_past_head = False
         self.feed(text)
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         values = {name: value or "" for name, value in attrs}
         if values.get("name") == UPDATED:
             self.updated = values.get("content", "")
-        if "data-account" in values:
-            self.rows.append((values["data-account"], {}))
+        self._is_past_head |= tag == "tbody"
+        if "data-account" in values or (tag == "tr" and self._is_past_head):
+            self.rows.append((values.get("data-account", f"row {len(self.rows) + 1}"), {}))
         self._cell = values.get("data-cell", self._cell)
 
     def handle_endtag(self, tag: str) -> None:

@@ -36,6 +36,8 @@ INTERVAL_S = 60.0
 """The time between two versions of the page doubles from the first one up to this."""
 MAX_SHARE = 0.05
 """The part of a core that the thread may take. With more work, it waits longer."""
+STUCK_S = 20 * INTERVAL_S
+"""The owner is told when no attempt has ended for this long."""
 CLOSE_S = 20.0
 """How long the end of a run waits for the last version."""
 STATES = {RunPhase.STARTING: "starting", RunPhase.TRAINING: "training", RunPhase.FINISHED: "finished"}
@@ -82,6 +84,7 @@ class PagePublisher:
         self._outcome = ""
         self._problem = ""
         self._is_told = False
+        self._answered_at = time.monotonic()
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._work, name="tessera-page", daemon=True)
         self._thread.start()
@@ -103,7 +106,8 @@ class PagePublisher:
     def status(self, status: MeshStatus) -> None:
         """Take the members, and tell of a new outage."""
         self._status = status
-        problem = self._problem
+        is_stuck = time.monotonic() > self._answered_at + STUCK_S
+        problem = "its store does not answer" if is_stuck else self._problem
         if problem and not self._is_told:
             self._on_problem(problem)
         self._is_told = bool(problem)
@@ -121,6 +125,7 @@ class PagePublisher:
         while not self._closing.is_set():
             began = time.thread_time()
             self._publish(is_last=False)
+            self._answered_at = time.monotonic()
             self._closing.wait(max(interval_s, min((time.thread_time() - began) / MAX_SHARE, 10 * INTERVAL_S)))
             interval_s = min(2 * interval_s, INTERVAL_S)
         self._publish(is_last=True)
@@ -137,7 +142,7 @@ class PagePublisher:
             self._writer = None
             self._problem = f"{shareable(config.public.page)}: {str(error).rstrip('.') or type(error).__name__}"
         else:
-            self._problem = ""
+            self._problem = self._writer.warning
             for _ in figures:
                 self._figures.popleft()
 

@@ -41,6 +41,8 @@ class PageState:
     curves: Curves = field(default_factory=Curves)
     segment_bytes: int = 0
     """The part of the last segment that is counted here. The writer may have ended after it has uploaded more."""
+    view: int = 0
+    """The number of the view to which the last start's decisions have led."""
     format: Literal["tessera.page-state/1"] = "tessera.page-state/1"
 
 
@@ -74,6 +76,9 @@ class PageWriter:
         self._number = 0
         """The number of that segment."""
         self._is_saved = True
+        self.warning = ""
+        """Why the page stays behind the run; empty if it does not."""
+        folder.write(STATE, _STATE.dump_json(state))  # a store that takes nothing fails before months are read
         if self._standings.starts and (start := self._standings.starts[-1]).segments:
             self._number = len(start.segments) - 1
             self._segment = SegmentWriter(self._stored(start.id, self._number)[: state.segment_bytes])
@@ -116,6 +121,11 @@ class PageWriter:
         if is_new and any(start.id == start_id(genesis) for start in starts):
             return
         for proven in tail.after(0 if is_new else starts[-1].last_slot, is_complete=is_complete):
+            if proven.proof.view_number != (genesis.view.number if is_new else self._state.view):
+                # Readers could not tell who may sign it, and would refuse all rows.
+                self.warning = "this site has missed changes of the members, so no step is added until a resume"
+                return
+            self.warning = ""
             if is_new:
                 self._begin(genesis)
                 is_new = False
@@ -134,6 +144,7 @@ class PageWriter:
             self._segment = SegmentWriter()
             self._number += 1
         self._segment.add(proven)
+        self._state.view = proven.decision.view_number
         self._standings.add(proven.decision, self._number, self._read)
         self._state.curves.add(proven.decision, self._standings)
         self._is_saved = False

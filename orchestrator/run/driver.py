@@ -419,6 +419,8 @@ class Driver:
             self._gateway.begin(genesis)
         if self._door is not None:
             self._door.begin(config, [one.peer_id for one in genesis.members] if genesis else [])
+            for participant in started if self._door.is_public else ():
+                participant.actor.listen_in_lan.remote()
         churn = ScheduledChurn(config, report, started, churn_schedule(config))
         log = FaultLog(fault_folder(report.folder))
         faults = DriverFaults(fault_schedule(config), initial_participants(config), log)

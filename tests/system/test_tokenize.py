@@ -32,7 +32,8 @@ def test_tasks_name_a_bad_row_and_write_the_shards_of_one_process(cluster: Clust
     def tokenize(url: Path) -> subprocess.CompletedProcess[str]:
         settings = ["data.tokenizer=bpe", "data.vocab_size=300", f"data.cache={data.cache}"]
         command = [sys.executable, "-c", SMALL_SHARDS, "tokenize", str(source), str(url), *settings]
-        variables = os.environ | {"RAY_ADDRESS": cluster.address}  # as `ray job submit` sets it
+        variables = os.environ | {"RAY_ADDRESS": cluster.address}  # as `ray job submit` sets them
+        variables["RAY_JOB_CONFIG_JSON_ENV_VAR"] = json.dumps({"metadata": {"job_submission_id": "tokenize"}})
         return subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True, timeout=HANGS_S)
 
     source.write_text(lines + '{"text": 1}\n')

@@ -18,6 +18,7 @@ from orchestrator.data.corpus.pairs import PAIR_FIELD, no_pair
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import (
+    covers_blocks,
     lesson_fingerprint,
     with_validation,
 )
@@ -45,6 +46,7 @@ from orchestrator.data.stored.kept_tokens import ValidationSet, find_kept
 from orchestrator.data.stored.opening import CorpusIds, leaving_out_copies, open_ids
 from orchestrator.data.stored.shards import find_shards
 from orchestrator.data.stored.shared_tokens import shared_data
+from orchestrator.data.stored.source_digest import open_signed
 from orchestrator.data.tokens.tokenised import Tokenised, tokenise_like
 from sharding.plan.steering import Steering
 
@@ -87,6 +89,8 @@ class OpenTokens:
         """Open an entry of a changed mix. It holds nothing out, as validation stays the same. Raises DataError."""
         field = entry.get("field") or self.data.field
         data = replace(self.data, source=entry["source"], field=field, mix=[], validation="", holdout=0.0)
+        if covers_blocks(signed := entry.get("fingerprint", "")):
+            open_signed(data, signed)  # before anything else at that address is downloaded
         return self._one(data, FirstSample(), on_build)
 
     def _lesson(self, on_build: Callable[[], None]) -> LessonTokens:

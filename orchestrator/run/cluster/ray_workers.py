@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
@@ -19,6 +20,8 @@ from orchestrator.run.local.local_cluster import has_this_project, worker_enviro
 T = TypeVar("T")
 R = TypeVar("R")
 
+log = logging.getLogger("tessera.data")
+WARNING_TURNS = 18
 TASKS_PER_CPU = 2
 """Tasks in flight. Those that wait keep the CPUs busy, and ask an autoscaler for more."""
 
@@ -40,13 +43,17 @@ class RayWorkers:
         shared = ray.put(task)
         waiting = enumerate(items)
         in_flight: dict[Any, int] = {}
+        idle_turns = 0
         try:
             while True:
                 for number, item in islice(waiting, max(0, TASKS_PER_CPU * self.count - len(in_flight))):
                     in_flight[remote.remote(shared, item)] = number
                 if not in_flight:
                     return
-                ray.wait(list(in_flight), timeout=10.0)  # the cluster may grow meanwhile
+                is_idle = not ray.wait(list(in_flight), timeout=10.0)[0]  # the cluster may grow meanwhile
+                idle_turns = idle_turns + 1 if is_idle else 0
+                if idle_turns == WARNING_TURNS and not ray.available_resources().get("CPU"):
+                    log.warning("No task has ended for minutes, and the cluster has no free CPU. See `ray status`.")
                 for ended in ray.wait(list(in_flight), num_returns=len(in_flight), timeout=0)[0]:
                     yield in_flight.pop(ended), _result(ended)
         finally:

@@ -98,12 +98,15 @@ class DoorService:
         self._terms: Terms | None = None
         self._saved_at = 0.0
         self._is_finished = False
+        self.is_public = False
+        """Whether other machines can reach the door, and so must reach the founders, too."""
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[None]:
         """Listen while the block lasts."""
         host, port = split_address(self._config.public.listen)
         host = _bound_host(self._config) if host == AUTO else host
+        self.is_public = not is_loopback(host)
         with contextlib.ExitStack() as stack:
             try:
                 port = stack.enter_context(DoorPort(host, port, self._respond)).port
@@ -251,7 +254,7 @@ class DoorService:
             return f"it needs a release of protocol level {status.level}, such as Tessera {VERSION}. Install that one"
         if wrong := name_error(request.name):
             return wrong
-        if folded(request.name) in self._founders or re.fullmatch(f"{DOOR}[0-9]*", folded(request.name)):
+        if folded(request.name) in self._founders or re.fullmatch(f"{DOOR}[0-9]*|founders", folded(request.name)):
             return f"{request.name} names a part of the run itself. Choose another --name"  # a ban would hit that, too
         try:
             line = PublicLine.decode(request.line)

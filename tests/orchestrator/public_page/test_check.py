@@ -112,3 +112,17 @@ def test_bad_input_gets_a_sentence(run, page, capsys):
     ):
         assert main(["verify", *arguments]) == 2
         assert said in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("file", "old", "new", "said"),
+    [
+        ("index.html", "<tbody>", "<tbody><tr><td>1</td><td>Mallory</td></tr>", "the records have no work"),
+        ("run.json", '"step":4,', '"step":54,', "claims 54 steps"),
+    ],
+)
+def test_a_page_that_claims_more_than_its_records_is_refused(page, capsys, file, old, new, said):
+    (page / file).write_text((page / file).read_text().replace(old, new))
+    code, found = verify(capsys, page, "--all")
+    assert code == 1
+    assert said in found["problems"][0]

@@ -271,3 +271,30 @@ def test_a_store_that_fails_is_reported(run):
 def test_the_install_line_has_no_path_and_no_credentials(source):
     with pytest.raises(ConfigError, match=r"public\.install: everybody sees it"):
         publisher.public_install_command(source)
+
+
+def test_a_missed_change_of_members_costs_that_start_and_not_the_page(run):
+    run.train(2)
+    with pytest.MonkeyPatch.context() as absent:
+        absent.setattr(run._ledger, "add", lambda proven: None)
+        run.decide(view_number=2)
+    run.train(2)
+    page = run.writer()
+    page.publish(run.now, is_last=True)
+    assert "missed changes" in page.warning
+    run.start(1, (0, 4))
+    run.train(1)
+    run.publish()
+    found = check_page(str(run.page), lambda *_: None)
+    assert (found.problems, found.step, len(found.missing_steps)) == ([], 5, 1)
+
+
+def test_a_ledger_that_takes_the_place_of_another_is_followed(run):
+    run.train(3)
+    page = run.writer()
+    page.publish(run.now)
+    run.start(1, (0, 3))
+    run.train(1)
+    page.publish(run.now)
+    found = check_page(str(run.page), lambda *_: None)
+    assert (found.problems, found.step) == ([], 4)
