@@ -16,7 +16,7 @@ from actors.participant.process import ParticipantProcess
 from actors.transport.connections import address, sockets
 from actors.transport.connections.address import split_address
 from actors.transport.security.identity import Identity, Owner
-from orchestrator.cli.joining.ticket import _addresses
+from orchestrator.run.participants.tickets import reachable_addresses
 from orchestrator.simulation.runtime.numpy_model import CountingTokens, base_spec
 from sharding.plan.partition import partition, unassigned_stage
 from tests.integration.test_large_mesh import until
@@ -74,7 +74,7 @@ def test_links_stay_and_late_restarted_and_new_participants_follow(tmp_path: Pat
         status, before, seen = ann.status(), connections(ann, bob), len(ann.poll(0, 0, 0).events)
 
         opened = await ann.listen_in_lan()  # bob misses the request
-        assert _addresses(status, {"ann": opened}) == (("ann", opened),)
+        assert reachable_addresses(status, {"ann": opened}) == (("ann", opened),)
         wanted = {one.replace("127.0.0.1", LAN) for one in first}
         await until(lambda: all({m.address for m in one.status().participants} == wanted for one in (ann, bob)))
         then = step(ann)

@@ -206,7 +206,7 @@ def opened(here: ParticipantSpec) -> Told:
     reported: list[RunEvent] = []
     decision, view = SimpleNamespace(slot=31, held_before=(), assignments={}), SimpleNamespace(number=4)
     step = {"step": 11, "step_id": 32, "saved": SavedStates(), "best": None}
-    context = SimpleNamespace(decision=decision, view=view, setup=SimpleNamespace(layers=None), **step)
+    context = SimpleNamespace(decision=decision, view=view, setup=SimpleNamespace(layers=None, steering=None), **step)
     participant: Any = SimpleNamespace(context=context)
     return Told(RunCheckpoints(here, participant, heard.append, reported.append, RECORDS), heard, reported)
 

@@ -70,8 +70,10 @@ class Context:
     proofs = proofs_of("p0")
     plan = SimpleNamespace(losses=())
     step = step_id = 7
-    decision = SimpleNamespace(convicted=(), newest_checkpoint=(0, 4), assignments={}, level=10)
-    setup = SimpleNamespace(members_return=False)
+    decision = SimpleNamespace(
+        convicted=(), newest_checkpoint=(0, 4), assignments={}, level=10, changes=(), contributors=frozenset()
+    )
+    setup = SimpleNamespace(members_return=False, steering=None)
     peers = SimpleNamespace(reachable=())
     disputes = MappingProxyType({})
     name = str

@@ -53,7 +53,7 @@ def test_amounts_may_be_zero_but_not_negative(key: str) -> None:
 
 CHOICES = {
     "optimizer.name": ["adamw", "sgd", "muon"],
-    "optimizer.schedule": ["cosine", "constant"],
+    "optimizer.schedule": ["cosine", "constant", "wsd"],
     "local.device": ["auto", "cpu", "cuda", "mps"],
     "mesh.profile": ["local", "lan", "wan"],
     "mesh.preemption_notice": ["none", "aws", "gcp", "azure"],
