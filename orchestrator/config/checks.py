@@ -118,7 +118,7 @@ def _check_steering(config: RunConfig) -> None:
     except ValueError:
         raise ConfigError("checkpoint.resumed_changes is malformed. Leave it out: the launcher sets it.") from None
     if config.optimizer.decay_start is not None and config.optimizer.schedule != "wsd":
-        raise ConfigError("optimizer.decay_start needs optimizer.schedule=wsd.")
+        raise ConfigError(f"optimizer.decay_start={config.optimizer.decay_start} needs optimizer.schedule=wsd.")
     if config.train.max_spike_rollbacks and (config.mesh.hosted or config.train.objective != "next-token"):
         raise ConfigError("train.max_spike_rollbacks is for train.objective=next-token, outside clubs. Leave it out.")
 
@@ -127,8 +127,9 @@ def _check_open(config: RunConfig) -> None:
     layout = config.layout
     public = config.public
     if not layout.reserved_stages:
-        if public != PublicConfig():
-            raise ConfigError("The section `public` is for an open run. Set layout.reserved_stages=[-1].")
+        for name, value in vars(public).items():
+            if value != getattr(PublicConfig(), name):
+                raise ConfigError(f"public.{name}={value} is for an open run. Set layout.reserved_stages=[-1].")
         return
     if wrong := [stage for stage in layout.reserved_stages if not -layout.stages <= stage < layout.stages]:
         raise ConfigError(f"layout.reserved_stages names stage {wrong[0]}, but there are 0 to {layout.stages - 1}.")
