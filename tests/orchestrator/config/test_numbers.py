@@ -12,6 +12,7 @@ from orchestrator.config.settings import Setting, settings
 from sharding.plan.presets import PRESETS
 
 NUMBERS = [setting for setting in settings().values() if setting.value_type in (int, float)]
+NEEDS = {"optimizer.decay_start": ["optimizer.schedule=wsd"]}
 STRANGE = [
     "nan",
     "inf",
@@ -62,7 +63,7 @@ def test_a_number_is_inside_its_range_or_refused_with_key_value_and_range(settin
     name = setting.key.split("[].")[-1]
     for value in STRANGE:
         try:
-            config = load(None, [argument(setting, value)])
+            config = load(None, [argument(setting, value), *NEEDS.get(setting.key, ())])
         except ConfigError as error:
             message = str(error)
             assert "\n" not in message and len(message) < 300
