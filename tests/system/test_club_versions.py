@@ -130,7 +130,8 @@ def replace_lost_key(club, friend, versions):
         return [one.said().count(text) for one in club.friends]
 
     starts, dealt = counts("This machine serves"), counts("The new trustees can open")
-    shutil.rmtree(state_home(friend.folder) / "tessera" / "trustees")
+    # Her command may be writing there, so the folder has to go at once.
+    (state_home(friend.folder) / "tessera" / "trustees").rename(friend.folder / "lost")
     friend.run("trustee", "join")
     club.wait(lambda: min(map(sub, counts("The new trustees can open"), dealt)) >= versions, "the new shares")
     assert counts("This machine serves") == starts
