@@ -134,7 +134,7 @@ def test_a_replica_that_computes_other_bits_is_detected_and_gets_the_right_ones(
 def test_hashes_that_are_not_compared_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(view_change, "_attested", lambda *given: True)
     monkeypatch.setattr(StateFetcher, "state_mismatch", lambda self, peer, message: False)
-    monkeypatch.setattr(averaging_rounds, "dissenters", lambda order, prepared: set())
+    monkeypatch.setattr(averaging_rounds, "dissenters", lambda *given: set())
     with pytest.raises(Violation):
         for seed in range(20):
             other_bits(seed).settle(600)
