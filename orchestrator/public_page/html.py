@@ -234,7 +234,7 @@ def _leaderboard(run: Summary) -> Markup:
             tag("p", f"Steps without records, and so without credit: {ranges_text(run.missing_steps)}.", class_="hint")
         )
     parts.append(tag("h3", "Check your row against the signed records"))
-    parts.append(_command("tessera verify ADDRESS-OF-THIS-PAGE", id="verify"))
+    parts.append(_command("tessera verify --help", id="verify"))  # the script puts the address in
     hint = "Credit is tokens times your stage's part of the model. Steps that a rollback or resume undid do not count."
     return _section("Leaderboard", hint, *parts, id="leaderboard")
 
@@ -261,7 +261,7 @@ def _join(run: Summary) -> Markup:
         parts.append(tag("p", "The run admits nobody new at the moment.", class_="closed"))
     queue = f"{_number(joining.queue, 'machine')} in the queue." if joining.queue else "The queue is empty."
     notes = [
-        "Add --name NAME to choose your name on the leaderboard.",
+        "With --name, you choose your name on the leaderboard.",
         "The command measures your machine before any large download.",
         f"{queue} It shows your place and the wait.",
         "It comes back by itself after a pause or a restart of the run. Ctrl+C leaves, and your credit stays.",
