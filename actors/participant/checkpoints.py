@@ -258,23 +258,13 @@ def commit_checkpoint(
     train = spec.train
     layout = spec.layout
     rules = spec.checkpoint
-    steering = spec.steering if steering is None else steering
-    # Those who complete a checkpoint must agree, although only some may know of a change at its own commit.
-    steering = steering.after(one for one in steering.changes if one.step < commit_number)
-    position = {"step": commit_number, "samples": steering.sample_at(commit_number), "fingerprint": spec.fingerprint}
-    if history := steering.history_at(commit_number):
-        position[CHANGES] = history.to_text()
-    if history.mixes:
-        position[MIX_START] = history.mixes[-1][0]
-    if layout.reserved_stages:
-        position[OPEN] = True
     manifest = Manifest(
         id,
         spec.run_id,
         int(time.time()),
         stages,
         spec.shareable_config_text or spec.config_text,
-        data_position=position | ({"fine_tuning": True} if spec.model.pretrained_hash else {}),
+        data_position=_data_position(spec, spec.steering if steering is None else steering, commit_number),
         random={"seed": train.seed},
         protocol=dict(protocol),
         layout={
@@ -376,3 +366,18 @@ def _listed(url: str, policy: RetentionPolicy) -> events.CheckpointsListed:
     good = {(one.id.timeline, one.id.commit): one.manifest for one in found if one.state is CheckpointState.GOOD}
     sealed = tuple((*place, bytes.fromhex(one.digest)) for place, one in good.items() if one and one.seal)
     return events.CheckpointsListed(tuple(good), sealed)
+
+
+def _data_position(spec: ParticipantSpec, steering: Steering, commit_number: int) -> dict[str, Any]:
+    # Those who complete a checkpoint must agree, although only some may know of a change at its own commit.
+    steering = steering.after(one for one in steering.changes if one.step < commit_number)
+    position = {"step": commit_number, "samples": steering.sample_at(commit_number), "fingerprint": spec.fingerprint}
+    if history := steering.history_at(commit_number):
+        position[CHANGES] = history.to_text()
+    if history.mixes:
+        position[MIX_START] = history.mixes[-1][0]
+    if spec.layout.reserved_stages:
+        position[OPEN] = True
+    if spec.model.pretrained_hash:
+        position["fine_tuning"] = True
+    return position

@@ -77,9 +77,7 @@ class Convictions(Part):
             context.ignore("a pardon that is not the owner's, or for no conviction")
             return
         context.pardon = message.pardon
-        for voter in context.view.voting if peer == context.me.peer_id else ():
-            if voter.peer_id != peer:
-                context.send(voter.peer_id, message)
+        context.pass_to_voters(peer, message)
         self._leader.consider_soon()
 
     def decided(self, change: DecisionChange) -> None:

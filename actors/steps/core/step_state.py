@@ -603,6 +603,12 @@ class StepContext:
             if member.peer_id in self.peers.reachable:
                 self.send(member.peer_id, message)
 
+    def pass_to_voters(self, sender: str, order: object) -> None:
+        """Send the other voters an order of the run's owner, if it was given at this participant."""
+        for voter in self.view.voting if sender == self.me.peer_id else ():
+            if voter.peer_id != sender:
+                self.send(voter.peer_id, order)
+
     def send_voters(self, message: object) -> None:
         """Send to all voters that can be reached, this one included."""
         if not self.view.committee:

@@ -31,9 +31,7 @@ class SettingChanges(Part):
             context.ignore("a change of settings that is not the owner's, or not the next one")
             return
         context.change_order = message.order
-        for voter in context.view.voting if peer == context.me.peer_id else ():
-            if voter.peer_id != peer:
-                context.send(voter.peer_id, message)
+        context.pass_to_voters(peer, message)
         self._leader.consider_soon()
 
     def decided(self, change: DecisionChange) -> None:

@@ -30,9 +30,7 @@ class Upgrades(Part):
             context.ignore("an order that is not the owner's, or not for the next level")
             return
         context.level_order = message.order
-        for voter in context.view.voting if peer == context.me.peer_id else ():
-            if voter.peer_id != peer:
-                context.send(voter.peer_id, message)
+        context.pass_to_voters(peer, message)
         self._leader.consider_soon()
 
     def decided(self, change: DecisionChange) -> None:

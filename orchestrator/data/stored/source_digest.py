@@ -48,8 +48,3 @@ def unchecked_sources(data: DataConfig) -> list[str]:
     own = [replace(data, source=data.validation)] if data.validation else []
     names = [one.source for one in (*(one for one, _ in data.sources()), *data.lesson_sources(), *own)]
     return [name for name in names if not (shards := find_shards(name)) or not covers_blocks(shards.record.fingerprint)]
-
-
-def is_checked_by_block(data: DataConfig) -> bool:
-    """Whether each block that is read of these data is checked against their fingerprint. Raises DataError."""
-    return not unchecked_sources(data)

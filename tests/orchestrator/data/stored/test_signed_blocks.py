@@ -19,7 +19,7 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.stored.merkle_blocks import BLOCK_TOKENS, block_type, checked_ids, pack_blocks
 from orchestrator.data.stored.shard_format import packed
 from orchestrator.data.stored.shards import find_shards
-from orchestrator.data.stored.source_digest import is_checked_by_block, open_signed, source_digest, unchecked_sources
+from orchestrator.data.stored.source_digest import open_signed, source_digest, unchecked_sources
 from orchestrator.run.resolve import resolve_data
 from tests.checkpoint.support.store_urls import bucket  # noqa: F401
 from tests.orchestrator.data.stored.corpora import TEXTS, configured, opened, samples, write, write_rows
@@ -106,10 +106,10 @@ def test_the_digest_of_one_source_follows_its_tokens_and_not_its_names(shards) -
 
 
 def test_only_data_that_are_all_in_format_2_are_checked_by_block(shards) -> None:
-    assert is_checked_by_block(configured("data.source=shards").data)
+    assert not unchecked_sources(configured("data.source=shards").data)
     mix = f"data.mix=[{{source: shards}}, {{source: {FORMAT_1}}}]"
     data = configured(mix, "data.validation=rows.jsonl").data
-    assert unchecked_sources(data) == [str(FORMAT_1), data.validation] and not is_checked_by_block(data)
+    assert unchecked_sources(data) == [str(FORMAT_1), data.validation] and unchecked_sources(data)
 
 
 @pytest.fixture
