@@ -109,7 +109,7 @@ def test_only_data_that_are_all_in_format_2_are_checked_by_block(shards) -> None
     assert not unchecked_sources(configured("data.source=shards").data)
     mix = f"data.mix=[{{source: shards}}, {{source: {FORMAT_1}}}]"
     data = configured(mix, "data.validation=rows.jsonl").data
-    assert unchecked_sources(data) == [str(FORMAT_1), data.validation] and unchecked_sources(data)
+    assert unchecked_sources(data) == [str(FORMAT_1), data.validation]
 
 
 @pytest.fixture
