@@ -16,6 +16,7 @@ from actors.interface.errors import StoreUnusableError
 from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.participant.keeping_driver import KeepingDriver
+from actors.participant.manifest_header import ManifestHeader, split_header
 from actors.participant.sealed_store import SealedStore
 from actors.participant.stored_proofs import last_before_gap
 from actors.run_events.base import RunEvent
@@ -148,32 +149,40 @@ class RunCheckpoints:
         except Exception as error:  # an error of any store library must not end the training
             log.info("Abandoned checkpoints stay in the store for now: %s", error)
 
+    def with_header(self, event: events.StageFinalized) -> events.StageFinalized:
+        """Return the event for the protocol. In a club, the receipt of stage 0 carries the header of the manifest."""
+        if not self.spec.checkpoint.keepers or self.protocol.context.me.stage != 0:
+            return event
+        header = ManifestHeader.of(self.spec, self._protocol_state(event.commit), time.time())
+        return replace(event, receipt=header.attached_to(event.receipt))
+
     async def commit(self, effect: effects.CommitCheckpoint) -> None:
         """Write the manifest, and delete old checkpoints; `CheckpointCommitted` or `SaveFailed` answers."""
         place = (effect.timeline, effect.commit)
         context = self.protocol.context
-        state: dict[str, Any] = {"slot": context.decision.slot, "view": context.view.number}
-        state[HOLDINGS] = marks_of(holdings_of(context.decision, context.setup.layers).entries)
-        if (loss := loss_at(self.records, effect.commit)) is not None:
-            state["loss"] = loss
-        if (best := best_in_manifest(context, effect.commit)) is not None:
-            state[BEST] = best.to_json()
+        state = self._protocol_state(effect.commit)
         sign = self.sealed.manifest_signer() if self.sealed is not None else None
         named = [CheckpointId(*one) for one in known_manifests(context)] if sign else []
+        is_club = bool(self.spec.checkpoint.keepers)
         try:
+            header, receipts = split_header(effect.receipts) if is_club else (None, effect.receipts)
+            if header is not None and BEST in state and effect.commit == context.last_step:
+                # Each writer has waited for the last validation, which may have come after the header.
+                header = replace(header, protocol=header.protocol | {BEST: state[BEST]})
             if self.keeping is not None:
-                parts = _files_by_part(CheckpointId(*place), effect.receipts)
+                parts = _files_by_part(CheckpointId(*place), receipts)
                 await self.keeping.until_kept(parts, [index for index, *_ in parts])
             completed = await asyncio.to_thread(
                 commit_checkpoint,
                 self.spec,
                 *place,
-                effect.receipts,
+                receipts,
                 state,
                 sign=sign,
                 named=named,
                 decided=context.best,
                 steering=context.setup.steering,
+                header=header,
             )
             if self.keeping is not None:
                 await self.keeping.until_spread(CheckpointId(*place).manifest)
@@ -184,6 +193,16 @@ class RunCheckpoints:
         if not self._has_rival(*place, digest):  # else those who have the other manifest announce that
             self.report(completed)
             self.tell(events.CheckpointCommitted(*place, digest))
+
+    def _protocol_state(self, commit_number: int) -> dict[str, Any]:
+        context = self.protocol.context
+        state: dict[str, Any] = {"slot": context.decision.slot, "view": context.view.number}
+        state[HOLDINGS] = marks_of(holdings_of(context.decision, context.setup.layers).entries)
+        if (loss := loss_at(self.records, commit_number)) is not None:
+            state["loss"] = loss
+        if (best := best_in_manifest(context, commit_number)) is not None:
+            state[BEST] = best.to_json()
+        return state
 
     def _has_rival(self, timeline: int, commit: int, digest: bytes) -> bool:
         return bool(digest and self.keeping and self.keeping.has_rival(CheckpointId(timeline, commit), digest))
@@ -234,6 +253,7 @@ def commit_checkpoint(
     named: Sequence[CheckpointId] = (),
     decided: BestStep | None = None,
     steering: Steering | None = None,
+    header: ManifestHeader | None = None,
 ) -> CheckpointCompleted:
     """Write the manifest of a checkpoint whose stages are complete, and delete the checkpoints that are not kept.
 
@@ -247,6 +267,7 @@ def commit_checkpoint(
         named: earlier sealed checkpoints that are known to be the run's, the newest last.
         decided: the best step of the newest decision, whose checkpoint stays.
         steering: with the changes that the run has decided.
+        header: the one that all writers use; by default the participant's own, with `protocol`.
 
     Raises CheckpointError (a ValueError), or ValueError for a malformed receipt.
     """
@@ -255,24 +276,18 @@ def commit_checkpoint(
     if not spec.checkpoint.keepers:
         _check_owner(spec, store)
     stages = tuple(StageReceipt.from_json(json.loads(receipt)) for receipt in receipts)
-    train = spec.train
-    layout = spec.layout
+    header = header or ManifestHeader.of(spec, protocol, time.time())
     rules = spec.checkpoint
     manifest = Manifest(
         id,
         spec.run_id,
-        int(time.time()),
+        header.created,
         stages,
-        spec.shareable_config_text or spec.config_text,
+        header.config,
         data_position=_data_position(spec, spec.steering if steering is None else steering, commit_number),
-        random={"seed": train.seed},
-        protocol=dict(protocol),
-        layout={
-            "stages": layout.stages,
-            "zero_stage": spec.local.zero_stage,
-            "local_data_parallel": spec.local.data_parallel,
-            "local_tensor_parallel": spec.local.tensor_parallel,
-        },
+        random={"seed": spec.train.seed},
+        protocol=header.protocol,
+        layout=header.layout,
         version=SEALED_VERSION if rules.is_sealed else VERSION,
         seal=seal_terms(spec),
     )

@@ -174,6 +174,7 @@ class ParticipantRuntime:
         self.spec = spec
         self._tasks: set[asyncio.Task[None]] = set()
         self._steps: StepDriver | None = None
+        self._checkpoints: RunCheckpoints | None = None
         self.keeping: KeepingDriver | None = None
         """Copies checkpoints once the run has begun, if its members keep them."""
         self._waiting: list[events.Event] = []
@@ -330,6 +331,7 @@ class ParticipantRuntime:
             is_owners=self._crypto.owner_signed,
         )
         checkpoints = RunCheckpoints(spec, protocol, self.handle, self.log.add, self.log.records)
+        self._checkpoints = checkpoints
         context = protocol.context
         report = self.log.add
         self.shards.level = lambda: context.decision.level
@@ -410,6 +412,8 @@ class ParticipantRuntime:
     def _from_shards(self, event: events.Event) -> None:
         if isinstance(event, events.PartSaved) and self.keeping is not None:
             self.keeping.wake()
+        if isinstance(event, events.StageFinalized) and self._checkpoints is not None:
+            event = self._checkpoints.with_header(event)
         if isinstance(event, events.ShardsReady):
             if self.gossip.core.record.state is MemberState.JOINING:
                 self.gossip.update(state=MemberState.ACTIVE, devices=event.devices)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import json
+import shutil
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
@@ -269,3 +270,32 @@ def test_a_second_commit_finds_the_first_manifest(tmp_path: Path) -> None:
     assert commit_checkpoint(here, 0, 10, found, {"slot": 2}) == first
     manifest: Manifest = load_manifest(Store.open(str(tmp_path)), CheckpointId(0, 10))
     assert manifest.protocol == {"slot": 1} and commit(Store.open(str(tmp_path)), manifest) == manifest
+
+
+def test_two_members_of_a_club_write_the_same_manifest(tmp_path, monkeypatch):
+    found = receipts(tmp_path / "ann", 10)
+    shutil.copytree(tmp_path / "ann", tmp_path / "bo")
+    ann = opened(spec_for(tmp_path / "ann", keepers=2))
+    bo = opened(dataclasses.replace(spec_for(tmp_path / "bo", keepers=2), config_text="name: bo\n"))
+    ann.work.protocol.context.me = SimpleNamespace(stage=0)
+    bo.work.protocol.context.decision.slot = 35
+    monkeypatch.setattr(module.time, "time", lambda: 1_760_000_000)
+    first = ann.work.with_header(events.StageFinalized(0, 10, found[0])).receipt
+
+    for seconds, member in enumerate((ann, bo), 1):
+        monkeypatch.setattr(module.time, "time", lambda seconds=seconds: 1_760_000_000 + seconds)
+        asyncio.run(member.work.commit(effects.CommitCheckpoint(0, 10, (first, found[1]))))
+        assert member.events == [events.CheckpointCommitted(0, 10)]
+
+    ours, theirs = (load_manifest(Store.open(str(tmp_path / one)), CheckpointId(0, 10)) for one in ("ann", "bo"))
+    assert ours == theirs and (ours.created, ours.protocol["slot"]) == (1_760_000_000, 31)
+
+
+@pytest.mark.parametrize(("keepers", "says"), [(2, "the header of the manifest"), (0, "the receipt of a stage")])
+def test_a_header_that_is_malformed_or_outside_a_club_costs_only_this_checkpoint(tmp_path, keepers, says):
+    first, second = receipts(tmp_path, 10)
+    forged = json.dumps(json.loads(first) | {"header": {"created": "never"}}).encode()
+    told = opened(spec_for(tmp_path, keepers=keepers))
+    asyncio.run(told.work.commit(effects.CommitCheckpoint(0, 10, (forged, second))))
+    (failed,) = told.events
+    assert isinstance(failed, events.SaveFailed) and says in failed.reason
