@@ -18,6 +18,7 @@ from rich.console import Console
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import data_files
 from checkpoint.load import load_manifest
+from checkpoint.sealing.charter import machine_code
 from orchestrator.cli import club_rules
 from orchestrator.cli.joining.owner import revoke
 from orchestrator.hosting.folder.club_folder import club_named
@@ -25,7 +26,7 @@ from orchestrator.hosting.folder.host_record import FILE
 from orchestrator.hosting.formats.versions import Phase
 from orchestrator.hosting.log.state import ClubState
 from orchestrator.hosting.people.consents import open_questions
-from orchestrator.hosting.people.governance import RESTORED, Question
+from orchestrator.hosting.people.governance import RESTORED, Governance, Question
 from orchestrator.hosting.people.leaving import leave_for_good
 from orchestrator.hosting.versions.contributions import Contributions
 from orchestrator.simulation.life.exports import Export
@@ -116,6 +117,7 @@ class CarelessPlayer(Player):
             "next version": (2, self._next_version),
             "going back": (1, self._go_back_or_abandon),
             "newcomer": (3, self._invite),
+            "approval in advance": (4, self._approve_in_advance),
             "contribution": (2, self._contribute),
             "export": (1, self._ask_for_export),
             "backup": (1, Machine.back_up),
@@ -240,6 +242,15 @@ class CarelessPlayer(Player):
         newcomer.has_open_port = False
         newcomer.has_symmetric_router = self._rng.random() < 0.3
         self._first_commands[newcomer.name] = newcomer.command
+
+    def _approve_in_advance(self, machine: Machine) -> None:
+        """She has a newcomer's code by phone, and guesses the stage. Other trustees may guess another one."""
+        seated = {one.name for one in self._state.charter.seats}
+        if not (waiting := [one for one in self.members if one.peer and one.name not in seated]):
+            raise ValueError("no newcomer waits")
+        newcomer = self._rng.choice(waiting)
+        stage = self._rng.randrange(self.life.stages)
+        Governance(club_named(CLUB)).in_advance(newcomer.name, machine_code(newcomer.peer), stage).agree()
 
     def _contribute(self, machine: Machine) -> None:
         known = Contributions(club_named(CLUB))
