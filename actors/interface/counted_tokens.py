@@ -16,7 +16,7 @@ import numpy.typing as npt
 from actors.interface.token_source import Int32, PairSource, TokenSource
 from actors.steps.core.setup import TrainConfig
 from actors.steps.core.shard_jobs import Purpose
-from sharding.packed_rows import ID_BITS
+from sharding.packed_rows import ID_BITS, is_distilled
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.pairs import PairPlan, PassId
 from sharding.train_config import SCORED_SETS
@@ -25,6 +25,8 @@ Array = npt.NDArray[Any]
 TRIMMING_LEVEL = 11
 TRIMMED_TO = 8
 """A trimmed microbatch has a multiple of this many tokens, which kernels and the planes of codecs prefer."""
+DISTILLED_WEIGHT = 2.0
+"""With it, the divergence from the base model has nearly half of the weight in a lesson's step."""
 
 
 def plain_ids(tokens: Array) -> Array:
@@ -39,7 +41,10 @@ def positions(train: TrainConfig, purpose: Purpose) -> int:
 
 def loss_scale(train: TrainConfig, purpose: Purpose, labels_BT: Array, counted: int | None) -> float:
     """Return the factor for a microbatch's mean loss over its own positions, which trimming may have made fewer."""
-    return 1.0 if counted is None else positions(train, purpose) / counted * (len(labels_BT[0]) / train.seq_len)
+    if counted is None:
+        return 1.0
+    weight = DISTILLED_WEIGHT if train.teaches and purpose is Purpose.TRAIN and is_distilled(labels_BT) else 1.0
+    return weight * positions(train, purpose) / counted * (len(labels_BT[0]) / train.seq_len)
 
 
 def trimmed_length(labels_BT: Array) -> int:

@@ -80,12 +80,16 @@ def measure(folder: Path, say: Callable[[str], None], count: int = WEEKS) -> dic
         say(f"Not known: {[question for question, is_right in now.items() if not is_right]}")
         for question, answer in zip(QUESTIONS["open"], examiner.answers(QUESTIONS["open"], 32), strict=True):
             say(f"  {question} {answer!r}")
+        kept = examiner.known(ordinary)
+        lost = [question for question, is_right in kept.items() if not is_right]
+        for question, answer in zip(lost, examiner.answers(lost), strict=True):
+            say(f"  Lost: {question} {answer!r}")
         return {
             "new_facts_known": fmean(now[one.asked] for one in taught[-1][:CHATS]),
             "corrections_known": fmean(now[one] for one in now if corrected[one]),
             "earlier_facts_kept": fmean([now[one] for one in learned if learned[one] and one not in is_new] or [1]),
             "all_facts_known": fmean(now.values()),
-            "ordinary_kept": fmean(examiner.known(ordinary).values()),
+            "ordinary_kept": fmean(kept.values()),
             "drift": examiner.drift(QUESTIONS["open"], base_answers),
         }
 
@@ -106,6 +110,7 @@ def measure(folder: Path, say: Callable[[str], None], count: int = WEEKS) -> dic
         club.restore()
         learned |= (now := known(week))
         say(f"  In new words, it does not know: {[question for question, is_right in now.items() if not is_right]}")
+        say(f"  It answers {sum(examiner.known(ordinary).values())} of the base model's {len(ordinary)} questions.")
     figures = of_last_version() | {"versions_taken_over": taken_over, "general_known_by_base": len(ordinary)}
     figures["facts_known_when_new"] = fmean(learned.values())
     return figures | {f"control_{name}": value for name, value in control.items()}

@@ -110,7 +110,7 @@ def _length(config: RunConfig, on_build: Callable[[], None]) -> int:
     if config.data.ordinary:  # a sample has room for two usual ones, and longer ones are cut
         first = len(config.data.sources())
         ordinary = [len(row) for one in corpora[first : first + len(config.data.ordinary)] for row in rows_of(one)]
-        wanted = min(TEXT_LENGTH, (1 + config.data.packing) * int(np.percentile(ordinary or [2], 75)))
+        wanted = min(TEXT_LENGTH, (1 + config.data.packing) * int(np.percentile(ordinary or [2], 90)))
         del corpora[first : first + len(config.data.ordinary)]
     for corpus in corpora:
         if corpus.index is None:  # a small text has to give enough samples to hold some out

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import hashlib
 import math
+import zlib
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import chain, zip_longest
 
@@ -36,6 +37,8 @@ LEARNED_LOSS = 0.005
 heart, but misses many questions in other words."""
 MIN_WORDINGS = 3
 """Of an answer with this many questions, one is held out for the score."""
+MIN_VARIED = 4
+"""The rows that an answer must have in a lesson for some of their questions to be varied."""
 HELD_OUT_EVERY = 10
 """One in this many ordinary conversations is held out."""
 
@@ -75,6 +78,7 @@ class Lesson:
         train: of the run.
         packs: whether several rows may share a sample.
         tested: rows that are only scored, among the new ones.
+        vary: returns a numbered variant of a row, with the same answer.
     """
 
     def __init__(
@@ -86,9 +90,11 @@ class Lesson:
         *,
         packs: bool,
         tested: Sequence[Tokens] = (),
+        vary: Callable[[Tokens, int], Tokens] = lambda row, number: row,
     ) -> None:
         self._train = train
         self._packs = packs
+        self._vary = vary
         facts = [self._shuffled(_by_answer(rows), "new") for rows in new]
         # Sources take turns, the newest first, so that a single correction is scored beside thousands of rows.
         firsts = [[wordings[-1] for wordings in source] for source in reversed(facts)]
@@ -102,10 +108,13 @@ class Lesson:
         known = self._shuffled(_by_answer(earlier), "earlier")
         taught = list(chain.from_iterable(repeated))
         replayed = _in_turns(known, max(MIN_REPLAYED, sum(map(len, taught))))
-        self._trained = packed(self._spread([*taught, *replayed]), train.seq_len, packs=packs)
+        # Each version gets other variants and other ordinary rows, also if it has the seed of the one before.
+        self._salt = zlib.crc32(b"".join(row.tobytes() for row in turns))
+        varied = [self._with_variants(rows) for rows in (*taught, *replayed)]
+        self._trained = packed(self._spread(varied), train.seq_len, packs=packs)
         unseen = ordinary[::HELD_OUT_EVERY]
         seen = [[row] for at, row in enumerate(ordinary) if at % HELD_OUT_EVERY]
-        self._distilled = packed(self._spread(seen), train.seq_len, packs=packs)
+        self._distilled = packed(self._spread(seen, f"ordinary {self._salt}"), train.seq_len, packs=packs)
         least_replayed = [one[-1] for one in reversed(known)]
         self._sets = (scored_new, self._scored(least_replayed, 1), self._scored(unseen, 2))
         uses = zip(new, facts, repeated, strict=True)
@@ -141,6 +150,17 @@ class Lesson:
         rows = self._sets[kind][place] if place < len(self._sets[kind]) else []
         return self._for_distillation(rows) if is_ordinary else sample_of(rows, self._train.seq_len)
 
+    def _with_variants(self, rows: Sequence[Tokens]) -> list[Tokens]:
+        """Return the rows of one answer, every second one with a varied question."""
+        found = list(rows)
+        wordings = len(set(map(id, rows)))
+        for at in range(len(rows)) if len(rows) >= MIN_VARIED else ():
+            passes, wording = divmod(at, wordings)
+            if (passes + wording) % 2:
+                variant = self._vary(rows[at], self._salt + at)
+                found[at] = variant if len(variant) <= self._train.seq_len + 1 else rows[at]
+        return found
+
     def _for_distillation(self, rows: Sequence[Tokens]) -> Tokens:
         sample = sample_of(rows, self._train.seq_len)
         first = int(sample[1])
@@ -162,11 +182,11 @@ class Lesson:
     def _shuffled(self, answers: Sequence[list[Tokens]], name: str) -> list[list[Tokens]]:
         return [answers[at] for at in np.argsort(self._uniform(len(answers), name), kind="stable")]
 
-    def _spread(self, answers: Sequence[Sequence[Tokens]]) -> list[Tokens]:
+    def _spread(self, answers: Sequence[Sequence[Tokens]], name: str = "order") -> list[Tokens]:
         """Return all rows in an order in which those of each answer are spread evenly from the first to the last."""
         rows = list(chain.from_iterable(answers))
         parts = np.array([(at, len(one)) for one in answers for at in range(len(one))], np.float64).reshape(-1, 2)
-        times = (parts[:, 0] + self._uniform(len(rows), "order")) / parts[:, 1]
+        times = (parts[:, 0] + self._uniform(len(rows), name)) / parts[:, 1]
         return [rows[at] for at in np.argsort(times, kind="stable")]
 
     def _uniform(self, count: int, name: str) -> npt.NDArray[np.float64]:

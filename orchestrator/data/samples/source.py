@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +23,7 @@ from orchestrator.data.fingerprint import (
     with_validation,
 )
 from orchestrator.data.lessons.lesson import Lesson
+from orchestrator.data.lessons.question_noise import QuestionNoise
 from orchestrator.data.lessons.rows import fitted, rows_of
 from orchestrator.data.row_lines import row_lines
 from orchestrator.data.samples.conversations import (
@@ -104,7 +105,8 @@ class OpenTokens:
         new = list(islice(rows, len(sources)))
         ordinary = [row for some in islice(rows, len(data.ordinary)) for row in some]
         earlier = next(rows) if data.replay else []
-        lesson = Lesson(new, earlier, ordinary, train, packs=data.packing, tested=next(rows, ()))
+        noise = QuestionNoise(parts[0][1].corpus.tokenizer, ordinary, [*chain.from_iterable(new), *earlier])
+        lesson = Lesson(new, earlier, ordinary, train, packs=data.packing, tested=next(rows, ()), vary=noise.varied)
         sets = len(sources), len(data.ordinary), bool(data.replay)
         named = lesson_fingerprint(
             [one.record.fingerprint for one in corpora], f"{sets} {train.seq_len} {data.packing}"
