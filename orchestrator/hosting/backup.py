@@ -330,6 +330,7 @@ def restore_backup(path: Path, progress: Progress = lambda done, total: None) ->
                 _move_missing(saved, here)
                 restored.clubs.append(here)
                 (here / RESTORED).touch(0o600)
+                (here / RESTORED).write_text("".join(f"{one.name}\n" for one in sorted(here.glob(f"{TICKETS}/*"))))
                 if missing or not is_complete:
                     (here / IN_PART).touch(0o600)
         for other in OTHER_STATE[1:]:

@@ -41,7 +41,7 @@ from orchestrator.hosting.folder.stored_state import (
 )
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.host_drafts import RunDrafter
-from orchestrator.hosting.host_lobby import HostLobby
+from orchestrator.hosting.host_lobby import HostLobby, awaited_after_restore
 from orchestrator.hosting.host_site import inspect_folder, prepare_site
 from orchestrator.hosting.life import events as life
 from orchestrator.hosting.life.driver import LifeDriver, logging_failures
@@ -374,7 +374,8 @@ class HostCommand:
                 self._duties.offered = self._drafter.tokens
                 return life.Drafted(notice)
             case life.Plan(present):
-                return life.Planned(self._drafter.plan(present, self._expect))
+                doubt = None if self._duties.entry else awaited_after_restore(self._training, present)
+                return life.Planned(doubt or self._drafter.plan(present, self._expect))
             case life.Keep(notice, signed, has_begun):
                 participant = self._folder / self._training.name
                 keep_notice(

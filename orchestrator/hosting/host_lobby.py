@@ -11,6 +11,7 @@ from actors.participant.storage.state_dir import removed_machines
 from orchestrator.config.run_config import RunConfig
 from orchestrator.export.base_model import base_name
 from orchestrator.hosting.folder.host_record import Training
+from orchestrator.hosting.folder.stored_state import RESTORED
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.life import events as life
 from orchestrator.hosting.life.events import Present
@@ -19,6 +20,23 @@ from orchestrator.hosting.network.port import SilentPort, bound_host
 from orchestrator.hosting.system import System
 from orchestrator.planning.offers import Shortfall
 from orchestrator.telemetry.lobby import Arrival, LobbyDisplay, LobbyView
+
+
+def awaited_after_restore(training: Training, present: Present) -> Shortfall | None:
+    """Return why a host whose backup has no log must not found her club yet; None if she may.
+
+    It may have been founded since. One of those whom she had invited then would bring its log, but a newcomer cannot.
+    """
+    mark = training.folder / RESTORED
+    invited = set(training.invited()).intersection(mark.read_text().splitlines() if mark.exists() else ())
+    come = {name for one in present.values() for name in (one.offer.name, one.offer.name.partition("_")[0])}
+    if not invited or invited & come:
+        return None
+    return Shortfall(
+        0.0,
+        f"The club may have begun since your backup, so one of these has to come first: {', '.join(sorted(invited))}. "
+        "If none will, take their tickets back with `tessera revoke`.",
+    )
 
 
 class HostLobby:

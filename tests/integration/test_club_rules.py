@@ -364,6 +364,19 @@ def test_a_careless_life_holds(seed):
         assert player.met >= {"answers", "newcomer", "next version", "power cut", "completed export"}
 
 
+def test_a_host_with_a_backup_from_before_the_founding_founds_no_second_club_with_a_newcomer():
+    with club() as player:
+        olga, ada, bo = player.members
+        off(player, ada, bo)
+        player.mishaps.restore(olga, olga.backups[0], 2)
+        player.wait(10)
+        cy = player.invite()
+        player.wait(30)
+        assert (olga.state, cy.state, cy.runtime) == (None, None, None)
+        ada.off_until = bo.off_until = player.world.now
+        player.until(lambda: olga.state == ada.state, "Olga has caught up")
+
+
 def test_a_founder_who_has_taken_her_club_back_trains_on():
     with club(Plan.SUCCEED) as player:
         olga, ada, bo = player.members
