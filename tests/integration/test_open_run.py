@@ -44,6 +44,10 @@ def test_a_drawn_open_run_keeps_its_promises(seed):
     assert seeds.one(seed).keys() & sybil.LEAVING
 
 
+def test_founders_who_all_restart_before_the_first_checkpoint_return_to_their_snapshots():
+    assert "restart-all" in seeds.one(7_200_114)
+
+
 def test_a_majority_of_contributors_gets_no_vote_no_reserved_stage_and_no_conviction(tmp_path):
     with small_world(tmp_path, steps=14) as world:
         homes = joined(world, 4)

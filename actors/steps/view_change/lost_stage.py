@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from actors.run_events.planning import RollbackProposed
-from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
 from actors.steps.core.effects import ListCheckpoints
 from actors.steps.core.founders import founders_among
 from actors.steps.core.setup import LostStagePolicy
@@ -83,6 +83,10 @@ class LostStageWatch:
         if setup.on_stage_lost is LostStagePolicy.ROLLBACK:
             listed = context.saved.listed_at >= self._since
             result = checkpoint_rollback(context, member_reports, admission_queue, lost, listed=listed)
+            if isinstance(result, NoRollback) and listed and not self._has_had_checkpoint():
+                # Members that restart load their snapshots, so none of them would ever offer commit 0.
+                by_snapshots = snapshot_rollback(context, member_reports, admission_queue, lost)
+                result = by_snapshots if isinstance(by_snapshots, Decision) else result
         else:
             result = snapshot_rollback(context, member_reports, admission_queue, lost)
         if isinstance(result, Decision):
@@ -92,6 +96,11 @@ class LostStageWatch:
             context.timeouts.after(context.now, ("lost",), setup.min_timeout_s, "")
             context.out.append(ListCheckpoints())
         return NoRollback(f"{why}, and {result.reason}")
+
+    def _has_had_checkpoint(self) -> bool:
+        saved = self._context.saved
+        is_resumed = self._context.setup.resumed_timeline >= 0
+        return is_resumed or bool(saved.listed_checkpoints) or saved.newest_checkpoint != NO_CHECKPOINT
 
     def _limit_fetches(self, missing: Sequence[int]) -> None:
         """Give a founder that is back some time to fetch its stage. Contributors may say for ever that they have it."""
