@@ -71,6 +71,10 @@ def test_a_stop_writes_its_checkpoint_again_if_a_disk_is_lost_before_its_part_is
     assert {Trouble.STOP, Trouble.WIPED_DISK} <= world.met
 
 
+def test_a_witness_that_learns_of_a_commit_after_its_restart_disputes_no_pass_of_that_round():
+    assert {Trouble.SLEEP, Trouble.SHUTDOWN} <= play(story_of(9_200_038)).met
+
+
 def test_a_stop_at_a_commit_whose_snapshot_is_due_writes_it_once():
     world = play(Story(0, (1, 1), KEEPERS, (Incident(Trouble.STOP, 10, (0,), 5),), steps=11))
     assert Trouble.STOP in world.met

@@ -107,8 +107,8 @@ class Witness(Part, PassWatch):
         """Member -> its passes that twins have confirmed."""
         self._opening: PlanNumber | None = None
         """The first plan of the round."""
-        self._has_seen_commit = False
-        """Whether this process was there when the round began."""
+        self._first_round: int | None = None
+        """The step of the first round that this process has seen open; -1 if it has seen the run begin."""
         self._held: Callable[[], None] | None = None
 
     def decided(self, change: DecisionChange) -> None:
@@ -116,7 +116,8 @@ class Witness(Part, PassWatch):
         context = self._context
         view = self._context.view
         self._drop_held()
-        self._has_seen_commit |= change.ends_work or not change.before.view_number
+        if not change.before.view_number:
+            self._first_round = -1
         if change.ends_work or change.stage_changed:
             for seed in self._checks:
                 context.timeouts.cancel(("check", seed))
@@ -153,7 +154,9 @@ class Witness(Part, PassWatch):
 
         After a restart the plan may come again, and this process may ask for passes that an earlier one has had.
         """
-        self._opening = plan if self._has_seen_commit else None
+        if self._first_round is None:
+            self._first_round = self._context.step
+        self._opening = None if self._context.step == self._first_round else plan
 
     def admits(self, message: Forward | Backward, payload: Payload) -> bool:
         """Whether the sender has signed what has come, and does not evade the checks that can convict it."""
