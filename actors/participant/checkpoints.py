@@ -16,7 +16,7 @@ from actors.interface.errors import StoreUnusableError
 from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.participant.keeping_driver import KeepingDriver
-from actors.participant.manifest_header import ManifestHeader, split_header
+from actors.participant.manifest_header import HEADER_LEVEL, ManifestHeader, split_header
 from actors.participant.sealed_store import SealedStore
 from actors.participant.stored_proofs import last_before_gap
 from actors.run_events.base import RunEvent
@@ -151,7 +151,8 @@ class RunCheckpoints:
 
     def with_header(self, event: events.StageFinalized) -> events.StageFinalized:
         """Return the event for the protocol. In a club, the receipt of stage 0 carries the header of the manifest."""
-        if not self.spec.checkpoint.keepers or self.protocol.context.me.stage != 0:
+        context = self.protocol.context
+        if not self.spec.checkpoint.keepers or context.me.stage != 0 or context.decision.level < HEADER_LEVEL:
             return event
         header = ManifestHeader.of(self.spec, self._protocol_state(event.commit), time.time())
         return replace(event, receipt=header.attached_to(event.receipt))

@@ -280,7 +280,11 @@ def test_two_members_of_a_club_write_the_same_manifest(tmp_path, monkeypatch):
     ann.work.protocol.context.me = SimpleNamespace(stage=0)
     bo.work.protocol.context.decision.slot = 35
     monkeypatch.setattr(module.time, "time", lambda: 1_760_000_000)
-    first = ann.work.with_header(events.StageFinalized(0, 10, found[0])).receipt
+    finalized = events.StageFinalized(0, 10, found[0])
+    ann.work.protocol.context.decision.level = 11
+    assert ann.work.with_header(finalized) == finalized, "earlier releases could not read it"
+    ann.work.protocol.context.decision.level = 12
+    first = ann.work.with_header(finalized).receipt
 
     for seconds, member in enumerate((ann, bo), 1):
         monkeypatch.setattr(module.time, "time", lambda seconds=seconds: 1_760_000_000 + seconds)
