@@ -35,7 +35,7 @@ def awaited_after_restore(training: Training, present: Present) -> Shortfall | N
     return Shortfall(
         0.0,
         f"The club may have begun since your backup, so one of these has to come first: {', '.join(sorted(invited))}. "
-        "If none will, take their tickets back with `tessera revoke`.",
+        "If none will, the host takes their tickets back with `tessera revoke`, and repeats `tessera host`.",
     )
 
 
