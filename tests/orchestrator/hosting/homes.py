@@ -10,7 +10,7 @@ import os
 import shutil
 import socket
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from itertools import permutations
 from unittest.mock import patch
 
@@ -28,6 +28,7 @@ from orchestrator.hosting.duties import Duties
 from orchestrator.hosting.folder.clock import Clock
 from orchestrator.hosting.guest import GuestCommand
 from orchestrator.hosting.host_config import loaded_for_host
+from orchestrator.hosting.life import host_life
 from orchestrator.hosting.network.lobby import LobbyPort
 from orchestrator.hosting.system import System
 from orchestrator.joining.background import Waiting
@@ -36,6 +37,10 @@ from orchestrator.run.participants.tickets import Ticket
 from tessera.own_parts import prepared
 from tests.ports import free_ports
 from tests.releases.clubs import PEOPLE, site_folder, state_home
+
+PAUSE_S = 0.05
+"""Lets the other threads work between two looks."""
+HANGS_S = 600
 
 
 def write_chats(path, numbers, answer="spoon"):
@@ -51,6 +56,17 @@ class UnmeasuredSystem(System):
 
     def uplink_mbps(self, greeter, address):
         return 0.0
+
+
+class EndingClock(Clock):
+    """Commands wait without a limit, and a test waits for their threads. After `end`, they end as with Ctrl+C."""
+
+    def __init__(self):
+        self.end = threading.Event()
+
+    def sleep(self, seconds):
+        if self.end.wait(min(seconds, PAUSE_S)):
+            raise KeyboardInterrupt
 
 
 class HurriedClock(Clock):
@@ -69,6 +85,7 @@ class Homes:
         self.output = io.StringIO()
         self._monkeypatch = monkeypatch
         self.system = UnmeasuredSystem()
+        self.system.clock = EndingClock()
         self.at("Olga")
 
     def at(self, name):
@@ -102,7 +119,7 @@ class Homes:
         self.at(name)
         ticket = Ticket.decode((self.folders[name] / "ticket.txt").read_text(), is_renewed)
         settings = [f'mesh.contacts=["127.0.0.1:{self.port}"]', f"model.pretrained={self.folders[name]}/model"]
-        waiting = Waiting(prepare(ticket), lambda text: None, self.console, lambda seconds: _pause())
+        waiting = Waiting(prepare(ticket), lambda text: None, self.console, self.system.clock.sleep)
         return GuestCommand(ticket, settings, waiting, self.console, self.system)
 
     def gather(self, *settings, guests=("Ada", "Bo"), **options):
@@ -115,27 +132,36 @@ class Homes:
             with command.site() as config:
                 return config
 
-        with ThreadPoolExecutor(1 + len(joins)) as pool:
+        with self._threads(1 + len(joins)) as pool:
             hosting = pool.submit(hosts)
             while not hosting.done():
                 with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port)):
                     break
-                _pause()
+                self.system.clock.sleep(PAUSE_S)
             if hosting.done():
                 return hosting.result(), []
             notices = [pool.submit(lambda join=join: join.await_start()[0]) for join in joins]
-            return hosting.result(), [one.result() for one in notices]
+            _, waiting = wait([hosting, *notices], HANGS_S, FIRST_EXCEPTION)
+            results = [one.result() for one in (hosting, *notices) if one not in waiting]
+            assert not waiting, self.said()
+            return results[0], results[1:]
+
+    @contextlib.contextmanager
+    def _threads(self, count):
+        end = self.system.clock.end
+        # No participant starts here, from which a guest who is late for the lobby could get the notice.
+        with patch.multiple(host_life, TELL_S=HANGS_S, RETURN_S=HANGS_S), ThreadPoolExecutor(count) as pool:
+            try:
+                yield pool
+            finally:
+                end.set()
+        end.clear()
 
     def run(self, capsys, *arguments, code=0):
         capsys.readouterr()
         assert main(list(arguments)) == code, capsys.readouterr()
         printed = capsys.readouterr()
         return printed.out + printed.err * bool(code)
-
-
-def _pause():
-    """Lets the other threads work between two looks."""
-    threading.Event().wait(0.05)
 
 
 def copy_kept_files(homes, names=PEOPLE):
