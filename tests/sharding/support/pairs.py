@@ -9,7 +9,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from actors.interface.counted_tokens import plain_ids
+from actors.interface.counted_tokens import DISTILLED_WEIGHT, plain_ids
 from orchestrator.run.reference import run_reference
 from sharding.codecs.preparation import codec_steps
 from sharding.config import DENSE, ModelConfig, OptimizerConfig
@@ -76,7 +76,7 @@ def divergence_error(place, **devices):
     engine = StageEngine(EngineSpec(model=model, optimizer=sgd, train=train, **where))
     for step in range(4):
         rows = np.split(DistilledRows().microbatch(step, 0), local.data_parallel)[engine.ranks.data_rank]
-        scale = 7 / 5  # five of seven labels count
+        scale = 7 / 5 * DISTILLED_WEIGHT ** (step % 2)  # five of seven labels count
         result = engine.loss((step, 0), (plain_ids(rows[:, :-1]),), rows[:, 1:].copy(), scale / local.data_parallel)
         dist.all_reduce(loss := torch.tensor(result.loss * scale))
         error = max(error, abs(float(loss) / local.world_size - expected[step].loss))
