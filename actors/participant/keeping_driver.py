@@ -306,7 +306,11 @@ class KeepingDriver:
         run = replace(run, whole=next(iter(self._whole), None))
         provable = set(last_before_gap(folder.store, self._context.setup.run_id))
         spared = Spared(run.whole, provable | live_checkpoints(disks, run, rules), rules.first_timeline, rules.resumed)
-        folder.drop_attempts(spared, {*named, *filter(run.may_exist, checkpoints_with(Kind.MANIFEST, disks))})
+        completed = {*named, *filter(run.may_exist, checkpoints_with(Kind.MANIFEST, disks))}
+        if named:
+            folder.drop_attempts(spared, completed)
+        else:  # the run has no checkpoint to return to, whoever is away
+            folder.drop_attempts(replace(spared, live={*spared.live, *completed}), ())
         folder.tidy(RetentionPolicy(rules.keep_last, rules.keep_every_n, rules.keep_hours * 3600.0), spared)
         if is_short:
             fewest = live_checkpoints(disks, run, replace(rules, keep_last=1))

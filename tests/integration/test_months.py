@@ -75,6 +75,14 @@ def test_a_witness_that_learns_of_a_commit_after_its_restart_disputes_no_pass_of
     assert {Trouble.SLEEP, Trouble.SHUTDOWN} <= play(story_of(9_200_038)).met
 
 
+def test_failed_attempts_are_deleted_although_the_run_has_named_no_checkpoint_yet():
+    assert Trouble.STORE_OUTAGE in play(story_of(9_200_200)).met
+
+
+def test_a_replica_without_momentum_disputes_no_local_steps_of_the_only_other_one():
+    assert {Feature.LOCAL_STEPS, Trouble.WIPED_DISK} <= play(story_of(9_200_242)).met
+
+
 def test_a_stop_at_a_commit_whose_snapshot_is_due_writes_it_once():
     world = play(Story(0, (1, 1), KEEPERS, (Incident(Trouble.STOP, 10, (0,), 5),), steps=11))
     assert Trouble.STOP in world.met

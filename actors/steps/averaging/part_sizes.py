@@ -221,7 +221,9 @@ class PartSizes:
         known = [self.own, *self._history]
         # A slow replica may know only a microbatch or two, whose gradients can be small by chance.
         knows_enough = sum(one.count for one in known) > MIN_KNOWN and self._knows_whole_rounds(known)
-        return self._is_absurd(part, known) and (part.norm < self.own.norm or knows_enough)
+        # A replica that has just fetched its state has no momentum, so its local steps are far shorter than others'.
+        is_cold = self._context.setup.averaging.has_local_steps and not self._history and self._context.step > 0
+        return self._is_absurd(part, known) and (part.norm < self.own.norm or (knows_enough and not is_cold))
 
     def _stands_out(self, peer: str) -> bool:
         part = self._parts[peer]

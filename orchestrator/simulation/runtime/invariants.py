@@ -44,6 +44,8 @@ TOLERANCE = 1e-5
 """Largest relative difference to the reference, for losses and for parameters."""
 ROUNDED_TOLERANCE = {16: 0.03, 8: 0.1, 4: 1.0}
 """The same with rounded averages, by their bits. The run drifts away from the reference."""
+NEXT_DECISION_S = 30.0
+"""A newcomer can make the number of voters even. An absent one then loses its vote within this time."""
 MAX_DEAD_S = {Condition.CRASHED: 25.0, Condition.MACHINE_CRASHED: 75.0}
 """A process that is dead for longer has no vote, if steps are committed meanwhile."""
 MAX_UNKNOWN_S = 150.0
@@ -399,6 +401,8 @@ class LivenessChecks:
         """When a fault last happened or ended."""
         self._voted_at: dict[str, float] = {}
         """Peer -> when it last had a vote."""
+        self._kept_votes_at = -math.inf
+        """When a member last had a view in which the absent keep their votes."""
 
     def check(self, home: Home, participant: StepProtocol) -> None:
         """Check what one participant knows."""
@@ -412,6 +416,9 @@ class LivenessChecks:
         voters = len(context.view.members)
         is_small = len(context.decision.assignments) <= context.setup.committee_size
         if context.setup.members_return and (voters <= FEWEST_VOTERS or (is_small and voters % 2)):  # they keep votes
+            self._kept_votes_at = now
+            return
+        if now - self._kept_votes_at < NEXT_DECISION_S:
             return
         for member in context.view.members:
             home = self._homes[member.peer_id]
