@@ -15,7 +15,7 @@ from pathlib import Path
 from actors.limits.config import LimitsConfig
 from actors.participant.storage.state_dir import NOTICE
 from actors.transport.security.identity import Identity
-from checkpoint.admissions import APPLICANT, stored_applicants
+from checkpoint.admissions import stored_applicants
 from checkpoint.compat.moved import deprecated, moved_name
 from checkpoint.format.names import CheckpointId
 from checkpoint.sealing import mailbox
@@ -220,12 +220,12 @@ class Duties:
 
     def _follow_rules(self, club: ClubFolder, state: ClubState, store: Store) -> None:
         """Sign what needs no person, and tell her the rest, whenever something has changed."""
-        applicants = mailbox.listed(store, mailbox.run_folder(club.notice.run_id), APPLICANT)
+        applicants_and_views = mailbox.listed(store, mailbox.run_folder(club.notice.run_id))
         revoked = sorted(path.name for path in (self._folder / REVOKED).glob("*"))
         read = (
             state,
             list(self._ordering.messages),
-            applicants,
+            applicants_and_views,
             stored_marks(store),
             revoked,
             newest_timeline(self._folder),

@@ -41,7 +41,7 @@ from orchestrator.hosting.system import SYSTEM, System
 from orchestrator.hosting.versions.room import room_for_training
 from orchestrator.hosting.versions.shared_text import with_shared_tokens
 from orchestrator.joining.background import Waiting
-from orchestrator.joining.ticket_config import WHAT_IS_SENT, greeter, known_addresses, with_corpus_if_there
+from orchestrator.joining.ticket_config import WHAT_IS_SENT, greeter, is_void, known_addresses, with_corpus_if_there
 from orchestrator.run.participants.guest_store import RESUME, URL, with_store_if_there
 from orchestrator.run.participants.tickets import Settings, Ticket
 from orchestrator.trustee.members import member_key
@@ -120,6 +120,8 @@ class GuestCommand:
             self._say(f"The code of this machine is {own}. A friend may ask you for it, to admit you.")
         notice, answer = self.await_start()
         try:
+            if is_void(self._greeter.identity, notice.run_id):
+                raise ConfigError(f"This ticket is of a former host of {notice.run_id}. Ask {notice.host} for another.")
             config = self.config(notice, answer.decision if answer else "")
             for line in start_lines(
                 config, notice, self.ticket.name, is_restarted=not by_user, charters=self._charters

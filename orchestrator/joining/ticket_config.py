@@ -25,6 +25,7 @@ from actors.messaging.gossip_driver import read_saved
 from actors.run_events.participant import LanUnusable
 from actors.transport.connections.address import is_loopback, join_address, split_address
 from actors.transport.connections.sockets import own_addresses, source_address
+from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
 from actors.transport.security.succession import Succession
 from checkpoint.format.errors import StoreError
@@ -95,9 +96,19 @@ def prepare(ticket: Ticket) -> Path:
             f"This machine is already {ticket.name} in another run called {ticket.run_id}: ask for a ticket with "
             f"another name, or move {folder} away if that run is over."
         )
-    elif ticket.renews and identity.expiry < ticket.voucher.expiry - timedelta(days=1):
+    elif is_void(identity, ticket.run_id) or (
+        ticket.renews and identity.expiry < ticket.voucher.expiry - timedelta(days=1)
+    ):
         ticket.voucher.redeem(identity, authority)
     return folder
+
+
+def is_void(identity: Identity, run_id: str) -> bool:
+    """Whether a machine has only a former host's certificate, and no seat. The club's members ignore it."""
+    if not Succession.load(identity.folder).authorities:
+        return False
+    crypto = RunCrypto(identity, run_id)
+    return crypto.certified_name(crypto.credential) is None
 
 
 def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str], listen: str = "") -> RunConfig:

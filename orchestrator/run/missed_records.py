@@ -8,6 +8,7 @@ import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 
 from actors.accounting.tallies import Tally, TallyBook
@@ -39,6 +40,21 @@ TALLIES_S = 900.0
 FILE_TALLIES = 16
 """This many full tallies fit into one file of the store."""
 OF_OTHERS = "serving.others.jsonl"
+
+
+def begun_genesis(store: Store, proposed: Sequence[Genesis]) -> Genesis:
+    """Return the one whose founders have signed the run's first decision; without that, the first. Raises StoreError.
+
+    A host stores a genesis when it proposes a run, and may propose the same config again with other founders.
+    """
+    has_rivals = any(one.view != proposed[0].view for one in proposed)
+    pages = pages_of(store, proposed[0].config_hash) if has_rivals else []
+    first = [one for page in pages if page.first <= 1 for one in page.read(store) if one.decision.slot == 1]
+    for genesis, proven in product(proposed, first):
+        with contextlib.suppress(*UNREADABLE):
+            if not DecisionChain(proofs_of(genesis), genesis.view).follow(proven):
+                return genesis
+    return proposed[0]
 
 
 class MissedDecisions:
@@ -101,7 +117,8 @@ class MissedDecisions:
         """Return the beginning with the first participants. A machine that came later finds it in the store."""
         own = self.genesis
         stored = () if own.is_known else StoredRuns(self._store).named(own.run_id)
-        return next((one.genesis for one in stored if RunIdentity.of(one.genesis) == RunIdentity.of(own)), own)
+        same = [one.genesis for one in stored if RunIdentity.of(one.genesis) == RunIdentity.of(own)]
+        return begun_genesis(self._store, same) if same else own
 
     def close(self) -> None:
         """Close the ledger."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import json
 import math
 import shutil
 from contextlib import contextmanager
@@ -14,16 +15,19 @@ import pytest
 from benchmarks import years
 from checkpoint.format.seal import key_name
 from checkpoint.load import load_keys, load_manifest
+from checkpoint.sealing import mailbox
 from checkpoint.sealing.charter import Charter, machine_code
 from orchestrator.cli.club_rules import club_rules_command
 from orchestrator.cli.joining.owner import revoke
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.folder.club_folder import club_named
+from orchestrator.hosting.folder.club_folder import REBUILT, club_named
+from orchestrator.hosting.folder.host_record import Training
 from orchestrator.hosting.folder.version_results import checkpoint_of
 from orchestrator.hosting.people.governance import RESTORED, Governance
 from orchestrator.hosting.people.leaving import leave_for_good
 from orchestrator.hosting.versions.contributions import Contributions
-from orchestrator.simulation.life.audit import check_versions, play
+from orchestrator.ledger.genesis import Genesis, founding_text
+from orchestrator.simulation.life.audit import check_versions, credit, play
 from orchestrator.simulation.life.careless import CarelessPlayer, careless_life
 from orchestrator.simulation.life.mishaps import data_of
 from orchestrator.simulation.life.player import TINY, Player
@@ -31,6 +35,7 @@ from orchestrator.simulation.life.program import sleep
 from orchestrator.simulation.life.story import Chapter, Life, Plan
 from orchestrator.simulation.life.world import LifeWorld
 from orchestrator.simulation.months.disks import caller
+from orchestrator.trustee.stored_runs import GENESIS
 
 pytestmark = pytest.mark.slow
 
@@ -375,6 +380,70 @@ def test_a_host_with_a_backup_from_before_the_founding_founds_no_second_club_wit
         assert (olga.state, cy.state, cy.runtime) == (None, None, None)
         ada.off_until = bo.off_until = player.world.now
         player.until(lambda: olga.state == ada.state, "Olga has caught up")
+
+
+def test_a_founder_with_a_backup_from_before_the_founding_follows_her_successor():
+    with club(Plan.SUCCEED) as player:
+        olga, _, bo = player.members
+        player.mishaps.restore(olga, olga.backups[0], 2)
+        player.until(lambda: olga.state == bo.state and olga.runtime, "Olga is Bo's guest")
+
+
+def test_a_newcomer_whom_the_host_alone_admits_to_a_serving_run_gets_a_seat():
+    with club(settings=("checkpoint.admission=host",)) as player:
+        cy = player.invite()
+        player.until(lambda: player.host.state.charter.seat(cy.peer), "Cy has a seat")
+
+
+def newcomer_before_a_succession(player):
+    """Return a newcomer who has applied with Olga's ticket, once Olga knows that Bo is the host."""
+    olga, ada, bo = player.members
+    cy = player.invite()
+    player.until(lambda: cy.peer, "Cy has a key")
+    player.until(lambda: sees(ada, machine_code(cy.peer)), "Cy has applied")
+    player.host = bo
+    player.world.type_beside(bo, player._hosts(take_over=True))
+    player.until(lambda: len(rules(ada, Governance.questions)) == 2, "Ada hears of it")
+    (code,) = {one.code for one in rules(ada, Governance.questions)} - {machine_code(cy.peer)}
+    approve(player, code, ada)
+    player.until(lambda: olga.state.charter.host == "Bo", "Bo is the host")
+    return cy
+
+
+def test_a_former_hosts_ticket_counts_if_the_trustees_admit_its_machine_after_the_succession():
+    with club() as player:
+        _, ada, bo = player.members
+        cy = newcomer_before_a_succession(player)
+        player.until(lambda: (bo.folder / "owner").exists(), "Bo has taken over")
+        approve(player, machine_code(cy.peer), ada)
+        player.until(lambda: "Cy" in player.world.held and cy.notice.host == "Bo", "Cy has her stage")
+
+
+def test_a_newcomer_with_a_former_hosts_ticket_is_told_so_and_enters_with_a_new_one():
+    with club() as player:
+        cy = newcomer_before_a_succession(player)
+        player.until(lambda: "Ask Bo for another" in cy.refusal, "Cy is told")
+        cy.command = player.world.joins(cy, player.host)
+        player.until(lambda: player._approve(machine_code(cy.peer)) or "Cy" in player.world.held, "Cy has her stage")
+
+
+def test_a_proposed_run_with_other_founders_that_has_never_begun_costs_nobody_her_credit():
+    with club() as player:
+        olga = player.host
+        version = player.finished[1]
+        paid = credit(olga, version)
+        with olga.in_use():
+            owner = Training.find("club").owner()
+        for path in mailbox.listed(olga.store, mailbox.run_folder("club"), GENESIS):
+            stored = json.loads(mailbox.read(olga.store, path))
+            genesis = Genesis.from_dict(stored["genesis"])
+            fewer = genesis.members[:2]
+            rival = replace(genesis, members=fewer, signature=owner.sign(founding_text("club", fewer)).hex())
+            for name in (f"{GENESIS}000000", f"{GENESIS}z"):  # the first and the last in a listing
+                data = json.dumps(stored | {"genesis": rival.to_dict()}).encode()
+                olga.store.create(path.replace(GENESIS, name), data)
+        shutil.rmtree(olga.folder / REBUILT)
+        assert credit(olga, version) == paid and paid.total() == 2 * 6 * 2 * 16
 
 
 def test_a_founder_who_has_taken_her_club_back_trains_on():

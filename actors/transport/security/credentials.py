@@ -125,7 +125,7 @@ class RunCrypto:
             return None
         raw = key.public_bytes(serialization.Encoding.Raw, serialization.PublicFormat.Raw)
         if authority != self._authority:
-            if raw.hex() not in self._succession.members:
+            if raw.hex() not in self._succession.members and not self._is_seated_since(raw.hex()):
                 return None
             ticket = ticket or raw.hex()[:32]  # the former host is a guest now
         if raw.hex() == self._succession.host:
@@ -133,3 +133,10 @@ class RunCrypto:
         begin = max(one.not_valid_before_utc for one in chain)
         end = min(one.not_valid_after_utc for one in chain)
         return _Certificate(raw.hex(), name, begin, end, ticket, holder_of(chain))
+
+    def _is_seated_since(self, peer_id: str) -> bool:
+        """Whether the club has admitted a machine with a former host's ticket since this object was made."""
+        try:
+            return peer_id in Succession.load(self._identity.folder).members
+        except IdentityError:
+            return False

@@ -1,7 +1,7 @@
 """What a member knows of the earlier authorities of a club whose host has changed.
 
 Members keep the certificates that they have, so that one who was away can still reach the others and hear of the
-change. But an earlier authority's certificate counts only for the machines that had a seat when it was succeeded.
+change. But an earlier authority's certificate counts only for the machines that have a seat in the club's log.
 """
 
 from __future__ import annotations

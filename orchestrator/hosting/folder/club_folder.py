@@ -25,9 +25,9 @@ from orchestrator.hosting.log.head import FILE as HEAD
 from orchestrator.hosting.log.head import current_notice, stored_head
 from orchestrator.hosting.log.rules import changed
 from orchestrator.hosting.log.state import ClubState
-from orchestrator.ledger.ledger_file import NAME, LedgerFile
+from orchestrator.ledger.ledger_file import NAME, Ledger, LedgerFile
 from orchestrator.ledger.serving_file import RunIdentity
-from orchestrator.run.missed_records import MissedDecisions, SharedTallies
+from orchestrator.run.missed_records import MissedDecisions, SharedTallies, begun_genesis
 from orchestrator.run.participants.guest_store import RESUME, URL
 from orchestrator.telemetry.report_folders import REBUILT
 from orchestrator.trustee.stored_runs import StoredRuns
@@ -136,14 +136,14 @@ class ClubFolder:
         store = Store.open(self.url)
         publish(self.folder / self.folder.name, store)
         folders = {}
-        for run in StoredRuns(store).named(self.notice.run_id):
-            genesis = run.genesis
-            if str(run.owner) not in {one.owner for one in self.notice.charters}:
+        owners = {one.owner for one in self.notice.charters}
+        runs = [one for one in StoredRuns(store).named(self.notice.run_id) if str(one.owner) in owners]
+        for config_hash, run in {one.genesis.config_hash: one for one in runs}.items():
+            if not pages_of(store, config_hash):  # its start has failed
                 continue
-            if not pages_of(store, genesis.config_hash):  # its start has failed
-                continue
-            folder = folders[run.checkpoint.first_timeline] = self.folder / REBUILT / genesis.config_hash
-            if not (folder / NAME).exists():
+            genesis = begun_genesis(store, [one.genesis for one in runs if one.genesis.config_hash == config_hash])
+            folder = folders[run.checkpoint.first_timeline] = self.folder / REBUILT / config_hash
+            if not (folder / NAME).exists() or Ledger(folder).genesis.view != genesis.view:
                 folder.mkdir(parents=True, exist_ok=True)
                 with closing(LedgerFile(folder)) as file:
                     file.begin(genesis)

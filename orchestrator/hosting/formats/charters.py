@@ -55,6 +55,16 @@ def install_succession(participant: Path, charters: Sequence[Charter]) -> None:
         Succession(earlier, tuple(one.key for one in charter.seats), host).save(participant, charter.authority)
 
 
+def admit_seated(participant: Path, charters: Sequence[Charter]) -> None:
+    """Let a former host's ticket count for a machine that has got its seat since the succession. Raises OSError.
+
+    A member that does not trust the newest authority yet changes nothing: it does so when it follows to the next run.
+    """
+    trusted = participant / "ca.pem"
+    if trusted.exists() and trusted.read_text() == charters[-1].authority:
+        install_succession(participant, charters)
+
+
 def trustee_name(charters: Sequence[Charter], key: str) -> str:
     """Return the name by which the members know a trustee. A first host's key is called `owner`."""
     return next((one.host for one in charters if one.owner == key and key_name(key) == "owner"), key_name(key))

@@ -2,6 +2,7 @@
 
     club.json              in the member's folder, with all charters; it is trusted
     log/e<entry>-head      in the store, for those who are behind. They check its votes and its charters
+    log/founding-<hash>    a notice by the first host, for those who trust no later one yet
 
 So a member who was away for years needs one state and the charters, and none of the entries in between.
 """
@@ -13,9 +14,11 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from itertools import product
 from pathlib import Path
 from typing import Literal
 
+from blake3 import blake3
 from pydantic import TypeAdapter
 
 from actors.participant.storage.state_dir import REMOVED, removed_machines
@@ -24,11 +27,13 @@ from checkpoint.sealing import mailbox
 from checkpoint.sealing.charter import Charter, begins_with, charter_file, logged_charters, valid_signers, vote_text
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
+from orchestrator.hosting.formats.charters import admit_seated
 from orchestrator.hosting.formats.notice import Notice, stored_notice
 from orchestrator.hosting.log.messages import Ballot, Vote, ballot_name
 from orchestrator.hosting.log.state import ClubState
 
 FILE = "club.json"
+FOUNDING = f"{mailbox.LOG}/founding-"
 _HEAD_PATH = re.compile(rf"{mailbox.LOG}/e(\d{{10}})-head")
 
 
@@ -96,6 +101,12 @@ class Head:
         if removed != removed_machines(folder):
             with atomic_write(folder / REMOVED) as file:
                 file.write("\n".join(removed).encode())
+        admit_seated(folder / folder.name, state.charters)
+        if (
+            not any(one.startswith(FOUNDING) for one in paths)
+            and state.charter.authority == state.charters[0].authority
+        ):
+            store.create(FOUNDING + blake3(state.run.encode()).hexdigest(8), state.run.encode())
         stored = logged_charters(store)
         for charter in state.charters:
             if not any(one.digest == charter.digest and one.signers >= charter.signers for one in stored):
@@ -140,7 +151,7 @@ def later_head(store: Store, paths: Sequence[str], known: ClubState | None, auth
     Args:
         store: the member's mail.
         paths: the files that the log has there.
-        known: the member's state. With None, it takes any club whose present run one of the `authorities` has signed.
+        known: the member's state. With None, it takes any club of which one of the `authorities` has signed a run.
         authorities: the certificates that it trusts, in PEM.
     """
     found = (match for match in map(_HEAD_PATH.fullmatch, paths) if match)
@@ -150,8 +161,10 @@ def later_head(store: Store, paths: Sequence[str], known: ClubState | None, auth
         head = _checked(mailbox.read(store, path), charters, known)
         if head is not None and known is not None and head.state.entry > known.entry:
             return head
-        if head is not None and known is None and _is_signed_by(head.state, authorities):
-            return head
+        if head is not None and known is None:
+            notices = [head.state.run.encode(), *(mailbox.read(store, x) for x in paths if x.startswith(FOUNDING))]
+            if _is_signed_by(head.state.club, notices, authorities):
+                return head
     return None
 
 
@@ -179,11 +192,11 @@ def _checked(data: bytes, charters: Sequence[Charter], known: ClubState | None) 
     return None
 
 
-def _is_signed_by(state: ClubState, authorities: Sequence[str]) -> bool:
-    """Whether a trusted host has named this club. Anybody could make up charters with her certificate."""
-    for authority in authorities:
-        with contextlib.suppress(ValueError):
-            notice = Notice.parse(state.run.encode(), authority.encode())
-            if state.club == (notice.club or notice.charters[0].digest):
+def _is_signed_by(club: str, notices: Sequence[bytes], authorities: Sequence[str]) -> bool:
+    """Whether a trusted host has named this club in a notice. Anybody could make up charters with her certificate."""
+    for signed, authority in product(notices, authorities):
+        with contextlib.suppress(ValueError, IndexError):  # a lobby's first notice names no club
+            notice = Notice.parse(signed, authority.encode())
+            if club == (notice.club or notice.charters[0].digest):
                 return True
     return False

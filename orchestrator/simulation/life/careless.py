@@ -24,6 +24,8 @@ from orchestrator.cli.joining.owner import revoke
 from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.hosting.folder.host_record import FILE
 from orchestrator.hosting.formats.versions import Phase
+from orchestrator.hosting.log.club_log import ClubLog
+from orchestrator.hosting.log.ordering import next_entry
 from orchestrator.hosting.log.state import ClubState
 from orchestrator.hosting.people.consents import open_questions
 from orchestrator.hosting.people.governance import RESTORED, Governance, Question
@@ -47,6 +49,12 @@ def careless_life(seed: int) -> Life:
     """Draw the shape of a club for `CarelessPlayer`."""
     rng = random.Random(f"careless life {seed}")
     return Life(seed, (Chapter(Plan.FOUND),), founders=rng.choice([3, 3, 3, 4]))
+
+
+def _has_due_entry(machine: Machine) -> bool:
+    """Whether a request has all its approvals, so that the club is about to change."""
+    state = machine.state
+    return state is not None and next_entry(state, ClubLog(machine.folder, state).requests(), list) is not None
 
 
 class CarelessPlayer(Player):
@@ -375,7 +383,7 @@ class CarelessPlayer(Player):
         notice = state.notice
         seated = [self.world.machines[one.name] for one in state.charter.seats]
         runs = [one.runtime.spec.checkpoint.first_timeline if one.runtime else None for one in seated]
-        is_quiet = all(one.state == state and len(one.programs) == 1 for one in seated)
+        is_quiet = all(one.state == state and len(one.programs) == 1 and not _has_due_entry(one) for one in seated)
         if not (
             is_quiet
             and notice.phase is Phase.SERVING
