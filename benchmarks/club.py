@@ -65,6 +65,8 @@ def options(command: argparse.ArgumentParser) -> None:
     command.add_argument("--output", metavar="FOLDER", help="keep the machines' files and terminals in this new folder")
     text = "a first version without faults, and then a second one with new facts, a guest's corrections, or both"
     command.add_argument("--only", nargs="+", default=[], choices=("versions", "feedback"), help=text)
+    counts = range(1, len(CORRECTIONS) + 1)
+    command.add_argument("--corrections", type=int, choices=counts, default=counts[-1], help="how many the guest makes")
     command.add_argument("--large", action="store_true", help=f"only tune {LARGE_MODEL} in nf4, serve and export it")
 
 
@@ -84,7 +86,7 @@ def run(given: argparse.Namespace) -> dict[str, float]:
             if is_large:
                 return _large_story(friends)
             if given.only:
-                return _short_story(friends, given.only)
+                return _short_story(friends, given.only, getattr(given, "corrections", len(CORRECTIONS)))
             figures = _story(friends)
             say("the host exports the model, with Ada's consent")
             exported = friends.export(friends.friends[1])
@@ -225,14 +227,14 @@ def _facts_known(folder: Path) -> float:
     return _share_known(FACTS, answers)
 
 
-def _short_story(friends: Club, parts: Sequence[str]) -> dict[str, float]:
+def _short_story(friends: Club, parts: Sequence[str], corrections: int) -> dict[str, float]:
     _, ada, bo, _ = friends.friends
     say("three friends train with the shipped config")
     friends.begin()
     for one in (ada, bo):
         friends.invite(one)
     friends.await_version(1)
-    learned = _correct_answers(friends) if "feedback" in parts else dict
+    learned = _correct_answers(friends, corrections) if "feedback" in parts else dict
     if "versions" in parts:
         return _second_version(friends, learned)
     say("the host trains on")
@@ -267,17 +269,18 @@ def _largest_share(friends: Club) -> float:
     return float(max(friends.report(run)["max_group_share"] for run in ("club", "club-v2")))
 
 
-def _correct_answers(friends: Club) -> Callable[[], dict[str, float]]:
+def _correct_answers(friends: Club, count: int) -> Callable[[], dict[str, float]]:
     """Let a guest contribute corrections from her page. Return what measures the version that has learned them."""
     olga, ada, *_ = friends.friends
-    facts = {question: fact for question, (_, fact) in CORRECTIONS.items()}
+    corrections = dict(list(CORRECTIONS.items())[:count])
+    facts = {question: fact for question, (_, fact) in corrections.items()}
 
     def known(questions: Mapping[str, str]) -> float:
         return _share_known(questions, [_chat(ada, question) for question in questions])
 
     before = {"corrections_known_before": len(facts) * known(facts), "earlier_facts_known_before": known(FACTS)}
-    say("Ada corrects eight answers, and contributes them")
-    for question, (answer, _) in CORRECTIONS.items():
+    say(f"Ada corrects {count} of the model's answers, and contributes that")
+    for question, (answer, _) in corrections.items():
         ada.call_page("/api/feedback", {"turns": [{"role": "user", "content": question}], "better": answer})
     ada.call_page("/api/contribute", {})
     friends.wait(lambda: olga.has_said("Ada offers") and "Only" not in olga.run("contribute"), "the corrections")
