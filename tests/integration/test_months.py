@@ -83,6 +83,10 @@ def test_a_replica_without_momentum_disputes_no_local_steps_of_the_only_other_on
     assert {Feature.LOCAL_STEPS, Trouble.WIPED_DISK} <= play(story_of(9_200_242)).met
 
 
+def test_a_member_that_doubts_announcements_finds_a_manifest_whose_copy_comes_late():
+    assert {Feature.LIARS, Trouble.PARTITION, Trouble.STOP} <= play(story_of(9_300_045)).met
+
+
 def test_a_stop_at_a_commit_whose_snapshot_is_due_writes_it_once():
     world = play(Story(0, (1, 1), KEEPERS, (Incident(Trouble.STOP, 10, (0,), 5),), steps=11))
     assert Trouble.STOP in world.met

@@ -198,6 +198,7 @@ class CheckpointSaver(Part):
         if context.now >= self._order_at and (not is_begun or (is_stuck and self._due is None)):
             self._order_at = context.now + context.setup.min_timeout_s
             context.send_members(SaveOrdered(context.decision.slot, tuple(sorted(holders))))
+            self._known.list_again()  # it may write no part, and then has no `repeat`
         return False
 
     def order_if_interrupted(self, holders: Iterable[str]) -> None:
@@ -286,6 +287,7 @@ class CheckpointSaver(Part):
         """The checkpoint is still under way, and a club's training does not end without its last one."""
         if self._now is not None:
             self._report_progress(self._now)
+            self._known.list_again()
             self._repeat_later()
 
     @on_timer("save")

@@ -64,6 +64,13 @@ class KnownCheckpoints:
         note_manifest(context, place, message.manifest)
         return True
 
+    def list_again(self) -> None:
+        """Look for announced checkpoints again. In a club, the copy of a manifest may come after its announcement."""
+        context = self._context
+        is_awaited = max(self._announced.values(), default=NO_CHECKPOINT) > context.saved.newest_checkpoint
+        if is_awaited and context.setup.checkpoint_interval:
+            context.out.append(effects.ListCheckpoints())
+
     def take_listing(self, event: events.CheckpointsListed) -> None:
         """Take the checkpoints in the store, without those of abandoned timelines and earlier runs.
 
