@@ -16,7 +16,7 @@ from orchestrator.simulation.life.world import LifeWorld
 from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
 from orchestrator.simulation.trace import Trace
 from orchestrator.trustee.consent import PendingExport
-from orchestrator.trustee.key_folder import local_keys
+from orchestrator.trustee.members import kept_here
 
 
 def opened_hash(world: LifeWorld, machine: Machine, version: Version, stage: int, keys: tuple[bytes, ...]) -> str:
@@ -51,7 +51,8 @@ class Export:
         with self.machine.in_use():
             manifest = load_named_manifest(store, checkpoint_of(self.version), self.version.manifest)
             wish_for(store, manifest.id)
-            pending = PendingExport(store, manifest, next(local_keys(), None))
+            ((key, _),) = kept_here(manifest.run)
+            pending = PendingExport(store, manifest, key)
             answers = pending.answers
             answers.collect(store)
             if not answers.is_complete and answers.refusals:
