@@ -329,10 +329,11 @@ def restore_backup(path: Path, progress: Progress = lambda done, total: None) ->
             else:
                 _move_missing(saved, here)
                 restored.clubs.append(here)
-                (here / RESTORED).touch(0o600)
-                (here / RESTORED).write_text("".join(f"{one.name}\n" for one in sorted(here.glob(f"{TICKETS}/*"))))
+                with atomic_write(here / RESTORED) as file:  # synced, as the restored files are
+                    file.write("".join(f"{one.name}\n" for one in sorted(here.glob(f"{TICKETS}/*"))).encode())
                 if missing or not is_complete:
-                    (here / IN_PART).touch(0o600)
+                    with atomic_write(here / IN_PART):
+                        pass
         for other in OTHER_STATE[1:]:
             _move_missing(unpacked / other, state / other)
     if missing or not is_complete:

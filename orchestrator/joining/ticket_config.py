@@ -96,11 +96,14 @@ def prepare(ticket: Ticket) -> Path:
             f"This machine is already {ticket.name} in another run called {ticket.run_id}: ask for a ticket with "
             f"another name, or move {folder} away if that run is over."
         )
-    elif is_void(identity, ticket.run_id) or (
-        ticket.renews and identity.expiry < ticket.voucher.expiry - timedelta(days=1)
-    ):
+    elif ticket.voucher.key and _is_outdated(identity, ticket):  # a former host has no voucher
         ticket.voucher.redeem(identity, authority)
     return folder
+
+
+def _is_outdated(identity: Identity, ticket: Ticket) -> bool:
+    is_renewal = ticket.renews and identity.expiry < ticket.voucher.expiry - timedelta(days=1)
+    return is_renewal or is_void(identity, ticket.run_id)
 
 
 def is_void(identity: Identity, run_id: str) -> bool:

@@ -374,6 +374,7 @@ def test_a_host_with_a_backup_from_before_the_founding_founds_no_second_club_wit
         olga, ada, bo = player.members
         off(player, ada, bo)
         player.mishaps.restore(olga, olga.backups[0], 2)
+        assert not list(player.world.page_cache.lose(olga.disk, player.world.kernel.rng)), "a power cut undoes nothing"
         player.wait(10)
         cy = player.invite()
         player.wait(30)
@@ -382,11 +383,13 @@ def test_a_host_with_a_backup_from_before_the_founding_founds_no_second_club_wit
         player.until(lambda: olga.state == ada.state, "Olga has caught up")
 
 
-def test_a_founder_with_a_backup_from_before_the_founding_follows_her_successor():
+def test_a_founder_with_a_backup_from_before_the_founding_follows_her_successor_until_she_is_removed():
     with club(Plan.SUCCEED) as player:
-        olga, _, bo = player.members
+        olga, ada, bo = player.members
         player.mishaps.restore(olga, olga.backups[0], 2)
         player.until(lambda: olga.state == bo.state and olga.runtime, "Olga is Bo's guest")
+        typed(player, ada, "remove", name="Olga")
+        player.until(lambda: player._approve_amendments() or has_said(player, olga, "has removed it"), "Olga is told")
 
 
 def test_a_newcomer_whom_the_host_alone_admits_to_a_serving_run_gets_a_seat():
