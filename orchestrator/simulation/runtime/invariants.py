@@ -178,7 +178,8 @@ class RunInvariants:
                 self._voted(
                     peer, participant.context.paxos.acceptor_state(0)
                 )  # all members have to accept, so votes need not be on disk
-            case effects.Send(_, Promise(slot, ballot, accepted)):
+            # A member without a vote answers only for its report. No quorum counts that, so it is not saved.
+            case effects.Send(_, Promise(slot, ballot, accepted)) if _may_vote(participant, slot):
                 kept = self.votes.get(peer)
                 given = self._given.get((peer, participant.context.me.generation), (-1, -1, -1))
                 if given[0] == slot and given[2] > _ballot(accepted):
@@ -369,6 +370,12 @@ class RunInvariants:
 
 def _error(found: Any, wanted: Any) -> float:
     return float(np.abs(found - wanted).max() / max(1e-3, float(np.abs(wanted).max())))
+
+
+def _may_vote(participant: StepProtocol, slot: int) -> bool:
+    """Whether it has a vote in a slot. If it has gone on to the next one within the same event, that is assumed."""
+    paxos = participant.context.paxos
+    return paxos.is_voter or paxos.slot != slot
 
 
 def _ballot(accepted: Proposal | None) -> int:
