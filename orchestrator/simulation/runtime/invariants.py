@@ -178,7 +178,7 @@ class RunInvariants:
                 self._voted(
                     peer, participant.context.paxos.acceptor_state(0)
                 )  # all members have to accept, so votes need not be on disk
-            # A member without a vote answers only for its report. No quorum counts that, so it is not saved.
+            # A member without a vote answers only for its report. No quorum counts that, so it need not be saved.
             case effects.Send(_, Promise(slot, ballot, accepted)) if _may_vote(participant, slot):
                 kept = self.votes.get(peer)
                 given = self._given.get((peer, participant.context.me.generation), (-1, -1, -1))
