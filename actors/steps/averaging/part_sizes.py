@@ -28,6 +28,9 @@ from actors.steps.core.step_state import StepContext
 LEAST = 3.0
 MOST = 8.0
 
+COLD = 10.0
+"""A replica that has just fetched its state has no momentum. Others' local steps are up to this many times as long."""
+
 REFUTED = 4.0
 """A part this many times as large as the average that others have computed in its place was none of it."""
 
@@ -221,9 +224,10 @@ class PartSizes:
         known = [self.own, *self._history]
         # A slow replica may know only a microbatch or two, whose gradients can be small by chance.
         knows_enough = sum(one.count for one in known) > MIN_KNOWN and self._knows_whole_rounds(known)
-        # A replica that has just fetched its state has no momentum, so its local steps are far shorter than others'.
         is_cold = self._context.setup.averaging.has_local_steps and not self._history and self._context.step > 0
-        return self._is_absurd(part, known) and (part.norm < self.own.norm or (knows_enough and not is_cold))
+        if is_cold and part.norm > self.own.norm:
+            known = [replace(self.own, norm=COLD * self.own.norm)]
+        return self._is_absurd(part, known) and (part.norm < self.own.norm or knows_enough)
 
     def _stands_out(self, peer: str) -> bool:
         part = self._parts[peer]

@@ -85,7 +85,8 @@ class Homes:
         self.output = io.StringIO()
         self._monkeypatch = monkeypatch
         self.system = UnmeasuredSystem()
-        self.system.clock = EndingClock()
+        self._clock = EndingClock()
+        self.system.clock = self._clock
         self.at("Olga")
 
     def at(self, name):
@@ -119,7 +120,7 @@ class Homes:
         self.at(name)
         ticket = Ticket.decode((self.folders[name] / "ticket.txt").read_text(), is_renewed)
         settings = [f'mesh.contacts=["127.0.0.1:{self.port}"]', f"model.pretrained={self.folders[name]}/model"]
-        waiting = Waiting(prepare(ticket), lambda text: None, self.console, self.system.clock.sleep)
+        waiting = Waiting(prepare(ticket), lambda text: None, self.console, self._clock.sleep)
         return GuestCommand(ticket, settings, waiting, self.console, self.system)
 
     def gather(self, *settings, guests=("Ada", "Bo"), **options):
@@ -137,7 +138,7 @@ class Homes:
             while not hosting.done():
                 with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port)):
                     break
-                self.system.clock.sleep(PAUSE_S)
+                self._clock.sleep(PAUSE_S)
             if hosting.done():
                 return hosting.result(), []
             notices = [pool.submit(lambda join=join: join.await_start()[0]) for join in joins]
@@ -148,7 +149,7 @@ class Homes:
 
     @contextlib.contextmanager
     def _threads(self, count):
-        end = self.system.clock.end
+        end = self._clock.end
         # No participant starts here, from which a guest who is late for the lobby could get the notice.
         with patch.multiple(host_life, TELL_S=HANGS_S, RETURN_S=HANGS_S), ThreadPoolExecutor(count) as pool:
             try:

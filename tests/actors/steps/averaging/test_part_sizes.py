@@ -40,6 +40,12 @@ def test_replicas_that_have_worked_for_the_whole_round_judge_from_the_first_one_
     assert judged(honest, honest, hundredfold) == (("s0c",), [])
 
 
+def test_a_replica_without_momentum_allows_for_the_longer_steps_of_the_other_one() -> None:
+    own, other = PartSize(160, 1.0), PartSize(160, 12.0)
+    assert judged(own, other) == (None, [])
+    assert judged(own, other, rounds_before=1) == (None, ["s0b"])
+
+
 def part(count: int, steps: int, length: int = 32, times: float = 1.0) -> PartSize:
     """Return the part of a replica whose weights move by 1 in each of its steps, always in the same direction."""
     return PartSize(count, times * steps * count / (16 * length), steps, length)
