@@ -87,6 +87,10 @@ def test_a_member_that_doubts_announcements_finds_a_manifest_whose_copy_comes_la
     assert {Feature.LIARS, Trouble.PARTITION, Trouble.STOP} <= play(story_of(9_300_045)).met
 
 
+def test_the_named_one_of_two_rival_manifests_opens_after_an_upgrade():
+    assert Trouble.UPGRADE in play(story_of(9_300_492)).met
+
+
 def test_a_stop_at_a_commit_whose_snapshot_is_due_writes_it_once():
     world = play(Story(0, (1, 1), KEEPERS, (Incident(Trouble.STOP, 10, (0,), 5),), steps=11))
     assert Trouble.STOP in world.met

@@ -10,7 +10,9 @@ from unittest.mock import patch
 
 from actors.participant.decision_archive import publish
 from actors.shards.storage.part_saver import load_checkpoint
+from checkpoint.catalog import inspect
 from checkpoint.format.manifest import Manifest
+from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_keys
 from checkpoint.storage.store import Store
 from orchestrator.ledger.ledger_file import Ledger, LedgerFile
@@ -23,6 +25,7 @@ from orchestrator.shares.division import shares_of
 from orchestrator.shares.lineage import lineage_of
 from orchestrator.simulation.months.clients import records_folder
 from orchestrator.simulation.months.world import ModelLost, MonthsWorld
+from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
 from orchestrator.simulation.trace import Trace
 from orchestrator.trustee.stored_runs import StoredRuns
@@ -32,7 +35,8 @@ from orchestrator.verification import proven_run, served_tokens
 def audit(world: MonthsWorld) -> None:
     """Check the files of all surviving homes together, as members go on copying while they serve. Raises Violation."""
     url = str(world.folder / "together")
-    for home in reversed(world.survivors):  # where files differ, those of the host count
+    # Where files differ, members keep those of the manifest that the run has named, and else those of the host.
+    for home in sorted(reversed(world.survivors), key=lambda home: _has_named_manifest(world, home)):
         publish(home.folder, world.store(home))
         SharedTallies(records_folder(home), world.store(home), RunIdentity.of(world.genesis)).publish()
         shutil.copytree(home.spec.checkpoint.url, url, dirs_exist_ok=True)
@@ -47,6 +51,15 @@ def audit(world: MonthsWorld) -> None:
             _pay(world, runs)
     except ValueError as error:
         raise world.violation(str(error)) from error
+
+
+def _has_named_manifest(world: MonthsWorld, home: Home) -> bool:
+    """Whether a home has the newest manifest that the run has named. At level 11, two writers can make rivals."""
+    if world.newest is None or not world.newest.manifests:
+        return False
+    timeline, commit, digest = world.newest.manifests[-1]
+    found = inspect(world.store(home), CheckpointId(timeline, commit)).manifest
+    return found is not None and found.digest == digest.hex()
 
 
 def _open_model(world: MonthsWorld, runs: StoredRuns, url: str) -> None:
