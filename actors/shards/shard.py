@@ -141,13 +141,13 @@ class ShardEngine(Protocol):
     def forward(self, key: Key, x: Arrays, keep: bool, labels_BT: Array | None = None) -> Arrays:
         """Return the stage's output; `keep` stashes it for `backward`."""
 
-    def backward(self, key: Key, gradient: Arrays) -> Arrays | None:
-        """Take the output's gradient; return the input's."""
+    def backward(self, key: Key, gradient: Arrays, *, count: bool = True) -> Arrays | None:
+        """Take the output's gradient; return the input's. Without `count`, nothing is accumulated."""
 
     def finish_weight_gradients(self, key: Key) -> None:
         """Accumulate what `backward` and `loss` have left out, so that they return earlier."""
 
-    def loss(self, key: Key, x: Arrays, labels_BT: Array, weight: float) -> EngineLoss:
+    def loss(self, key: Key, x: Arrays, labels_BT: Array, weight: float, *, count: bool = True) -> EngineLoss:
         """Last stage: forward and backward of `weight` times the mean loss."""
 
     def evaluate(self, x: Arrays, labels_BT: Array, index: int = 0) -> float:
@@ -267,7 +267,7 @@ class Shard:
         All tensor parallel ranks compute the same result; only the first of them returns its tensors.
         """
         with self._lock:
-            if job.kind in COUNTED:
+            if job.kind in COUNTED and job.counts:
                 self._kept.before_counting((job.step, job.index))
             with self._cheater.during_pass() if self._cheater else nullcontext():
                 found, loss = (self._compute_pairs if self._spec.train.has_pairs else self._compute)(job, tensors)
@@ -302,10 +302,11 @@ class Shard:
     def _compute(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
         engine = self._engine
         key = (job.step, job.index)
+        options = {} if job.counts else {"count": False}  # an engine written for a release lacks the argument
         if job.kind is JobKind.WEIGHTS:
             return (), 0.0
         if job.kind is JobKind.BACKWARD:
-            return engine.backward(key, tensors) or (), 0.0
+            return engine.backward(key, tensors, **options) or (), 0.0
         x, labels, counted = split_labels(tensors)
         if job.kind is JobKind.FORWARD:
             return (*engine.forward(key, x, job.purpose is Purpose.TRAIN, labels), *tensors[len(x) :]), 0.0
@@ -314,7 +315,7 @@ class Shard:
         if job.kind is JobKind.EVALUATE:
             return (), engine.evaluate(x, labels, job.index) * scale
         weight = len(labels) / train.microbatch_size / train.num_microbatches
-        result = engine.loss(key, x, labels, weight * scale)
+        result = engine.loss(key, x, labels, weight * scale, **options)
         return result.gradient or (), result.loss * scale
 
     def execute(self, operation: Operation, out: Array | None = None) -> Answer:

@@ -127,7 +127,7 @@ class StepProtocol:
         averaging = ReplicaRound(context, provider.forget_last)
         self._leader = leader = Leader(context, saver)
         election = LeaderElection(context, leader, quorum)
-        report = SelfReport(context, worker)
+        report = SelfReport(context, worker, lambda: averaging.progress)
         pauses = [PauseSnapshots(context)] if setup.members_return else []
         departure = GoingAway(context, report, *pauses) if pauses else Departure(context, report)
         decisions = DecisionLog(context, leader, departure)

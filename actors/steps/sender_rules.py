@@ -132,7 +132,7 @@ def _served(context: StepContext, sender: str, message: durability.PartWritten |
 
 def _hop(context: StepContext, route: PlannedRoute, place: int) -> str:
     """Return the participant at a place of a route: -1 is the origin."""
-    if len(route.replicas) != context.setup.stages or not -1 <= place < len(route.replicas):
+    if not len(route.replicas) == len(route.credited) == context.setup.stages or not -1 <= place < len(route.replicas):
         return ""
     return route.origin if place < 0 else route.replicas[place]
 

@@ -2,9 +2,9 @@
 
 How the run is scaled down:
 
-- A round has 4 steps, and a step has 3 microbatches for each replica. Their passes are so much longer that the planner
+- A step has 8 microbatches for each replica, and not 41. Their passes are so much longer that the planner
   expects a round's steps to take as long as in the real run. That includes the time of activations on the links.
-- Averages and states take the uplinks with their real bytes, in chunks of 6 MB. A state gets a third of an uplink,
+- Averages and states take the uplinks with their real bytes, in chunks of 2 and 12 MB. A state gets a third of an uplink,
   which is what the plan leaves idle. Other messages, and checkpoints, take no bandwidth.
 - Gossip is replaced by its result: each member hears of a death within seconds. Heartbeats come every 8 s, not 2 s.
 """
@@ -54,10 +54,11 @@ from sharding.train_config import TrainConfig
 
 Member = Node[StepProtocol]
 
-MICROBATCHES = 3
+MICROBATCHES = 8
 """Of a step, for each replica of a stage."""
-CHUNK_BYTES = 6e6
-"""For which each element of an average or a state stands."""
+CHUNK_BYTES = 2e6
+"""For which each element of an average stands."""
+STATE_CHUNK_BYTES = 12e6
 CATCH_UP_SHARE = 1 / 3
 HEARTBEAT_S = 8.0
 DELAY_S = 0.025
@@ -66,8 +67,8 @@ SLOW = HomeConnection.of_mbps(5, 0, 1e3 * DELAY_S)
 SLOW_EVERY = 10
 """Every tenth home has the slow uplink, and half the speed."""
 CHECKPOINT_ROUNDS = 2
-CHURN_ROUNDS = 2.05
-"""Each kind of churn begins at a commit and lasts for so many calm rounds, in which two commits would fall."""
+CHURN_ROUNDS = 3
+"""Each kind of churn begins at a commit and lasts for so many rounds."""
 PATIENCE = 3
 """Predicted rounds for which anything is awaited."""
 MEDIAN_STAY_S = 4 * 3600.0
@@ -110,7 +111,7 @@ class Sizes:
 
 @contextmanager
 def scaled_chunks() -> Iterator[None]:
-    """Make each element a chunk, and keep as many bytes of an average under way as in a real run. `Homes` needs it."""
+    """Make each element a chunk, and keep at least as many bytes of an average under way as in a real run. `Homes` needs it."""
     with patch.object(arrays, "CHUNK", 1), patch.object(allreduce, "WINDOW", 1):
         yield
 
@@ -141,9 +142,10 @@ class Homes(StepWorld):
 
     def __init__(self, sizes: Sizes, seed: int = 1) -> None:
         self._sizes = sizes
-        self._state_chunks = max(LENGTH + 1, round(sizes.state_bytes / CHUNK_BYTES))
+        self._state_chunks = max(LENGTH + 1, round(sizes.state_bytes / STATE_CHUNK_BYTES))
         self._free_at: defaultdict[tuple[str, bool], float] = defaultdict(float)
         """(Home, whether for states) -> until when its uplink is busy."""
+        self._churn = ""
         self.arrived_at: dict[str, float] = {}
         self.joined_at: dict[str, float] = {}
         """Newcomer -> when it has first counted a microbatch."""
@@ -185,18 +187,32 @@ class Homes(StepWorld):
         while not condition() and self.now < end:
             self.run(1.0)
 
-    def churn(self, kind: str, until: float) -> None:
-        """Until then, homes go (`kill` or `leave`) so that half stay less than four hours, and as many come."""
-        rng = self.kernel.rng
+    def churn(self, kind: str) -> None:
+        """From now on, homes go (`kill` or `leave`) so that half stay less than four hours, and as many come."""
+        is_new = not self._churn
+        self._churn = kind
+        if is_new:
+            self._replace_later()
 
-        def replace_one() -> None:
-            staying = [one for one in self.up() if not one.core.context.process.leaving]
-            self.begin(WorldFault(self.now, kind, (rng.choice(staying).name,), 0.0))
-            self.welcome()
-            self.churn(kind, until)
+    def _replace_later(self) -> None:
+        self.kernel.after(self.kernel.rng.expovariate(len(self.members) * math.log(2) / MEDIAN_STAY_S), self._replace)
 
-        if (at := self.now + rng.expovariate(len(self.members) * math.log(2) / MEDIAN_STAY_S)) < until:
-            self.kernel.at(at, replace_one)
+    def _replace(self) -> None:
+        staying = [one for one in self.up() if not one.core.context.process.leaving]
+        self.begin(WorldFault(self.now, self._churn, (self.kernel.rng.choice(staying).name,), 0.0))
+        self.welcome()
+        self._replace_later()
+
+    def rounds(self, count: int, patience_s: float) -> float:
+        """Run until so many more rounds are committed, each within a limit; return the steps a second."""
+        began = self.now
+        first = self.steps
+        for _ in range(count):
+            before = self.steps
+            self.run_until(partial(lambda steps: self.steps > steps, before), patience_s)
+            if self.steps == before:
+                break
+        return (self.steps - first) / (self.now - began)
 
     def give(self, node: Member, event: Any) -> None:
         """Stretch gradients and states to their sizes."""
@@ -227,7 +243,8 @@ class Homes(StepWorld):
                 is_state = isinstance(message, StateChunk)
                 tensors = (payload.source.read(payload.chunk),) if isinstance(payload, ChunkOf) else payload
                 assert isinstance(tensors, tuple)
-                seconds = CHUNK_BYTES * len(tensors[0]) / _uplink(node.name) / (CATCH_UP_SHARE if is_state else 1)
+                nbytes = len(tensors[0]) * (STATE_CHUNK_BYTES / CATCH_UP_SHARE if is_state else CHUNK_BYTES)
+                seconds = nbytes / _uplink(node.name)
                 self._free_at[node.peer, is_state] = at = max(self.now, self._free_at[node.peer, is_state]) + seconds
                 self.kernel.at(at + DELAY_S, self._arrive, node, to, events.Received(node.peer, message, tensors))
                 return
@@ -248,36 +265,34 @@ def real_sizes() -> Sizes:
     planned = LayoutForecasts(config, machines).forecast(layout)
     parameters = fmean(trained_parameters(config.model, stage) for stage in stages)
     average_bytes = fmean(planned.step.gradient_bytes)
-    step_s = planned.forecast.pipeline.seconds * config.averaging.interval / Sizes.interval
-    return Sizes(len(stages), len(groups[0]), step_s, average_bytes, 8 * parameters)
+    step_s = planned.forecast.pipeline.seconds
+    return Sizes(len(stages), len(groups[0]), step_s, average_bytes, 8 * parameters, config.averaging.interval)
 
 
-def figures(sizes: Sizes | None = None, kinds: Sequence[str] = ("leave", "kill")) -> dict[str, float]:
-    """Return the figures of one run: a calm round, newcomers, and then each kind of churn for two calm rounds' time."""
+def figures(sizes: Sizes | None = None, kinds: Sequence[str] = ("kill", "leave")) -> dict[str, float]:
+    """Return the figures of one run: a calm round, and then some rounds with each kind of churn.
+
+    The newcomers of `join_minutes` are those of the first kind. One that never works has waited for ever.
+    """
     sizes = sizes or real_sizes()
     began = time.process_time()
     predicted_s = sizes.planned(sizes.microbatch_s).forecast().seconds
     patience_s = PATIENCE * predicted_s * sizes.interval
     with scaled_chunks():
         world = Homes(sizes)
-        world.run_until(lambda: world.steps > 0, patience_s)
-        for _ in range(sizes.stages):
-            world.welcome()
-        world.run_until(lambda: world.steps > 1, patience_s)
-        step_s = (world.committed_at[1] - world.committed_at[0]) / (world.steps - 1)
-        world.run_until(lambda: 2 * len(world.joined_at) > len(world.arrived_at), patience_s)
-        waits = [world.joined_at.get(name, math.inf) - at for name, at in world.arrived_at.items()]
-        found = {"plan_error": abs(predicted_s / step_s - 1), "join_minutes": median(waits) / 60}
+        world.rounds(1, patience_s)
+        calm = world.rounds(1, patience_s)
+        found = {"plan_error": abs(predicted_s * calm - 1)}
         _report(found)
+        newcomers: dict[str, float] = {}
         for kind in kinds:
-            before = world.steps
-            world.run_until(partial(lambda steps: world.steps > steps, before), patience_s)
-            before = world.steps
-            world.churn(kind, until=world.now + (seconds := CHURN_ROUNDS * step_s * sizes.interval))
-            world.run(seconds)
-            found["goodput" if kind == "kill" else "goodput_graceful"] = (world.steps - before) * step_s / seconds
-            _report(found | {"departures": len(world.arrived_at) - sizes.stages, **world.notes})
-    return found | {"core_minutes": (time.process_time() - began) / 60}
+            world.churn(kind)
+            found["goodput" if kind == "kill" else "goodput_graceful"] = world.rounds(CHURN_ROUNDS, patience_s) / calm
+            newcomers = newcomers or dict(world.arrived_at)
+            _report(found | {"departures": len(world.arrived_at), **world.notes})
+        world.run_until(lambda: newcomers.keys() <= world.joined_at.keys(), 0.0 if len(kinds) > 1 else patience_s)
+    waits = [world.joined_at.get(name, math.inf) - at for name, at in newcomers.items()]
+    return found | {"join_minutes": median(waits or [math.nan]) / 60, "core_minutes": (time.process_time() - began) / 60}
 
 
 def _report(found: dict[str, float]) -> None:

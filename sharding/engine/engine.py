@@ -265,11 +265,11 @@ class StageEngine(FormerMembers):
             self._work.in_flight[key] = self._passes.put_aside(microbatch)
         return sent
 
-    def backward(self, key: Key, gradient: Arrays) -> Arrays | None:
+    def backward(self, key: Key, gradient: Arrays, *, count: bool = True) -> Arrays | None:
         """Take the gradient of the output and return that of the input (None on stage 0).
 
-        A key's parameter gradients are added once in a step, those of weights by `finish_weight_gradients`. Raises
-        KeyError without a `forward` that kept its activations.
+        A key's parameter gradients are added once in a step, those of weights by `finish_weight_gradients`; without
+        `count`, not at all. Raises KeyError without a `forward` that kept its activations.
         """
         microbatch = self._work.in_flight.pop(key)
         after = self._codecs.after.using(self.spec.codec_steps.coding(key[0]))
@@ -279,15 +279,15 @@ class StageEngine(FormerMembers):
         with self.stopwatch.during(Activity.CODEC):
             g_BTD = after.decode_gradient(gradient, microbatch.y, microbatch.sent, microbatch.known)
         self._passes.arriving(g_BTD, after.backward, True)
-        return self._differentiate(key, microbatch, g_BTD, gradient)
+        return self._differentiate(key, microbatch, g_BTD, gradient, count=count)
 
-    def loss(self, key: Key, x: Array | Arrays, labels_BT: Array, weight: float) -> LossResult:
+    def loss(self, key: Key, x: Array | Arrays, labels_BT: Array, weight: float, *, count: bool = True) -> LossResult:
         """Run forward and `backward` of `weight` times the mean loss over this rank's tokens, on the last stage."""
         given = self._passes.receive(x, labels_BT, self.spec.codec_steps.coding(key[0]), PassId(*key))
         with self.stopwatch.during(Activity.FORWARD):
             loss = self._passes.loss(given, labels_BT)
         microbatch = Microbatch(given.x, loss, given.known, given.message)
-        gradient = self._differentiate(key, microbatch, torch.full_like(loss, weight))
+        gradient = self._differentiate(key, microbatch, torch.full_like(loss, weight), count=count)
         return LossResult(float(loss.detach()), gradient)
 
     def evaluate(self, x: Array | Arrays, labels_BT: Array, index: int = 0) -> float:
@@ -297,9 +297,11 @@ class StageEngine(FormerMembers):
         with torch.no_grad():
             return float(self._passes.loss(given, labels_BT))
 
-    def _differentiate(self, key: Key, microbatch: Microbatch, g: Tensor, gradient: Arrays = ()) -> Arrays | None:
+    def _differentiate(
+        self, key: Key, microbatch: Microbatch, g: Tensor, gradient: Arrays = (), *, count: bool = True
+    ) -> Arrays | None:
         """Return the encoded gradient of the input. `g`: that of the output, which came as `gradient`."""
-        count = key not in self._work.counted
+        count &= key not in self._work.counted
         if self.spec.codec_steps.calibrates(key[0]):
             returned = self.calibration.backward(microbatch, g, gradient, count=count)
             self._work.counted.add(key)

@@ -36,6 +36,9 @@ from actors.steps.schema.signed_sum import SignedSum
 # Chunks under way for each owner, and in all. 32 MiB keep a link of 1 Gbit/s busy at a round trip of 200 ms.
 WINDOW = 32
 MAX_WINDOW = 4096
+RESUMABLE_SHARE = 4
+"""A round that may be resumed has a window this many times smaller. Each loss wastes what is under way, and a slow
+uplink has to send that before the next round times out."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +74,8 @@ class AllReduce:
         weights: of the replicas' shares; by default equal.
         signed: each chunk needs an owner that signs its sum, so two replicas do not swap.
         grid: through which chunks pass; then `weights` do not count.
+        final: the first chunks, as an earlier round has finished them at all replicas. Only the others are averaged.
+        resumable: a later round may keep the first chunks of this one.
     """
 
     def __init__(
@@ -85,6 +90,8 @@ class AllReduce:
         weights: tuple[int, ...] = (),
         signed: bool = False,
         grid: Grid | None = None,
+        final: Sequence[Chunk] = (),
+        resumable: bool = False,
     ) -> None:
         self._group = tuple(group)
         self._grid = grid
@@ -103,7 +110,8 @@ class AllReduce:
         """A replica whose values are not finite, although those of this one are: the average is of no use."""
         self.begun = 0
         """Chunks whose own values were handed out."""
-        self._window = min(MAX_WINDOW, WINDOW * (grid.sides[0] if grid else len(self._group)))
+        window = max(1, WINDOW // RESUMABLE_SHARE) if resumable else WINDOW
+        self._window = min(MAX_WINDOW, window * (grid.sides[0] if grid else len(self._group)))
         self._begun_by_others = 0
         self._parts: dict[int, dict[str, Chunk]] = {}
         self._passed_on: set[int] = set()
@@ -111,6 +119,11 @@ class AllReduce:
         self._codes: dict[int, Chunk] = {}
         self._digests: dict[int, bytes] = {}
         self._squares: dict[int, float] = {}
+        self._earlier = dict(enumerate(final))
+        """The final chunks that are not in `average` yet. `start` puts them there, since that takes time."""
+        self.resumed_at = len(final)
+        """The first chunk that is averaged."""
+        self._final = len(final)
 
     @property
     def may_begin(self) -> int:
@@ -129,6 +142,9 @@ class AllReduce:
         stop = self.chunks if stop is None else min(stop, self.chunks)
         self.begun = max(self.begun, stop)
         for chunk in range(first, stop):
+            if chunk in self._earlier:
+                self._finish(chunk, self._earlier.pop(chunk))
+                continue
             own = self._values[self._format.span(chunk)]
             role = self._role(chunk)
             if self._swaps or not role.terms:
@@ -141,7 +157,7 @@ class AllReduce:
     def receive(self, sender: str, phase: AllReducePhase, chunk: int, values: Chunk) -> list[SliceOut]:
         """Take a slice from another replica; return the slices that follow from it. A slice that does not fit changes
         nothing."""
-        if sender not in self._group or not 0 <= chunk < self.chunks or chunk in self._digests:
+        if sender not in self._group or not self.resumed_at <= chunk < self.chunks or chunk in self._digests:
             return []
         if sender == self._me or not self._format.fits(chunk, values):
             return []
@@ -159,6 +175,21 @@ class AllReduce:
     def complete(self) -> bool:
         """Whether every chunk of the average is here."""
         return len(self._digests) == self.chunks and not self.spoilt_by
+
+    @property
+    def final_count(self) -> int:
+        """How many of the first chunks are finished; none if the average is of no use."""
+        while self._final in self._digests:
+            self._final += 1
+        return 0 if self.spoilt_by else self._final
+
+    @property
+    def final(self) -> tuple[Chunk, ...]:
+        """These chunks, as they have travelled."""
+        return tuple(self._earlier.get(chunk, self._result(chunk)) for chunk in range(self.final_count))
+
+    def _result(self, chunk: int) -> Chunk:
+        return self._codes.get(chunk, self.average[self._format.span(chunk)])
 
     @property
     def hashes(self) -> tuple[bytes, ...]:
@@ -260,7 +291,7 @@ class AllReduce:
 
     def _returned(self, chunk: int, role: _Role) -> list[SliceOut]:
         """Return the result of a chunk for those whose parts this replica has added."""
-        result = self._codes.get(chunk, self.average[self._format.span(chunk)])
+        result = self._result(chunk)
         return [SliceOut(peer, AllReducePhase.GATHER, chunk, result) for peer in role.terms if peer != self._me]
 
     def _sum(self, chunk: int, peers: Sequence[str], parts: dict[str, Chunk]) -> Chunk:

@@ -112,21 +112,34 @@ class PartSizes:
 
     # One round
 
-    def begin(self, group: tuple[str, ...], own: PartSize, work: Work, total: int, *, on_grid: bool = False) -> None:
-        """This replica's part is exported, for a round of `total` microbatches. `work` may omit other replicas."""
+    def begin(
+        self,
+        group: tuple[str, ...],
+        own: PartSize,
+        work: Work,
+        total: int,
+        *,
+        on_grid: bool = False,
+        resumes: bool = False,
+    ) -> None:
+        """This replica's part is exported, for a round of `total` microbatches. `work` may omit other replicas.
+
+        A round that `resumes` the last one goes on measuring, so that nobody gets a new allowance by a loss.
+        """
         me = self._context.me.peer_id
         counts = {peer: len(work[peer]) for peer in group if peer in work}
         self._counts = counts if sum(counts.values()) == total else {}
         self._total = total
         self._steps = {peer: steps_of(work[peer], self._context.setup.num_microbatches) for peer in self._counts}
         self._length = own.length
-        self._group_sizes.add(len(group))
         self._on_grid = on_grid
         self._group = group
         self._parts = {me: own}
         self._declared[me] = own
-        self._measured.clear()
-        self._chunks.clear()
+        if not resumes:
+            self._group_sizes.add(len(group))
+            self._measured.clear()
+            self._chunks.clear()
 
     @property
     def own(self) -> PartSize:

@@ -13,6 +13,7 @@ from actors.steps.averaging.formats import AverageFormat, format_of_step
 from actors.steps.averaging.grid import seated
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize
 from actors.steps.averaging.part_sizes import PartSizes, steps_of
+from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
 from actors.steps.core.arrays import Chunk, Float32, KeptGradient, average_digest, largest_chunk, same_squares
 from actors.steps.core.effects import ExportGradient, GiveWay
@@ -38,6 +39,9 @@ MAX_SLICE_S = 16.0
 HOP_TIMEOUTS = 1 / 3
 """The additional time, in timeouts, that a replica in a grid waits for each hop before the one that it misses. So those
 next to a replica that withholds its part report first, and name it alone."""
+
+BACKLOG_TIMEOUTS = 2.0
+"""An attempt that follows another waits this many timeouts, since slow uplinks still send the slices of that one."""
 
 MAX_AVERAGES = 4
 """Complete averages that are kept of one step."""
@@ -73,6 +77,9 @@ class ReplicaRound(Part):
     `slice` for each message of another replica. A new order ends the round before it. Slices of an earlier round are
     ignored, and those of a later one wait. If slices are missing for too long, the leader is told whose they are.
 
+    If the order names an `Attempt`, the round goes on through plans and changes of view, and a later order can keep its
+    first chunks; see `planning/stage_attempts.py`.
+
     It applies nothing. Finished averages are kept by their digest, up to `MAX_AVERAGES`, because a new leader may have
     the voters decide on an earlier one than the newest. `StageState` takes the decided one with `known`.
 
@@ -101,13 +108,23 @@ class ReplicaRound(Part):
         """Chunk -> its signed sum, in a signed round."""
         self._exports = 0
         self._kept = False
-        """Whether the round under way has ended with a `KeptGradient`."""
+        """Whether the round under way needs no slices: it has ended with a `KeptGradient`, or before its last order."""
+        self._attempt: Attempt | None = None
+        """The newest attempt of the step, also after it has ended."""
+        self._follows_attempt = False
+        self._is_attempt_done = False
+        self._final: tuple[Chunk, ...] = ()
+        """Its first chunks, while no all-reduce has them."""
+        self._cut_for = 0
+        """The number of replicas for which its chunks are cut."""
+        self._advanced_at = 0.0
         self._rounds: dict[str, CompletedAverage] = {}
         """Digest -> complete averages of the step, the newest last."""
 
     def decided(self, change: DecisionChange) -> None:
-        """Stop the round under way. Averages of the step are kept until the decided one is applied."""
-        self.stop()
+        """Stop the round, unless it outlasts that. Averages of the step are kept until the decided one is applied."""
+        if change.ends_work or change.stage_changed or self._attempt is None:
+            self._abandon()
         if change.rolled_back:
             self._rounds.clear()
 
@@ -118,7 +135,7 @@ class ReplicaRound(Part):
 
     def shards_lost(self) -> None:
         """The averages cannot be applied here."""
-        self.stop()
+        self._abandon()
         self._rounds.clear()
 
     def known(self, digest: str) -> CompletedAverage | None:
@@ -131,7 +148,9 @@ class ReplicaRound(Part):
         return next(reversed(self._rounds.values()), None)
 
     def stop(self) -> None:
-        """Stop the round."""
+        """Stop the round. The first chunks of an attempt stay."""
+        if self._reduce is not None:
+            self._final = self._reduce.final if self._final_count else ()
         self._context.timeouts.cancel(("export",))
         self._context.timeouts.cancel(("reduce",))
         self._context.timeouts.cancel(("reduce_later",))
@@ -141,10 +160,77 @@ class ReplicaRound(Part):
         self._early.clear()
         self._sums.clear()
 
-    def begin(self, order: StartAveraging) -> None:
-        """Begin a round: export the gradient."""
-        context = self._context
+    def _abandon(self) -> None:
+        """Stop the round, and keep none of its chunks."""
         self.stop()
+        self._attempt = None
+        self._final = ()
+
+    def interrupt(self) -> None:
+        """Another order has come, which only an attempt outlasts."""
+        if self._attempt is None:
+            self.stop()
+
+    @property
+    def _final_count(self) -> int:
+        """How many chunks another attempt may keep. A short average begins anew, so its record tells all about it."""
+        reduce = self._reduce
+        if reduce is None or self._attempt is None:
+            return len(self._final)
+        is_long = reduce.resumed_at or self._advanced_at >= self._exported_at + self._context.setup.min_timeout_s
+        return reduce.final_count if is_long else 0
+
+    @property
+    def progress(self) -> Attempt | None:
+        """How far the newest attempt has got."""
+        return self._attempt and replace(self._attempt, chunks=self._final_count)
+
+    @property
+    def _number(self) -> Order:
+        """The number that the slices of the round under way have."""
+        if (order := self.order) is None:
+            return 0, 0, 0
+        return self._attempt.order if self._attempt else (order.slot, order.ballot, order.number)
+
+    def _go_on(self, order: StartAveraging) -> None:
+        """Follow an order that names the newest attempt again."""
+        if self.order is None and not self._is_attempt_done:
+            self._report_stall(order, ())
+            return
+        self._kept |= self.order is None
+        self.order = order
+
+    def _keeps(self, attempt: Attempt) -> bool:
+        """Stop the round, and return whether this replica has the chunks that another attempt resumes with."""
+        earlier = self._attempt
+        # Whoever has sent too much must not stay in the average by going before the last check.
+        if self._reduce is not None and self._judged is not None and attempt.chunks and self._judged[0].refused():
+            self._abandon()
+        self.stop()
+        is_same_round = earlier is not None and earlier.length == attempt.length
+        self._final = self._final[: max(0, attempt.chunks)] if is_same_round else ()
+        return len(self._final) == attempt.chunks
+
+    def _report_stall(self, order: StartAveraging, missing: tuple[str, ...]) -> None:
+        stalled = AveragingStalled(order.slot, order.ballot, order.number, missing, self._final_count)
+        self._context.send(self._context.leader.peer_id, stalled)
+
+    def begin(self, order: StartAveraging) -> None:
+        """Begin a round: export the gradient. Or go on with the attempt that the order names."""
+        context = self._context
+        attempt = order.attempt_of(context.me.stage)
+        if attempt is not None and attempt == self._attempt:
+            self._go_on(order)
+            return
+        if attempt is None:
+            self._abandon()
+        elif not self._keeps(attempt):
+            self._abandon()
+            self._report_stall(order, ())
+            return
+        self._follows_attempt = self._attempt is not None
+        self._attempt = attempt
+        self._is_attempt_done = False
         self.order = order
         text = f"step {context.step}: the shards of {context.me.name} did not hand out their gradient"
         context.timeouts.start(context.now, ("export",), "export", text)
@@ -153,7 +239,7 @@ class ReplicaRound(Part):
         has_all = self._has_all_replicas(group)
         if has_all and all(member.peer_id in group for member in context.view.replicas(context.me.stage)):
             self._none_behind()
-        alone = has_all and len(group) == 1 and not order.signed
+        alone = has_all and len(group) == 1 and not order.signed and not self._final
         context.out.append(ExportGradient(context.step, self._exports, alone=alone, length=order.length))
 
     def _has_all_replicas(self, group: Sequence[str]) -> bool:
@@ -181,7 +267,8 @@ class ReplicaRound(Part):
             self._kept = True
             return
         group = order.groups[context.me.stage]
-        format_ = format_of_step(context.setup, context.me.stage, order.step, len(values), len(group))
+        self._cut_for = self._cut_for if self._final else len(group)
+        format_ = format_of_step(context.setup, context.me.stage, order.step, len(values), self._cut_for)
         self._judged = None
         group, grid = seated(context, group, order.weights_of(context.me.stage))
         if self.sizes is not None and not context.setup.codec_steps.prepares(order.step):
@@ -189,7 +276,7 @@ class ReplicaRound(Part):
             work = order.work.get(context.me.peer_id, ())
             own = PartSize(len(work), math.sqrt(squares), steps_of(work, context.setup.num_microbatches), order.length)
             total = order.length * context.setup.num_microbatches
-            self.sizes.begin(group, own, order.work, total, on_grid=grid is not None)
+            self.sizes.begin(group, own, order.work, total, on_grid=grid is not None, resumes=bool(self._final))
         self._reduce = AllReduce(
             group,
             context.me.peer_id,
@@ -200,16 +287,20 @@ class ReplicaRound(Part):
             weights=order.weights_of(context.me.stage),
             signed=order.signed,
             grid=grid,
+            final=self._final,
+            resumable=self._attempt is not None,
         )
+        self._final = ()
         text = f"step {context.step}: averaging of stage {context.me.stage} got stuck at {context.me.name}"
-        context.timeouts.start(context.now, ("reduce",), "reduce", text)
+        times = BACKLOG_TIMEOUTS if self._follows_attempt else 1.0
+        context.timeouts.start(context.now, ("reduce",), "reduce", text, times=times)
         self._slices = 0
         self._exported_at = context.now
         self._reported_at = context.now
         waiting = self._reorder_buffer
         self._reorder_buffer = []
         for one in waiting:
-            if _order(one[1]) == (order.slot, order.ballot, order.number):
+            if _order(one[1]) == self._number:
                 self._early.append(one)
             else:
                 self._take(*one)
@@ -226,6 +317,8 @@ class ReplicaRound(Part):
         context = self._context
         assert reduce is not None
         at_once = MAX_AT_ONCE if context.setup.averaging.bits > 8 else MAX_ROUNDED_AT_ONCE
+        if reduce.begun < reduce.resumed_at:
+            context.timeouts.restart(context.now, ("reduce",))
         self._send(reduce.start(reduce.begun, reduce.begun + min(at_once, reduce.may_begin)))
         for _ in range(min(at_once, len(self._early))):
             if self._early:  # a round that is of no use ends early
@@ -257,13 +350,13 @@ class ReplicaRound(Part):
 
     def _take(self, peer: str, message: GradientSlice, array: Any) -> None:
         """Add a slice; keep it if its round has not begun here."""
-        order = self.order
         theirs = _order(message)
-        ours = (order.slot, order.ballot, order.number) if order is not None else (0, 0, 0)
+        ours = self._number
         if theirs < ours or message.step_id < self._context.step_id:
             self._context.ignore("a slice of an earlier round")
         elif theirs == ours and self._reduce is not None:
             self._slices += 1
+            self._advanced_at = self._context.now
             if not self._admits_part(self._reduce, peer, message, array):
                 return
             slices = self._reduce.receive(peer, message.phase, message.chunk, array)
@@ -296,11 +389,11 @@ class ReplicaRound(Part):
 
     def _refuses(self, culprits: tuple[str, ...] | None) -> bool:
         """End the round unless `culprits` is None, and tell the leader; return whether it has ended."""
-        context = self._context
         order = self.order
         if culprits is not None and order is not None:
-            context.send(context.leader.peer_id, AveragingStalled(order.slot, order.ballot, order.number, culprits))
             self.stop()
+            self._final = ()
+            self._report_stall(order, culprits)
         return culprits is not None
 
     @property
@@ -352,17 +445,16 @@ class ReplicaRound(Part):
         if order is None or reduce is None or reduce.complete:
             return None
         self._context.timeouts.start(self._context.now, ("reduce",), "reduce", f"step {order.step}: averaging is stuck")
-        return AveragingStalled(order.slot, order.ballot, order.number, tuple(reduce.missing()))
+        return AveragingStalled(order.slot, order.ballot, order.number, tuple(reduce.missing()), self._final_count)
 
     def _send(self, slices: list[SliceOut]) -> None:
         context = self._context
-        order = self.order
-        assert order is not None and self._reduce is not None
+        assert self._reduce is not None
         for out in slices:
             if not context.setup.admits(out.to, context.me.stage):  # all updates together are the trained weights
                 context.ignore("a slice for a replica that the trustees have not admitted")
                 continue
-            message = GradientSlice(context.step_id, order.slot, order.ballot, order.number, out.phase, out.chunk)
+            message = GradientSlice(context.step_id, *self._number, out.phase, out.chunk)
             if self._judged is not None:
                 message = replace(message, part=self._judged[0].own)
             if self._signs and out.phase is AllReducePhase.GATHER and (result := self._reduce.result(out.chunk)):
@@ -385,12 +477,12 @@ class ReplicaRound(Part):
                 return
             self._judged[0].accept(reduce.digest, reduce.sum_of_squares)
         digest = reduce.digest
-        replicas = len(order.groups[self._context.me.stage])
         sums = tuple(self._sums[chunk] for chunk in sorted(self._sums))
         found = (digest, reduce.sum_of_squares, reduce.average, reduce.hashes)
-        self._remember(CompletedAverage(order.step, *found, replicas, sums, codes=reduce.codes))
+        self._remember(CompletedAverage(order.step, *found, self._cut_for, sums, codes=reduce.codes))
 
     def _remember(self, done: CompletedAverage) -> None:
+        self._is_attempt_done = True
         self._rounds.pop(done.digest, None)
         assert self.order is not None
         self._rounds[done.digest] = replace(done, length=self.order.length)

@@ -10,6 +10,7 @@ from functools import cached_property, partial
 from itertools import compress
 from operator import lt
 
+from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.contributors import contributors_of
@@ -418,6 +419,8 @@ class MemberReport:
     """In a long round: what it has counted in the steps that are complete. `counted` then has only the others."""
     earlier_losses: tuple[float, ...] = field(default=(), metadata=ADDED)
     """The loss of each of these steps."""
+    averaged: Attempt | None = field(default=None, metadata=ADDED)
+    """How far it has got with an average that can be resumed."""
 
     @cached_property
     def earlier_counted(self) -> dict[int, float]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from functools import cached_property
 
+from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.planned_route import PlanNumber, RouteTable, SlowLink
@@ -47,6 +48,8 @@ class PackedRows:
     """Rows name their plan by its place here."""
     train: bytes
     validate: bytes
+    repeats: bytes = field(default=b"", metadata=ADDED)
+    """The longer rows of routes with holders."""
 
 
 @dataclass(frozen=True)
@@ -101,6 +104,8 @@ class StartAveraging(SlotMessage):
     """In a member's part (`cut_orders.py`), in place of `groups`: a bitmap of the other replicas of its stage."""
     packed: PackedWork | None = field(default=None, metadata=ADDED)
     """The packed work that takes the place of `bitmaps` in a long round."""
+    attempts: dict[int, Attempt] | None = field(default=None, metadata=ADDED)
+    """If averages can be resumed: stage -> the attempt that it begins, or goes on with."""
 
     @property
     def has_local_steps(self) -> bool:
@@ -110,6 +115,10 @@ class StartAveraging(SlotMessage):
     def weights_of(self, stage: int) -> tuple[int, ...]:
         """Return the weights of a stage; none for equal ones."""
         return (self.weights or {}).get(stage, ())
+
+    def attempt_of(self, stage: int) -> Attempt | None:
+        """Return the attempt of a stage; None if any later order ends its average."""
+        return (self.attempts or {}).get(stage)
 
     @cached_property
     def work(self) -> dict[str, tuple[int, ...]]:
@@ -182,6 +191,8 @@ class AveragingStalled(SlotMessage):
     ballot: int
     number: int
     missing: tuple[str, ...]
+    final: int = field(default=0, metadata=ADDED)
+    """How many of the first chunks the sender could resume with."""
 
 
 @dataclass(frozen=True)

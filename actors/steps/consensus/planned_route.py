@@ -22,6 +22,19 @@ class PlannedRoute:
     origin: str
     """Peer id of the participant that sends the token ids to stage 0."""
     replicas: Route
+    holders: Route = field(default=(), metadata=ADDED)
+    """If a lost member's microbatch is repeated on another route: the replica of each stage that has counted it, or is
+    to count it now. Other replicas compute it without counting."""
+
+    @property
+    def credited(self) -> Route:
+        """The replica of each stage that has the microbatch once it is done."""
+        return self.holders or self.replicas
+
+    @property
+    def counting(self) -> Route:
+        """The replicas that compute the microbatch and count it."""
+        return tuple(peer for peer, holder in zip(self.replicas, self.credited, strict=False) if peer == holder)
 
 
 @dataclass(frozen=True)
@@ -38,6 +51,7 @@ class RouteTable:
     """Routes of many microbatches as they are sent: with numbers of members instead of peer ids, which are long.
 
     Each row has slot, ballot and number of the plan that chose the route, the origin, and the replica of each stage.
+    The route's `holders` follow, if it has any.
     """
 
     train: dict[int, tuple[int, ...]] = field(default_factory=dict)
@@ -48,6 +62,11 @@ class RouteTable:
     validated: tuple[float, ...] = field(default=(), metadata=ADDED)
     """The same of the round's validation. It cannot be repeated later, when replicas have other weights."""
     first: int = field(default=-1, metadata=ADDED)
-    """If these are only a member's rows: a training microbatch of the whole plan, which tells its step."""
+    """A training microbatch that tells the plan's step, if these are only a member's rows, or those of repeats."""
     validates: bool = field(default=False, metadata=ADDED)
     """If these are only a member's rows: whether the whole plan has validation microbatches."""
+
+
+def has_holders(row: tuple[int, ...], stages: int) -> bool:
+    """Whether a row of a `RouteTable` is that of a repeat on another route."""
+    return len(row) == ORIGIN + 1 + 2 * stages

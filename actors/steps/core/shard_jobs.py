@@ -80,6 +80,8 @@ class Job:
     payload: Payload
     number: int = 0
     """A number that differs from that of all other jobs of this participant."""
+    counts: bool = True
+    """False if another replica of the stage has counted the microbatch, so that it only passes through."""
 
 
 def tokens_sent(forward: Tensors) -> int:

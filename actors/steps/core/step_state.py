@@ -41,6 +41,8 @@ LARGE_ANSWER_BYTES = 16 << 10
 """An answer of this size is not repeated at once. A newcomer asks everybody again whenever one of its links forms."""
 MAX_GONE = 256
 """Participants that are remembered after they have gone. What decisions say about them stays: see `room.py`."""
+RESUMING_LEVEL = 12
+"""The level of the protocol from which large rounds outlast losses."""
 MAX_REASON = 2000
 """Characters of the reason for the end of a run that others are told."""
 
@@ -165,7 +167,7 @@ class FollowedPlan:
     @property
     def first_index(self) -> int | None:
         """A training microbatch of the plan, which tells its step; None if it has none."""
-        own = (index for purpose, index in self.routes if purpose is Purpose.TRAIN)
+        own = (index for (purpose, index), one in self.routes.items() if purpose is Purpose.TRAIN and not one.holders)
         return next(own, self.first if self.first >= 0 else None)
 
     def is_current(self, key: tuple[Purpose, int], route: PlannedRoute) -> bool:
@@ -305,6 +307,16 @@ class StepContext:
     def cuts_orders(self) -> bool:
         """Whether each member gets only its part of an order."""
         return bool(self.view.committee) or self.is_large
+
+    @property
+    def outlasts_losses(self) -> bool:
+        """Whether the round under way goes on around a lost member, as it must where somebody is always leaving.
+
+        All replicas then share its microbatches, and averages resume. Both rest on the leader's word. Preference tuning
+        keeps state for each microbatch at its replica.
+        """
+        is_able = self.decision.level >= RESUMING_LEVEL and not self.view.tolerated and not self.setup.train.has_pairs
+        return self.is_large and is_able and self.step >= 0 and self.is_local(self.step)
 
     @property
     def step(self) -> int:
@@ -497,18 +509,24 @@ class StepContext:
         plan.validated = table.validated[:validations] if self.setup.averaging.has_local_steps else ()
         plan.first = table.first if table.first < most else -1
         plan.validates = table.validates
+        stages = self.setup.stages
         for purpose, rows in ((Purpose.VALIDATE, table.validate), (Purpose.TRAIN, table.train)):
             count = most if purpose is Purpose.TRAIN else validations
+            widths = (stages, 2 * stages) if purpose is Purpose.TRAIN else (stages,)
             for index, row in rows.items():
-                if 0 <= index < count and len(row) == 4 + self.setup.stages and row[:3] <= number:
-                    origin, *replicas = self.view.route(row[3:])
-                    plan.routes[purpose, index] = PlannedRoute((row[0], row[1], row[2]), origin, tuple(replicas))
+                if 0 <= index < count and len(row) - 4 in widths and row[:3] <= number:
+                    origin, *peers = self.view.route(row[3:])
+                    route = PlannedRoute((row[0], row[1], row[2]), origin, tuple(peers[:stages]), tuple(peers[stages:]))
+                    plan.routes[purpose, index] = route
 
     def route_table(self, routes: Mapping[tuple[Purpose, int], PlannedRoute]) -> RouteTable:
         """Return routes as they are sent, with the losses of the newest plan."""
         rows: dict[Purpose, dict[int, tuple[int, ...]]] = {Purpose.TRAIN: {}, Purpose.VALIDATE: {}}
         for (purpose, index), route in routes.items():
-            rows[purpose][index] = (*route.plan, *self.view.route_indices((route.origin, *route.replicas)))
+            rows[purpose][index] = (
+                *route.plan,
+                *self.view.route_indices((route.origin, *route.replicas, *route.holders)),
+            )
         return RouteTable(rows[Purpose.TRAIN], rows[Purpose.VALIDATE], self.plan.losses, self.plan.validated)
 
     def own_routes(self) -> RouteTable:

@@ -7,7 +7,7 @@ from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, ReportUpdate
 from actors.steps.core.setup import LostStagePolicy
 from actors.steps.leadership.leader_phase import LeaderPhase, Phase
-from actors.steps.leadership.led_slot import PauseReason
+from actors.steps.leadership.led_slot import LedSlot, PauseReason
 from actors.steps.planning.averaging_rounds import AveragingOutcome
 from actors.steps.state_transfer.messages import StateMismatch
 from actors.steps.view_change.rollback import agreed_rollback
@@ -18,6 +18,11 @@ class AveragePhase(Phase):
     """One averaging round. A round that cannot end is broken off, and planning begins again from what is held."""
 
     name = LeaderPhase.AVERAGE
+
+    def __init__(self, slot: LedSlot) -> None:
+        super().__init__(slot)
+        self._looked_at = self._context.now
+        """When newcomers last had their turn."""
 
     def enter(self) -> LeaderPhase:
         """Order the round."""
@@ -57,7 +62,15 @@ class AveragePhase(Phase):
         if sender in averaging.members and not fits:
             slot.disruptions.miscounted(sender, averaging.expected(sender) - report.all_counted)
             return self._break_off(f"{context.name(sender)} has counted other microbatches than planned")
-        return self.name
+        return self._let_newcomers_in() if report.averaged is not None else self.name
+
+    def _let_newcomers_in(self) -> LeaderPhase:
+        """Newcomers need not wait for a long average that outlasts their decision. Rare turns let it commit."""
+        context = self._context
+        if not self._slot.averaging.can_resume or context.now < self._looked_at + context.setup.min_timeout_s:
+            return self.name
+        self._looked_at = context.now
+        return LeaderPhase.VOTE if context.has_quorum and self._slot.propose_view_change(averaging=False) else self.name
 
     def peers_changed(self, lost: list[str]) -> LeaderPhase:
         """Break off if a member is lost."""
@@ -106,6 +119,7 @@ class AveragePhase(Phase):
             self._slot.proposal = after_spike(context, outcome.decision.record) or outcome.decision
             self._slot.broadcast.averages = {peer: one.signed for peer, one in averaging.reports.items() if one.signed}
             return LeaderPhase.VOTE
+        averaging.give_up()
         if outcome.dissenters:
             return self._exclude_dissenters(outcome.dissenters)
         if outcome.disputed:

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.leader_messages import PackedRows, Plan, StartAveraging
-from actors.steps.consensus.planned_route import ORIGIN, RouteTable
+from actors.steps.consensus.planned_route import ORIGIN, RouteTable, has_holders
 from actors.steps.schema.bitmap import from_bitmap, is_below, to_bitmap
 from actors.steps.schema.packed_work import PackedWork
 
@@ -16,13 +16,18 @@ Rows = dict[int, tuple[int, ...]]
 
 
 def cut_plan(view: CommittedView, plan: Plan) -> Callable[[Voter], Plan]:
-    """Return what gives each member the rows of the microbatches that begin at it or pass it."""
+    """Return what gives each member the rows of the microbatches that begin at it, pass it or are held by it."""
     whole = plan.routes
+    stages = 1 + max(member.stage for member in view.members)
     places = dict[tuple[int, ...], int]()
-    train = _packed(whole.train, places)
+    regular = {index: row for index, row in whole.train.items() if not has_holders(row, stages)}
+    train = _packed(regular, places)
+    repeats = _packed({index: row for index, row in whole.train.items() if index not in regular}, places)
     validate = _packed(whole.validate, places)
     plans = tuple((slot, ballot, number) for slot, ballot, number in places)
-    table = replace(whole, train={}, validate={}, first=next(iter(whole.train), -1), validates=bool(whole.validate))
+    table = replace(
+        whole, train={}, validate={}, first=next(iter(regular), whole.first), validates=bool(whole.validate)
+    )
     idle = to_bitmap(view.route_indices(tuple(view.peers.difference(plan.workers))))
     reset = frozenset(plan.reset)
 
@@ -32,7 +37,7 @@ def cut_plan(view: CommittedView, plan: Plan) -> Callable[[Voter], Plan]:
         return replace(
             plan,
             routes=table,
-            rows=PackedRows(plans, b"".join(train.get(number, ())), b"".join(validate.get(number, ()))),
+            rows=PackedRows(plans, *(b"".join(rows.get(number, ())) for rows in (train, validate, repeats))),
             workers=(),
             idle=idle,
             reset=(peer,) if peer in reset else (),
@@ -43,9 +48,9 @@ def cut_plan(view: CommittedView, plan: Plan) -> Callable[[Voter], Plan]:
     return part
 
 
-def _row_format(stages: int) -> str:
-    """Microbatch, place of its plan, origin and replicas."""
-    return f"<IH{1 + stages}h"
+def _row_format(replicas: int) -> str:
+    """Microbatch, place of its plan, origin and replicas, with the holders among them."""
+    return f"<IH{1 + replicas}h"
 
 
 def _packed(rows: Rows, places: dict[tuple[int, ...], int]) -> dict[int, list[bytes]]:
@@ -64,13 +69,14 @@ def routes_of(plan: Plan, stages: int) -> RouteTable:
     """Return the routes of a plan, whole or cut. Rows that cannot be read are left out."""
     if (rows := plan.rows) is None:
         return plan.routes
-    form = struct.Struct(_row_format(stages))
 
-    def unpacked(data: bytes) -> Rows:
+    def unpacked(data: bytes, replicas: int = stages) -> Rows:
+        form = struct.Struct(_row_format(replicas))
         found = form.iter_unpack(data[: len(data) - len(data) % form.size])
         return {row[0]: rows.plans[row[1]] + row[2:] for row in found if row[1] < len(rows.plans)}
 
-    return replace(plan.routes, train=unpacked(rows.train), validate=unpacked(rows.validate))
+    train = unpacked(rows.train) | unpacked(rows.repeats, 2 * stages)
+    return replace(plan.routes, train=train, validate=unpacked(rows.validate))
 
 
 def workers_of(view: CommittedView, plan: Plan) -> frozenset[str]:
@@ -101,6 +107,7 @@ def cut_averaging(view: CommittedView, order: StartAveraging) -> Callable[[Voter
             bitmaps=bitmaps and ({peer: bitmaps[peer]} if peer in bitmaps else {}),
             packed=whole and PackedWork.of({peer: order.work.get(peer, ())}, [[peer]], whole.steps, whole.microbatches),
             weights={stage: weights} if (weights := order.weights_of(stage)) else None,
+            attempts={stage: attempt} if (attempt := order.attempt_of(stage)) else None,
         )
 
     return part

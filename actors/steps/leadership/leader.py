@@ -35,7 +35,6 @@ from actors.steps.leadership.led_slot import LedSlot
 from actors.steps.leadership.signed_proposals import see
 from actors.steps.leadership.work_phase import WorkPhase
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
-from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.admission_queue import AdmissionQueue
 
 TIMERS = ("gather", "done", "straggler", "prepared", "heartbeat", "start", "lost", "saving", "absence", "changes")
@@ -68,7 +67,7 @@ class Leader(Part):
         """Whether an earlier process may have led the slot already: then a higher ballot is needed."""
         self._may_assume = not self._restarted
         """Whether its slots begin without work. An earlier process may have planned the first that this one leads."""
-        self._carried: MemberReports | None = None
+        self._carried: LedSlot | None = None
         """What it knew in the slot before, if that has only changed members or assignments."""
         self.stepped_down_at = -math.inf
         """When it gave up leading, so that another one has the time to begin."""
@@ -94,7 +93,7 @@ class Leader(Part):
         is_own = after is self._slot.proposal and after.slot == before.slot + 1 and before.view_number > 0
         continues = not change.ends_work
         knows = is_own and self._slot.has_worked and not reports.resetting
-        self._carried = reports if self._context.is_large and continues and knows else None
+        self._carried = self._slot if self._context.is_large and continues and knows else None
         self.stop()
 
     def slot_begun(self) -> None:
@@ -129,8 +128,8 @@ class Leader(Part):
             self._continue(LeaderPhase.WORK)
             return
         if ballot == 0 and carried is not None:
-            self._slot.member_reports.carry_over(carried, asked)
-            self._slot.planner.take_over()
+            self._slot.member_reports.carry_over(carried.member_reports, asked)
+            self._slot.planner.take_over(losses=carried.planner.round.losses)
             self._slot.exclude_unreachable()
             self._continue(LeaderPhase.WORK)
             return

@@ -148,7 +148,9 @@ class WorkPhase(Phase):
             return self.name
         planner.reset_double_counts(broadcast.number + 1)
         left = planner.remaining()
-        if not left and not slot.member_reports.resetting and self._round_continues():
+        if not left and not self._round_continues():
+            left = planner.repeats()
+        elif not left and not slot.member_reports.resetting:
             slot.disruptions.begin_step()
             left = planner.begin_step()
         if not left and not slot.member_reports.resetting:
@@ -161,16 +163,18 @@ class WorkPhase(Phase):
         return self.name
 
     def _round_continues(self) -> bool:
-        """Whether another local step follows. A stop, or a member that could leave, does not wait for more."""
+        """Whether another local step follows. A stop does not wait for more.
+
+        Nor does a member that could leave, except in a large round, which would then always end after one step.
+        """
         context = self._context
         slot = self._slot
-        if (
-            slot.planner.round.begun >= slot.planner.round.length
-            or context.peers.stopping
-            or slot.planner.round.is_full()
-        ):
+        progress = slot.planner.round
+        if progress.begun >= progress.length or context.peers.stopping or progress.is_repeating or progress.is_full():
             return False
-        return not (self._switch_offs.going or lets_leave(context, slot.admission_queue, slot.member_reports))
+        if self._switch_offs.going:
+            return False
+        return context.outlasts_losses or not lets_leave(context, slot.admission_queue, slot.member_reports)
 
     def _best_is_saved(self) -> bool:
         """Whether the step need not wait for the checkpoint with the best loss so far, or for the last, which names it.

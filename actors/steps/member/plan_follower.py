@@ -69,6 +69,8 @@ class PlanFollower(Part):
         self._traffic = traffic
         self._profile = profile
         self._ready: ReadyToCommit | None = None
+        self._group: frozenset[str] = frozenset()
+        """Those with whom it averages in an attempt. If one is lost, the leader has to hear how far that has got."""
         self._heartbeats = 0
         """The number of heartbeats with which the leader has still waited in the round of `_ready`."""
 
@@ -81,6 +83,7 @@ class PlanFollower(Part):
         plan = self._context.plan
         plan.last_order = (self._context.paxos.slot, 0, 0)
         if change.ends_work:
+            self._group = frozenset()
             plan.last_plan = (0, 0, 0)
             plan.routes = {}
             plan.losses = ()
@@ -125,7 +128,7 @@ class PlanFollower(Part):
         if number <= context.plan.last_order or order.step != context.step:
             return
         context.plan.last_order = number
-        self._averaging.stop()
+        self._averaging.interrupt()
         self._worker.resume()
         if isinstance(order, Plan):
             self._plan(order)
@@ -133,6 +136,8 @@ class PlanFollower(Part):
         order = with_group(context.view, context.me.stage, order)
         if context.ready and context.me.peer_id in order.groups.get(context.me.stage, ()):
             self._average(order)
+        else:
+            self._averaging.stop()
 
     def _repeat_ready(self, leader: str, order: tuple[int, int, int]) -> None:
         """Report an average again after 2, 4, 8, ... heartbeats: the report may have been lost with a link."""
@@ -162,7 +167,8 @@ class PlanFollower(Part):
         if context.me.peer_id in plan.reset:
             self._worker.reset()
             self._self_report.send()
-        elif self._misjudged():
+        elif self._misjudged() or not context.plan.workers >= self._group:
+            self._group = frozenset()
             self._self_report.send()
         self._election.planned()
         self._worker.follow_plan()
@@ -176,7 +182,9 @@ class PlanFollower(Part):
             self._self_report.send()
         else:
             self._worker.pause()
+            self._group = frozenset(order.groups[context.me.stage] if order.attempts else ())
             self._averaging.begin(order)
+            self.report_average()
 
     @on_event(GradientExported)
     def exported(self, event: GradientExported) -> None:
@@ -186,6 +194,8 @@ class PlanFollower(Part):
             return
         if event.counted != set(order.work.get(self._context.me.peer_id, ())):
             self._averaging.stop()
+            if not self._is_current(order):  # an attempt has outlasted it, and more may have been counted since
+                return
             if event.counted != set(self._worker.counted):  # the shards do not hold what was counted here: count again
                 self._worker.reset()
                 if not order.work.get(self._context.me.peer_id):
@@ -201,7 +211,7 @@ class PlanFollower(Part):
     def slice(self, peer: str, message: GradientSlice, tensors: Tensors) -> None:
         """Take a part of the average from another replica."""
         self._averaging.slice(peer, message, tensors[0])
-        if self._averaging.reports_progress() and (order := self._averaging.order) is not None:
+        if self._averaging.reports_progress() and (order := self._averaging.order) and self._is_current(order):
             update = ReportUpdate(order.slot, order.ballot, self._self_report.report(), order.number)
             self._context.send(self._context.leader.peer_id, update)
         self.report_average()
@@ -212,6 +222,9 @@ class PlanFollower(Part):
         self._averaging.resumed(event)
         self.report_average()
 
+    def _is_current(self, order: StartAveraging) -> bool:
+        return self._context.plan.last_order == (order.slot, order.ballot, order.number)
+
     def report_average(self) -> None:
         """Tell the leader when the round is done."""
         order = self._averaging.order
@@ -220,7 +233,7 @@ class PlanFollower(Part):
             self._averaging.stop()
 
             def report() -> None:
-                if self._context.plan.last_order == (order.slot, order.ballot, order.number):
+                if self._is_current(order):
                     self.send_prepared(order, done.digest, done.sum_of_squares, done.sums)
 
             self._worker.watch.after_checks(report)
@@ -237,6 +250,11 @@ class PlanFollower(Part):
             group = order.groups[context.me.stage]
             said = statement_of(context, context.me.peer_id, (digest, sum_of_squares), group, order.work, order.length)
             signed = sign_average(context, said)
+        earlier = self._ready
+        if earlier is not None and order.attempts and digest and earlier.average_hash == digest:
+            speed, traffic, profile = earlier.tokens_per_s, earlier.traffic, earlier.profile  # no record has them yet
+        else:
+            speed, traffic, profile = worker.measure(), self._traffic(), self._profile()
         report = ReadyToCommit(
             slot=order.slot,
             ballot=order.ballot,
@@ -245,9 +263,9 @@ class PlanFollower(Part):
             sum_of_squares=sum_of_squares,
             parameter_hash=context.held.parameter_hash,
             counted=tuple(sorted(worker.counted)),
-            tokens_per_s=worker.measure(),
-            traffic=self._traffic(),
-            profile=self._profile(),
+            tokens_per_s=speed,
+            traffic=traffic,
+            profile=profile,
             receipt=context.proofs.confirm(order.slot, seen) if seen is not None else b"",
             signed=signed,
             sums=sums,

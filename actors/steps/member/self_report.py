@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import replace
 
 from actors.run_events.participant import JoinDenied
+from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import ReportUpdate
 from actors.steps.consensus.membership_messages import AdmissionRequest, RequestDenied, StageRequest
@@ -44,10 +46,19 @@ def packed_report(context: StepContext, report: MemberReport) -> MemberReport:
 
 
 class SelfReport(Part):
-    """Reports of this participant. Leaders plan by such reports."""
+    """Reports of this participant. Leaders plan by such reports.
 
-    def __init__(self, context: StepContext, worker: StageWorker) -> None:
+    Args:
+        context: shared state.
+        worker: knows what is counted.
+        averaged: returns how far an average has got that can be resumed.
+    """
+
+    def __init__(
+        self, context: StepContext, worker: StageWorker, averaged: Callable[[], Attempt | None] = lambda: None
+    ) -> None:
         super().__init__(context)
+        self._averaged = averaged
         self._worker = worker
         self._missed: frozenset[str] = frozenset()
         """Members that the last report has called unreachable."""
@@ -88,6 +99,7 @@ class SelfReport(Part):
             context.plan.last_plan,
             context.own_routes(),
             held_before=context.setup.held_before if context.view.number == 0 else (),
+            averaged=self._averaged(),
         )
         return packed_report(context, report)
 

@@ -31,10 +31,10 @@ class ShardQueue:
         self.paused = False
         """While averaging, no microbatch may be counted."""
 
-    def add(self, kind: JobKind, index: int, purpose: Purpose, payload: Payload) -> int:
+    def add(self, kind: JobKind, index: int, purpose: Purpose, payload: Payload, *, counts: bool = True) -> int:
         """Queue a job for a microbatch that is numbered through the round; return the job's number."""
         number = next(self._numbers)
-        job = Job(kind, *self._context.place(index, purpose), purpose, payload, number)
+        job = Job(kind, *self._context.place(index, purpose), purpose, payload, number, counts)
         if kind is JobKind.WEIGHTS:
             self._weights.append(job)
         else:
@@ -63,7 +63,7 @@ class ShardQueue:
         self._running.add(job.number)
         if job.kind is JobKind.WEIGHTS:
             self._stashed.discard((job.step, job.index))
-        elif self._schedule.weights_apart and job.purpose is Purpose.TRAIN:
+        elif self._schedule.weights_apart and job.purpose is Purpose.TRAIN and job.counts:
             self._stashed.add((job.step, job.index))
         text = (
             f"step {job.step}, {job.purpose} microbatch {job.index}: the shard of {context.me.name} "

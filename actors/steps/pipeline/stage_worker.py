@@ -7,7 +7,7 @@ and start microbatches) bound how many are in flight,
 and thereby stashed.
 
 A microbatch whose route changes starts again at its origin. A stage that has counted it computes it again, but does not
-count it again.
+count it again. In a large round, any replica can compute it in that one's place; see `PlannedRoute.holders`.
 
 With local steps, a replica takes its inner steps without an instruction from the leader: each plan has microbatches of
 one step. That step is over when the replica has counted those that pass it, or when work of another step arrives. It
@@ -194,8 +194,11 @@ class StageWorker(Part):
         for key, entry in list(self._entries.items()):
             if not self._context.plan.is_current(key, entry.message.route):
                 self._forget(key)
-        if (index := self._context.plan.first_index) is not None:
-            self._follow_step(self._context.plan.last_plan, index)
+        for (_, index), route in self._context.plan.routes.items():
+            if route.holders and index in self._passed:  # the receipt has to name the new neighbour
+                self._passed[index] = route.holders
+        if (first := self._context.plan.first_index) is not None:
+            self._follow_step(self._context.plan.last_plan, first)
         self._end_step_if_done()
         waiting = self._unplanned
         self._unplanned = {}
@@ -227,7 +230,7 @@ class StageWorker(Part):
             return
         if key in self._entries:
             self._forget(key)
-        if message.purpose is Purpose.TRAIN:
+        if message.purpose is Purpose.TRAIN and not message.route.holders:  # such repeats join the last step
             self._follow_step(message.route.plan, message.index)
         entry = self._entries[key] = _Entry(message)
         kind = JobKind.FORWARD
@@ -267,12 +270,12 @@ class StageWorker(Part):
         entry = self._entries.get((job.purpose, index))
         loss = self._losses.pop(job.number, event.loss)
         plan = self._plans.pop(job.number, None)
-        new = job.kind in COUNTED and self._queue.counts(job.number) and self._count(index, loss)
+        new = job.kind in COUNTED and job.counts and self._queue.counts(job.number) and self._count(index, loss)
         if new and event.tally.pairs:
             self.tally += event.tally
         if entry is not None and entry.job == job.number:
-            if job.kind in (JobKind.LOSS, JobKind.BACKWARD):
-                self._passed[index] = entry.message.route.replicas
+            if job.kind in COUNTED and job.counts:
+                self._passed[index] = entry.message.route.credited
             self._pass_on(entry.message, event, loss)
         if new and SCHEDULES[self._context.setup.schedule].weights_apart:  # after the gradient of the input has left
             self._queue.add(JobKind.WEIGHTS, index, Purpose.TRAIN, ())
@@ -286,11 +289,13 @@ class StageWorker(Part):
         self._queue.start()
 
     def _compute(self, entry: _Entry, kind: JobKind, payload: Payload) -> None:
-        entry.job = self._queue.add(kind, entry.message.index, entry.message.purpose, payload)
+        message = entry.message
+        counts = not message.route.holders or self._context.me.peer_id in message.route.counting
+        entry.job = self._queue.add(kind, message.index, message.purpose, payload, counts=counts)
         if kind is JobKind.BACKWARD:
             self._losses[entry.job] = entry.loss
         if kind in COUNTED and self._is_local:
-            self._plans[entry.job] = entry.message.route.plan
+            self._plans[entry.job] = message.route.plan
 
     # Local steps; see `InnerSteps`
 
@@ -322,7 +327,7 @@ class StageWorker(Part):
         if self._inner_steps.place < 0 or self._inner_steps.plan > plan.last_plan or self.paused or plan.validates:
             return
         if all(
-            purpose is Purpose.TRAIN and (index in self.counted or me not in route.replicas)
+            purpose is Purpose.TRAIN and (index in self.counted or me not in route.credited)
             for (purpose, index), route in reversed(plan.routes.items())
         ):
             self._end_step()

@@ -10,9 +10,11 @@ from functools import partial
 
 from actors.steps.averaging.grid import SEATING_LEVEL, grid_of, seated
 from actors.steps.averaging.ownership import grid_weights, weights_for
+from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, StartAveraging
 from actors.steps.consensus.room import FIXED, PACKED_WORK
+from actors.steps.core.founders import founders_among
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.commit_proposal import (
     commit_record,
@@ -95,14 +97,32 @@ class AveragingRounds:
         member_reports = self._member_reports
         workers = member_reports.workers()
         groups = {stage: tuple(group) for stage, group in enumerate(member_reports.by_stage(workers))}
-        self.members = member_reports.counted.workers = frozenset(workers)
+        member_reports.counted.workers = frozenset(workers)
         counted = {peer: tuple(sorted(member_reports.counted.counted.get(peer, {}))) for peer in workers}
+        paxos = context.paxos
+        place = (paxos.slot, paxos.promised, number)
+        attempts = None
+        if context.outlasts_losses and not self._wrong:
+            chosen = member_reports.attempts.choose(
+                list(groups.values()),
+                counted,
+                Attempt(place, length, 0),
+                weigh=self._weights,
+                is_enough=partial(founders_among, context),
+            )
+            groups = {stage: one.group for stage, one in chosen.items()}
+            weights = {stage: one.weights for stage, one in chosen.items()}
+            attempts = {stage: one.attempt for stage, one in chosen.items()}
+        else:
+            member_reports.attempts.give_up(place)
+            weights = {stage: self._weights(group) for stage, group in groups.items()}
+        self.members = frozenset(peer for group in groups.values() for peer in group)
+        counted = {peer: indices for peer, indices in counted.items() if peer in self.members}
         self.reports = {}
         self._counted_at = context.now
         self._advancing = set()
-        paxos = context.paxos
-        self._order = StartAveraging(paxos.slot, paxos.promised, number, context.step, groups, counted, self._wrong > 0)
-        if unequal := {stage: found for stage, group in groups.items() if (found := self._weights(group))}:
+        self._order = StartAveraging(*place, context.step, groups, counted, self._wrong > 0, attempts=attempts)
+        if unequal := {stage: found for stage, found in weights.items() if found}:
             self._order = replace(self._order, weights=unequal)
         size = context.setup.num_microbatches
         if context.packs_work(len(workers) * (length * size // 8 + 1)):
@@ -119,6 +139,16 @@ class AveragingRounds:
         if grid_of(context, len(group)) is None:
             return weights_for(rates)
         return grid_weights(rates) if context.decision.level >= SEATING_LEVEL else ()
+
+    @property
+    def can_resume(self) -> bool:
+        """Whether the stages go on with this round if other orders interrupt it."""
+        return self._order is not None and self._order.attempts is not None
+
+    def give_up(self) -> None:
+        """Let the next round begin with the first chunks, as the averages of this one are wrong."""
+        if (order := self._order) is not None:
+            self._member_reports.attempts.give_up((order.slot, order.ballot, order.number))
 
     def stop(self) -> None:
         """End the round."""
@@ -160,6 +190,7 @@ class AveragingRounds:
         `late`: members that have held up microbatches. If only the sender has, its own downlink is the likely cause.
         That does not count if voters may lie: lateness is what others say about a member.
         """
+        self._member_reports.attempts.stalled(sender, message.final)
         stage_of = self._member_reports.stage_of
         members = self.members
         missing = {peer for peer in message.missing if peer in members and stage_of(peer) == stage_of(sender)}
@@ -181,6 +212,8 @@ class AveragingRounds:
         groups = self._order.groups.values() if self._order is not None else ()
         late = [peer for group in groups for peer in group if peer not in self.reports]
         self._stuck.update(late)
+        for peer in late:
+            self._member_reports.attempts.stalled(peer)
         return late
 
     def stalls_too_often(self, peer: str) -> bool:
@@ -230,6 +263,8 @@ class AveragingRounds:
             record = replace(record, tally=tally, validation_tally=held_out)
         record = round_record(context, record, losses, order.packed) if is_local else record
         decision = step_decision(context, order, reports, record, closing=closing)
+        if self.can_resume and member_reports.attempts.is_mixed:  # both sides of a boundary need the same sums
+            decision = replace(decision, codec_learns=False)
         # `RoundProgress.is_full` ends a round at half of its room, so only repeats of most of it get here.
         if order.packed is not None and len(order.packed.data) > PACKED_WORK.nbytes and _is_too_large(decision):
             error = "so much of the round was repeated that its record does not fit a message; lower averaging.interval"

@@ -9,6 +9,7 @@ from actors.steps.consensus.decision import MemberReport
 from actors.steps.core.founders import founders_among
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.counted_microbatches import CountedMicrobatches
+from actors.steps.planning.stage_attempts import StageAttempts
 from actors.steps.routing.connected_workers import disconnected, find_route
 
 MAX_RESETS = 4
@@ -23,6 +24,7 @@ class MemberReports:
         self._context = context
         self.reports: dict[str, MemberReport] = {}
         self.counted = CountedMicrobatches(context.setup.stages, self.stage_of)
+        self.attempts = StageAttempts()
         self.resetting: dict[str, int] = {}
         """Workers that were told to discard what they counted -> number of that order."""
         self.resets = 0
@@ -67,8 +69,10 @@ class MemberReports:
             if view.is_admitted(peer, report.generation) and peer not in left_out:
                 self.reports[peer] = report
         self.counted = before.counted
+        self.attempts = before.attempts
         for peer in sorted(self.counted.counted.keys() - (self.reports.keys() - admitted.keys())):
             self.counted.forget(peer)
+            self.attempts.forget(peer)
         self.forget_unreachable()
 
     def take(self, peer: str, report: MemberReport) -> None:
@@ -78,8 +82,10 @@ class MemberReports:
             known = self.counted.counted.get(peer, {})
             counted = {index: known.get(index, loss) for index, loss in report.earlier_counted.items()} | report.counted
             self.counted.report(peer, {index: loss for index, loss in counted.items() if index < most})
+            self.attempts.heard(peer, report.averaged)
         else:
             self.counted.forget(peer)
+            self.attempts.forget(peer)
 
     def update(self, peer: str, report: MemberReport) -> None:
         """Take a newer report. If the member was told to discard what it counted, the report counts only after that."""
@@ -107,6 +113,7 @@ class MemberReports:
         lost = sorted(self.reports.keys() - (context.peers.reachable - context.paxos.voters_ahead))
         for peer in lost:
             del self.reports[peer]
+            self.attempts.forget(peer)
             self.counted.forget(peer)
             self.resetting.pop(peer, None)
         return lost

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.planned_route import has_holders
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 
@@ -32,8 +33,15 @@ def merge_plans(context: StepContext, reports: Mapping[str, MemberReport]) -> se
             theirs = _rows(report, purpose)
             merged |= {index: row for index, row in theirs.items() if row > merged.get(index, ())}
     size = context.setup.num_microbatches
-    first = next(iter(newest.routes.train), newest.routes.first)
-    train = {index: row for index, row in sorted(rows[Purpose.TRAIN].items()) if index // size == first // size}
+    stages = context.setup.stages
+    first = next(
+        (index for index, row in newest.routes.train.items() if not has_holders(row, stages)), newest.routes.first
+    )
+    train = {
+        index: row
+        for index, row in sorted(rows[Purpose.TRAIN].items())
+        if index // size == first // size or has_holders(row, stages)
+    }
     context.plan.last_plan, number = (0, 0, 0), max(newest.last_plan, context.plan.last_plan)
     context.adopt_plan(number, replace(newest.routes, train=train, validate=rows[Purpose.VALIDATE]))
     return {

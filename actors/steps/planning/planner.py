@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import pairwise
@@ -20,13 +20,15 @@ from actors.steps.core.timers import MAX_DOUBLINGS
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.planning.member_reports import MAX_RESETS, MemberReports
 from actors.steps.planning.round_progress import RoundProgress
-from actors.steps.routing.connected_workers import Unreachable, connected
+from actors.steps.routing.connected_workers import Unreachable, connected, find_route
 from actors.steps.routing.lanes import LaneChoice
 from actors.steps.routing.route_choice import RouteChoice
 from actors.steps.routing.stragglers import Segment, Straggler, StragglerWatch, segments
 from sharding.plan.pairs import NO_TALLY, PairTally
 
 Key = tuple[Purpose, int]
+FEW_REPEATS = 16
+"""So many repeats fit any plan. Their rows are twice as long, so a plan otherwise has half as many as a step."""
 STRAGGLER_SPEED = 0.25
 """A straggler's speed is taken as this share of the highest that it can have had, until it has measured a new one."""
 
@@ -37,6 +39,8 @@ class RemainingWork:
 
     train: list[int]
     validate: list[int]
+    are_repeats: bool = False
+    """Whether they are of any of the round's complete steps, and need not pass the replicas that hold them."""
 
     def __bool__(self) -> bool:
         return bool(self.train or self.validate)
@@ -110,11 +114,16 @@ class Planner:
             return setup.codec_steps.validates(step, setup.validate_every, closing=self.closing)
         return is_due(setup.validate_every, setup.codec_steps.updates_before(step), self.round.length)
 
-    def take_over(self, given_up: Iterable[Key] = ()) -> None:
-        """Continue with what the newest plan says about the round. `given_up`: microbatches that are not under way."""
+    def take_over(self, given_up: Iterable[Key] = (), losses: Sequence[float] = ()) -> None:
+        """Continue with what the newest plan says about the round.
+
+        Args:
+            given_up: microbatches that are not under way.
+            losses: of the round's steps, as far as this leader knew them in the slot before.
+        """
         self._overdue.update(given_up)
         if self.round.is_local:
-            self.round.take_over()
+            self.round.take_over(losses)
             self._validated = dict(enumerate(self._context.plan.validated))
 
     def _losses(self) -> list[float]:
@@ -140,6 +149,16 @@ class Planner:
         train = [] if self.closing else self.round.unfinished()
         self.planned &= place in (-1, self.round.place)
         return RemainingWork(train, self._unvalidated())
+
+    def repeats(self) -> RemainingWork:
+        """Return as many of the microbatches that complete steps have lost as a plan can have."""
+        lost = self.round.lost()
+        routes = self._context.plan.routes
+        # They come first, since only the plan remembers who may have counted them.
+        begun = [index for index in lost if (route := routes.get((Purpose.TRAIN, index))) and route.holders]
+        self.planned &= bool(begun) or not lost
+        most = max(FEW_REPEATS, self._context.setup.num_microbatches // 2)
+        return RemainingWork(list(dict.fromkeys((*begun, *lost)))[:most], [], are_repeats=bool(lost))
 
     @cached_property
     def _validation_count(self) -> int:
@@ -184,7 +203,7 @@ class Planner:
         counted = self._member_reports.counted
         for index in indices:
             route = routes.get((Purpose.TRAIN, index))
-            if route is None or peer not in route.replicas or counted.is_doubled(index):
+            if route is None or peer not in route.credited or counted.is_doubled(index):
                 return False
             if not counted.missing([index]):
                 self._open.discard((Purpose.TRAIN, index))
@@ -205,8 +224,8 @@ class Planner:
                 if message.tally.is_plausible(self._context.setup.train.microbatch_size // 2):
                     self._tallies[message.index] = message.tally
                 self._report_check()
-        elif member_reports.resetting.keys().isdisjoint(route.replicas):
-            member_reports.counted.completed(message.index, message.loss, route.replicas)
+        elif member_reports.resetting.keys().isdisjoint(route.counting):
+            member_reports.counted.completed(message.index, message.loss, route.counting)
             if member_reports.counted.missing([message.index]):
                 self.planned = False  # a worker that counted it is excluded
             self._open.discard((Purpose.TRAIN, message.index))
@@ -318,6 +337,8 @@ class Planner:
         if self.round.is_local:
             validated = () if left.validate else tuple(self._losses())
             table = replace(table, losses=tuple(self.round.losses), validated=validated)
+        if left.are_repeats:
+            table = replace(table, first=(self.round.begun - 1) * context.setup.num_microbatches)
         return Plan(*place, context.step, table, tuple(workers), reset, *slow, opens_round=opens_round)
 
     def _routes(self, place: PlanNumber, workers: list[str], left: RemainingWork) -> dict[Key, PlannedRoute]:
@@ -325,8 +346,9 @@ class Planner:
         member_reports = self._member_reports
         before = self._context.plan.routes
         choose = partial(LaneChoice, microbatches=context.setup.num_microbatches) if context.is_large else RouteChoice
+        stages = self._averaging_workers() if left.are_repeats else self._active
         choice = choose(
-            self._active,
+            stages,
             member_reports.origins(),
             {peer: context.speeds.of(peer) for peer in workers},
             member_reports.unreachable,
@@ -335,22 +357,37 @@ class Planner:
         )
         keys = [(Purpose.VALIDATE, index) for index in left.validate] + [(Purpose.TRAIN, index) for index in left.train]
         able = set(workers) - member_reports.counted.interrupted - context.plan.interrupted
-        avoided = {
-            peer for stage in self._active if (late := choice.late.keys() & stage) != set(stage) for peer in late
-        }
+        avoided = {peer for stage in stages if (late := choice.late.keys() & stage) != set(stage) for peer in late}
+        avoided.update(set(workers).difference(*stages))
         kept = {
             key: route
             for key in keys
             if (route := before.get(key)) is not None
+            and bool(route.holders) == left.are_repeats
             and avoided.isdisjoint(route.replicas)
             and self._continues(key, route, able, choice.unreachable)
         }
         for route in kept.values():
             choice.take(route.origin, route.replicas)
-        return {
-            key: kept[key] if key in kept else PlannedRoute(place, *choice.choose(key[1], self._holders(key)))
-            for key in keys
-        }
+
+        def chosen(turn: int, key: Key) -> PlannedRoute:
+            holders = self._holders(key)
+            if not left.are_repeats:
+                return PlannedRoute(place, *choice.choose(key[1], holders))
+            # By turn and not by index, so that the microbatches of one lane spread over all lanes.
+            known = member_reports.counted.holders(key[1])
+            origin, replicas = choice.choose(turn, tuple("" if one in known else one for one in holders))
+            return PlannedRoute(
+                place, origin, replicas, tuple(one or new for one, new in zip(known, replicas, strict=True))
+            )
+
+        return {key: kept[key] if key in kept else chosen(turn, key) for turn, key in enumerate(keys)}
+
+    def _averaging_workers(self) -> list[list[str]]:
+        """Return the workers of each stage without those whose work would make it begin its average anew."""
+        reports = self._member_reports
+        stages = [reports.attempts.taking_part(stage) or stage for stage in self._active]
+        return stages if find_route(stages, reports.unreachable) else self._active
 
     def _slow_links(self) -> dict[str, set[str]]:
         """Return the links to avoid. After many resets, repeated microbatches must reach those that have them."""
@@ -366,7 +403,7 @@ class Planner:
         return (
             key not in self._overdue
             and self._finished.get(key) != route.plan
-            and able.issuperset(members)
+            and able.issuperset((*members, *route.counting))
             and self._member_reports.reports[route.origin].data_ok
             and all(connected(one, other, unreachable) for one, other in pairwise(members))
         )
@@ -378,11 +415,11 @@ class Planner:
         if key[0] is Purpose.VALIDATE:
             return nothing
         counted = self._member_reports.counted
-        possible = [peer if peer not in counted.interrupted else "" for peer in before.replicas] if before else nothing
+        possible = [peer if peer not in counted.interrupted else "" for peer in before.credited] if before else nothing
         if (
             self.round.is_local
         ):  # one that was interrupted may still have it, and would lose its round by a double count
             former = [peer for peer, indices in counted.formerly.items() if key[1] in indices]
-            able = [peer for peer in (*former, *(before.replicas if before else ())) if peer in counted.workers]
+            able = [peer for peer in (*former, *(before.credited if before else ())) if peer in counted.workers]
             possible = [peers[-1] if peers else "" for peers in self._member_reports.by_stage(able)]
         return tuple(known or maybe for known, maybe in zip(counted.holders(key[1]), possible, strict=True))

@@ -3,6 +3,7 @@
 The microbatches of a round are numbered through: number n is microbatch n % M of its step n // M. A plan has those of
 one step, so plans stay small. The step under way is completed first, as only the plan remembers who may have counted
 its microbatches. Then comes the earliest step that lacks any, because a replica was lost, and else the next one.
+A round that outlasts losses leaves what its complete steps have lost to its end, and then repeats it all at once.
 
 Without local steps, a round is one step.
 """
@@ -10,6 +11,7 @@ Without local steps, a round is one step.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
 from actors.steps.core.round_bounds import planned_length
 from actors.steps.core.step_state import StepContext
@@ -66,10 +68,10 @@ class RoundProgress:
         saves = has_store(context, context.me.peer_id) or others_have_store(context)
         return max(self.begun, planned_length(context.setup, context.step, saves=saves))
 
-    def take_over(self) -> None:
-        """Continue the round of the newest plan."""
+    def take_over(self, losses: Sequence[float] = ()) -> None:
+        """Continue the round of the newest plan. `losses`: those that this leader knew in the slot before."""
         context = self._context
-        self.losses = list(context.plan.losses)
+        self.losses = [*context.plan.losses, *losses[len(context.plan.losses) :]]
         if context.plan.first_index is not None:
             self.place = context.plan.first_index // context.setup.num_microbatches
         self.begun = max(self.begun, self.place + 1, len(self.losses))
@@ -79,18 +81,33 @@ class RoundProgress:
         counted = self._member_reports.counted
         size = self._context.setup.num_microbatches
         self._progress_at = min(self._progress_at, self._context.now)
-        if self.place >= 0 and (missing := self._missing(self.place)):
+        first = self._settled
+        if self.place >= first and (missing := self._missing(self.place)):
             return missing
         self.begun = max(self.begun, max(counted.ever_counted, default=0) // size + 1)
         complete, *unchanged = self._complete
-        for place in range(complete if unchanged == [counted.removals, counted.workers] else 0, self.begun):
-            self._complete = (place, counted.removals, counted.workers)
+        for place in range(max(first, complete if unchanged == [counted.removals, counted.workers] else 0), self.begun):
+            self._complete = (0 if first else place, counted.removals, counted.workers)
             if missing := self._missing(place):
                 self.place = place
                 return missing
             if place == len(self.losses):
                 self.losses.append(sum(counted.loss(index) for index in self._indices(place)) / size)
         return []
+
+    @property
+    def _settled(self) -> int:
+        """How many of the first steps `unfinished` leaves to `lost`."""
+        return len(self.losses) if self._context.outlasts_losses else 0
+
+    def lost(self) -> list[int]:
+        """Return what steps lack that were complete once, if that is repeated at the round's end."""
+        return [index for place in range(self._settled) for index in self._missing(place)]
+
+    @property
+    def is_repeating(self) -> bool:
+        """Whether the newest plan has such repeats, so that no further step may follow."""
+        return any(route.holders for route in self._context.plan.routes.values())
 
     def is_full(self) -> bool:
         """Whether the round should end after its complete steps, since their routes fill half of their room."""

@@ -31,9 +31,9 @@ from actors.steps.state_transfer.messages import (
 from actors.steps.state_transfer.weight_transfer import WeightFetcher
 
 # A home receives about ten times as fast as it sends, and a provider's uplink also carries its microbatches. So a
-# newcomer to a large stage asks more replicas, but leaves most of them to other newcomers.
-LARGE_STAGE_PROVIDERS = 12
-REPLICAS_A_PROVIDER = 4
+# newcomer to a large stage asks more replicas, but leaves half of them to other newcomers.
+LARGE_STAGE_PROVIDERS = 24
+REPLICAS_A_PROVIDER = 2
 MAX_AHEAD = 16
 """The most averages that are buffered until they can be applied. With more, the fetch restarts with a newer state."""
 REQUEST_HEARTBEATS = 5

@@ -87,22 +87,22 @@ class NumpyEngine:
         self._measure(x[0])
         return self._leaving(done.hidden[-1], False)
 
-    def backward(self, key: Key, gradient: Arrays) -> Arrays:
+    def backward(self, key: Key, gradient: Arrays, *, count: bool = True) -> Arrays:
         """The input's gradient, none on stage 0. Counts a key once in a step."""
         self._measure(gradient[0])
         gradients, g_in = backward(self._values, self.stage, self._stash.pop(key), gradient[0])
-        return self.accumulate(key, gradients, g_in)
+        return self.accumulate(key, gradients, g_in, count=count)
 
     def finish_weight_gradients(self, key: Key) -> None:
         """Nothing is left to do after `backward` and `loss`."""
 
-    def loss(self, key: Key, x: Arrays, labels_BT: Array, weight: float) -> NumpyLoss:
+    def loss(self, key: Key, x: Arrays, labels_BT: Array, weight: float, *, count: bool = True) -> NumpyLoss:
         """Last stage: mean loss, and the input's gradient of `weight` times it. Counts a key once in a step."""
         self._measure(x[0])
         done = forward(self._values, self.stage, x[0])
         loss, g_head, g_BTD = self._loss(key, done, labels_BT)
         gradients, g_in = backward(self._values, self.stage, done, g_BTD * weight)
-        return NumpyLoss(loss, self.accumulate(key, {**gradients, "head": g_head * weight}, g_in))
+        return NumpyLoss(loss, self.accumulate(key, {**gradients, "head": g_head * weight}, g_in, count=count))
 
     def _loss(self, key: Key, done: Pass, labels_BT: Array) -> tuple[float, Array, Array]:
         if self.spec.train.has_pairs:
@@ -114,9 +114,9 @@ class NumpyEngine:
         done = forward(self._values, self.stage, x[0])
         return cross_entropy(self._values, done.hidden[-1], labels_BT)[0]
 
-    def accumulate(self, key: Key, gradients: Values, g_in: Array) -> Arrays:
+    def accumulate(self, key: Key, gradients: Values, g_in: Array, *, count: bool = True) -> Arrays:
         """Add the gradients of a microbatch, once in a step; returns the input's gradient, none on stage 0."""
-        if key not in self.counted:
+        if count and key not in self.counted:
             self.counted.add(key)
             self._open += 1
             flat = flatten(gradients, self._names)

@@ -181,7 +181,7 @@ class Shards:
         before = (job.step - first) * node.core.context.setup.num_microbatches
 
         def work() -> events.Event:
-            if job.kind in (JobKind.LOSS, JobKind.BACKWARD) and before + job.index not in engine.counted:
+            if job.kind in (JobKind.LOSS, JobKind.BACKWARD) and job.counts and before + job.index not in engine.counted:
                 self._invariants.check_commit(node, engine, first, "counts a microbatch with")
                 engine.count(job.step, stage, job.index, self._world.kernel.rng, before)
             if job.purpose is Purpose.VALIDATE and (engine.inner_steps or job.payload is MOVED):

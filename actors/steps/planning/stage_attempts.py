@@ -1,0 +1,110 @@
+"""The leader's view of averages that outlast its orders: which stage goes on, and where another one resumes.
+
+A large average takes longer than the time between two losses, so it must not begin anew at each. A stage that has lost
+nobody goes on while the lost member's microbatches are repeated. That member's stage keeps the first chunks that all
+its other replicas have, and averages the rest. Each chunk then has each microbatch once: the kept ones from the lost
+member, the others from those who have repeated it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from actors.steps.consensus.attempt import Attempt
+from actors.steps.consensus.planned_route import PlanNumber
+
+Work = Mapping[str, tuple[int, ...]]
+
+
+@dataclass(frozen=True)
+class StageAverage:
+    """What a stage is told to average."""
+
+    attempt: Attempt
+    group: tuple[str, ...]
+    weights: tuple[int, ...]
+    work: Work
+    """The microbatches of those who have any."""
+
+
+class StageAttempts:
+    """The attempts of one round. Members' reports are enough to resume them, so a new leader can, too."""
+
+    def __init__(self) -> None:
+        self._reached: dict[str, Attempt] = {}
+        """Member -> how far it has got at least."""
+        self._running: dict[int, StageAverage] = {}
+        """Stage -> what it averages undisturbed, or has averaged."""
+        self._void: PlanNumber = (0, 0, 0)
+        """Attempts of this order and earlier ones are of no use."""
+        self.is_mixed = False
+        """Whether the averages may have different passes of a microbatch."""
+
+    def heard(self, peer: str, attempt: Attempt | None) -> None:
+        """Take a member's report. It may have been sent before the last order arrived."""
+        known = self._reached.get(peer)
+        if attempt is not None and attempt.order > self._void and (known is None or attempt.order >= known.order):
+            self._reached[peer] = attempt
+
+    def stalled(self, peer: str, final: int | None = None) -> None:
+        """A member's stage needs another attempt. `final`: the chunks that this member can resume with, if it says."""
+        self._running = {stage: one for stage, one in self._running.items() if peer not in one.group}
+        if final is not None and (known := self._reached.get(peer)) is not None:
+            self._reached[peer] = Attempt(known.order, known.length, final)
+
+    def forget(self, peer: str) -> None:
+        """A member is lost, or what it had."""
+        self.stalled(peer)
+        self._reached.pop(peer, None)
+
+    def give_up(self, order: PlanNumber) -> None:
+        """Keep nothing of the averages up to this order."""
+        self._reached.clear()
+        self._running.clear()
+        self._void = order
+
+    def taking_part(self, workers: Sequence[str]) -> list[str]:
+        """Return those of a stage's workers that are in its newest attempt."""
+        orders = {peer: self._reached[peer].order for peer in workers if peer in self._reached}
+        newest = max(orders.values(), default=None)
+        return [peer for peer, order in orders.items() if order == newest]
+
+    def choose(
+        self,
+        stages: Sequence[Sequence[str]],
+        counted: Work,
+        fresh: Attempt,
+        *,
+        weigh: Callable[[Sequence[str]], tuple[int, ...]],
+        is_enough: Callable[[Collection[str]], object],
+    ) -> dict[int, StageAverage]:
+        """Return what each stage averages by the next order.
+
+        A worker that has come after the first chunks and has counted nothing is left out. It fetches the average later.
+
+        Args:
+            stages: the workers of each.
+            counted: the microbatches of each worker.
+            fresh: an attempt that this order begins with the first chunk.
+            weigh: returns the weights of a group.
+            is_enough: returns whether these members alone may hold their stage.
+        """
+        for stage, workers in enumerate(stages):
+            work = {peer: counted[peer] for peer in workers if counted[peer]}
+            before = self._running.get(stage)
+            is_same = before is not None and (before.attempt.length, before.work) == (fresh.length, work)
+            if before is not None and is_same and set(workers).issuperset(before.group):
+                continue
+            group = self.taking_part(workers)
+            reached = [self._reached[peer] for peer in group]
+            resumes = (
+                work.keys() <= set(group) and is_enough(group) and {one.length for one in reached} == {fresh.length}
+            )
+            attempt = Attempt(fresh.order, fresh.length, max(0, min(one.chunks for one in reached)) if resumes else 0)
+            members = tuple(group if attempt.chunks else workers)
+            self._running[stage] = StageAverage(attempt, members, weigh(members), work)
+            self._reached |= dict.fromkeys(members, attempt)
+        attempts = {one.attempt for one in self._running.values()}
+        self.is_mixed = len(attempts) > 1 or any(one.chunks for one in attempts)
+        return dict(sorted(self._running.items()))
