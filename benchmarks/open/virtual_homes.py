@@ -4,8 +4,8 @@ How the run is scaled down:
 
 - A step has 8 microbatches for each replica, and not 41. Their passes are so much longer that the planner
   expects a round's steps to take as long as in the real run. That includes the time of activations on the links.
-- Averages and states take the uplinks with their real bytes, in chunks of 2 and 12 MB. A state gets a third of an uplink,
-  which is what the plan leaves idle. Other messages, and checkpoints, take no bandwidth.
+- Averages and states take the uplinks with their real bytes, in chunks of 2 and 12 MB. A state gets a third of an
+  uplink, which is what the plan leaves idle. Other messages, and checkpoints, take no bandwidth.
 - Gossip is replaced by its result: each member hears of a death within seconds. Heartbeats come every 8 s, not 2 s.
 """
 
@@ -111,7 +111,7 @@ class Sizes:
 
 @contextmanager
 def scaled_chunks() -> Iterator[None]:
-    """Make each element a chunk, and keep at least as many bytes of an average under way as in a real run. `Homes` needs it."""
+    """Make each element a chunk for `Homes`. An average then has 14 MB under way, and 8 MB in a real run."""
     with patch.object(arrays, "CHUNK", 1), patch.object(allreduce, "WINDOW", 1):
         yield
 
@@ -292,7 +292,8 @@ def figures(sizes: Sizes | None = None, kinds: Sequence[str] = ("kill", "leave")
             _report(found | {"departures": len(world.arrived_at), **world.notes})
         world.run_until(lambda: newcomers.keys() <= world.joined_at.keys(), 0.0 if len(kinds) > 1 else patience_s)
     waits = [world.joined_at.get(name, math.inf) - at for name, at in newcomers.items()]
-    return found | {"join_minutes": median(waits or [math.nan]) / 60, "core_minutes": (time.process_time() - began) / 60}
+    found["join_minutes"] = median(waits or [math.nan]) / 60
+    return found | {"core_minutes": (time.process_time() - began) / 60}
 
 
 def _report(found: dict[str, float]) -> None:

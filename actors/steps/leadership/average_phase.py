@@ -62,9 +62,9 @@ class AveragePhase(Phase):
         if sender in averaging.members and not fits:
             slot.disruptions.miscounted(sender, averaging.expected(sender) - report.all_counted)
             return self._break_off(f"{context.name(sender)} has counted other microbatches than planned")
-        return self._let_newcomers_in() if report.averaged is not None else self.name
+        return self.name
 
-    def _let_newcomers_in(self) -> LeaderPhase:
+    def requested(self) -> LeaderPhase:
         """Newcomers need not wait for a long average that outlasts their decision. Rare turns let it commit."""
         context = self._context
         if not self._slot.averaging.can_resume or context.now < self._looked_at + context.setup.min_timeout_s:

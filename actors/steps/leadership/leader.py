@@ -248,8 +248,8 @@ class Leader(Part):
     @on_message(StageRequest, LeaveRequest, StateAttestation)
     def request(self, sender: str, message: AdmissionRequest | StageRequest | LeaveRequest | StateAttestation) -> None:
         """A participant asks for a vote, for a stage, or to leave; or a replica confirms the state of a joiner."""
-        if self.admission_queue.receive(sender, message) and self.phase is LeaderPhase.WORK:
-            self.consider_soon()
+        if self.admission_queue.receive(sender, message):
+            self._continue(self._phase.requested())
 
     @on_message(MicrobatchDone)
     def microbatch_done(self, sender: str, message: MicrobatchDone) -> None:

@@ -52,6 +52,10 @@ class Phase:
         """The same, for changes of which there may be many."""
         return self.consider()
 
+    def requested(self) -> LeaderPhase:
+        """A participant asks for a vote, for a stage, or to leave."""
+        return self.name
+
     def promise(self, sender: str, message: Promise) -> LeaderPhase:
         """A member has promised to follow this leader, and reports what it holds."""
         return self.name

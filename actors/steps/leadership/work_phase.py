@@ -269,6 +269,10 @@ class WorkPhase(Phase):
             context.timeouts.after(context.now, ("changes",), CHANGES_HEARTBEATS * context.setup.heartbeat_s, "")
         return self.name
 
+    def requested(self) -> LeaderPhase:
+        """A change of view may be due."""
+        return self.consider_soon()
+
     def microbatch_done(self, message: MicrobatchDone) -> LeaderPhase:
         """Average after the last one."""
         if message.step_id != self._context.step_id:

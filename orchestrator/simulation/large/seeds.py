@@ -2,7 +2,8 @@
 
     python -m orchestrator.simulation.large.seeds [--seeds N] [--first K] [--story NAME] [--interval H]
 
-The stories are those of the other worlds, and one of forwarders that withhold, delay, change or repeat envelopes.
+The stories are those of the other worlds, those of `churn.py`, and one of forwarders that withhold, delay, change or
+repeat envelopes.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from actors.steps.core import effects, events
 from actors.steps.forwarding.messages import Relayed, Spread
 from orchestrator.simulation.aimed import seeds as aimed
 from orchestrator.simulation.elastic import seeds as elastic
+from orchestrator.simulation.large.churn import churn, joint_churn
 from orchestrator.simulation.lies import seeds as lies
 from orchestrator.simulation.lies.liar import Mutation
 from orchestrator.simulation.network import Quality
@@ -94,6 +96,8 @@ STORIES: dict[str, Callable[..., Counter[str]]] = {
     "elastic": partial(elastic.one, layouts=LAYOUTS[1:6], **LARGE),
     "lies": partial(lies.one, layouts=LAYOUTS[:6], **WITH_LIARS),
     "forwarders": forwarders,
+    "churn": churn,
+    "joint-churn": joint_churn,
 }
 
 

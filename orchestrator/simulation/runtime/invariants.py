@@ -10,6 +10,7 @@ are those of `RoundOracle`: they depend on the routes, so no training in one pro
 
 The oracle sees how far each replica has moved when it exports. For each decided round it takes the outer step, in
 float64, over just the replicas that the record names, each weighted by the microbatches that the record gives it.
+If averages resume, a value may instead be that of an earlier set of exports which had each microbatch once.
 """
 
 from __future__ import annotations
@@ -70,6 +71,12 @@ class RoundOracle:
         values = _exact(initial_values(spec.model, whole_stage(spec.model), spec.train.seed))
         self._commits = {(0, 0): (values, {name: np.zeros_like(value) for name, value in values.items()})}
         """(Timeline, commit) -> parameters and outer momentum of the whole model."""
+        self._exports: dict[tuple[int, int], list[tuple[frozenset[int], Values]]] = {}
+        """(Stage, first step of the round) -> microbatches and movement of each export, the newest first."""
+        self._averages: dict[tuple[int, int], list[Values]] = {}
+        """The same -> the averages of those that have had each microbatch once."""
+        self._last: tuple[CommitRecord, Returns, tuple[Change, ...], Values] | None = None
+        """The arguments of the newest outer step."""
 
     def parameters(self, rollbacks: Returns, commit: int) -> Values | None:
         """Return those of a commit; None if no round ends there."""
@@ -85,7 +92,34 @@ class RoundOracle:
         """Shards have exported what they did in a round."""
         size = engine.steering.at(engine.commit).train.num_microbatches
         counted = frozenset((step - engine.commit) * size + index for step, index in engine.counted)
-        self._moved[engine.spec.name, engine.commit, counted] = _exact(engine.moved())
+        self._moved[engine.spec.name, engine.commit, counted] = moved = _exact(engine.moved())
+        place = engine.stage.index, engine.commit
+        self._exports = {one: found for one, found in self._exports.items() if one[1] == engine.commit}
+        self._exports.setdefault(place, []).insert(0, (counted, moved))
+        covered = set[int]()
+        parts = []
+        for indices, values in self._exports[place]:
+            if covered.isdisjoint(indices):
+                covered |= indices
+                parts.append((len(indices), values))
+        if covered and covered == set(range(-(-len(covered) // size) * size)):
+            sums = {name: np.sum([count * values[name] for count, values in parts], 0) for name in moved}
+            self._averages.setdefault(place, []).append({name: one / len(covered) for name, one in sums.items()})
+
+    def resumed_average(self, stage: int, step: int, applied: Any) -> bool:
+        """Take for each value of a decided average the nearest possible one. Return whether some are earlier ones."""
+        found = self._averages.pop((stage, step), [])
+        if self._last is None or self._last[0].step != step or len(found) < 2:
+            return False
+        average = self._last[-1]
+        names = list(found[0])
+        options_KN = np.array([np.concatenate([one[name].ravel() for name in names]) for one in (average, *found)])
+        nearest_N = np.take_along_axis(options_KN, np.abs(options_KN - applied).argmin(0)[None], 0)[0]
+        ends = np.cumsum([average[name].size for name in names])
+        for name, values in zip(names, np.split(nearest_N, ends[:-1]), strict=True):
+            average[name] = values.reshape(average[name].shape)
+        self._outer_step(*self._last)
+        return not np.allclose(nearest_N, options_KN[0], rtol=TOLERANCE, atol=0.0)
 
     def decided(self, record: CommitRecord, rollbacks: Returns, changes: tuple[Change, ...] = ()) -> None:
         """Take the record of a whole round."""
@@ -102,7 +136,15 @@ class RoundOracle:
                 self._broken(f"step {record.step}: {name} has not exported the microbatches of the record")
             for key, value in (moved or {}).items():
                 average[key] += value * len(indices) / (length * settings.train.num_microbatches)
-        rate, momentum = outer_rule(settings.averaging, length)
+        self._last = record, rollbacks, changes, average
+        self._outer_step(*self._last)
+
+    def _outer_step(
+        self, record: CommitRecord, rollbacks: Returns, changes: tuple[Change, ...], average: Values
+    ) -> None:
+        settings = self._spec.steering.after(changes).at(record.step)
+        values, momenta = self._commits[timeline_of(rollbacks, record.step), record.step]
+        rate, momentum = outer_rule(settings.averaging, record.commit - record.step)
         momenta = {name: momentum * momenta[name] + average[name] for name in values}
         values = {name: values[name] - rate * (average[name] + momentum * momenta[name]) for name in values}
         self._commits[timeline_of(rollbacks, record.commit), record.commit] = values, momenta
@@ -155,6 +197,9 @@ class RunInvariants:
         self._rounds = RoundOracle(spec, broken) if spec.averaging.has_local_steps and self._checks_values else None
         self._tolerance = ROUNDED_TOLERANCE.get(spec.averaging.bits, TOLERANCE)
         self.notes: Counter[str] = Counter()
+        self._may_resume = False
+        self.mixed_averages = 0
+        """Applied ones whose first chunks were those of an earlier attempt."""
 
     # --- effects ---------------------------------------------------------------------------------------------------
 
@@ -194,6 +239,10 @@ class RunInvariants:
                     self._broken(f"{self._name(participant)} sends a vote, {slot}/{ballot}, that is not on disk")
             case effects.ApplyUpdate(step, average, clip_factor):
                 self._applies(participant, step, average.tobytes(), clip_factor)
+                if self._rounds is not None and self._may_resume and isinstance(average, np.ndarray):
+                    self.mixed_averages += self._rounds.resumed_average(participant.context.me.stage, step, average)
+            case effects.ExportGradient():
+                self._may_resume |= participant.context.outlasts_losses
             case effects.Committed(record, omitted_details):
                 self._committed(participant, record, whole=not omitted_details)
             case effects.Notify(event):
