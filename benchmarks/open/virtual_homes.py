@@ -4,7 +4,7 @@ How the run is scaled down:
 
 - A step has 8 microbatches for each replica, and not 41. Their passes are so much longer that the planner
   expects a round's steps to take as long as in the real run. That includes the time of activations on the links.
-- Averages and states take the uplinks with their real bytes, in chunks of 2 and 12 MB. A state gets a third of an
+- Averages and states take the uplinks with their real bytes, in chunks of 2 and 4 MB. A state gets a third of an
   uplink, which is what the plan leaves idle. Other messages, and checkpoints, take no bandwidth.
 - Gossip is replaced by its result: each member hears of a death within seconds. Heartbeats come every 8 s, not 2 s.
 """
@@ -35,7 +35,7 @@ from actors.steps.core.shard_jobs import COUNTED, ChunkOf
 from actors.steps.pipeline.schedules import schedule_of
 from actors.steps.protocol import StepProtocol
 from actors.steps.state_transfer.chunks import ChunksInMemory
-from actors.steps.state_transfer.messages import StateChunk
+from actors.steps.state_transfer.messages import StateChunk, TransferKind
 from orchestrator.config.loading import load
 from orchestrator.installation.run_configs import OPEN_PARTICIPANTS, RUN_CONFIGS
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
@@ -58,7 +58,7 @@ MICROBATCHES = 8
 """Of a step, for each replica of a stage."""
 CHUNK_BYTES = 2e6
 """For which each element of an average stands."""
-STATE_CHUNK_BYTES = 12e6
+STATE_CHUNK_BYTES = 4e6
 CATCH_UP_SHARE = 1 / 3
 HEARTBEAT_S = 8.0
 DELAY_S = 0.025
@@ -144,7 +144,7 @@ class Homes(StepWorld):
         self._sizes = sizes
         self._state_chunks = max(LENGTH + 1, round(sizes.state_bytes / STATE_CHUNK_BYTES))
         self._free_at: defaultdict[tuple[str, bool], float] = defaultdict(float)
-        """(Home, whether for states) -> until when its uplink is busy."""
+        """(Home, whether for newcomers) -> until when its uplink is busy."""
         self._churn = ""
         self.arrived_at: dict[str, float] = {}
         self.joined_at: dict[str, float] = {}
@@ -240,12 +240,14 @@ class Homes(StepWorld):
                 engine = self.shards.engines[node.peer]
                 engine.fetched = {chunk: one for chunk, one in engine.fetched.items() if chunk <= LENGTH}
             case effects.Send(to, GradientSlice() | StateChunk() as message, payload) if self.steps:
-                is_state = isinstance(message, StateChunk)
+                is_fetched = isinstance(message, StateChunk)
+                is_state = isinstance(message, StateChunk) and message.part is TransferKind.STATE
                 tensors = (payload.source.read(payload.chunk),) if isinstance(payload, ChunkOf) else payload
                 assert isinstance(tensors, tuple)
-                nbytes = len(tensors[0]) * (STATE_CHUNK_BYTES / CATCH_UP_SHARE if is_state else CHUNK_BYTES)
-                seconds = nbytes / _uplink(node.name)
-                self._free_at[node.peer, is_state] = at = max(self.now, self._free_at[node.peer, is_state]) + seconds
+                nbytes = len(tensors[0]) * (STATE_CHUNK_BYTES if is_state else CHUNK_BYTES)
+                seconds = nbytes / _uplink(node.name) / (CATCH_UP_SHARE if is_fetched else 1)
+                queue = node.peer, is_fetched
+                self._free_at[queue] = at = max(self.now, self._free_at[queue]) + seconds
                 self.kernel.at(at + DELAY_S, self._arrive, node, to, events.Received(node.peer, message, tensors))
                 return
         super().perform(node, effect)
