@@ -10,7 +10,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import fmean
 
 import numpy as np
@@ -36,6 +36,8 @@ COMMON = (
 )
 HELD_OUT = 32 * ROWS
 """Rows that give the final loss."""
+MORE_TOKENS = 4
+"""One arm and its control have this many times the rows, to show whether larger steps forgive more."""
 SEEDS = (1, 2)
 REPLICAS = (4, 16, 32)
 CONTROL_RATES = (0.02, 0.04)
@@ -71,6 +73,7 @@ class Study:
     changes: Sequence[str] = ()
     candidate: Candidate = Candidate.NONE
     seeds: Sequence[int] = SEEDS
+    rows: int = ROWS
 
     def figures(self) -> dict[str, float]:
         """Return each arm's loss above that of its control."""
@@ -84,12 +87,15 @@ class Study:
         found[f"loss_excess_{most}_replicas_interval_{SHORT_INTERVAL}"] = self._chosen(most, SHORT_INTERVAL) / exact - 1
         found["loss_excess_half_the_steps"] = self._loss([*control, f"train.steps={STEPS // 2}"]) / exact - 1
         for count in REPLICAS[1:]:
-            rows = [f"train.microbatch_size={ROWS // count}", "optimizer.name=muon", "optimizer.lr=0.01"]
+            rows = [f"train.microbatch_size={self.rows // count}", "optimizer.name=muon", "optimizer.lr=0.01"]
             found[f"loss_excess_one_of_{count}_alone"] = self._loss(rows) / exact - 1
         found["loss_exact_adamw"] = adamw = self._control("adamw")[0]
         for count in reversed(REPLICAS):
             loss = self._loss([*HOMES, *_local(count, MEASURED_INTERVAL)])
             found[f"loss_excess_{count}_replicas_adamw"] = loss / adamw - 1
+        larger = replace(self, rows=MORE_TOKENS * self.rows)
+        excess = larger._chosen(most, MEASURED_INTERVAL) / larger._control("muon")[0] - 1
+        found[f"loss_excess_{most}_replicas_{MORE_TOKENS}x_tokens"] = excess
         return found | {"core_minutes": (time.process_time() - began) / 60}
 
     def _control(self, optimizer: str) -> tuple[float, list[str]]:
@@ -100,6 +106,7 @@ class Study:
         return self._loss([*CHOSEN, *_local(replicas, interval), *self.changes], self.candidate)
 
     def _loss(self, settings: Sequence[str], candidate: Candidate = Candidate.NONE) -> float:
+        settings = [f"train.microbatch_size={self.rows}", *settings]
         losses = [final_loss(study_config([*settings, f"train.seed={seed}"]), candidate) for seed in self.seeds]
         sys.stderr.write(f"{' '.join(f'{loss:.4f}' for loss in losses)}  {' '.join(settings)}\n")
         return fmean(losses)
