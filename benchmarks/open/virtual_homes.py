@@ -68,7 +68,7 @@ SLOW_EVERY = 10
 """Every tenth home has the slow uplink, and half the speed."""
 CHECKPOINT_ROUNDS = 2
 CHURN_ROUNDS = 3
-"""Each kind of churn begins at a commit and lasts for so many rounds."""
+"""The first kind of churn begins at a commit and lasts for so many rounds. Another kind follows for one round."""
 PATIENCE = 3
 """Predicted rounds for which anything is awaited."""
 MEDIAN_STAY_S = 4 * 3600.0
@@ -274,7 +274,8 @@ def real_sizes() -> Sizes:
 def figures(sizes: Sizes | None = None, kinds: Sequence[str] = ("kill", "leave")) -> dict[str, float]:
     """Return the figures of one run: a calm round, and then some rounds with each kind of churn.
 
-    The newcomers of `join_minutes` are those of the first kind. One that never works has waited for ever.
+    `join_minutes` has the newcomers that have come two calm rounds before the end, or earlier. One that has not worked by
+    then, also because it has gone, has waited for ever.
     """
     sizes = sizes or real_sizes()
     began = time.process_time()
@@ -286,14 +287,13 @@ def figures(sizes: Sizes | None = None, kinds: Sequence[str] = ("kill", "leave")
         calm = world.rounds(1, patience_s)
         found = {"plan_error": abs(predicted_s * calm - 1)}
         _report(found)
-        newcomers: dict[str, float] = {}
         for kind in kinds:
             world.churn(kind)
-            found["goodput" if kind == "kill" else "goodput_graceful"] = world.rounds(CHURN_ROUNDS, patience_s) / calm
-            newcomers = newcomers or dict(world.arrived_at)
+            speed = world.rounds(CHURN_ROUNDS if kind == kinds[0] else 1, patience_s)
+            found["goodput" if kind == "kill" else "goodput_graceful"] = speed / calm
             _report(found | {"departures": len(world.arrived_at), **world.notes})
-        world.run_until(lambda: newcomers.keys() <= world.joined_at.keys(), 0.0 if len(kinds) > 1 else patience_s)
-    waits = [world.joined_at.get(name, math.inf) - at for name, at in newcomers.items()]
+    early = world.now - 2 * sizes.interval / calm
+    waits = [world.joined_at.get(name, math.inf) - at for name, at in world.arrived_at.items() if at < early]
     found["join_minutes"] = median(waits or [math.nan]) / 60
     return found | {"core_minutes": (time.process_time() - began) / 60}
 
