@@ -165,6 +165,16 @@ def test_both_stages_count_once_when_a_microbatch_comes_again(pipeline: tuple[St
         assert once.any() and np.array_equal(once, twice)
 
 
+def test_a_microbatch_that_only_passes_through_gives_the_same_gradient_and_leaves_nothing(pipeline):
+    first, second = pipeline
+    returned = []
+    for count in (False, True):
+        returned.append(second.loss((0, 0), first.forward((0, 0), X, keep=True), LABELS, 1.0, count=count).gradient)
+        first.backward((0, 0), returned[-1], count=count)
+        assert [(bool(one.counted), one.export_gradient().any()) for one in pipeline] == [(count, count)] * 2
+    assert np.array_equal(returned[0][0], returned[1][0])
+
+
 def test_token_ids_may_be_passed_as_a_tuple_of_one_array(pipeline: tuple[StageEngine, StageEngine]) -> None:
     first, _ = pipeline
     plain, message = first.forward((0, 0), X, keep=False), first.forward((0, 0), (X,), keep=False)

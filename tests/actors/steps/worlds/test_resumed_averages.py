@@ -8,7 +8,7 @@ import pytest
 
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.attempt import Attempt
-from actors.steps.core import effects
+from actors.steps.core import arrays, effects
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.planning.stage_attempts import StageAttempts
 from orchestrator.simulation.faults import WorldFault
@@ -125,21 +125,23 @@ def test_a_member_that_leaves_shortens_no_round():
     assert leaver.peer not in world.commits[8].work and not world.passed
 
 
-def test_whoever_has_sent_more_than_it_declared_leaves_no_chunk_behind_by_dying():
-    world = Watched(consensus=ConsensusConfig(check_share=0.01))
+def test_whoever_has_sent_more_than_it_declared_leaves_no_chunk_behind_by_dying(monkeypatch):
+    monkeypatch.setattr(arrays, "CHUNK", 1)  # each owner has judged all parts by its first chunk, and gets a second
+    world = Watched((7, 3), consensus=ConsensusConfig(check_share=0.01))
     world.until(lambda: world.up()[0].core.context.plan.routes)
     cheat = world.without_vote(1)
 
     def meddle(name, effect):
         is_part = name == cheat.name and isinstance(getattr(effect, "message", None), GradientSlice)
-        is_late = is_part and effect.message.phase is AllReducePhase.SCATTER and effect.message.chunk > 0
+        is_late = is_part and effect.message.phase is AllReducePhase.SCATTER and effect.message.chunk > 2
         return [effects.Send(effect.to, effect.message, (1e6 * effect.payload[0],)) if is_late else effect]
 
     world._meddle = meddle
-    world.in_the_middle_of_the_average()
+    world.until(lambda: world.orders)
+    world.run(5 * churn.CHUNK_S + 1)
     world.kill(cheat)
     world.until(lambda: 8 in world.commits)  # the world has checked the parameters of commit 4
-    assert cheat.peer not in world.commits[4].work and not world.orders[-2].attempts[1].chunks
+    assert cheat.peer not in world.commits[4].work and world.notes["part-refused"]
 
 
 def test_a_stage_keeps_only_what_all_that_have_worked_have_of_one_attempt_at_the_same_steps():
