@@ -93,6 +93,8 @@ class LongRound:
                 break
             self._work(self._planner.begin_step())
             self._disturb()
+        while left := self._planner.repeats():
+            self._work(left)
         self.costs.steps = progress.begun
         self.costs.planning_s = time.process_time() - began
         return self._commit()
@@ -101,7 +103,7 @@ class LongRound:
         context = self.context
         self._orders += 1
         plan = self._planner.plan(self._orders, left)
-        if self._orders == 1 or self._planner.round.place == self._planner.round.length - 1:
+        if self._orders == 1 or self._planner.round.place == self._planner.round.length - 1 or left.are_repeats:
             self._measure(cut_plan(context.view, plan)(context.me))
         context.adopt_plan((plan.slot, plan.ballot, plan.number), plan.routes)
         for (purpose, index), route in context.plan.routes.items():

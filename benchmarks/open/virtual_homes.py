@@ -192,16 +192,13 @@ class Homes(StepWorld):
         is_new = not self._churn
         self._churn = kind
         if is_new:
-            self._replace_later()
-
-    def _replace_later(self) -> None:
-        self.kernel.after(self.kernel.rng.expovariate(len(self.members) * math.log(2) / MEDIAN_STAY_S), self._replace)
+            self._replace()
 
     def _replace(self) -> None:
         staying = [one for one in self.up() if not one.core.context.process.leaving]
         self.begin(WorldFault(self.now, self._churn, (self.kernel.rng.choice(staying).name,), 0.0))
         self.welcome()
-        self._replace_later()
+        self.kernel.after(self.kernel.rng.expovariate(len(self.members) * math.log(2) / MEDIAN_STAY_S), self._replace)
 
     def rounds(self, count: int, patience_s: float) -> float:
         """Run until so many more rounds are committed, each within a limit; return the steps a second."""

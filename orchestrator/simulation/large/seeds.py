@@ -96,19 +96,19 @@ STORIES: dict[str, Callable[..., Counter[str]]] = {
     "elastic": partial(elastic.one, layouts=LAYOUTS[1:6], **LARGE),
     "lies": partial(lies.one, layouts=LAYOUTS[:6], **WITH_LIARS),
     "forwarders": forwarders,
-    "churn": churn,
-    "joint-churn": joint_churn,
 }
+ALL_STORIES = STORIES | {"churn": churn, "joint-churn": joint_churn}
+"""With those that take longer, and run only by name."""
 
 
 def one(seed: int, story: str = "", **changes: Any) -> Counter[str]:
     """Run the world of a seed; without a story, each in turn. Returns what was reached. Raises Violation."""
-    return STORIES[story or list(STORIES)[seed % len(STORIES)]](seed, **changes)
+    return ALL_STORIES[story or list(STORIES)[seed % len(STORIES)]](seed, **changes)
 
 
 if __name__ == "__main__":
     options = parser(__doc__, 500)
-    options.add_argument("--story", choices=list(STORIES), default="")
+    options.add_argument("--story", choices=list(ALL_STORIES), default="")
     options.add_argument("--interval", type=int, default=1, help="as averaging.interval")
     given = options.parse_args()
     sys.exit(run_seeds(partial(steps.with_rounds, partial(one, story=given.story), given.interval), given))
