@@ -271,8 +271,8 @@ def real_sizes() -> Sizes:
 def figures(sizes: Sizes | None = None, kinds: Sequence[str] = ("kill", "leave")) -> dict[str, float]:
     """Return the figures of one run: a calm round, and then some rounds with each kind of churn.
 
-    `join_minutes` has the newcomers that have come two calm rounds before the end, or earlier. One that has not worked by
-    then, also because it has gone, has waited for ever.
+    `join_minutes` has the newcomers that have come two calm rounds before the end, or earlier. One that has not worked
+    by then, also because it has gone, has waited for ever.
     """
     sizes = sizes or real_sizes()
     began = time.process_time()

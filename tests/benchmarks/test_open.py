@@ -57,6 +57,15 @@ def test_the_record_of_a_round_with_losses_counts_each_microbatch_once_in_less_t
     assert len(record.local_steps.packed.data) < members * microbatches * steps / 8 / 10
 
 
+def test_the_shared_repeats_of_a_long_round_change_their_replica_rarely():
+    led = LongRound(100, 2, 128, 64)
+    record = DetailsReader().read(led.run().thin.details).record
+    former = {index for peer in led._lost_after for index in led._reports.counted.formerly[peer]}
+    later = [index for index in former if index // 128 % 4]
+    holders = led._reports.counted.holders
+    assert record.commit == 64 and sum(holders(index) != holders(index - 128) for index in later) < len(later) / 2
+
+
 def test_a_few_virtual_homes_keep_to_the_plan_and_newcomers_catch_up_while_rounds_go_on():
     found = virtual_homes.figures(virtual_homes.Sizes(2, 4, 60.0, 60e6, 600e6), kinds=["leave"])
     assert found["plan_error"] < 0.15

@@ -111,6 +111,8 @@ class ReplicaRound(Part):
         """Whether the round under way needs no slices: it has ended with a `KeptGradient`, or before its last order."""
         self._attempt: Attempt | None = None
         """The newest attempt of the step, also after it has ended."""
+        self._culprits: tuple[str, ...] = ()
+        """Those who have spoilt it. The leader hears of that only while its order is the newest."""
         self._follows_attempt = False
         self._is_attempt_done = False
         self._final: tuple[Chunk, ...] = ()
@@ -124,7 +126,7 @@ class ReplicaRound(Part):
     def decided(self, change: DecisionChange) -> None:
         """Stop the round, unless it outlasts that. Averages of the step are kept until the decided one is applied."""
         if change.ends_work or change.stage_changed or self._attempt is None:
-            self._abandon()
+            self.abandon()
         if change.rolled_back:
             self._rounds.clear()
 
@@ -135,7 +137,7 @@ class ReplicaRound(Part):
 
     def shards_lost(self) -> None:
         """The averages cannot be applied here."""
-        self._abandon()
+        self.abandon()
         self._rounds.clear()
 
     def known(self, digest: str) -> CompletedAverage | None:
@@ -160,7 +162,7 @@ class ReplicaRound(Part):
         self._early.clear()
         self._sums.clear()
 
-    def _abandon(self) -> None:
+    def abandon(self) -> None:
         """Stop the round, and keep none of its chunks."""
         self.stop()
         self._attempt = None
@@ -195,7 +197,7 @@ class ReplicaRound(Part):
     def _go_on(self, order: StartAveraging) -> None:
         """Follow an order that names the newest attempt again."""
         if self.order is None and not self._is_attempt_done:
-            self._report_stall(order, ())
+            self._report_stall(order, self._culprits)
             return
         self._kept |= self.order is None
         self.order = order
@@ -204,8 +206,10 @@ class ReplicaRound(Part):
         """Stop the round, and return whether this replica has the chunks that another attempt resumes with."""
         earlier = self._attempt
         # Whoever has sent too much must not stay in the average by going before the last check.
-        if self._reduce is not None and self._judged is not None and attempt.chunks and self._judged[0].refused():
-            self._abandon()
+        if self._reduce is not None and self._judged is not None and attempt.chunks:
+            self._culprits = self._judged[0].refused() or ()
+            if self._culprits:
+                self.abandon()
         self.stop()
         is_same_round = earlier is not None and earlier.length == attempt.length
         self._final = self._final[: max(0, attempt.chunks)] if is_same_round else ()
@@ -215,19 +219,20 @@ class ReplicaRound(Part):
         stalled = AveragingStalled(order.slot, order.ballot, order.number, missing, self._final_count)
         self._context.send(self._context.leader.peer_id, stalled)
 
-    def begin(self, order: StartAveraging) -> None:
-        """Begin a round: export the gradient. Or go on with the attempt that the order names."""
+    def begin(self, order: StartAveraging, *, again: bool = False) -> None:
+        """Begin a round: export the gradient. Or go on with the attempt that the order names, unless `again` is set."""
         context = self._context
         attempt = order.attempt_of(context.me.stage)
-        if attempt is not None and attempt == self._attempt:
+        if attempt is not None and attempt == self._attempt and not again:
             self._go_on(order)
             return
         if attempt is None:
-            self._abandon()
+            self.abandon()
         elif not self._keeps(attempt):
-            self._abandon()
-            self._report_stall(order, ())
+            self.abandon()
+            self._report_stall(order, self._culprits)
             return
+        self._culprits = ()
         self._follows_attempt = self._attempt is not None
         self._attempt = attempt
         self._is_attempt_done = False
@@ -393,6 +398,7 @@ class ReplicaRound(Part):
         if culprits is not None and order is not None:
             self.stop()
             self._final = ()
+            self._culprits = culprits
             self._report_stall(order, culprits)
         return culprits is not None
 
@@ -467,6 +473,7 @@ class ReplicaRound(Part):
         reduce = self._reduce
         order = self.order
         if reduce is not None and reduce.spoilt_by:
+            self._culprits = (reduce.spoilt_by,)
             self.overdue("reduce", "")
             self.stop()
         if reduce is None or order is None or not reduce.complete:

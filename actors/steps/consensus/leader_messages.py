@@ -76,6 +76,8 @@ class Plan(SlotMessage):
     """The packed rows that a member's part has in place of the rows of `routes`."""
     opens_round: bool = field(default=False, metadata=ADDED)
     """Whether it is the first plan of a round of local steps, so that its routes meet only the common weights."""
+    drops_averages: bool = field(default=False, metadata=ADDED)
+    """Whether the attempts so far were wrong, so that none of their chunks may be kept."""
 
 
 @dataclass(frozen=True)

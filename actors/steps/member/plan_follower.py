@@ -159,6 +159,8 @@ class PlanFollower(Part):
         context.plan.workers = workers_of(context.view, plan)
         context.plan.interrupted = (context.plan.interrupted - context.peers.reachable) & context.plan.workers
         context.adopt_plan(context.plan.last_order, routes_of(plan, context.setup.stages))
+        if plan.drops_averages:
+            self._averaging.abandon()
         if plan.opens_round:
             self._worker.watch.round_opened(context.plan.last_order)
         if not context.view.tolerated:  # a liar could lead all later microbatches past the other replicas of its stage
@@ -199,7 +201,7 @@ class PlanFollower(Part):
             if event.counted != set(self._worker.counted):  # the shards do not hold what was counted here: count again
                 self._worker.reset()
                 if not order.work.get(self._context.me.peer_id):
-                    self._averaging.begin(order)
+                    self._averaging.begin(order, again=True)
                     return
             self._worker.resume()
             self._self_report.send()

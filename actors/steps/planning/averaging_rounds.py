@@ -14,7 +14,6 @@ from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, StartAveraging
 from actors.steps.consensus.room import FIXED, PACKED_WORK
-from actors.steps.core.founders import founders_among
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.commit_proposal import (
     commit_record,
@@ -108,7 +107,6 @@ class AveragingRounds:
                 counted,
                 Attempt(place, length, 0),
                 weigh=self._weights,
-                is_enough=partial(founders_among, context),
             )
             groups = {stage: one.group for stage, one in chosen.items()}
             weights = {stage: one.weights for stage, one in chosen.items()}
@@ -148,7 +146,7 @@ class AveragingRounds:
     def give_up(self) -> None:
         """Let the next round begin with the first chunks, as the averages of this one are wrong."""
         if (order := self._order) is not None:
-            self._member_reports.attempts.give_up((order.slot, order.ballot, order.number))
+            self._member_reports.attempts.give_up((order.slot, order.ballot, order.number), are_wrong=self.can_resume)
 
     def stop(self) -> None:
         """End the round."""

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from actors.steps.consensus.decision import MemberReport
-from actors.steps.core.founders import founders_among
+from actors.steps.core.founders import founders_among, is_contributor
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.counted_microbatches import CountedMicrobatches
 from actors.steps.planning.stage_attempts import StageAttempts
@@ -24,7 +24,7 @@ class MemberReports:
         self._context = context
         self.reports: dict[str, MemberReport] = {}
         self.counted = CountedMicrobatches(context.setup.stages, self.stage_of)
-        self.attempts = StageAttempts()
+        self.attempts = StageAttempts(lambda peer: not is_contributor(context, peer))
         self.resetting: dict[str, int] = {}
         """Workers that were told to discard what they counted -> number of that order."""
         self.resets = 0

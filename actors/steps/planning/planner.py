@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from itertools import pairwise
+from itertools import groupby, pairwise
 
 from actors.run_events.codec import codec_checked
 from actors.run_events.planning import CountedTwice, MicrobatchesRepeated, StragglerAvoided
@@ -152,13 +152,13 @@ class Planner:
 
     def repeats(self) -> RemainingWork:
         """Return as many of the microbatches that complete steps have lost as a plan can have."""
-        lost = self.round.lost()
+        most = max(FEW_REPEATS, self._context.setup.num_microbatches // 2)
+        lost = self.round.lost(most)
         routes = self._context.plan.routes
         # They come first, since only the plan remembers who may have counted them.
-        begun = [index for index in lost if (route := routes.get((Purpose.TRAIN, index))) and route.holders]
+        begun = self._member_reports.counted.missing(index for (_, index), one in routes.items() if one.holders)
         self.planned &= bool(begun) or not lost
-        most = max(FEW_REPEATS, self._context.setup.num_microbatches // 2)
-        return RemainingWork(list(dict.fromkeys((*begun, *lost)))[:most], [], are_repeats=bool(lost))
+        return RemainingWork(list(dict.fromkeys((*begun, *lost)))[:most] if lost else [], [], are_repeats=bool(lost))
 
     @cached_property
     def _validation_count(self) -> int:
@@ -339,7 +339,8 @@ class Planner:
             table = replace(table, losses=tuple(self.round.losses), validated=validated)
         if left.are_repeats:
             table = replace(table, first=(self.round.begun - 1) * context.setup.num_microbatches)
-        return Plan(*place, context.step, table, tuple(workers), reset, *slow, opens_round=opens_round)
+        order = Plan(*place, context.step, table, tuple(workers), reset, *slow, opens_round=opens_round)
+        return replace(order, drops_averages=member_reports.attempts.are_wrong)
 
     def _routes(self, place: PlanNumber, workers: list[str], left: RemainingWork) -> dict[Key, PlannedRoute]:
         context = self._context
@@ -370,23 +371,33 @@ class Planner:
         for route in kept.values():
             choice.take(route.origin, route.replicas)
 
-        def chosen(turn: int, key: Key) -> PlannedRoute:
-            holders = self._holders(key)
-            if not left.are_repeats:
-                return PlannedRoute(place, *choice.choose(key[1], holders))
-            # By turn and not by index, so that the microbatches of one lane spread over all lanes.
-            known = member_reports.counted.holders(key[1])
-            origin, replicas = choice.choose(turn, tuple("" if one in known else one for one in holders))
-            return PlannedRoute(
-                place, origin, replicas, tuple(one or new for one, new in zip(known, replicas, strict=True))
-            )
+        new = [key for key in keys if key not in kept]
+        if left.are_repeats:
+            chosen = self._shared_routes(place, choice, new)
+        else:
+            chosen = {key: PlannedRoute(place, *choice.choose(key[1], self._holders(key))) for key in new}
+        return {key: kept[key] if key in kept else chosen[key] for key in keys}
 
-        return {key: kept[key] if key in kept else chosen(turn, key) for turn, key in enumerate(keys)}
+    def _shared_routes(self, place: PlanNumber, choice: RouteChoice, keys: list[Key]) -> dict[Key, PlannedRoute]:
+        """Return routes for repeats. They go to the lanes in turn, although a lost member's are all of one lane."""
+        routes = {}
+        for turn, (_, series) in enumerate(groupby(keys, lambda key: self.round.series_of(key[1]))):
+            before: Route = ("",) * self._context.setup.stages
+            for key in series:
+                known = self._member_reports.counted.holders(key[1])
+                wanted = zip(known, self._holders(key), before, strict=True)
+                origin, before = choice.choose(turn, tuple("" if has else may or last for has, may, last in wanted))
+                holders = tuple(has or new for has, new in zip(known, before, strict=True))
+                routes[key] = PlannedRoute(place, origin, before, holders)
+        return routes
 
     def _averaging_workers(self) -> list[list[str]]:
         """Return the workers of each stage without those whose work would make it begin its average anew."""
         reports = self._member_reports
-        stages = [reports.attempts.taking_part(stage) or stage for stage in self._active]
+        stages = [
+            taking_part if set(taking_part := reports.attempts.taking_part(stage)) - self.lateness.keys() else stage
+            for stage in self._active
+        ]
         return stages if find_route(stages, reports.unreachable) else self._active
 
     def _slow_links(self) -> dict[str, set[str]]:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from itertools import islice
 
 from actors.steps.core.round_bounds import planned_length
 from actors.steps.core.step_state import StepContext
@@ -21,6 +22,8 @@ from actors.steps.schema.packed_work import PACKING_LEVEL, added_bytes
 
 FULL = 0.5
 """The share of its room at which a round ends. The rest is for what is repeated after a loss, and for newcomers."""
+MAX_SERIES = 16
+"""The repeats of one column of a round go to at most so many replicas, since each change takes room in the record."""
 SURELY_FITS = 1 << 15
 """Stages times microbatches of a round whose routes need not be measured."""
 
@@ -50,6 +53,9 @@ class RoundProgress:
         self._absent_since = math.inf
         self._complete = (0, -1, frozenset[str]())
         """How many of the first steps lacked nothing, after how many removals of work, and with which workers."""
+        self._lost: list[int] = []
+        """What complete steps have lacked with `_lost_with`. A search of a whole round takes up to half a second."""
+        self._lost_with: object = None
         self._packed_bytes = 0
         """Estimated for the first `_measured` steps."""
         self._measured = 0
@@ -100,9 +106,21 @@ class RoundProgress:
         """How many of the first steps `unfinished` leaves to `lost`."""
         return len(self.losses) if self._context.outlasts_losses else 0
 
-    def lost(self) -> list[int]:
-        """Return what steps lack that were complete once, if that is repeated at the round's end."""
-        return [index for place in range(self._settled) for index in self._missing(place)]
+    def lost(self, most: int) -> list[int]:
+        """Return the first of what steps lack that were complete once, if that is repeated at the round's end."""
+        counted = self._member_reports.counted
+        if self._lost_with != (state := (self._settled, counted.removals, counted.workers)):
+            self._lost_with = state
+            missing = (index for place in range(self._settled) for index in self._missing(place))
+            self._lost = sorted(missing, key=self.series_of)
+        found = list(islice((index for index in self._lost if counted.missing([index])), most))
+        self._lost = self._lost[self._lost.index(found[0]) :] if found else []
+        return found
+
+    def series_of(self, index: int) -> tuple[int, int]:
+        """Return what those repeats have in common that one replica counts: their run of steps, and their column."""
+        place, column = divmod(index, self._context.setup.num_microbatches)
+        return place // -(-self.begun // MAX_SERIES), column
 
     @property
     def is_repeating(self) -> bool:

@@ -8,7 +8,7 @@ member, the others from those who have repeated it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from actors.steps.consensus.attempt import Attempt
@@ -29,15 +29,22 @@ class StageAverage:
 
 
 class StageAttempts:
-    """The attempts of one round. Members' reports are enough to resume them, so a new leader can, too."""
+    """The attempts of one round. Members' reports are enough to resume them, so a new leader can, too.
 
-    def __init__(self) -> None:
+    Args:
+        is_founder: returns whether a member is believed about which attempt is the newest.
+    """
+
+    def __init__(self, is_founder: Callable[[str], bool] = lambda peer: True) -> None:
+        self._is_founder = is_founder
         self._reached: dict[str, Attempt] = {}
         """Member -> how far it has got at least."""
         self._running: dict[int, StageAverage] = {}
         """Stage -> what it averages undisturbed, or has averaged."""
         self._void: PlanNumber = (0, 0, 0)
         """Attempts of this order and earlier ones are of no use."""
+        self.are_wrong = False
+        """Whether members have to be told to drop their chunks. A later leader would otherwise resume with them."""
         self.is_mixed = False
         """Whether the averages may have different passes of a microbatch."""
 
@@ -58,16 +65,17 @@ class StageAttempts:
         self.stalled(peer)
         self._reached.pop(peer, None)
 
-    def give_up(self, order: PlanNumber) -> None:
+    def give_up(self, order: PlanNumber, *, are_wrong: bool = False) -> None:
         """Keep nothing of the averages up to this order."""
+        self.are_wrong = are_wrong
         self._reached.clear()
         self._running.clear()
         self._void = order
 
     def taking_part(self, workers: Sequence[str]) -> list[str]:
-        """Return those of a stage's workers that are in its newest attempt."""
+        """Return those of a stage's workers that are in its newest attempt; none unless a founder is among them."""
         orders = {peer: self._reached[peer].order for peer in workers if peer in self._reached}
-        newest = max(orders.values(), default=None)
+        newest = max((order for peer, order in orders.items() if self._is_founder(peer)), default=None)
         return [peer for peer, order in orders.items() if order == newest]
 
     def choose(
@@ -77,7 +85,6 @@ class StageAttempts:
         fresh: Attempt,
         *,
         weigh: Callable[[Sequence[str]], tuple[int, ...]],
-        is_enough: Callable[[Collection[str]], object],
     ) -> dict[int, StageAverage]:
         """Return what each stage averages by the next order.
 
@@ -88,8 +95,8 @@ class StageAttempts:
             counted: the microbatches of each worker.
             fresh: an attempt that this order begins with the first chunk.
             weigh: returns the weights of a group.
-            is_enough: returns whether these members alone may hold their stage.
         """
+        self.are_wrong = False
         for stage, workers in enumerate(stages):
             work = {peer: counted[peer] for peer in workers if counted[peer]}
             before = self._running.get(stage)
@@ -98,9 +105,7 @@ class StageAttempts:
                 continue
             group = self.taking_part(workers)
             reached = [self._reached[peer] for peer in group]
-            resumes = (
-                work.keys() <= set(group) and is_enough(group) and {one.length for one in reached} == {fresh.length}
-            )
+            resumes = work.keys() <= set(group) and {one.length for one in reached} == {fresh.length}
             attempt = Attempt(fresh.order, fresh.length, max(0, min(one.chunks for one in reached)) if resumes else 0)
             members = tuple(group if attempt.chunks else workers)
             self._running[stage] = StageAverage(attempt, members, weigh(members), work)

@@ -151,7 +151,7 @@ def test_a_stage_keeps_only_what_all_that_have_worked_have_of_one_attempt_at_the
             attempts.heard(peer, attempt)
         counted = {"a": (0,), "b": (1,), "idle": ()}
         fresh = Attempt((9, 0, 1), 4, 0)
-        (one,) = attempts.choose([list(counted)], counted, fresh, weigh=lambda group: (), is_enough=bool).values()
+        (one,) = attempts.choose([list(counted)], counted, fresh, weigh=lambda group: ()).values()
         return one.attempt.chunks, one.group
 
     first, second, everybody = (5, 0, 1), (5, 0, 2), ("a", "b", "idle")
@@ -160,6 +160,26 @@ def test_a_stage_keeps_only_what_all_that_have_worked_have_of_one_attempt_at_the
     assert kept(a=Attempt(first, 4, 7)) == (0, everybody)
     assert kept(a=Attempt(first, 4, 7), b=Attempt(second, 4, 5)) == (0, everybody)
     assert kept(a=Attempt(first, 3, 7), b=Attempt(first, 3, 5)) == (0, everybody)
+
+
+def test_a_contributor_cannot_draw_the_repeats_to_itself_by_claiming_a_newer_attempt():
+    attempts = StageAttempts(lambda peer: peer == "founder")
+    for peer, slot in {"founder": 5, "honest": 5, "liar": 2**40}.items():
+        attempts.heard(peer, Attempt((slot, 0, 1), 4, 7))
+    assert attempts.taking_part(["founder", "honest", "liar"]) == ["founder", "honest"]
+    assert attempts.taking_part(["honest", "liar"]) == []
+
+
+def test_a_new_leader_keeps_nothing_of_an_average_with_a_replica_that_has_other_parameters():
+    world = Watched()
+    world.until(lambda: world.orders)
+    world.without_vote(1).core.context.held.parameter_hash = "1:other"
+    world.until(lambda: world.notes["excluded"])
+    world.run(0.25)
+    assert len(world.orders) == 1
+    world.kill(world.nodes[world.up()[0].core.context.leader.peer_id])
+    world.first_commit()
+    assert not world.resumed
 
 
 @pytest.mark.slow
