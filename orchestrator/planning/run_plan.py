@@ -37,8 +37,8 @@ from sharding.plan.partition import partition
 LARGER_STEPS = 4
 MUCH_FASTER = 1.5
 TOLERANCE = 0.03
-"""A layout with fewer stages is better even if its step takes this much longer, which is a plan's usual error. Each
-further boundary costs traffic, adds a codec's error, and is one more place where the run can lose a stage."""
+"""Where only speed is ranked, a layout with fewer stages is better even if its step takes this much longer, which is a
+plan's usual error. Each further boundary costs traffic, adds a codec's error, and is one more place to lose a stage."""
 
 
 def configured_run(
@@ -251,7 +251,8 @@ def plan_run(
     configured = as_given.forecast(layout) if layout is not None and as_given.fits_memory(layout) else None
     if configured is not None and traffic == config and configured.cost_s(fastest) <= layouts[0].cost_s(fastest):
         layouts = [configured, *(one for one in layouts if one.layout.stages != configured.layout.stages)]
-    longest = (1 + TOLERANCE) * layouts[0].cost_s(fastest)
+    has_all_costs = not (config.model.is_pretrained or fastest)  # then a further machine must never cost anything
+    longest = (1 + TOLERANCE * (not has_all_costs)) * layouts[0].cost_s(fastest)
     chosen = min((one for one in layouts if one.cost_s(fastest) <= longest), key=lambda one: one.layout.stages)
     best = forecasts.forecast(chosen.layout, record=True)
     others = [one for one in layouts if one is not chosen]

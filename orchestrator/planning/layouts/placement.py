@@ -99,6 +99,7 @@ class PlacementSearch:
         self._on_gpu = np.array([one.on_gpu for one in participants])
         self._up = np.array([one.connection.up for one in participants])
         self._down = np.array([one.connection.down for one in participants])
+        self._placeable: Sequence[int] = range(len(participants))
         self._known: dict[tuple[int, ...], Floats] = {}
         kinds: dict[PlannedParticipant, int] = {}
         self._kinds = [kinds.setdefault(replace(one, name=""), len(kinds)) for one in participants]
@@ -110,6 +111,7 @@ class PlacementSearch:
         search = copy.copy(self)
         search._memory = np.where(np.isin(np.arange(len(self._memory)), list(numbers)), self._memory, -1.0)
         search._known = {}
+        search._placeable = sorted(numbers)
         return search
 
     def search(self, stages: int, replicas: int, *, trials: int = 0) -> Placement:
@@ -198,9 +200,9 @@ class PlacementSearch:
         """Improve a placement step by step; where no step helps, begin again at a random one."""
         chance = random.Random(0)
         current = best
-        everybody = range(len(self._flops))
+        everybody = self._placeable
         neighbours = _neighbours(best.groups, everybody)
-        for _ in range(trials if any(self._kinds) else 0):
+        for _ in range(trials if len({self._kinds[one] for one in everybody}) > 1 else 0):
             groups = next(neighbours, None)
             found = self.cut(_shuffled(best.groups, everybody, chance) if groups is None else groups)
             if groups is None or found.is_better(current):

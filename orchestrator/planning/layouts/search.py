@@ -31,6 +31,8 @@ WORTH_MEMORY = 0.05
 """More microbatches in flight must make a step this much faster."""
 REFINEMENTS = 2000
 """Placements that are tried for each number of stages and replicas, times participants."""
+FEW_MACHINES = 16
+"""Up to so many machines, one can change a plan much, so each pool is searched as thoroughly as all machines are."""
 
 
 @dataclass(frozen=True)
@@ -115,17 +117,23 @@ def _placements(config: RunConfig, forecasts: LayoutForecasts) -> Iterator[Place
     pools = _pools(forecasts.participants)[1:]
     for stages in _spread(fewest, most, 1.25):
         for pool in (one for one in pools if len(one) >= stages):
-            among = search.among(pool)
-            if (placement := among.search(stages, len(pool) // stages)).rate > 0:
+            if count <= FEW_MACHINES:  # as if the others had not come
+                yield from _sweep(search.among(pool), stages, len(pool))
+            elif (placement := (among := search.among(pool)).search(stages, len(pool) // stages)).rate > 0:
                 yield placement
                 if len(pool) % stages and (filled := among.fill(placement)).rate > placement.rate:
                     yield filled
-        for replicas in _spread(1, count // stages, 1.5):
-            placement = search.search(stages, replicas, trials=REFINEMENTS // count)
-            if placement.rate > 0:
-                yield placement
-                if count / 2 <= stages * replicas < count and (filled := search.fill(placement)).rate > placement.rate:
-                    yield filled
+        yield from _sweep(search, stages, count)
+
+
+def _sweep(search: PlacementSearch, stages: int, count: int) -> Iterator[Placement]:
+    """Yield placements of `count` machines in this many stages, with ever more replicas."""
+    for replicas in _spread(1, count // stages, 1.5):
+        placement = search.search(stages, replicas, trials=REFINEMENTS // count)
+        if placement.rate > 0:
+            yield placement
+            if count / 2 <= stages * replicas < count and (filled := search.fill(placement)).rate > placement.rate:
+                yield filled
 
 
 def _pools(participants: Sequence[PlannedParticipant]) -> list[frozenset[int]]:

@@ -13,7 +13,7 @@ from orchestrator.planning.layouts.loss_table import EXCESS, MANY_REPLICAS_SETTI
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.machines.participants_file import read_participants
 from orchestrator.planning.plan_text import notes, settings
-from orchestrator.planning.run_plan import TOLERANCE, plan_run
+from orchestrator.planning.run_plan import plan_run
 from orchestrator.planning.steps.connections import HomeConnection
 from tests.effort import by_effort
 
@@ -48,14 +48,14 @@ def drawn(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(by_effort(quick=2, usual=3, long=70)))
-def test_the_printed_settings_start_and_one_more_machine_costs_no_more_than_a_plan_cannot_tell(seed):
+@pytest.mark.parametrize("seed", sorted({50, *range(by_effort(quick=2, usual=3, long=70))}))
+def test_the_printed_settings_start_and_one_more_machine_never_makes_the_plan_worse(seed):
     arguments, machines, another = drawn(seed)
     fewer, more = plan(arguments, machines), plan(arguments, [*machines, another])
     for one in (fewer, more):
         config = load(None, [*arguments, *settings(one.best, one.traffic_settings).split()])
         assert run_shape(config).can_begin(len(one.best.members))
-    assert more.best.cost_s() <= (1 + TOLERANCE) * fewer.best.cost_s()
+    assert more.best.cost_s() <= (1 + 1e-9) * fewer.best.cost_s()
 
 
 @pytest.mark.slow

@@ -19,8 +19,8 @@ def alike(count: int, flops: float = 1e5, **connection: float) -> list[PlannedPa
     return [PlannedParticipant(str(number), flops, connection=HomeConnection(**connection)) for number in range(count)]
 
 
-def plan(participants: list[PlannedParticipant] | None, *settings: str) -> RunPlan:
-    return plan_run(config(*settings), participants, 0, lambda count: 1e5)
+def plan(participants: list[PlannedParticipant] | None, *settings: str, fastest: bool = False) -> RunPlan:
+    return plan_run(config(*settings), participants, 0, lambda count: 1e5, fastest=fastest)
 
 
 def test_the_layout_of_the_config_is_compared_with_the_best_places_for_the_participants() -> None:
@@ -45,9 +45,9 @@ def test_the_best_layout_has_a_timeline_and_is_no_slower_than_that_of_the_config
     assert [bool(one.forecast.pipeline.passes) for one in found.layouts] == [True, False, False]
 
 
-def test_more_stages_are_not_chosen_for_a_gain_that_a_plan_cannot_tell(monkeypatch: pytest.MonkeyPatch) -> None:
-    def found() -> RunPlan:
-        return plan(alike(3, 1e4), "model.num_layers=12")
+def test_more_stages_are_not_chosen_for_speed_that_a_plan_cannot_tell(monkeypatch: pytest.MonkeyPatch) -> None:
+    def found(*, fastest: bool = True) -> RunPlan:
+        return plan(alike(3, 1e4), "model.num_layers=12", fastest=fastest)
 
     three, two = found().layouts
     gain = two.forecast.seconds / three.forecast.seconds - 1
@@ -55,6 +55,7 @@ def test_more_stages_are_not_chosen_for_a_gain_that_a_plan_cannot_tell(monkeypat
         monkeypatch.setattr(run_plan, "TOLERANCE", tolerance)
         assert [one.layout.stages for one in found().layouts] == stages
         assert f"% {words}" in reason(found())
+        assert found(fastest=False).best.layout.stages == 3
 
 
 def test_a_config_that_is_as_fast_as_the_best_layout_takes_its_place() -> None:
