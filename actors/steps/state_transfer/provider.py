@@ -75,6 +75,8 @@ class StateProvider(Part):
         """Hash of the parameters of the state that the shards export; None while they export none."""
         self._last: PendingUpdate | None = None
         self._snapshot: _Kept | None = None
+        self._replaced: _Kept | None = None
+        """In a large mesh: the state before it, while that is fetched. A large state can take longer than a round."""
         self._averages: dict[int, _Kept] = {}
         """Commit -> the average that leads to it. Without gaps, the newest last."""
 
@@ -151,7 +153,10 @@ class StateProvider(Part):
         proof = self._exporting or ""
         self._exporting = None
         offer = StateOffer(TransferKind.STATE, commit, context.timeline_of(commit), hashes, proof, 1.0, 1)
+        self._replaced = self._snapshot if context.is_large else None
         self._snapshot = _Kept(event.state, offer)
+        if self._replaced is not None:
+            self._restart_idle_timer("replaced")
         self._restart_idle_timer()
         receivers = sorted(context.name(peer) for peer in self._asked if peer in context.peers.reachable)
         context.notify(StateProvided(context.me.name, commit, tuple(receivers)))
@@ -235,20 +240,23 @@ class StateProvider(Part):
             context.send(peer, ChunkUnavailable(message.part, message.commit))
             return
         self._restart_idle_timer()
+        if kept is self._replaced:
+            self._restart_idle_timer("replaced")
         chunk = ChunkOf(kept.source, message.chunk)
         context.send(peer, StateChunk(message.part, message.commit, message.chunk), chunk)
 
     def _kept(self, message: ChunkRequest) -> _Kept | None:
         if message.part is TransferKind.AVERAGE:
             return self._averages.get(message.commit)
-        found = self._snapshot is not None and self._snapshot.offer.commit == message.commit
-        return self._snapshot if found else None
+        return next(
+            (one for one in (self._snapshot, self._replaced) if one and one.offer.commit == message.commit), None
+        )
 
     # Forgetting
 
-    def _restart_idle_timer(self) -> None:
+    def _restart_idle_timer(self, timer: str = "snapshot") -> None:
         context = self._context
-        context.timeouts.after(context.now, ("snapshot",), IDLE_FLOORS * context.setup.min_timeout_s, "")
+        context.timeouts.after(context.now, (timer,), IDLE_FLOORS * context.setup.min_timeout_s, "")
 
     @on_timer("snapshot")
     def overdue(self, timer: str, text: str) -> None:
@@ -256,7 +264,14 @@ class StateProvider(Part):
         self._receivers.clear()
         self._forget()
 
+    @on_timer("replaced")
+    def drop_replaced(self, timer: str = "", text: str = "") -> None:
+        """Free the disk of the state that nobody fetches any more."""
+        self._context.timeouts.cancel(("replaced",))
+        self._replaced = None
+
     def _forget(self) -> None:
+        self.drop_replaced()
         self._context.timeouts.cancel(("snapshot",))
         self._snapshot = None
         self._averages.clear()
