@@ -159,7 +159,7 @@ class Homes(StepWorld):
             max_in_flight=2 * sizes.stages,
             averaging=AveragingConfig(sizes.interval, growth=sizes.interval),
             consensus=ConsensusConfig(check_share=0.02),
-            checkpoint_interval=CHECKPOINT_ROUNDS * sizes.interval + 1,
+            checkpoint_interval=CHECKPOINT_ROUNDS * sizes.interval,
             validate_every=0,
             min_timeout_s=40.0,
             heartbeat_s=HEARTBEAT_S,
