@@ -35,6 +35,10 @@ class _OneKind:
                 found.setdefault(place.checkpoint, {})[path] = place
         return found
 
+    @cached_property
+    def reached_entry(self) -> int:
+        return reached_entry(self.places)
+
     def beyond(self, own: _OneKind) -> dict[str, Place]:
         """Return those that another member lacks."""
         compared = self._compared
@@ -80,11 +84,15 @@ class Disk:
     def _kinds(self) -> dict[Kind, _OneKind]:
         return {kind: _OneKind(places) for kind, places in _by_kind(self.files).items()}
 
-    def following(self, earlier: Disk | None) -> Disk:
-        """Return this one, after it has taken over what is known of the same files. An old club has thousands."""
+    def following(self, earlier: Disk | None, changed: Collection[str] | None = None) -> Disk:
+        """Return this one, after it has taken over what is known of the same files. An old club has thousands.
+
+        changed: all paths that may have come or gone, if that is known.
+        """
         if earlier is not None:
-            new = _by_kind(filterfalse(earlier.files.__contains__, self.files))
-            gone = _by_kind(filterfalse(self.files.__contains__, earlier.files))
+            differing = self.files.keys() ^ earlier.files.keys() if changed is None else set(changed)
+            new = _by_kind(sorted(path for path in differing if path not in earlier.files and path in self.files))
+            gone = _by_kind(path for path in differing if path not in self.files and path in earlier.files)
             kinds = dict(earlier._kinds)
             for kind in (one for one in Kind if new[one] or gone[one]):
                 kinds[kind] = _OneKind(kinds[kind].places | new[kind])
@@ -189,7 +197,7 @@ def has_handed_over(me: str, disks: Mapping[str, Disk], run: RunState, rules: Ch
 def past_mail(own: Disk, disks: Collection[Disk]) -> list[str]:
     """Return the mail of a member that nobody who is present waits for. An asker who returns still has its request."""
     asking = _wishes(disks)
-    entry = reached_entry(own._kinds[Kind.WISH].places)
+    entry = own._kinds[Kind.WISH].reached_entry
     return [path for path in own._kinds[Kind.MAIL].places if is_past(path, entry, asking)]
 
 
@@ -230,7 +238,7 @@ def wanted_files(
         yield from (one for one in lacking if one[1].checkpoint is None or one[1].checkpoint in live)
     if mail := _lacking(Kind.MAIL, own, disks.values()):
         asking = _wishes(disks.values())
-        entry = reached_entry(own._kinds[Kind.WISH].places)
+        entry = own._kinds[Kind.WISH].reached_entry
         yield from (one for one in mail if not is_past(one[0], entry, asking))
     wished = checkpoints_with(Kind.WISH, [own])
     complete = checkpoints_with(Kind.MANIFEST, disks.values())

@@ -11,9 +11,11 @@ from __future__ import annotations
 
 import contextlib
 import os
+import threading
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import Annotated
 
@@ -115,6 +117,12 @@ def _hash(part: list[str]) -> bytes:
     return blake3("\n".join(part).encode()).digest(6)
 
 
+@lru_cache(maxsize=16)
+def _tree_of(folder: Path) -> tuple[FolderTree, threading.Lock]:
+    """Return what earlier calls have found in a store. An old club has a thousand folders, and few of them change."""
+    return FolderTree(folder), threading.Lock()
+
+
 class PostOffice:
     """One member's store, as couriers use it.
 
@@ -172,9 +180,10 @@ class PostOffice:
     def listing(self, *, is_whole: bool) -> set[str]:
         """Return the files of the log, or all."""
         below = "" if is_whole else f"{LOG}/"
-        tree = FolderTree(self._folder / below)
-        tree.scan()
-        return {path for name in tree.paths if _is_carried(path := below + name) or path.startswith(WISH)}
+        tree, lock = _tree_of(self._folder) if is_whole else (FolderTree(self._folder / below), threading.Lock())
+        with lock:
+            tree.scan()
+            return {path for name in tree.paths if _is_carried(path := below + name) or path.startswith(WISH)}
 
     def read(self, wanted: Iterable[tuple[str, int]]) -> tuple[Piece, ...]:
         """Return as much of these files as one call carries. Only the first one may come in part. Raises OSError."""

@@ -100,6 +100,8 @@ class Keeper:
         self._lister = Listings()
         self._own_listings: dict[Blob, bytes] = {}
         self._listings: dict[Blob, Files] = {}
+        self._read: dict[str, dict[Blob, Files]] = {}
+        """The listings from which each peer's entry in `disks` was made."""
         self._downloads: dict[bytes, tuple[Download, str]] = {}
         """The downloads under way, by hash, each with the path of its file. A listing has none."""
         self._writing: dict[str, Blob] = {}
@@ -129,7 +131,7 @@ class Keeper:
         return out
 
     def _lose(self, now: float, peer: str) -> None:
-        for known in (self._peers, self._announced, self.disks):
+        for known in (self._peers, self._announced, self.disks, self._read):
             known.pop(peer, None)
         self._unread.discard(peer)
         if self._repair_at == math.inf:  # otherwise a peer that comes and goes would put repairs off for ever
@@ -168,6 +170,8 @@ class Keeper:
             self._paths = None
             self._own = FilesKept(*root, event.is_full)
             self._announce(now)
+        elif event.files is not own.files:  # so that later comparisons are by identity
+            self.disks[self._me] = replace(own, files=event.files).following(own)
         self._plan(now)
 
     def _announce(self, now: float) -> None:
@@ -252,17 +256,28 @@ class Keeper:
             for blob in missing[: max(0, MAX_SMALL - busy)]:
                 self._begin(now, blob, [peer], "")
         else:
-            files: dict[str, Blob] = {}
-            for blob in blobs[1:]:
-                files.update(self._listings[blob])
-            disk = Disk(person_of(peer, up.group, up.ticket), files, said.is_full, bool(up.ticket))
-            self.disks[peer] = disk.following(self.disks.get(peer, self.disks[self._me]))
+            disk = Disk(person_of(peer, up.group, up.ticket), {}, said.is_full, bool(up.ticket))
+            self.disks[peer] = self._with_files(peer, disk, {blob: self._listings[blob] for blob in blobs[1:]})
             self._unread.discard(peer)
             self.progress_at = now
         roots = [Blob(one.digest, one.size) for one in self._announced.values()]
         if (peer not in self._unread and all(one in self._listings for one in roots)) or len(self._listings) > 1 << 12:
             used = {*roots, *(blob for one in roots for blob in self._listings.get(one, {}).values())}
             self._listings = {blob: one for blob, one in self._listings.items() if blob in used}
+
+    def _with_files(self, peer: str, disk: Disk, listings: dict[Blob, Files]) -> Disk:
+        """Return a peer's disk with the files of its listings. Only those that have changed are read."""
+        before = self._read.get(peer, {})
+        earlier = self.disks.get(peer)
+        self._read[peer] = listings
+        files = dict(earlier.files if earlier else {})
+        old = [path for blob in before.keys() - listings.keys() for path in before[blob]]
+        for path in old:
+            files.pop(path, None)
+        new = {path: one for blob in listings if blob not in before for path, one in listings[blob].items()}
+        changed = [*old, *new] if earlier else None
+        files.update(new)
+        return replace(disk, files=files).following(earlier or self.disks[self._me], changed)
 
     def _listing(self, blob: Blob) -> Files | None:
         if blob not in self._listings and blob in self._own_listings:

@@ -118,6 +118,8 @@ class KeepingDriver:
             self._rules.url or self._rules.resume, int(spec.limits.disk_gb * 1e9), self._rules.pinned
         )
         self._keeper = Keeper(context.me.peer_id, person, self._rules, self._now())
+        self._own = Disk(person)
+        """This member's disk as of the last scan, which the keeper hears of only after the look."""
         self._arrived: list[StoreFile] = []
         self._needed: list[tuple[CheckpointId, int]] = []
         self._woken = asyncio.Event()
@@ -209,7 +211,7 @@ class KeepingDriver:
             kept = tuple(id.folder for id in folder.manifests)
             self._damaged = {path for path in self._damaged - folder.files.keys() if path.startswith(kept)}
         run = replace(run, whole=next(iter(self._whole), None), damaged=frozenset(self._damaged))
-        state = dict(folder.files), bool(self._problem), run.newest, run.whole, run.needed, context.step_id
+        state = folder.listing, bool(self._problem), run.newest, run.whole, run.needed, context.step_id
         if arrived or state != self._told:
             self._told = state
             self.handle(Scanned(*state[:2], run, tuple(one.path for one in arrived)))
@@ -286,8 +288,9 @@ class KeepingDriver:
         me = self._context.me.peer_id
         disks = dict(self._keeper.disks)
         own = disks.pop(me)
-        if own.files != self._folder.files:
-            own = replace(own, files=dict(self._folder.files)).following(own)
+        if own.files is not (listing := self._folder.listing):
+            own = self._own if self._own.files is listing else replace(own, files=listing).following(own)
+        self._own = own
         return [own, *disks.values()]
 
     def _count_copies(self, run: RunState) -> None:

@@ -7,10 +7,11 @@ import errno
 import time
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
+from operator import attrgetter
 from pathlib import Path
 
 from actors.keeping.folder_tree import FolderTree
-from actors.keeping.listing import HANDED_OVER, MAX_FILE_BYTES, Blob, Kind, Place, place_of
+from actors.keeping.listing import HANDED_OVER, MAX_FILE_BYTES, Blob, Files, Kind, Place, place_of
 from checkpoint.catalog import CheckpointState, catalog, checkpoint_ids
 from checkpoint.compat.moved import deprecated
 from checkpoint.format.errors import StoreError
@@ -68,6 +69,8 @@ class KeptFolder:
         )
         self.files: dict[str, Blob] = {}
         """The files that this process has verified."""
+        self._listing: tuple[Files, int] | None = None
+        """A copy of `files` with their bytes, until they change. An old club has thousands, and many looks at them."""
         self.damaged: list[str] = []
         """The files that were deleted because they were wrong. The caller reports them, and empties the list."""
         self._manifests: dict[CheckpointId, tuple[Manifest, str]] = {}
@@ -83,6 +86,20 @@ class KeptFolder:
         """The manifests that the last scan has verified."""
         return {id: one for id, (one, _) in self._manifests.items() if id.manifest in self.files}
 
+    @property
+    def listing(self) -> Files:
+        """A copy of `files` that nobody changes. It is the same object for as long as they stay the same."""
+        return self._listed()[0]
+
+    def _listed(self) -> tuple[Files, int]:
+        if self._listing is None:
+            self._listing = dict(self.files), sum(map(attrgetter("size"), self.files.values()))
+        return self._listing
+
+    def _unlist(self, path: str) -> None:
+        self.files.pop(path, None)
+        self._listing = None
+
     def doubt(self, paths: Collection[str]) -> None:
         """Let the next scans read these files again, and delete those that have changed."""
         self._doubted |= self.files.keys() & paths
@@ -96,7 +113,7 @@ class KeptFolder:
             return
         paths = self._tree.paths
         for path in self.files.keys() - paths:
-            del self.files[path]
+            self._unlist(path)
         listed = len(self.files)
         found = {path: place for path in paths.difference(self.files) if (place := place_of(path)) is not None}
         new = sorted(sorted(found, reverse=True), key=lambda one: found[one].kind)
@@ -130,7 +147,7 @@ class KeptFolder:
     def _judge_again(self, path: str) -> None:
         place = place_of(path)
         if place is not None and place.kind in (Kind.DATA, Kind.INDEX, Kind.MANIFEST):
-            del self.files[path]
+            self._unlist(path)
         else:
             self._discard(path)
         self._scanned = None
@@ -164,6 +181,7 @@ class KeptFolder:
         else:
             if len(data) <= MAX_FILE_BYTES:
                 self.files[path] = Blob.of(data)
+                self._listing = None
 
     def _verify(self, path: str, place: Place, data: bytes) -> None:
         name = f"{place.part}.index.json"
@@ -178,12 +196,13 @@ class KeptFolder:
         """Two members may each have written a manifest of the same parts. All keep the one that the run names."""
         if digest != named:
             self.store.delete([manifest.id.manifest])
-            del self.files[manifest.id.manifest]
+            self._unlist(manifest.id.manifest)
             return
         for path in self._wrong_indexes(manifest.id):
             self._discard(path)
             stem = path.removesuffix(".index.json")
-            self.files = {name: blob for name, blob in self.files.items() if not name.startswith(stem)}
+            for name in [one for one in self.files if one.startswith(stem)]:
+                self._unlist(name)
 
     def _wrong_indexes(self, id: CheckpointId | None) -> list[str]:
         """Return the indexes that contradict their manifest. Good data must not be deleted because of such a one."""
@@ -196,12 +215,12 @@ class KeptFolder:
     def _discard(self, path: str) -> None:
         self._tree.expect(path)
         self.store.delete([path])
-        self.files.pop(path, None)
+        self._unlist(path)
         self.damaged.append(path)
 
     def room(self) -> int:
         """Return how many more bytes the folder may take."""
-        used = sum(blob.size for blob in self.files.values())
+        used = self._listed()[1]
         free = self.store.free_bytes()
         free = 1 << 60 if free is None else free
         return min(free, (self._quota or (free + used) // 2) - used)
@@ -219,7 +238,7 @@ class KeptFolder:
         """Delete small files, and the folders of answers that this empties."""
         self.store.delete(paths)
         for path in paths:
-            self.files.pop(path, None)
+            self._unlist(path)
             if path.count("/") > 2:
                 with contextlib.suppress(OSError):  # it has further files
                     (self.path / path).parent.rmdir()
@@ -287,7 +306,7 @@ class KeptFolder:
             place = place_of(path)
             if place is not None and place.kind is Kind.DATA and place.checkpoint in replaced:
                 self.store.delete([path])
-                del self.files[path]
+                self._unlist(path)
 
     def drop_attempts(self, spared: Spared, completed: Collection[CheckpointId]) -> None:
         """Delete what the run has begun to write and has given up, so that failed attempts do not fill the disk.

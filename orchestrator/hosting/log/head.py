@@ -133,8 +133,17 @@ def _own(data: bytes) -> Head | None:
 def stored_head(folder: Path) -> Head | None:
     """Return a member's own; None if its club has no log yet. A damaged one is fetched again. Raises OSError."""
     with contextlib.suppress(FileNotFoundError):
-        return _own((folder / FILE).read_bytes())
+        data = (folder / FILE).read_bytes()
+        last = _last_read(folder)
+        if (known := last[0]) != data:
+            known = last[0] = data
+        return _own(known)  # the same object as before needs no new hash, and an old club's state is large
     return None
+
+
+@lru_cache(maxsize=16)
+def _last_read(folder: Path) -> list[bytes]:
+    return [b""]
 
 
 def current_notice(folder: Path, authority: bytes) -> Notice | None:
