@@ -1,7 +1,7 @@
 """What local steps cost with 4, 16 and 32 replicas, at the same tokens a step: `scripts/bench averaging --replicas`.
 
 A model of 43,000 parameters reads the State of the Union addresses byte by byte. Rounds double in length up to the
-interval, so 94 % of the steps are in full rounds. The control of each arm is exact averaging with the same inner
+interval, so 94 % of the steps or more are in full rounds. The control of each arm is exact averaging with the same inner
 optimizer, at the best of its rates. The settings were chosen on seed 0, which the study does not use.
 """
 
@@ -21,7 +21,12 @@ from benchmarks.quality.training import speeches
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import CorpusTokens, OpenTokens
-from orchestrator.planning.layouts.loss_table import MANY_REPLICAS_SETTINGS, MEASURED_INTERVAL, SHORT_INTERVAL
+from orchestrator.planning.layouts.loss_table import (
+    MANY_REPLICAS_SETTINGS,
+    MEASURED_INTERVAL,
+    SHORT_INTERVAL,
+    many_replicas_settings,
+)
 from orchestrator.run.resolve import resolve_data
 from sharding.plan.lr_schedule import learning_rate
 
@@ -38,6 +43,8 @@ HELD_OUT = 32 * ROWS
 """Rows that give the final loss."""
 MORE_TOKENS = 4
 """One arm and its control have this many times the rows, to show whether larger steps forgive more."""
+PLANNED_INTERVAL = 16
+"""That of `open_8b.yaml`, and of the plans for it."""
 SEEDS = (1, 2)
 REPLICAS = (4, 16, 32)
 CONTROL_RATES = (0.02, 0.04)
@@ -83,7 +90,9 @@ class Study:
         exact, control = self._control("muon")
         found = {"loss_exact": exact}
         for count in reversed(REPLICAS):
-            found[f"loss_excess_{count}_replicas"] = self._chosen(count, MEASURED_INTERVAL) / exact - 1
+            found[f"loss_excess_{count}_replicas"] = self._chosen(count, PLANNED_INTERVAL) / exact - 1
+            longer = self._chosen(count, MEASURED_INTERVAL)
+            found[f"loss_excess_{count}_replicas_interval_{MEASURED_INTERVAL}"] = longer / exact - 1
         found[f"loss_excess_{most}_replicas_interval_{SHORT_INTERVAL}"] = self._chosen(most, SHORT_INTERVAL) / exact - 1
         found["loss_excess_half_the_steps"] = self._loss([*control, f"train.steps={STEPS // 2}"]) / exact - 1
         for count in REPLICAS[1:]:
@@ -94,7 +103,7 @@ class Study:
             loss = self._loss([*HOMES, *_local(count, MEASURED_INTERVAL)])
             found[f"loss_excess_{count}_replicas_adamw"] = loss / adamw - 1
         larger = replace(self, rows=MORE_TOKENS * self.rows)
-        excess = larger._chosen(most, MEASURED_INTERVAL) / larger._control("muon")[0] - 1
+        excess = larger._chosen(most, PLANNED_INTERVAL) / larger._control("muon")[0] - 1
         found[f"loss_excess_{most}_replicas_{MORE_TOKENS}x_tokens"] = excess
         return found | {"core_minutes": (time.process_time() - began) / 60}
 
@@ -103,7 +112,8 @@ class Study:
         return min((self._loss(settings), settings) for settings in tried)
 
     def _chosen(self, replicas: int, interval: int) -> float:
-        return self._loss([*CHOSEN, *_local(replicas, interval), *self.changes], self.candidate)
+        studied = [f"{key}={value}" for key, value in many_replicas_settings(interval).items()]
+        return self._loss([*CHOSEN, *studied, *_local(replicas, interval), *self.changes], self.candidate)
 
     def _loss(self, settings: Sequence[str], candidate: Candidate = Candidate.NONE) -> float:
         settings = [f"train.microbatch_size={self.rows}", *settings]

@@ -23,7 +23,7 @@ averaging:  # a longer interval gives more tokens a second, and learns less from
   interval: 16
   bits: 4
   outer_lr: 1.0
-  outer_momentum: 0.4
+  outer_momentum: 0.7
 consensus:
   check_share: 0.02
 mesh:

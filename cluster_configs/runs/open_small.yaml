@@ -16,7 +16,7 @@ averaging:
   interval: 8
   bits: 4
   outer_lr: 1.0
-  outer_momentum: 0.4
+  outer_momentum: 0.7
   growth: 0
 consensus:
   check_share: 0.02

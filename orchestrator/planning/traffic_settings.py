@@ -12,6 +12,7 @@ from orchestrator.planning.layouts.loss_table import (
     MANY_REPLICAS_SETTINGS,
     extrapolated,
     local_steps_excess,
+    many_replicas_settings,
     token_factor,
 )
 from orchestrator.planning.layouts.loss_table import RATIO_EXCESS as RATIO_EXCESS
@@ -89,9 +90,10 @@ def _for_many(config: RunConfig, machines: int, kept: Collection[str]) -> RunCon
     has_other = "optimizer.name" in kept and config.optimizer.name != MANY_REPLICAS_SETTINGS["optimizer.name"]
     if machines < MANY_MACHINES or config.model.is_pretrained or not config.averaging.has_local_steps or has_other:
         return config
-    for key in sorted(MANY_REPLICAS_SETTINGS.keys() - kept):
+    studied = many_replicas_settings(config.averaging.interval)
+    for key in sorted(studied.keys() - kept):
         section, name = key.split(".")
-        changed: dict[str, Any] = {section: replace(getattr(config, section), **{name: MANY_REPLICAS_SETTINGS[key]})}
+        changed: dict[str, Any] = {section: replace(getattr(config, section), **{name: studied[key]})}
         config = replace(config, **changed)
     return config
 

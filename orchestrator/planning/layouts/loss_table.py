@@ -38,6 +38,15 @@ MANY_REPLICAS_SETTINGS: Final[dict[str, str | float]] = {
     "averaging.outer_momentum": 0.4,
 }
 """The settings with which the row of Muon was measured."""
+SHORT_ROUNDS_MOMENTUM = 0.7
+"""The outer momentum below `MEASURED_INTERVAL`, where the study has more rounds to average over."""
+
+
+def many_replicas_settings(interval: int) -> dict[str, str | float]:
+    """Return the settings that the study has found for rounds of this length."""
+    return MANY_REPLICAS_SETTINGS | (
+        {"averaging.outer_momentum": SHORT_ROUNDS_MOMENTUM} if interval < MEASURED_INTERVAL else {}
+    )
 
 
 def local_steps_excess(optimizer: str, replicas: int, interval: int) -> float:

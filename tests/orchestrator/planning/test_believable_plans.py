@@ -72,6 +72,7 @@ def test_many_machines_get_the_studied_settings_and_the_plan_that_reaches_a_loss
     assert soonest.seconds_to_loss(soonest.best) < fastest.seconds_to_loss(fastest.best)
     assert soonest.best.tokens_per_s < fastest.best.tokens_per_s
     assert soonest.traffic_settings["optimizer.name"] == MANY_REPLICAS_SETTINGS["optimizer.name"]
+    assert [one.chosen.averaging.outer_momentum for one in (soonest, fastest)] == [0.7, 0.4]
     assert "extrapolated to" in notes(fastest)[0]
     assert any("stop helping" in one for one in notes(soonest))
     assert (
