@@ -1,8 +1,8 @@
 """What local steps cost with 4, 16 and 32 replicas, at the same tokens a step: `scripts/bench averaging --replicas`.
 
 A model of 43,000 parameters reads the State of the Union addresses byte by byte. Rounds double in length up to the
-interval, so 94 % of the steps or more are in full rounds. The control of each arm is exact averaging with the same inner
-optimizer, at the best of its rates. The settings were chosen on seed 0, which the study does not use.
+interval, so 94 % of the steps or more are in full rounds. The control of each arm is exact averaging with the same
+inner optimizer, at the best of its rates. The settings were chosen on seed 0, which the study does not use.
 """
 
 from __future__ import annotations
