@@ -234,7 +234,8 @@ def leave_run(run_id: str, names: Sequence[str], address: str, console: Console)
                     console.print(f"{name} has left", highlight=False)
                     del remaining[name]
         for name in remaining:
-            console.print(f"{name} is still needed. It leaves once its stage has another replica.", highlight=False)
+            when = "once its stage has another replica, and the step or round under way has ended"
+            console.print(f"{name} is still needed. It leaves {when}.", highlight=False)
     return 1 if remaining else 0
 
 
