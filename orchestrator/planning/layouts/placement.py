@@ -161,6 +161,19 @@ class PlacementSearch:
             self._cuts[kinds] = balanced_layers(self._layers, len(groups), rate, self._first)
         return self._placement(self._cuts[kinds], groups)
 
+    def evened(self, placement: Placement) -> Placement:
+        """Return a placement that is as fast, and whose largest stage is as small as possible.
+
+        Where links bound the speed, `cut` may give a few stages most layers. Their averages would then take longest.
+        """
+        rows = [list(group) for group in placement.groups]
+
+        def smallness(stage: StageSpec) -> float:
+            is_fast = self._rates(stage)[rows[stage.index]].sum() >= placement.rate
+            return 1 / self._cost(stage).memory if is_fast else 0.0
+
+        return self._placement(balanced_layers(self._layers, len(rows), smallness, self._first), placement.groups)
+
     def _placement(self, layers: Sequence[int], groups: Groups) -> Placement:
         rates = (self._rates(stage)[list(groups[stage.index])].sum() for stage in stages_of(layers))
         return Placement(tuple(layers), groups, tuple(map(float, rates)))

@@ -11,6 +11,7 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from itertools import chain
 
 from actors.steps.pipeline.schedules import schedule_of
 from orchestrator.config.run_config import RunConfig
@@ -116,14 +117,23 @@ def _placements(config: RunConfig, forecasts: LayoutForecasts) -> Iterator[Place
     fewest = 1 if config.layout.max_model_share >= 1 else 2
     pools = _pools(forecasts.participants)[1:]
     for stages in _spread(fewest, most, 1.25):
-        for pool in (one for one in pools if len(one) >= stages):
-            if count <= FEW_MACHINES:  # as if the others had not come
-                yield from _sweep(search.among(pool), stages, len(pool))
-            elif (placement := (among := search.among(pool)).search(stages, len(pool) // stages)).rate > 0:
-                yield placement
-                if len(pool) % stages and (filled := among.fill(placement)).rate > placement.rate:
-                    yield filled
-        yield from _sweep(search, stages, count)
+        for placement in chain(_of_pools(search, stages, pools, count), _sweep(search, stages, count)):
+            yield placement
+            averages = max(map(len, placement.groups)) > 1
+            if averages and (even := search.evened(placement)).layers != placement.layers and even.rate > 0:
+                yield even
+
+
+def _of_pools(search: PlacementSearch, stages: int, pools: Iterable[frozenset[int]], count: int) -> Iterator[Placement]:
+    """Yield placements in this many stages that use only some of the `count` machines."""
+    for pool in (one for one in pools if len(one) >= stages):
+        among = search.among(pool)
+        if count <= FEW_MACHINES:  # as if the others had not come
+            yield from _sweep(among, stages, len(pool))
+        elif (placement := among.search(stages, len(pool) // stages)).rate > 0:
+            yield placement
+            if len(pool) % stages and (filled := among.fill(placement)).rate > placement.rate:
+                yield filled
 
 
 def _sweep(search: PlacementSearch, stages: int, count: int) -> Iterator[Placement]:
