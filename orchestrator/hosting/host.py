@@ -53,6 +53,7 @@ from orchestrator.hosting.network.lobby import LOOK_S, heard_members, left_corre
 from orchestrator.hosting.network.port import with_port
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.remembered import remember_files
+from orchestrator.hosting.succession import with_inherited
 from orchestrator.hosting.system import SYSTEM, System
 from orchestrator.hosting.versions.contributions import accepted_codes
 from orchestrator.hosting.versions.next_version import check_continuable
@@ -347,7 +348,7 @@ class HostCommand:
 
     def _check(self, standing: StoredState) -> None:
         """Refuse a config that does not fit the club, before anything is changed."""
-        training = self._training
+        training = with_inherited(self._training, self._asked)
         if not _has_history(standing):
             check_new_store(self._config)
         elif self._wish.continues:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -74,6 +74,17 @@ def inherited_settings(club: ClubFolder) -> tuple[dict[str, Any], dict[str, Any]
     url = settings.get("checkpoint.url") or settings.get("checkpoint.resume")
     fixed |= {"checkpoint.url": url} if url and not settings.get("checkpoint.keepers") else {}
     return {key: value for key, value in recipe.items() if not key.startswith(OF_THE_CLUB)}, fixed
+
+
+def with_inherited(training: Training, asked: Mapping[str, Any]) -> Training:
+    """Return the record in which those of a command's settings that the club has given it count as asked before.
+
+    A founder who repeats `--take-over` after she has restored a backup has the record of her first command again.
+    """
+    club = ClubFolder.at(training.folder)
+    recipe, fixed = ({}, {}) if club is None else inherited_settings(club)
+    same = {key: value for key, value in (recipe | fixed).items() if key in training.asked and asked.get(key) == value}
+    return replace(training, asked=training.asked | same)
 
 
 def _own_model(club: ClubFolder) -> dict[str, Any]:

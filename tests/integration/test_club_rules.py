@@ -369,6 +369,13 @@ def test_a_careless_life_holds(seed):
         assert player.met >= {"answers", "newcomer", "next version", "power cut", "completed export"}
 
 
+def test_a_founder_who_has_taken_her_club_back_and_restores_an_older_backup_is_not_refused_for_the_clubs_settings():
+    with LifeWorld(9_600_233) as world:
+        player = CarelessPlayer(world, careless_life(9_600_233))
+        play(player)
+        assert player.met >= {"take-over", "restore"}
+
+
 def test_a_host_with_a_backup_from_before_the_founding_founds_no_second_club_with_a_newcomer():
     with club() as player:
         olga, ada, bo = player.members
