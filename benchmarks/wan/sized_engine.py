@@ -35,9 +35,10 @@ class SizedEngine:
         """Return an activation's message."""
         return self._message(self._spec.stage.index, Direction.FORWARD)
 
-    def backward(self, key: Key, gradient: Arrays) -> Arrays:
+    def backward(self, key: Key, gradient: Arrays, *, count: bool = True) -> Arrays:
         """Count a microbatch; return a gradient's message, none on stage 0."""
-        self.counted.add(key)
+        if count:
+            self.counted.add(key)
         stage = self._spec.stage
         return () if stage.embedding else self._message(stage.index - 1, Direction.BACKWARD)
 
@@ -50,9 +51,9 @@ class SizedEngine:
     def finish_weight_gradients(self, key: Key) -> None:
         """Do nothing."""
 
-    def loss(self, key: Key, x: Arrays, labels_BT: Array, weight: float) -> NumpyLoss:
+    def loss(self, key: Key, x: Arrays, labels_BT: Array, weight: float, *, count: bool = True) -> NumpyLoss:
         """Return a loss of 1, and what `backward` does."""
-        return NumpyLoss(1.0, self.backward(key, ()))
+        return NumpyLoss(1.0, self.backward(key, (), count=count))
 
     def evaluate(self, x: Arrays, labels_BT: Array, index: int = 0) -> float:
         """Return a loss of 1."""

@@ -91,7 +91,7 @@ class NumpyEngine:
         """The input's gradient, none on stage 0. Counts a key once in a step."""
         self._measure(gradient[0])
         gradients, g_in = backward(self._values, self.stage, self._stash.pop(key), gradient[0])
-        return self.accumulate(key, gradients, g_in, count=count)
+        return self.accumulate(key, gradients, g_in) if count else self._passed_back(g_in)
 
     def finish_weight_gradients(self, key: Key) -> None:
         """Nothing is left to do after `backward` and `loss`."""
@@ -102,7 +102,8 @@ class NumpyEngine:
         done = forward(self._values, self.stage, x[0])
         loss, g_head, g_BTD = self._loss(key, done, labels_BT)
         gradients, g_in = backward(self._values, self.stage, done, g_BTD * weight)
-        return NumpyLoss(loss, self.accumulate(key, {**gradients, "head": g_head * weight}, g_in, count=count))
+        gradients = {**gradients, "head": g_head * weight}
+        return NumpyLoss(loss, self.accumulate(key, gradients, g_in) if count else self._passed_back(g_in))
 
     def _loss(self, key: Key, done: Pass, labels_BT: Array) -> tuple[float, Array, Array]:
         if self.spec.train.has_pairs:
@@ -114,14 +115,17 @@ class NumpyEngine:
         done = forward(self._values, self.stage, x[0])
         return cross_entropy(self._values, done.hidden[-1], labels_BT)[0]
 
-    def accumulate(self, key: Key, gradients: Values, g_in: Array, *, count: bool = True) -> Arrays:
+    def accumulate(self, key: Key, gradients: Values, g_in: Array) -> Arrays:
         """Add the gradients of a microbatch, once in a step; returns the input's gradient, none on stage 0."""
-        if count and key not in self.counted:
+        if key not in self.counted:
             self.counted.add(key)
             self._open += 1
             flat = flatten(gradients, self._names)
             noise = self._rng.normal(size=flat.shape).astype(np.float32) * np.float32(ROUNDING)
             self._accumulated += flat * (1 + noise)
+        return self._passed_back(g_in)
+
+    def _passed_back(self, g_in: Array) -> Arrays:
         return () if self.stage.embedding else self._leaving(g_in, True)
 
     def _measure(self, received: Array) -> None:
