@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import groupby, pairwise
+from operator import itemgetter
 
 from actors.run_events.codec import codec_checked
 from actors.run_events.planning import CountedTwice, MicrobatchesRepeated, StragglerAvoided
@@ -323,8 +324,9 @@ class Planner:
         chosen = {
             index for (purpose, index), route in routes.items() if purpose is Purpose.TRAIN and route.plan == place
         }
-        if again := sorted(chosen & member_reports.counted.ever_counted):
-            context.notify(MicrobatchesRepeated(self.step, tuple(context.place(index)[1] for index in again)))
+        again = map(context.place, sorted(chosen & member_reports.counted.ever_counted))
+        for step, places in groupby(again, key=itemgetter(0)):
+            context.notify(MicrobatchesRepeated(step, tuple(index for _, index in places)))
         done = self.round.begun * context.setup.num_microbatches - len(left.train)
         self._watch = StragglerWatch(context.setup, context.times.decided_at, routes, done, self.round.begun)
         self.planned = True

@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 
+from actors.run_events.planning import MicrobatchesRepeated
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.attempt import Attempt
 from actors.steps.core import arrays, effects
@@ -20,6 +21,7 @@ from tests.effort import by_effort
 class Watched(churn.SlowAverages):
     def __init__(self, layout=(7, 7), bits=32, **changes):
         self.exports, self.first_chunks, self.commits = Counter(), [], {}
+        self.repeated = set()
         setup = {"num_microbatches": 28, "min_timeout_s": 7.0, "validate_every": 0, "rebalance": False, "steps": 100}
         averaging = AveragingConfig(4, bits, growth=0.0)
         super().__init__(3, layout, averaging=averaging, averaging_links=8, **churn.LARGE | setup | changes)
@@ -30,6 +32,8 @@ class Watched(churn.SlowAverages):
                 self.exports[node.name] += 1
             case effects.Send(_, GradientSlice(phase=AllReducePhase.SCATTER, chunk=chunk)):
                 self.first_chunks.append(chunk)
+            case effects.Notify(MicrobatchesRepeated(step=step, microbatches=indices)):
+                self.repeated.update(28 * step + index for index in indices)
             case effects.DecisionTaken(proven) if proven.decision.record is not None and proven.decision.has_details:
                 self.commits[proven.decision.step] = proven.decision
         super().perform(node, effect)
@@ -79,7 +83,7 @@ def test_all_replicas_share_the_lost_microbatches_and_every_receipt_holds():
     lost = world.kill(world.without_vote(1))
     commit = world.first_commit()
     more = {peer: set(work) - set(before[peer]) for peer, work in commit.work.items()}
-    assert set().union(*more.values()) == set(before[lost.peer]) and world.passed
+    assert set().union(*more.values()) == set(before[lost.peer]) == world.repeated and world.passed
     assert {peer for peer in more if more[peer]} == {node.peer for node in world.up() if node.core.stage == 1}
     receipts = {commit.members[number].peer_id: one for number, one in commit.receipts.items()}
     stages = {member.peer_id: member.stage for member in commit.members}
