@@ -138,7 +138,8 @@ class StepProtocol:
         joiner_check = JoinerCheck(context, leader, election)
         parts = (quorum, saver, decisions, leader, election, report, worker, origin, follower, stage_state, averaging)
         others = (LocalSnapshots(context), fetcher, provider, departure, acceptor, joiner_check, AbsentVoters(context))
-        is_copy = vote is not None and vote.generation < me.generation
+        # A backup from before this run has no vote in it, which is the oldest possible copy.
+        is_copy = setup.members_return if vote is None else vote.generation < me.generation
         copied_vote = CopiedVote(context, leader, election, quorum, report, is_copy=is_copy)
         copies = [copied_vote] if is_copy or setup.members_return else []
         more = (

@@ -53,7 +53,7 @@ from orchestrator.hosting.network.lobby import LOOK_S, heard_members, left_corre
 from orchestrator.hosting.network.port import with_port
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.remembered import remember_files
-from orchestrator.hosting.succession import with_inherited
+from orchestrator.hosting.succession import known_addresses, with_inherited
 from orchestrator.hosting.system import SYSTEM, System
 from orchestrator.hosting.versions.contributions import accepted_codes
 from orchestrator.hosting.versions.next_version import check_continuable
@@ -66,6 +66,8 @@ from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.report import check_report_folder, report_folder
 from orchestrator.run.participants.run_settings import flat
 
+CALL_S = 60.0
+"""The time between a waiting host's calls. One to a machine that is off holds her lobby up for seconds."""
 ONLY_SERVES = "continue.done"
 """In her folder once `--continue` has had its version. A command that starts itself again then begins no other."""
 MAX_CALLED = 8
@@ -208,6 +210,7 @@ class HostCommand:
         self._say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
         self._note = note
         self._calm_until = math.inf
+        self._calls_at = system.clock.monotonic() + CALL_S
         self._waiting = ""
         """What `note` has got last."""
         self._asked = asked_settings(config)
@@ -360,9 +363,16 @@ class HostCommand:
         self._system.clock.sleep(LOOK_S)
         if (self._folder / LEAVE).exists():
             raise KeyboardInterrupt
-        self._look(is_paced=True)
+        self._look(self._due_calls(), is_paced=True)
         for event in [*self._lobby.events(), life.Tick(entry=self._duties.entry)]:
             self._driver.tell(event)
+
+    def _due_calls(self) -> list[str]:
+        """Return whom the waiting host calls now. If either has missed a succession, they would not come to her."""
+        if self._system.clock.monotonic() < self._calls_at or not self._duties.entry:
+            return []
+        self._calls_at = self._system.clock.monotonic() + CALL_S
+        return [one for one in known_addresses(self._club()) if one not in self._training.contacts][:MAX_CALLED]
 
     # Effects
 

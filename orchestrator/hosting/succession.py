@@ -148,6 +148,12 @@ def take_over(
     _replace_owner(training)
 
 
+def known_addresses(club: ClubFolder) -> list[str]:
+    """Return where the host of the club's last run, and its other members, have listened."""
+    saved = read_saved(club.folder / club.folder.name).addresses
+    return [*club.notice.contacts, *(one.removeprefix("tcp:") for one in saved)]
+
+
 def _await_consent(
     club: ClubFolder,
     authority: bytes,
@@ -169,10 +175,7 @@ def _await_consent(
     if outdated := rules.log.outdated():
         say(upgrade_sentence(outdated))
     look = logging_failures(Duties(club, say, None, system.clock, system.network).look, "duties")
-    addresses = [
-        *club.notice.contacts,
-        *(one.removeprefix("tcp:") for one in read_saved(club.folder / club.folder.name).addresses),
-    ]
+    addresses = known_addresses(club)
     while (state := club.state()).charter.authority != authority.decode():
         settled = state.outcome(intention.digest)
         if settled is not None and settled.entry > since:

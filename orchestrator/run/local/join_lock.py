@@ -18,9 +18,9 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.run.local.run_claim import is_locked
 
 LOCK = "join.lock"
+"""The lock file. It contains the id of the process, and after a space why it waits."""
 IN_PART = "restored-in-part.lock"
 """Marks a folder from a damaged backup. Until its command has run, another backup may complete it."""
-"""The lock file. It contains the id of the process, and after a space why it waits."""
 
 
 @dataclass(frozen=True)
