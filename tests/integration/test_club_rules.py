@@ -583,3 +583,22 @@ def test_a_power_cut_loses_what_was_not_synced_and_nothing_that_the_club_needs()
         assert lost == {"loses unsynced", "join.lock"}
         player._answered.clear()
         player.until(player._serves, "version 1 answers")
+
+
+def test_two_friends_serve_on_after_one_has_restored_a_backup_from_before_their_run():
+    with club(founders=2) as player:
+        olga, ada = player.members
+        old = ada.backups[-1]
+        train(player, 2, olga, ada)
+        player.wait(30)
+        assert olga.home.participant.context.view.number == 1
+        player.mishaps.restore(ada, old, 2)
+        player.until(lambda: has_said(player, ada, "VoteResumed"), "Ada votes again")
+        assert olga.home.participant.context.has_quorum
+
+
+def test_a_successor_calls_the_restored_founder_who_takes_herself_for_the_host():
+    with LifeWorld(9_800_315) as world:
+        player = CarelessPlayer(world, careless_life(9_800_315))
+        play(player)
+        assert player.met >= {"take-over", "restore"}
