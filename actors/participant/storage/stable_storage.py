@@ -108,11 +108,11 @@ class StableStorage:
             return
         try:
             self._began.touch(mode=0o600)
-            self._begun = True
             with contextlib.suppress(OSError):  # an empty file fits on a full disk, and counts, too
                 if not self._began.stat().st_size:
                     with atomic_write(self._began) as file:
                         file.write(str(self._first_timeline).encode())
+                self._begun = True  # not before, or the next run would take this one's vote for its own
         except OSError as error:
             if not self._reported:
                 self._report(RunStartNotSaved(self._name, str(error)))

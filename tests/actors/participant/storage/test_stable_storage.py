@@ -50,6 +50,21 @@ def test_a_full_disk_is_reported_once_and_tried_again(tmp_path: Path, monkeypatc
     assert kept.began
 
 
+def test_a_run_that_began_on_a_full_disk_leaves_no_vote_to_the_next(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(path: Path) -> None:
+        raise OSError(28, "No space left on device")
+
+    kept, _ = storage(tmp_path)
+    with monkeypatch.context() as broken:
+        broken.setattr("actors.participant.storage.stable_storage.atomic_write", full)
+        kept.begin()
+    assert kept.began
+    kept.save(VOTE)
+    assert StableStorage(tmp_path, "run", "one", pytest.fail, first_timeline=1).acceptor_state() is None
+
+
 def test_without_a_folder_nothing_is_saved() -> None:
     kept, said = storage(None)
     kept.save(VOTE)
