@@ -210,7 +210,7 @@ class HostCommand:
         self._say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
         self._note = note
         self._calm_until = math.inf
-        self._calls_at = system.clock.monotonic() + CALL_S
+        self._calls_at = math.inf
         self._waiting = ""
         """What `note` has got last."""
         self._asked = asked_settings(config)
@@ -251,6 +251,7 @@ class HostCommand:
             self._lobby = HostLobby(self._training, self._config, self._console, self._system)
             if not (self._wish.is_restarted or _has_history(standing)):  # the friends may take days to come
                 self._remember()
+            self._calls_at = self._system.clock.monotonic() + CALL_S
             with contextlib.closing(self._lobby):
                 self._driver.tell(life.Inspected(self._inspect()))
                 while self._started is None:
