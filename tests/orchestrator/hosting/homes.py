@@ -133,6 +133,13 @@ class Homes:
             with command.site() as config:
                 return config
 
+        def follows(join):
+            notice, _ = join.await_start()
+            with join.watching(lambda: None):  # the host may hear only now that this guest has the notice
+                while not hosting.done():
+                    self._clock.sleep(PAUSE_S)
+            return notice
+
         with self._threads(1 + len(joins)) as pool:
             hosting = pool.submit(hosts)
             while not hosting.done():
@@ -141,7 +148,7 @@ class Homes:
                 self._clock.sleep(PAUSE_S)
             if hosting.done():
                 return hosting.result(), []
-            notices = [pool.submit(lambda join=join: join.await_start()[0]) for join in joins]
+            notices = [pool.submit(follows, join) for join in joins]
             _, waiting = wait([hosting, *notices], HANGS_S, FIRST_EXCEPTION)
             results = [one.result() for one in (hosting, *notices) if one not in waiting]
             assert not waiting, self.said()
