@@ -75,6 +75,10 @@ def test_a_witness_that_learns_of_a_commit_after_its_restart_disputes_no_pass_of
     assert {Trouble.SLEEP, Trouble.SHUTDOWN} <= play(story_of(9_200_038)).met
 
 
+def test_a_replica_that_has_followed_a_woken_leader_is_not_disputed_under_the_plan_of_the_next_one():
+    assert {Feature.LOCAL_STEPS, Trouble.SLEEP} <= play(story_of(9_920_032)).met
+
+
 def test_failed_attempts_are_deleted_although_the_run_has_named_no_checkpoint_yet():
     assert Trouble.STORE_OUTAGE in play(story_of(9_200_200)).met
 

@@ -109,6 +109,8 @@ class Witness(Part, PassWatch):
         """The first plan of the round."""
         self._first_round: int | None = None
         """The step of the first round that this process has seen open; -1 if it has seen the run begin."""
+        self._first_slot = -1
+        """The slot in which the work on this step has begun."""
         self._held: Callable[[], None] | None = None
 
     def decided(self, change: DecisionChange) -> None:
@@ -118,6 +120,8 @@ class Witness(Part, PassWatch):
         self._drop_held()
         if not change.before.view_number:
             self._first_round = -1
+        if change.ends_work or not change.before.view_number:
+            self._first_slot = context.paxos.slot
         if change.ends_work or change.stage_changed:
             for seed in self._checks:
                 context.timeouts.cancel(("check", seed))
@@ -153,10 +157,12 @@ class Witness(Part, PassWatch):
         """A replica takes its first inner step only after all its passes of this plan.
 
         After a restart the plan may come again, and this process may ask for passes that an earlier one has had.
+        And a later leader cannot know that replicas have followed an earlier one, whose plan was still on its way.
         """
         if self._first_round is None:
             self._first_round = self._context.step
-        self._opening = None if self._context.step == self._first_round else plan
+        is_first = plan[:2] == (self._first_slot, 0) and self._context.step != self._first_round
+        self._opening = plan if is_first else None
 
     def admits(self, message: Forward | Backward, payload: Payload) -> bool:
         """Whether the sender has signed what has come, and does not evade the checks that can convict it."""
