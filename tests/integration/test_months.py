@@ -79,6 +79,10 @@ def test_a_replica_that_has_followed_a_woken_leader_is_not_disputed_under_the_pl
     assert {Feature.LOCAL_STEPS, Trouble.SLEEP} <= play(story_of(9_920_032)).met
 
 
+def test_the_leader_plans_again_when_one_report_has_another_replica_excluded_or_taken_back():
+    assert {Trouble.LOST_SHARD, Trouble.PARTITION} <= play(story_of(9_920_061)).met
+
+
 def test_failed_attempts_are_deleted_although_the_run_has_named_no_checkpoint_yet():
     assert Trouble.STORE_OUTAGE in play(story_of(9_200_200)).met
 

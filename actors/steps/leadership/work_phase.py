@@ -257,7 +257,7 @@ class WorkPhase(Phase):
         if lost:
             self._slot.planner.planned = False
         if not self._context.is_large:
-            self._slot.exclude_unreachable()
+            self._slot.review_exclusions()
         return self.consider_soon()
 
     def consider_soon(self) -> LeaderPhase:

@@ -101,11 +101,11 @@ class MemberReports:
             self.reports[peer] = replace(self.reports[peer], tokens_per_s=tokens_per_s)
 
     def known_of(self, peer: str) -> tuple[object, ...]:
-        """Return what plans depend on, besides what a member has counted."""
+        """Return what plans depend on, besides what a member has counted. Its report may also disconnect others."""
         works = self.is_worker(peer)
         report = self.reports.get(peer)
         cut_off = set(filter(self.is_worker, report.unreachable)) if report is not None else set()
-        return works, peer in self.resetting, cut_off, works and self.reports[peer].data_ok
+        return works, peer in self.resetting, cut_off, works and self.reports[peer].data_ok, set(self.disconnected)
 
     def forget_unreachable(self) -> list[str]:
         """Forget members that orders cannot reach, also since they have promised a higher ballot; returns them."""
