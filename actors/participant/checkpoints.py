@@ -91,6 +91,8 @@ class RunCheckpoints:
         except Exception as error:
             self.report(CheckpointsNotListed(str(error) or type(error).__name__))
             return
+        if keeping is not None and (awaited := keeping.awaited_manifest()) and awaited[:2] not in found.found:
+            found = events.CheckpointsListed((awaited[:2], *found.found), (awaited, *found.manifests))
         self.tell(found)
 
     async def record_holdings(self, holdings: Sequence[Holding]) -> None:

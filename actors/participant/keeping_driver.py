@@ -30,6 +30,7 @@ from actors.participant.storage.kept_folder import KeptFolder, Spared
 from actors.participant.stored_proofs import last_before_gap
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CopiesNotKept, CopyDamaged
+from actors.steps.consensus.decision import NamedManifest
 from actors.steps.core import effects, events
 from actors.steps.core.named_manifests import known_manifests
 from actors.steps.core.shard_jobs import ChunkOf, Payload
@@ -329,6 +330,16 @@ class KeepingDriver:
         expected = (peer for peer in decision.assignments if not decision.is_barred(peer))
         patience_s = ALL_HERE_S if all(peer in self._keeper.disks for peer in expected) else REPAIR_S
         return self._now() >= self._fallback_since + patience_s
+
+    def awaited_manifest(self) -> NamedManifest | None:
+        """Return the run's newest checkpoint if its manifest has not arrived here, as after a full disk.
+
+        Others may have deleted the older ones for it, so a rollback must not pass it over.
+        """
+        for place, digest in list(known_manifests(self._context).items())[-1:]:
+            if not self.has([(id := CheckpointId(*place)).manifest]) and not self.is_given_up(id):
+                return *place, digest
+        return None
 
     # Waiting for copies
 

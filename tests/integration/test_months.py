@@ -83,6 +83,14 @@ def test_the_leader_plans_again_when_one_report_has_another_replica_excluded_or_
     assert {Trouble.LOST_SHARD, Trouble.PARTITION} <= play(story_of(9_920_061)).met
 
 
+def test_a_leader_whose_disk_was_full_returns_to_the_newest_checkpoint_although_it_lacks_its_manifest():
+    assert {Feature.KEEPERS, Trouble.FULL_DISK, Trouble.WIPED_DISK} <= play(story_of(9_920_131)).met
+
+
+def test_a_run_begins_again_after_a_power_cut_before_its_first_snapshot_and_checkpoint():
+    assert {Trouble.STORE_OUTAGE, Trouble.POWER_CUT} <= play(story_of(9_920_109)).met
+
+
 def test_failed_attempts_are_deleted_although_the_run_has_named_no_checkpoint_yet():
     assert Trouble.STORE_OUTAGE in play(story_of(9_200_200)).met
 

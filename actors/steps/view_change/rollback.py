@@ -175,11 +175,12 @@ def _initial_rollback(
 ) -> Decision | NoRollback | None:
     """Return to commit 0 once new shards of each lost stage hold it; None for a run that cannot begin again.
 
-    After two intervals, a store without checkpoints is a fault, for which the run does not give up all its steps. In a
-    full fine-tuning, other stages may have no participant that can read the pretrained weights.
+    After two intervals of checkpoints and of snapshots, having neither is a fault, for which the run does not give up
+    all its steps. In a full fine-tuning, other stages may have no participant that can read the pretrained weights.
     """
     setup = context.setup
-    is_young = context.saved.newest_checkpoint == NO_CHECKPOINT and context.step <= 2 * setup.checkpoint_interval
+    interval = max(setup.checkpoint_interval, setup.snapshot_interval) if setup.checkpoint_interval else 0
+    is_young = context.saved.newest_checkpoint == NO_CHECKPOINT and context.step <= 2 * interval
     if not is_young or (setup.model.pretrained_hash and not setup.model.lora_rank):
         return None
     found = _candidates(context, member_reports, admission_queue, lost, holding=0)
