@@ -141,6 +141,8 @@ NAMES = {
     "checkpoint.slices.Slice": "checkpoint.format.slices.TensorSlice",
     "checkpoint.slices.gap": "checkpoint.format.slices.coverage_error",
     "orchestrator.cli.arguments.ADDRESS_HELP": "orchestrator.cli.declaring.ADDRESS_HELP",
+    "orchestrator.planning.layouts.search.MAX_MICROBATCHES": "orchestrator.planning.layouts.ranking.MAX_MICROBATCHES",
+    "orchestrator.planning.layouts.search.REFINEMENTS": "orchestrator.planning.layouts.candidates.REFINEMENTS",
     "orchestrator.cli.arguments.LAN_HELP": "orchestrator.cli.declaring.LAN_HELP",
     "orchestrator.cli.arguments.OWNER_HELP": "orchestrator.cli.declaring.OWNER_HELP",
     "orchestrator.cli.arguments.RUN_HELP": "orchestrator.cli.declaring.RUN_HELP",

@@ -16,7 +16,7 @@ from orchestrator.planning.layouts.loss_table import (
     token_factor,
 )
 from orchestrator.planning.layouts.loss_table import RATIO_EXCESS as RATIO_EXCESS
-from orchestrator.planning.layouts.search import best_estimates
+from orchestrator.planning.layouts.search import best_estimates, least_costs
 from orchestrator.planning.machines.participant import PlannedParticipant
 
 TOLERANCE = 0.1
@@ -70,12 +70,25 @@ def with_traffic_settings(
         kept: keys of the settings that must stay as they are.
         fastest: treat a new model as a pretrained one, whatever that costs in loss.
     """
-    seconds: list[tuple[RunConfig, float]] = []
+    has_all_costs = not (config.model.is_pretrained or fastest)
+    by_codec = []
     for coded in _codecs(config, kept):
-        variants = [_for_many(one, len(participants), kept) for one in _averagings(coded, steps, kept)]
-        seconds += zip(variants, best_estimates(variants, participants, fastest=fastest), strict=True)
-    if not (config.model.is_pretrained or fastest):
+        variants = []
+        for own in _averagings(coded, steps, kept):
+            studied = _for_many(own, len(participants), kept)
+            # A plan may use few of many machines, and Muon's slower update then gains nothing.
+            variants += [studied, own] if has_all_costs and studied.optimizer.name != own.optimizer.name else [studied]
+        by_codec.append(variants)
+    if sum(map(len, by_codec)) == 1:
+        return by_codec[0][0]
+    seconds: list[tuple[RunConfig, float]] = []
+    if has_all_costs:
+        for variants in reversed(by_codec):  # the strongest codec is usually the best, and then rules the others out
+            longest = ROUNDING_WORTH * min((cost for _, cost in seconds), default=math.inf)
+            seconds[:0] = zip(variants, least_costs(variants, participants, longest, ROUNDING_WORTH), strict=True)
         return min(seconds, key=lambda pair: pair[1] * ROUNDING_WORTH ** _is_inexact(pair[0]))[0]
+    for variants in by_codec:
+        seconds += zip(variants, best_estimates(variants, participants, fastest=fastest), strict=True)
     longest = (1 + TOLERANCE) * min(estimate for _, estimate in seconds)
     fast = (one for one, estimate in seconds if estimate <= longest)
     return min(fast, key=lambda one: (one.averaging.interval, -one.averaging.bits, one.codec.ratio))

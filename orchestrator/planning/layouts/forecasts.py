@@ -6,7 +6,7 @@ import dataclasses
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache, cached_property, partial
 
 import numpy as np
 
@@ -16,11 +16,18 @@ from orchestrator.config.checks import check, run_shape
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.layouts.host_time import AVERAGING_S, host_s
 from orchestrator.planning.layouts.loss_table import token_factor
-from orchestrator.planning.layouts.placement import Floats, Groups, StageCost, stages_of
+from orchestrator.planning.layouts.placement import Floats, Groups, Placement, StageCost, stages_of
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import PlannedParticipant
-from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes, StageReplica
-from orchestrator.planning.steps.planned_step import PlannedStep, StepForecast, agreement_s, allreduce_s
+from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes, PipelineTimes, StageReplica
+from orchestrator.planning.steps.planned_step import (
+    PlannedStep,
+    StepForecast,
+    agreement_s,
+    allreduce_s,
+    allreduce_share,
+    crowding,
+)
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.sections import Sections
@@ -52,7 +59,7 @@ def estimate_seconds(
     """Return about how long a step takes for each number of microbatches, by a formula instead of a simulation.
 
     The bottleneck is the busiest replica, or the round trip of microbatches if few are in flight. Added to it are the
-    pipeline bubble (one microbatch's latency through the stages) and the averaging of gradients.
+    pipeline bubble (one microbatch's latency through the stages), the `crowding` of links, and the averaging.
 
     Args:
         participants: by number.
@@ -95,7 +102,11 @@ def estimate_seconds(
         allreduce_s([participants[number].connection for number in group], nbytes, least)
         for group, nbytes, least in zip(groups, gradients, rounding_s or [0.0] * len(groups), strict=True)
     )
-    seconds: Floats = np.maximum(busiest, waits) + way * (1 - 1 / len(groups)) + averaging / round_steps
+    link_share = (np.add.reduceat(served * link_s, firsts, axis=1) / sizes).max(1) / busiest
+    replicas = len(members) / len(groups)
+    crowded = [crowding(replicas, number / replicas, share) for number, share in zip(numbers, link_share, strict=True)]
+    filling = way * (1 - 1 / len(groups) + np.array(crowded))
+    seconds: Floats = np.maximum(busiest, waits) + filling + averaging / round_steps
     return seconds + agreement_s(delays.tolist(), round_steps)
 
 
@@ -162,15 +173,23 @@ class LayoutForecasts:
     Args:
         config: of the run. Its layout and the size of its microbatches are not used.
         participants: all that may take part.
+        pipelines: keeps simulations, which configs can share if they differ only in how they average.
     """
 
-    def __init__(self, config: RunConfig, participants: Sequence[PlannedParticipant]) -> None:
+    def __init__(
+        self,
+        config: RunConfig,
+        participants: Sequence[PlannedParticipant],
+        pipelines: dict[RunLayout, PipelineTimes] | None = None,
+    ) -> None:
+        self._pipelines = {} if pipelines is None else pipelines
         self.costs = StageCosts(config)
         self.participants = participants
         self._config = config
         self._sections = Sections(**Sections.taken_from(config))
         self._trained = cache(partial(trained_parameters, self.costs.model))
         self._rounding_s = cache(self.costs.rounding_s)
+        self._best_link = max((min(one.connection.up, one.connection.down) for one in participants), default=math.inf)
 
     def step(self, layout: RunLayout) -> PlannedStep:
         """Return the step of a layout."""
@@ -221,8 +240,11 @@ class LayoutForecasts:
 
     def fits_message(self, microbatch_size: int) -> bool:
         """Whether the activation of a microbatch is small enough for a message."""
-        per_token = max(boundary_bytes_per_token(self._config.codec, self.costs.model, way) for way in Direction)
-        return microbatch_size * self._config.train.seq_len * per_token <= MAX_PAYLOAD
+        return microbatch_size * self._config.train.seq_len * self._bytes_per_token <= MAX_PAYLOAD
+
+    @cached_property
+    def _bytes_per_token(self) -> float:
+        return max(boundary_bytes_per_token(self._config.codec, self.costs.model, way) for way in Direction)
 
     def fits_memory(self, layout: RunLayout) -> bool:
         """Whether every participant has the memory that it would check at its start."""
@@ -234,6 +256,14 @@ class LayoutForecasts:
                 if least < self.costs.memory(stage, train, layout.replicas, on_gpu=on_gpu, has_bf16=has_bf16):
                     return False
         return True
+
+    def deeper(self, layout: RunLayout) -> RunLayout | None:
+        """Return a layout with twice as many microbatches in flight, if the config leaves that open and it may help."""
+        train = self._config.train
+        usual = schedule_of(train).in_flight(layout.stages)
+        deeper = dataclasses.replace(layout, max_in_flight=2 * usual)
+        is_bound = not train.max_in_flight and layout.num_microbatches > usual * len(layout.groups[0])
+        return deeper if is_bound and self.fits_memory(deeper) else None
 
     def starts(self, layout: RunLayout) -> bool:
         """Whether `train` accepts the config with this layout, and has room for those who join it."""
@@ -248,18 +278,26 @@ class LayoutForecasts:
             return False
         return run_shape(run).can_begin(sum(map(len, layout.groups)) + layout.stages * places.spares)
 
-    def estimate(self, layers: Sequence[int], groups: Groups, numbers: Sequence[int]) -> Floats:
-        """Return about how long a step takes with each of these numbers of microbatches."""
+    def least_seconds(self, placement: Placement) -> float:
+        """Return a bound below any `estimate` of a placement: its slowest stage, and an average over the best links."""
+        train = self._config.train
+        stages = zip(stages_of(placement.layers), placement.groups, strict=True)
+        sent = max(allreduce_share(len(group)) * self.costs.gradient_bytes(stage) for stage, group in stages)
+        tokens = train.num_microbatches * train.microbatch_size * train.seq_len
+        return tokens / placement.rate + sent / self._best_link / self.costs.round_steps
+
+    def estimate(self, layers: Sequence[int], groups: Groups, numbers: Sequence[int], in_flight: int = 0) -> Floats:
+        """Return about how long a step takes with each of these numbers of microbatches; see `max_in_flight`."""
         train = self._config.train
         stages = stages_of(layers)
         return self._update_s(layers, groups) + estimate_seconds(
             self.participants,
             groups,
-            [self.costs.of(stage) for stage in stages],
+            [self.costs.without_memory(stage) for stage in stages],
             [self.costs.gradient_bytes(stage) for stage in stages],
             train.num_microbatches * train.microbatch_size * train.seq_len,
             numbers,
-            schedule_of(train).in_flight(len(stages)),
+            in_flight or schedule_of(train).in_flight(len(stages)),
             self.costs.round_steps,
             [self._least_averaging_s(stage) for stage in stages],
         )
@@ -270,4 +308,6 @@ class LayoutForecasts:
         members = tuple(number for group in layout.groups for number in group)
         tokens = layout.num_microbatches * layout.microbatch_size * self._config.train.seq_len
         factor = token_factor(self._config, layout.stages, max(map(len, layout.groups)))
-        return PlannedLayout(layout, members, step, step.forecast(record=record), tokens, factor)
+        forecast = step.forecast(record=record, pipeline=None if record else self._pipelines.get(layout))
+        self._pipelines[layout] = forecast.pipeline
+        return PlannedLayout(layout, members, step, forecast, tokens, factor)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import heapq
+import math
 import random
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -48,6 +49,8 @@ class StageCost:
     """Seconds that each microbatch takes in addition, whatever its size."""
     gpu_memory: float = 0.0
     """The memory that counts in the place of `memory` for a participant with GPUs."""
+    averaged: float = 0.0
+    """The number of parameters that its replicas average; 0 if it is unknown."""
 
 
 @dataclass(frozen=True)
@@ -135,13 +138,20 @@ class PlacementSearch:
         assert best is not None
         return self._refine(best, trials)
 
-    def fill(self, placement: Placement) -> Placement:
-        """Return the placement in which each spare participant, the fastest first, has joined the slowest stage."""
+    def fill(self, placement: Placement, most: float = math.inf) -> Placement:
+        """Return the placement in which each spare participant, the fastest first, has joined the slowest stage.
+
+        A stage with `most` participants gets no more.
+        """
         rates = np.array([self._rates(stage) for stage in stages_of(placement.layers)])
         groups = [list(group) for group in placement.groups]
         spare = set(range(rates.shape[1])).difference(*groups)
         slowest = sorted((rate, stage) for stage, rate in enumerate(placement.rates))
         for number in np.argsort(-rates.max(0), kind="stable").tolist():
+            while slowest and len(groups[slowest[0][1]]) >= most:
+                heapq.heappop(slowest)
+            if not slowest:
+                break
             rate, stage = slowest[0]
             if number in spare and rates[stage, number] > 0:
                 groups[stage].append(number)
@@ -162,7 +172,7 @@ class PlacementSearch:
         return self._placement(self._cuts[kinds], groups)
 
     def evened(self, placement: Placement) -> Placement:
-        """Return a placement that is as fast, and whose largest stage is as small as possible.
+        """Return a placement that is as fast, and whose largest average is as small as possible.
 
         Where links bound the speed, `cut` may give a few stages most layers. Their averages would then take longest.
         """
@@ -170,7 +180,8 @@ class PlacementSearch:
 
         def smallness(stage: StageSpec) -> float:
             is_fast = self._rates(stage)[rows[stage.index]].sum() >= placement.rate
-            return 1 / self._cost(stage).memory if is_fast else 0.0
+            cost = self._cost(stage)
+            return 1 / (cost.averaged or cost.memory) if is_fast else 0.0
 
         return self._placement(balanced_layers(self._layers, len(rows), smallness, self._first), placement.groups)
 
@@ -264,7 +275,8 @@ def _exchange(rates: Floats, stage_of: npt.NDArray[np.int64]) -> bool:
         rates: tokens/s, shape [stages, participants].
         stage_of: stage of each participant; -1 for spare ones.
     """
-    sums = np.array([rates[stage, stage_of == stage].sum() for stage in range(len(rates))])
+    placed = np.flatnonzero(stage_of >= 0)
+    sums = np.bincount(stage_of[placed], rates[stage_of[placed], placed], len(rates))
     slowest = int(sums.argmin())
     own = np.flatnonzero(stage_of == slowest)
     others = np.flatnonzero(stage_of != slowest)

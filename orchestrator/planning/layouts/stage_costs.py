@@ -125,6 +125,7 @@ class StageCosts:
         """Steps from one average to the next."""
         self._known: dict[tuple[int, ...], StageCost] = {}
         # A search asks for the same few kinds of stages thousands of times.
+        self._known_without_memory: dict[tuple[int, ...], StageCost] = {}
         self._memories: dict[tuple[object, ...], float] = {}
         self._gradients: dict[tuple[int, ...], float] = {}
         self._updates: dict[tuple[float, ...], float] = {}
@@ -220,10 +221,16 @@ class StageCosts:
         sequences = self._train.num_microbatches * self._train.microbatch_size
         least = dataclasses.replace(self._train, microbatch_size=1, num_microbatches=sequences)
         memory = cost.memory or self.memory(stage, least, 1, on_gpu=False)
-        return replace(cost, memory=memory, gpu_memory=self.memory(stage, least, 1, on_gpu=True))
+        gpu_memory = self.memory(stage, least, 1, on_gpu=True)
+        return replace(cost, memory=memory, gpu_memory=gpu_memory, averaged=trained_parameters(self.model, stage))
 
     def without_memory(self, stage: StageSpec) -> StageCost:
         """Return what `of` does, but with no memory where that is finite. Estimating it takes most of the time."""
+        if (kind := self._kind(stage)) not in self._known_without_memory:
+            self._known_without_memory[kind] = self._cost_without_memory(stage)
+        return self._known_without_memory[kind]
+
+    def _cost_without_memory(self, stage: StageSpec) -> StageCost:
         codecs = list(self._codecs(stage))
         sent = sum(boundary_bytes_per_token(codec, self.model, way) for codec, way in codecs)
         both = sum(boundary_bytes_per_token(codec, self.model, way) for codec, _ in codecs for way in Direction)

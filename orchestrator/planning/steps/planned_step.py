@@ -30,7 +30,7 @@ from orchestrator.planning.steps.pipeline_simulation import (
 
 MAX_VISITS = 5_000
 """Microbatches times stages that are simulated. If a step has more, only some of its replicas are simulated, with their
-share of the microbatches: that takes as long, as replicas differ little from those beside them."""
+share of the microbatches. Replicas differ little from those beside them, and `crowding` adds what the others cost."""
 
 
 def choose_routes(stages: Sequence[Sequence[int]], speeds: Sequence[float], microbatches: int) -> list[tuple[int, ...]]:
@@ -74,6 +74,19 @@ FANOUT = 10
 """`StepSetup.fanout`."""
 
 
+def crowding(replicas: float, microbatches: float, link_share: float) -> float:
+    """Return how much longer a step takes because messages share busy uplinks, in round trips of a microbatch.
+
+    It is fitted to simulations of 4 to 12 stages with up to 40 replicas, and is right to about a quarter.
+
+    Args:
+        replicas: of a stage.
+        microbatches: of each replica.
+        link_share: the part of the time in which the busiest link is in use.
+    """
+    return max(0.0, math.log(replicas / 2)) * math.sqrt(microbatches / 128) * link_share**3
+
+
 @dataclass(frozen=True)
 class PlannedStep:
     """One step of a run, as far as its duration depends on it."""
@@ -102,8 +115,8 @@ class PlannedStep:
             found[replica.stage].append(number)
         return tuple(map(tuple, found))
 
-    def forecast(self, *, record: bool = False) -> StepForecast:
-        """Simulate the step. With `record`, keep its timeline."""
+    def forecast(self, *, record: bool = False, pipeline: PipelineTimes | None = None) -> StepForecast:
+        """Simulate the step, unless its `pipeline` is known. With `record`, keep its timeline."""
         rounding = self.rounding_s or [0.0] * len(self.stages)
         averaging = tuple(
             allreduce_s([self.replicas[number].connection for number in group], nbytes, least) / self.round_steps
@@ -113,15 +126,30 @@ class PlannedStep:
         sent = leader_bytes(len(self.replicas), self.decision_bytes)
         decision_s = fmean(sent / replica.connection.up for replica in self.replicas)
         agreement = agreement_s(delays, self.round_steps) + decision_s / self.round_steps
-        return StepForecast(self._pipeline(record), averaging, agreement + self.update_s)
+        return StepForecast(pipeline or self._pipeline(record), averaging, agreement + self.update_s)
 
     def _speed(self, replica: StageReplica) -> float:
         """Return the microbatches per second that its device, its uplink and its downlink allow."""
+        return 1 / max(replica.microbatch_s, self._link_s(replica))
+
+    def _link_s(self, replica: StageReplica) -> float:
+        """Return how long a microbatch occupies its uplink, or its downlink if that is longer."""
         nothing = BoundaryBytes(0, 0)
         before, after = (nothing, *self.boundaries, nothing)[replica.stage : replica.stage + 2]
         sent = before.backward + after.forward
         received = before.forward + after.backward
-        return 1 / max(replica.microbatch_s, sent / replica.connection.up, received / replica.connection.down)
+        return max(sent / replica.connection.up, received / replica.connection.down)
+
+    def _further_crowding_s(self, share: float) -> float:
+        """Return how much longer all replicas take than this share of them, with its share of the microbatches."""
+        stages = [[self.replicas[number] for number in group] for group in self.stages]
+        way = sum(fmean(x.microbatch_s + self._link_s(x) + 2 * x.connection.delay_s for x in one) for one in stages)
+        speeds = [sum(map(self._speed, one)) for one in stages]
+        busy = (fmean(self._link_s(x) * self._speed(x) for x in one) for one in stages)
+        link_share = max(part * min(speeds) / speed for part, speed in zip(busy, speeds, strict=True))
+        replicas = len(self.replicas) / len(stages)
+        each = self.microbatches / replicas
+        return way * (crowding(replicas, each, link_share) - crowding(share * replicas, each, link_share))
 
     def _pipeline(self, record: bool) -> PipelineTimes:
         """Simulate the microbatches, with every n-th replica if there are many."""
@@ -130,8 +158,12 @@ class PlannedStep:
         chosen = [number for group in stages for number in group[::n]]
         place = {number: index for index, number in enumerate(chosen)}
         groups = [[place[number] for number in group[::n]] for group in stages]
-        replicas = [self.replicas[number] for number in chosen]
-        routes = choose_routes(groups, [self._speed(one) for one in replicas], math.ceil(self.microbatches / n))
+        # Unless n divides their sizes, the stages keep unequal shares of their replicas. Speeds make up for that.
+        shares = [len(some) / len(group) for some, group in zip(groups, stages, strict=True)]
+        microbatches = math.ceil(self.microbatches * shares[0])
+        sampled = (self.replicas[number] for number in chosen)
+        replicas = [_slowed(one, shares[one.stage] / shares[0]) for one in sampled]
+        routes = choose_routes(groups, [self._speed(one) for one in replicas], microbatches)
         work = PipelineWork(replicas, routes, self.boundaries, self.schedule)
         times = PipelineSimulation(work, record=record).run()
         like = {number: place[group[at - at % n]] for group in stages for at, number in enumerate(group)}
@@ -140,7 +172,7 @@ class PlannedStep:
             return [values[like[number]] for number in sorted(like)]
 
         return PipelineTimes(
-            times.seconds,
+            times.seconds + (self._further_crowding_s(len(chosen) / len(self.replicas)) if n > 1 else 0.0),
             of_all(times.computed_s),
             of_all(times.sent),
             of_all(times.received),
@@ -157,6 +189,11 @@ class PlannedStep:
         shares = allreduce_shares([self.replicas[number].connection for number in group])
         share = fmean(shares) if replica is None else shares[group.index(replica)]
         return share * self.gradient_bytes[stage] / self.round_steps
+
+
+def _slowed(replica: StageReplica, times: float) -> StageReplica:
+    connection = replace(replica.connection, up=replica.connection.up / times, down=replica.connection.down / times)
+    return replace(replica, microbatch_s=times * replica.microbatch_s, connection=connection)
 
 
 @dataclass(frozen=True)

@@ -7,14 +7,19 @@ from dataclasses import replace
 
 import pytest
 
+from benchmarks.open.predicted import planned
 from orchestrator.config.checks import run_shape
 from orchestrator.config.loading import load
+from orchestrator.planning.layouts.candidates import families
+from orchestrator.planning.layouts.forecasts import LayoutForecasts
 from orchestrator.planning.layouts.loss_table import EXCESS, MANY_REPLICAS_SETTINGS, local_steps_excess, token_factor
+from orchestrator.planning.layouts.ranking import Ranking
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.machines.participants_file import read_participants
 from orchestrator.planning.plan_text import notes, settings
 from orchestrator.planning.run_plan import plan_run
 from orchestrator.planning.steps.connections import HomeConnection
+from orchestrator.planning.traffic_settings import MANY_MACHINES
 from tests.effort import by_effort
 
 HOMES = ["model.preset=1b", "mesh.profile=wan", "local.dtype=auto", "train.steps=20000", "train.seq_len=1024"]
@@ -59,6 +64,33 @@ def test_the_printed_settings_start_and_one_more_machine_never_makes_the_plan_wo
 
 
 @pytest.mark.slow
+def test_further_machines_displace_no_plan_by_one_with_a_better_estimate_or_another_optimizer():
+    arguments = [*HOMES, "train.num_microbatches=128", "train.microbatch_size=4"]
+    costs = [plan(arguments, [card()] * count).best.cost_s() for count in (7, 8, MANY_MACHINES)]
+    assert costs == sorted(costs, reverse=True)
+
+
+@pytest.mark.slow
+def test_twice_the_homes_cost_the_shipped_plan_no_more_than_the_scatter_of_a_simulation():
+    fewer, more = (planned({"count": count}).best for count in (300, 600))
+    assert more.cost_s() <= 1.01 * fewer.cost_s()
+    assert fewer.layout.layers[-1] < max(fewer.layout.layers) / 2, "the head's average would hold up all others"
+
+
+@pytest.mark.parametrize("slow", [0, 20])
+def test_the_ranking_begins_with_the_best_of_all_numbers_of_replicas(slow):
+    settings = ["train.num_microbatches=512", "train.max_in_flight=16", "averaging.interval=16", "averaging.bits=4"]
+    config = load(None, [*HOMES, *settings, "train.microbatch_size=1", "optimizer.name=muon"])
+    forecasts = LayoutForecasts(config, [card(2, 150)] * slow + [card(200)] * 120)
+    searched = [one for one in families(config, forecasts) if one.stages in (3, 4)]
+    halving, every, coarse = (Ranking(config, forecasts, is_thorough=choice) for choice in (True, False, False))
+    for ranking in (halving, every, coarse):
+        ranking.add_families(searched)
+    every.add(one for family in searched for most in range(1, family.most + 1) for one in family.with_at_most(most))
+    assert next(iter(halving)).estimate == next(iter(every)).estimate < next(iter(coarse)).estimate
+
+
+@pytest.mark.slow
 def test_slow_homes_are_left_out_where_they_would_hold_up_the_average():
     arguments = [*HOMES, "train.num_microbatches=256", "train.microbatch_size=1"]
     alone, mixed = (plan(arguments, [card()] * 27 + [card(2, 50)] * slow, fastest=True) for slow in (0, 3))
@@ -67,7 +99,7 @@ def test_slow_homes_are_left_out_where_they_would_hold_up_the_average():
 
 @pytest.mark.slow
 def test_many_machines_get_the_studied_settings_and_the_plan_that_reaches_a_loss_soonest():
-    arguments = [*HOMES, "train.num_microbatches=128", "train.microbatch_size=4"]
+    arguments = [*HOMES, "train.num_microbatches=512", "train.microbatch_size=4"]
     soonest, fastest = (plan(arguments, [card()] * 120, fastest=choice) for choice in (False, True))
     assert soonest.seconds_to_loss(soonest.best) < fastest.seconds_to_loss(fastest.best)
     assert soonest.best.tokens_per_s < fastest.best.tokens_per_s

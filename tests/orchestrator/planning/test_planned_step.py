@@ -81,6 +81,16 @@ def test_of_a_large_step_only_some_replicas_are_simulated(monkeypatch: pytest.Mo
     assert some.computed_s == pytest.approx(whole.computed_s, rel=0.2)
 
 
+@pytest.mark.parametrize("sizes", [(24, 24, 24, 24), (13, 25, 25, 17), (21, 21, 21, 21)])
+def test_some_replicas_with_busy_uplinks_take_as_long_as_all(sizes, monkeypatch: pytest.MonkeyPatch) -> None:
+    home = HomeConnection(up=250.0, down=2500.0, delay_s=0.03)
+    replicas = [StageReplica(stage, 0.2, home) for stage, size in enumerate(sizes) for _ in range(size)]
+    step = PlannedStep(replicas, 1000, [BoundaryBytes(65, 35)] * 3, [0.0] * 4, ONE_F_ONE_B)
+    whole = step.forecast().seconds
+    monkeypatch.setattr(planned_step, "MAX_VISITS", 1000)
+    assert step.forecast().seconds == pytest.approx(whole, rel=0.05)
+
+
 def test_times_of_a_step_are_in_the_order_of_its_replicas() -> None:
     replicas = [StageReplica(0, 4.0), StageReplica(0, 1.0), StageReplica(1, 1.0)]
     times = PlannedStep(replicas, 10, [BoundaryBytes(100, 100)], [0.0] * 2, ONE_F_ONE_B).forecast().pipeline
