@@ -246,7 +246,7 @@ class ParticipantRuntime:
         """Find the mesh through these addresses (host:port), build the shards, and take part in the run."""
         own = self.gossip.core.record.addresses
         if self.spec.mesh.hosted and self.spec.folder and Path(self.spec.folder).with_name(NOTICE).exists():
-            self._spawn(keep_out_removed(Path(self.spec.folder).parent, self.gossip.expel))
+            self._spawn(keep_out_removed(Path(self.spec.folder).parent, self._expel))
         self.gossip.join(tuple(f"tcp:{address}" for address in bootstrap if f"tcp:{address}" not in own))
         self._spawn(self.shards.open())
         self.log.archive = DecisionArchive.of(self.spec, self.log.add)
@@ -298,6 +298,10 @@ class ParticipantRuntime:
         self._begin(tuple(Voter(member.peer_id, 0, member.name, member.stage) for member in members))
         if needs_same_store(self.spec) and self.protocol is not None:
             await check_marks(self.spec, self.protocol.context, lambda why: self.stop(why, failed=True))
+
+    def _expel(self, machines: list[str]) -> None:
+        self.gossip.expel(machines)
+        self.handle(events.MachinesExpelled(frozenset(machines)))
 
     def _begin(self, members: tuple[Voter, ...]) -> None:
         """Make the step protocol; without `members` it joins a run that others have begun."""

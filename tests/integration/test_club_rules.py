@@ -597,6 +597,13 @@ def test_two_friends_serve_on_after_one_has_restored_a_backup_from_before_their_
         assert olga.home.participant.context.has_quorum
 
 
+def test_two_restored_members_vote_again_without_the_third_whom_the_club_has_removed():
+    with LifeWorld(9_920_219) as world:
+        player = CarelessPlayer(world, careless_life(9_920_219))
+        play(player)
+        assert player.met >= {"removal", "restore"}
+
+
 def test_a_successor_calls_the_restored_founder_who_takes_herself_for_the_host():
     with LifeWorld(9_800_315) as world:
         player = CarelessPlayer(world, careless_life(9_800_315))

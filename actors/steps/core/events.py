@@ -327,6 +327,14 @@ class PeerLost:
 
 
 @dataclass(frozen=True)
+class MachinesExpelled:
+    """A club has removed these machines so far. The mesh of its hosted run never lets them back."""
+
+    machines: frozenset[str]
+    """Their peer ids and names."""
+
+
+@dataclass(frozen=True)
 class LocalFailure:
     """This participant has failed for good."""
 
@@ -401,6 +409,7 @@ Event = (
     | DetailsWanted
     | PeerUp
     | PeerLost
+    | MachinesExpelled
     | LocalFailure
     | StopRequested
     | SaveAndStop

@@ -9,6 +9,8 @@ If too many folders are copies, there is no such quorum. A copy then takes its o
 voter is present and none knows a later decision. The copies do so in turn, and stop as soon as there is a quorum. Only
 as many copies return as are needed, so that quorum has every original vote, and finds whatever one of those has
 accepted. A decision that only copies have accepted, and that nobody knows any more, is lost with their originals.
+
+A voter that its club has removed can never be present again, so it counts like such an original.
 """
 
 from __future__ import annotations
@@ -19,7 +21,8 @@ from dataclasses import replace
 from actors.run_events.storage import VoteResumed
 from actors.steps.consensus.leader_messages import ReportUpdate
 from actors.steps.consensus.messages import DecisionRequest
-from actors.steps.core.part import Part, on_timer
+from actors.steps.core.events import MachinesExpelled
+from actors.steps.core.part import Part, on_event, on_timer
 from actors.steps.core.step_state import StepContext
 from actors.steps.leadership.leader import Leader
 from actors.steps.leadership.leader_election import LeaderElection
@@ -51,6 +54,7 @@ class CopiedVote(Part):
         self._self_report = self_report
         self._stuck_since = math.inf
         """The time since which all voters have been here with the same decision, and yet without a quorum."""
+        self._expelled: frozenset[str] = frozenset()
 
     def slot_begun(self) -> None:
         """Keep looking for as long as the view has the earlier generation of this participant."""
@@ -66,6 +70,11 @@ class CopiedVote(Part):
     def peer_lost(self, peer: str) -> None:
         """It may return with another decision."""
         self._stuck_since = math.inf
+
+    @on_event(MachinesExpelled)
+    def expelled(self, event: MachinesExpelled) -> None:
+        """Wait for these no more."""
+        self._expelled = event.machines
 
     def _look_later(self) -> None:
         context = self._context
@@ -92,7 +101,7 @@ class CopiedVote(Part):
         """
         context = self._context
         slot = context.decision.slot
-        voters = {one.peer_id for one in context.view.voting} - context.view.removed
+        voters = {one.peer_id for one in context.view.voting} - context.view.removed - self._expelled
         if context.has_quorum or not voters <= context.peers.reachable:
             return False
         others = (voters | (context.decision.assignments.keys() & context.peers.reachable)) - {context.me.peer_id}
