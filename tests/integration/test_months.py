@@ -91,6 +91,10 @@ def test_a_run_begins_again_after_a_power_cut_before_its_first_snapshot_and_chec
     assert {Trouble.STORE_OUTAGE, Trouble.POWER_CUT} <= play(story_of(9_920_109)).met
 
 
+def test_a_stop_ends_once_more_leaders_than_may_lie_have_said_that_a_stage_is_lost():
+    assert {Feature.LIARS, Trouble.STOP, Trouble.LOST_SHARD} <= play(story_of(9_920_248)).met
+
+
 def test_failed_attempts_are_deleted_although_the_run_has_named_no_checkpoint_yet():
     assert Trouble.STORE_OUTAGE in play(story_of(9_200_200)).met
 

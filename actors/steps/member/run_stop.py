@@ -59,6 +59,8 @@ class RunStop(Part):
         """The commit whose checkpoint this participant has ordered."""
         self._saved_in = -1
         """The slot in which it has."""
+        self._losses_told: dict[str, int] = {}
+        """Leaders who have said that a stage is lost -> in which slot."""
         self._whole_at = 0.0
         """When each stage last had a reachable replica with a store."""
 
@@ -149,7 +151,10 @@ class RunStop(Part):
         if not self._is_asked or message.slot != context.decision.slot or peer != context.leader.peer_id:
             return
         self._commit = context.step
-        if message.lost_stages and (peer == context.me.peer_id or not context.view.tolerated):  # else it may be a lie
+        if message.lost_stages:
+            self._losses_told[peer] = message.slot
+        tellers = sum(slot == message.slot for slot in self._losses_told.values())
+        if message.lost_stages and (peer == context.me.peer_id or tellers > context.view.tolerated):  # fewer may lie
             self._end(f"no participant holds this commit of stage {', '.join(map(str, message.lost_stages[:64]))}")
         else:
             self._order()
