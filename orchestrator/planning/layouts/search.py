@@ -55,15 +55,16 @@ def find_layouts(
         layout = candidate.layout
         if layout.stages not in found:
             passes += _passes(layout)
-        is_shown = layout.stages not in found and len(found) < MAX_SIMULATED and passes <= MAX_SIMULATED_PASSES
-        if found and not is_shown and not (candidate.estimate < ranking.longest and rivals.allows(layout)):
-            if len(found) >= MAX_SIMULATED or passes > MAX_SIMULATED_PASSES:
+        has_enough = len(found) >= MAX_SIMULATED or passes > MAX_SIMULATED_PASSES
+        is_shown = not found or not (has_enough or layout.stages in found)
+        if not is_shown and not (candidate.estimate < ranking.longest and rivals.allows(layout)):
+            if has_enough:
                 break
             continue
         skips_usual = _is_sampled(layout) and any(one.layout.max_in_flight for one in found.values())
         planned = _simulated(forecasts, layout, skips_usual=skips_usual)
         found[layout.stages] = min(found.get(layout.stages, planned), planned, key=lambda one: one.cost_s(fastest))
-        ranking.longest = min(ranking.longest, (1 + ESTIMATE_ERROR) * planned.cost_s(fastest) * is_thorough)
+        ranking.longest = min(ranking.longest, (1 + ESTIMATE_ERROR) * planned.cost_s(fastest)) if is_thorough else 0.0
     return sorted(found.values(), key=lambda one: one.cost_s(fastest))[:MAX_SIMULATED]
 
 
