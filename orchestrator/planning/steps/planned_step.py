@@ -171,11 +171,14 @@ class PlannedStep:
         def of_all(values: Sequence[float]) -> list[float]:
             return [values[like[number]] for number in sorted(like)]
 
+        def unslowed(nbytes: Sequence[float]) -> list[float]:
+            return [size * shares[one.stage] / shares[0] for size, one in zip(nbytes, replicas, strict=True)]
+
         return PipelineTimes(
             times.seconds + (self._further_crowding_s(len(chosen) / len(self.replicas)) if n > 1 else 0.0),
             of_all(times.computed_s),
-            of_all(times.sent),
-            of_all(times.received),
+            of_all(unslowed(times.sent)),
+            of_all(unslowed(times.received)),
             [replace(one, replica=chosen[one.replica]) for one in times.passes],
             [replace(one, replica=chosen[one.replica]) for one in times.link_uses],
         )

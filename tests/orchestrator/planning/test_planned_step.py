@@ -86,9 +86,11 @@ def test_some_replicas_with_busy_uplinks_take_as_long_as_all(sizes, monkeypatch:
     home = HomeConnection(up=250.0, down=2500.0, delay_s=0.03)
     replicas = [StageReplica(stage, 0.2, home) for stage, size in enumerate(sizes) for _ in range(size)]
     step = PlannedStep(replicas, 1000, [BoundaryBytes(65, 35)] * 3, [0.0] * 4, ONE_F_ONE_B)
-    whole = step.forecast().seconds
+    whole = step.forecast()
     monkeypatch.setattr(planned_step, "MAX_VISITS", 1000)
-    assert step.forecast().seconds == pytest.approx(whole, rel=0.05)
+    some = step.forecast()
+    assert some.seconds == pytest.approx(whole.seconds, rel=0.05)
+    assert some.pipeline.sent == pytest.approx(whole.pipeline.sent, rel=0.05)
 
 
 def test_times_of_a_step_are_in_the_order_of_its_replicas() -> None:
