@@ -78,13 +78,14 @@ def test_the_audit_needs_the_keys_and_the_files_of_the_members_themselves():
             check_versions(player)
 
 
-@pytest.mark.parametrize("seed", [4, *by_effort(quick=(), usual=(), long=(20, 930_008, 940_034, 950_288))])
+@pytest.mark.parametrize("seed", [4, *by_effort(quick=(), usual=(), long=(20, 930_008, 940_034, 950_288, 9_930_536))])
 def test_a_drawn_life_holds(seed):
     """In seed 4, a founder of a serving run once took a decision from two members that were still in the run before.
 
     In seed 20, two members asked for keys while these were dealt to other trustees, and did not ask again. In
     930008, a restored voter got a seat for a generation that she had given up. In 940034, the host's next run had the
     timeline of the members' own. In 950288, a restored host was sent away before anybody could show her the notice.
+    In 9930536, a successor's folder is moved while the host is off.
     """
     life = life_of(seed)
     with played(life) as player:

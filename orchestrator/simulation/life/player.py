@@ -25,7 +25,7 @@ from orchestrator.hosting.folder.version_results import checkpoint_of
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import Phase, Version, VersionState
 from orchestrator.hosting.log.club_log import ClubLog
-from orchestrator.hosting.people.governance import Governance
+from orchestrator.hosting.people.governance import RESTORED, Governance
 from orchestrator.hosting.people.leaving import leave_for_good
 from orchestrator.simulation.life.machine import CLUB, Machine
 from orchestrator.simulation.life.mishaps import Mishaps
@@ -236,6 +236,8 @@ class Player:
                 return True
             self.world.type_beside(successor, self._hosts(take_over=True))
             self._approve_amendments()
+            for machine in self.members:  # a key that was moved meanwhile would wait for the former host
+                self.world.approve(machine, RESTORED)
             return False
 
         self._await(has_taken_over, f"{successor.name} is the host")
