@@ -95,6 +95,10 @@ def test_a_stop_ends_once_more_leaders_than_may_lie_have_said_that_a_stage_is_lo
     assert {Feature.LIARS, Trouble.STOP, Trouble.LOST_SHARD} <= play(story_of(9_920_248)).met
 
 
+def test_the_last_validation_outlasts_a_partition_that_is_too_short_to_break_a_link():
+    assert {Trouble.STOP, Trouble.PARTITION} <= play(story_of(12_001_000)).met
+
+
 def test_failed_attempts_are_deleted_although_the_run_has_named_no_checkpoint_yet():
     assert Trouble.STORE_OUTAGE in play(story_of(9_200_200)).met
 

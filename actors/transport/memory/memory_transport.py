@@ -16,7 +16,7 @@ from actors.transport.gossip.gossip_links import GossipEvents
 from actors.transport.links.busy_time import SentCounter, TransferTime
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import LinkError, WireError
-from actors.transport.wire.frame import MAX_PAYLOAD, build
+from actors.transport.wire.frame import MAX_PAYLOAD, Frame, build
 from actors.transport.wire.parser import FrameParser
 from actors.transport.wire.schema import Lane, MessageRegistry
 from actors.transport.wire.values import Array, LinkInfo, LinkState, Peer, SentBytes, TensorSpec
@@ -315,6 +315,8 @@ class MemoryTransport:
         self._up: dict[str, MemoryTransport] = {}
         """Peers with a link -> the process at its other end."""
         self._sent_to: dict[str, int] = {}
+        self._held_up: dict[str, list[tuple[Frame, list[memoryview]]]] = {}
+        """What was sent into a partition. As over TCP, it arrives after the heal, unless the link is lost first."""
         self._inboxes: dict[str, _Inbox] = {}
         self._pending_changes: dict[str, tuple[MemoryTransport | None, MemoryTransport | None]] = {}
         """Changes that are not noticed yet: peer -> (process that can be reached, process with a link)."""
@@ -351,6 +353,7 @@ class MemoryTransport:
         """Keep links to members that list this one, too. None is on standby."""
         self._members = {peer_id: peer for peer_id, peer in members.items() if peer_id != self.peer_id}
         self._up = {peer_id: other for peer_id, other in self._up.items() if peer_id in self._members}
+        self._held_up = {peer_id: frames for peer_id, frames in self._held_up.items() if peer_id in self._up}
         self._hub.changed()
         return ()
 
@@ -382,7 +385,9 @@ class MemoryTransport:
         for peer_id in self._members:
             reached = self._hub.link_between(self.peer_id, peer_id)
             had = self._up.get(peer_id)
-            if reached is not had and self._pending_changes.get(peer_id) != (reached, had):
+            if reached is had:
+                self._retransmit(peer_id)
+            elif self._pending_changes.get(peer_id) != (reached, had):
                 self._pending_changes[peer_id] = (reached, had)
                 vanished = had is not None and self._hub.process(peer_id) is not had
                 up = reached is not None and had is None
@@ -400,6 +405,7 @@ class MemoryTransport:
         if had is not None:
             del self._up[peer_id]
             self._inboxes.pop(peer_id, None)
+            self._held_up.pop(peer_id, None)
             self.events.on_peer_down(peer_id, f"{peer.name}: the connection broke")
         if reached is not None:
             self._up[peer_id] = reached
@@ -412,24 +418,36 @@ class MemoryTransport:
         if peer_id not in self._members:
             raise LinkError(peer_id[:8], "the peer is not a member of this run")
         frame = build(self._registry, message, tensors)
-        other = self._up.get(peer_id)
-        if other is None or self._hub.one_way(self.peer_id, peer_id) is None:
+        if peer_id not in self._up or self._hub.one_way(self.peer_id, peer_id) is None:
             raise LinkError(self._members[peer_id].name, f"the peer is lost; {frame.kind.kind} was not sent")
         self._sent.add(frame, message)
         self._sent_to[peer_id] = self._sent_to.get(peer_id, 0) + frame.nbytes
-        copies = [memoryview(bytes(buffer)) for buffer in frame.buffers]
+        self._retransmit(peer_id)
+        seconds = self._transmit(peer_id, frame, [memoryview(bytes(buffer)) for buffer in frame.buffers])
+        if tensors and not seconds:
+            self._count_upload(peer_id, frame.nbytes, 0.0)
+        return frame.nbytes
+
+    def _retransmit(self, peer_id: str) -> None:
+        for frame, copies in self._held_up.pop(peer_id, ()):
+            self._transmit(peer_id, frame, copies)
+
+    def _transmit(self, peer_id: str, frame: Frame, copies: list[memoryview]) -> float:
+        """Schedule the arrival of a frame, and return the seconds that its bytes take."""
+        other = self._up[peer_id]
         conditions = self._hub.conditions
         bulk = frame.kind.lane is Lane.BULK
         seconds = conditions.transfer_s(self.peer_id, peer_id, frame.nbytes) if bulk else 0.0
-        for delay in conditions.link_arrivals(self.peer_id, peer_id, frame.nbytes, bulk):
+        delays = conditions.link_arrivals(self.peer_id, peer_id, frame.nbytes, bulk)
+        if not delays and conditions.cut(self.peer_id, peer_id):
+            self._held_up.setdefault(peer_id, []).append((frame, copies))
+        for delay in delays:
             other.loop.call_later(delay, other.take, self, copies, seconds)
             if seconds:
                 now = self.loop.time()  # it may wait for the receiver's downlink after it has left
                 self._uploaded_at = min(now + delay, max(now, self._uploaded_at) + seconds)
                 self.loop.call_at(self._uploaded_at, self._count_upload, peer_id, frame.nbytes, seconds)
-        if tensors and not seconds:
-            self._count_upload(peer_id, frame.nbytes, 0.0)
-        return frame.nbytes
+        return seconds
 
     def _count_upload(self, peer_id: str, nbytes: int, seconds: float) -> None:
         self.transfers.add_upload(peer_id, nbytes, self.loop.time() - seconds, self.loop.time())

@@ -64,7 +64,7 @@ class SimulatedLinks:
         self._condition = condition
 
     def link_arrivals(self, sender: str, receiver: str, nbytes: int, bulk: bool) -> tuple[float, ...]:
-        """As over TCP: in order, and late instead of lost. A partition loses messages together with their link."""
+        """As over TCP: in order, and late instead of lost. Nothing arrives while a partition lasts."""
         at = self._network.ordered_arrival(self._now(), sender, receiver, nbytes, urgent=not bulk)
         return () if at is None else (at - self._now(),)
 

@@ -7,7 +7,7 @@ import asyncio
 import numpy as np
 import pytest
 
-from actors.transport.memory.memory_transport import MemoryHub, MemoryTransport
+from actors.transport.memory.memory_transport import MemoryHub, MemoryTransport, PerfectConditions
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import LinkError, WireError
 from actors.transport.wire.values import Peer
@@ -63,6 +63,37 @@ def test_a_partition_heals_and_a_closed_transport_is_lost() -> None:
         with pytest.raises(LinkError, match="not a member"):
             await c.send(a.peer_id, Note("?"), deadline=now())
         assert at_c.messages == []
+
+    asyncio.run(run())
+
+
+class Outage(PerfectConditions):
+    is_on = True
+
+    def cut(self, one, other):
+        return self.is_on
+
+    def link_arrivals(self, sender, receiver, nbytes, bulk):
+        return () if self.is_on else (0.0,)
+
+
+@pytest.mark.parametrize(("is_noticed", "arriving"), [(False, ["first", "second", "later"]), (True, ["later"])])
+def test_an_outage_loses_messages_only_together_with_the_link(is_noticed, arriving) -> None:
+    async def run() -> None:
+        hub, (a, b), (at_a, at_b) = await mesh(2)
+        hub.conditions = Outage()
+        hub.changed()
+        for text in ("first", "second"):
+            await a.send(b.peer_id, Note(text), deadline=now())
+        if is_noticed:
+            await at_a.until(lambda: bool(at_a.downs))
+        hub.conditions.is_on = False
+        hub.changed()
+        await at_a.until(lambda: len(at_a.ups) == 1 + is_noticed)
+        await at_b.message_count(len(arriving) - 1)
+        await a.send(b.peer_id, Note("later"), deadline=now())
+        await at_b.message_count(len(arriving))
+        assert [one[1] for one in at_b.messages] == list(map(Note, arriving))
 
     asyncio.run(run())
 
