@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from checkpoint.format.holdings import Holding
+from checkpoint.format.holdings import Holding, Holdings
 from checkpoint.format.manifest import Manifest
 from checkpoint.storage.store import Store
 
@@ -38,6 +38,11 @@ def in_manifest(manifest: Manifest) -> list[Holding]:
 def stored_marks(store: Store) -> set[str]:
     """Return the names of the marks in a store. Raises StoreError."""
     return {path.rpartition("/")[2] for path in store.files(HOLDINGS)}
+
+
+def marked_holdings(store: Store) -> Holdings:
+    """Return what the marks in a store say. Raises StoreError."""
+    return Holdings(from_marks(stored_marks(store)))
 
 
 def write_marks(store: Store, names: Iterable[str]) -> None:

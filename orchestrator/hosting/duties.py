@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 from actors.limits.config import LimitsConfig
@@ -17,10 +17,11 @@ from actors.participant.storage.state_dir import NOTICE
 from actors.transport.security.identity import Identity
 from checkpoint.admissions import stored_applicants
 from checkpoint.compat.moved import deprecated, moved_name
+from checkpoint.format.holdings import Holdings
 from checkpoint.format.names import CheckpointId
 from checkpoint.sealing import mailbox
 from checkpoint.storage.bundles import Bundle, keep_only
-from checkpoint.storage.holding_marks import from_marks, stored_marks
+from checkpoint.storage.holding_marks import marked_holdings, stored_marks
 from checkpoint.storage.store import Store
 from orchestrator.doctor.greeting import Greeter
 from orchestrator.hosting.folder.clock import CLOCK, Clock
@@ -187,14 +188,15 @@ class Duties:
             found = None if club is None else self._before_log(club)
             return None if found is None else found.state
 
-        def machines() -> list[str]:
-            if club is None:
-                return []
-            store = Store.open(club.url)
-            held = (one.key for one in from_marks(stored_marks(store)))
-            return [*(one.key for one in stored_applicants(store, club.notice.run_id)), *held]
+        @cache
+        def held() -> Holdings:
+            return Holdings() if club is None else marked_holdings(Store.open(club.url))
 
-        return self._ordering.look(earlier, machines)
+        def machines() -> list[str]:
+            applicants = [] if club is None else stored_applicants(Store.open(club.url), club.notice.run_id)
+            return [one.key for one in applicants] + [one.key for one in held().entries]
+
+        return self._ordering.look(earlier, machines, held)
 
     def _before_log(self, club: ClubFolder) -> EarlierClub | None:
         """Return the club that this member is bound to, while it has no log. That is from its first decision on."""

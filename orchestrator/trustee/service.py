@@ -24,6 +24,7 @@ from checkpoint.sealing.keys import PublicKey
 from checkpoint.sealing.requests import KeyAnswer, KeyRequest, is_withdrawn
 from checkpoint.sealing.resealing import charters_after, present_keys
 from checkpoint.sealing.shares import KeySet
+from checkpoint.storage.holding_marks import marked_holdings
 from checkpoint.storage.store import FileInfo, Store
 from orchestrator.trustee.dealer import DEALER, keys_for_dealer
 from orchestrator.trustee.key_folder import KeyFolder, TrusteeError
@@ -205,9 +206,10 @@ class Trustee:
         terms = manifest.seal
         seat = charters_after(self.store, terms)[-1].seat(request.asker)
         assert seat is not None
-        # The log has checked the seat. Like `_grant`, a trustee also counts what it has given itself.
+        # The log has checked the seat. Like `_grant`, a trustee also counts what runs and it itself have given.
+        layers = seat.layers | marked_holdings(self.store).of(seat.key, seat.person)
         with self._folder.given(terms) as given:
-            share = LayerShares(terms.layer_shares, (), 1.0).share(seat.layers | given.of(seat.key, seat.person))
+            share = LayerShares(terms.layer_shares, (), 1.0).share(layers | given.of(seat.key, seat.person))
             if not is_within(share, max(terms.max_share, self._policy.max_share)):
                 return KeyAnswer.refusing(request, key, f"{seat.name} would have had {share:.0%} of the model")
             given.add(seat.key, seat.person, seat.layers)

@@ -405,6 +405,60 @@ def test_a_newcomer_whom_the_host_alone_admits_to_a_serving_run_gets_a_seat():
         player.until(lambda: player.host.state.charter.seat(cy.peer), "Cy has a seat")
 
 
+def change_rule(player, rule, asker, *others):
+    approve(player, propose(asker, lambda one: one.with_rule(rule)), *others)
+    player.until(lambda: asker.state.charter.admission == rule, "the rule has changed")
+
+
+def runs_under(rule, *machines):
+    return all(one.runtime and one.runtime.spec.checkpoint.admission == rule for one in machines)
+
+
+def test_layers_that_a_run_has_given_out_while_the_host_was_off_count_when_the_trustees_admit_again():
+    with club(settings=("checkpoint.admission=host",)) as player:
+        olga, ada, bo = player.members
+        cy = player.invite()
+        player.until(lambda: cy.runtime, "Cy is in the run")
+        player.wait(5)
+        off(player, olga)
+        player.until(lambda: "Cy" in player.world.held, "Cy has a stage")
+        (stage,) = player.world.held["Cy"]
+        change_rule(player, "trustees", ada, bo)
+        other = rules(ada, lambda one: one.in_advance("Cy", machine_code(cy.peer), 1 - stage))
+        with ada.in_use(), pytest.raises(ValueError, match="would have had 100%"):
+            other.agree()
+
+        on(player, olga)
+        approve(player, machine_code(cy.peer), ada)
+        player.until(lambda: olga.state.charter.seat(cy.peer), "Cy has a seat")
+        train(player, 2, olga)
+        assert player.world.held["Cy"] == {stage} == {cy.runtime.spec.stage.index}
+
+
+@pytest.mark.large
+def test_an_approval_from_before_the_host_admitted_alone_gives_no_second_stage():
+    with LifeWorld(12_001_007) as world:
+        player = CarelessPlayer(world, careless_life(12_001_007))
+        play(player)
+        assert player.met >= {"trustee rule", "newcomer"} and len(world.held["Di"]) == 1
+
+
+def test_a_run_whose_host_admits_alone_keeps_to_a_seat_that_was_never_taken():
+    with club() as player:
+        olga, ada, bo = player.members
+        crowded = sorted(one.runtime.spec.stage.index for one in player.members)[1]
+        cy = player.invite(f"mesh.stage={crowded}")
+        player.until(lambda: cy.peer and sees(ada, machine_code(cy.peer)), "Cy has applied")
+        off(player, cy)
+        approve(player, machine_code(cy.peer), ada)
+        player.until(lambda: olga.state.charter.seat(cy.peer), "Cy has a seat")
+        change_rule(player, "host", ada, bo)
+        player.until(lambda: runs_under("host", olga, ada, bo), "the next run begins")
+        on(player, cy)
+        player.until(lambda: "Cy" in player.world.held, "Cy has a stage")
+        assert player.world.held["Cy"] == {crowded}
+
+
 def newcomer_before_a_succession(player):
     """Return a newcomer who has applied with Olga's ticket, once Olga knows that Bo is the host."""
     olga, ada, bo = player.members

@@ -16,7 +16,10 @@ WRITERS = 3
 
 
 class HoldingRecord(Part):
-    """The first reachable members with a store write what each key and group has held, whenever that changes."""
+    """The first reachable members with a store write what each key and group has held, whenever that changes.
+
+    Where the members' disks are the store, each writes to its own: any of them may found the next run without the rest.
+    """
 
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)
@@ -46,8 +49,11 @@ class HoldingRecord(Part):
         if not (self._is_due and (setup.checkpoint_interval or serves_guests) and context.view.number > 0):
             return
         here = (one.peer_id for one in context.view.members if one.peer_id in context.peers.reachable)
-        able = (peer for peer in here if (not is_guest(context, peer) if serves_guests else has_store(context, peer)))
+        if serves_guests:  # a club's guests have its sealed store, too, and its host may be off
+            able = (peer for peer in here if setup.members_return or not is_guest(context, peer))
+        else:
+            able = (peer for peer in here if has_store(context, peer))
         writers = islice(able, WRITERS + setup.liars)
-        if context.me.peer_id in writers:
+        if setup.checkpoint.keepers or context.me.peer_id in writers:
             self._is_due = False
             context.out.append(RecordHoldings(holdings_of(context.decision, context.setup.layers).entries))

@@ -12,8 +12,9 @@ from actors.participant.storage.state_dir import mail_folder
 from actors.transport.security.identity import Identity
 from actors.transport.security.succession import Succession
 from actors.transport.wire.levels import NEWEST_LEVEL
+from checkpoint.format.holdings import Holdings
 from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import machine_code
+from checkpoint.sealing.charter import Seat, machine_code
 from checkpoint.storage.store import Store
 from orchestrator.hosting.log import changes as log
 from orchestrator.hosting.log.ballots import Look, Save, Voter, decision, of_voters
@@ -31,13 +32,16 @@ MAX_STEPS = 16
 for the next look."""
 
 
-def next_entry(state: ClubState, requests: Sequence[Request], machines: Callable[[], Sequence[str]]) -> Entry | None:
+def next_entry(
+    state: ClubState, requests: Sequence[Request], machines: Callable[[], Sequence[str]], held: Holdings | None = None
+) -> Entry | None:
     """Return the entry to propose next. People's requests go before a run, which has to obey them.
 
     Args:
         state: the present one.
         requests: all that are open, the oldest first.
         machines: returns the peer ids that have asked for a stage.
+        held: what the club's runs have given out. A seat that does not fit it waits.
     """
     for request in sorted(requests, key=_urgency):
         change = request.intention.changes[0]
@@ -45,9 +49,18 @@ def next_entry(state: ClubState, requests: Sequence[Request], machines: Callable
         key = next((one for one in known if isinstance(change, log.Admit) and machine_code(one) == change.machine), "")
         entry = Entry(request.intention, request.signatures, key)
         with contextlib.suppress(NotReadyError):
-            fold(state, entry)
-            return entry
+            seat = fold(state, entry).charter.seat(key)
+            if held is None or seat is None or seat in state.charter.seats or _fits_runs(state, seat, held):
+                return entry
     return None
+
+
+def _fits_runs(state: ClubState, seat: Seat, held: Holdings) -> bool:
+    """A run whose host admits alone chooses the stages, so an approval from before it may name another one."""
+    is_runs_choice = state.notice.settings.get("checkpoint.admission") != "trustees"
+    if is_runs_choice and not seat.layers <= held.of(seat.key):
+        return False
+    return state.model.layer_shares.allows(seat.layers | held.of(seat.key, seat.person))
 
 
 def _urgency(request: Request) -> tuple[bool, int]:
@@ -87,12 +100,18 @@ class Ordering:
         self.is_busy = False
         """Whether an entry was under way at the last look."""
 
-    def look(self, earlier: Callable[[], ClubState | None], machines: Callable[[], Sequence[str]]) -> ClubState | None:
+    def look(
+        self,
+        earlier: Callable[[], ClubState | None],
+        machines: Callable[[], Sequence[str]],
+        held: Callable[[], Holdings] = Holdings,
+    ) -> ClubState | None:
         """Take what has come, vote, and return the newest state.
 
         Args:
             earlier: returns the club before its first entry; None while this member is bound to no founding.
             machines: see `next_entry`.
+            held: returns what the club's runs have given out.
         """
         store = Store.open(str(mail := mail_folder(self._folder)))
         if not self._has_greeted:
@@ -112,7 +131,7 @@ class Ordering:
             if head is not None and self._published != (published := (state, str(mail), paths)):
                 head.publish(self._folder, store, paths)
                 self._published = published
-            if state is None or not self._step(store, state, machines):
+            if state is None or not self._step(store, state, machines, held):
                 self._at_rest = None if self.is_busy or self._awaits_machine else self._published
                 break
         return state
@@ -121,7 +140,9 @@ class Ordering:
         participant = self._folder / self._folder.name
         return [(participant / "ca.pem").read_text(), *Succession.load(participant).authorities]
 
-    def _step(self, store: Store, state: ClubState, machines: Callable[[], Sequence[str]]) -> bool:
+    def _step(
+        self, store: Store, state: ClubState, machines: Callable[[], Sequence[str]], held: Callable[[], Holdings]
+    ) -> bool:
         """Return whether this has decided an entry, or posted a message."""
         promises, votes = of_voters(state, self.messages)
         if (decided := decision(state, votes)) is not None:
@@ -130,8 +151,9 @@ class Ordering:
         requests = open_requests(state, self.messages)
         self._awaits_machine = any(isinstance(one.intention.changes[0], log.Admit) for one in requests)
         known = tuple(machines()) if self._awaits_machine else ()
-        if self._wanted[0] != (inputs := (state.digest, requests, known)):
-            self._wanted = inputs, next_entry(state, requests, lambda: known)
+        given = held() if self._awaits_machine else Holdings()
+        if self._wanted[0] != (inputs := (state.digest, requests, known, given.entries)):
+            self._wanted = inputs, next_entry(state, requests, lambda: known, given)
         wanted = self._wanted[1]
         self.is_busy = bool(wanted or votes) or not state.entry
         has_posted = False

@@ -13,7 +13,9 @@ from rich.console import Console
 
 from actors.transport.security.credentials import RunCrypto
 from checkpoint.admissions import spans_of, stored_applicants
+from checkpoint.format.holdings import Holding
 from checkpoint.sealing.charter import Admission, Charter, Seat, machine_code
+from checkpoint.storage.holding_marks import marked_holdings
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.club_folder import ClubFolder
@@ -26,7 +28,7 @@ from orchestrator.hosting.log.changes import Intention, Word
 from orchestrator.hosting.log.club_log import ClubLog
 from orchestrator.hosting.log.first_entry import changes_between, waiting_requests
 from orchestrator.hosting.log.ordering import unheard_voters, vote_without_unheard
-from orchestrator.hosting.log.rules import NotReadyError, RuleError, changed, layers_of
+from orchestrator.hosting.log.rules import NotReadyError, RuleError, changed, check_share, layers_of
 from orchestrator.hosting.log.state import ClubState
 from orchestrator.output.standard_streams import can_ask
 from orchestrator.telemetry.incidents.incident import names
@@ -153,6 +155,8 @@ class Governance:
         def agree() -> None:
             with contextlib.suppress(NotReadyError):  # a machine that is admitted in advance has yet to call
                 changed(self._state, intention)
+            if isinstance(admit := intention.changes[0], log.Admit):
+                check_share(self._state, admit.name, Holding("", "", admit.spans).layers | self._held_by(admit))
             self.log.answer(intention, Word.AGREES)
 
         return Question(code, lines, agree, partial(self.log.answer, intention, Word.REFUSES))
@@ -211,12 +215,16 @@ class Governance:
     def _admission(self, name: str, person: str, code: str, stage: int) -> Intention:
         return Intention((log.Admit(code, name, person, spans_of(self._stage_layers(stage))),))
 
+    def _held_by(self, admit: log.Admit) -> frozenset[int]:
+        """Return the layers that runs have given the person. While the host admitted alone, that needed no seat."""
+        return marked_holdings(self._store).of(admit.person)
+
     def _about_admission(self, intention: Intention, stage: int) -> Question:
         (admit,) = intention.changes
         assert isinstance(admit, log.Admit)
         model = self._state.model.layer_shares
         layers = model.layers([stage])
-        total = layers | layers_of(self.charter, admit.person, admit.machine)
+        total = layers | layers_of(self.charter, admit.person, admit.machine) | self._held_by(admit)
         before = f" With her other layers, that is {model.share(total):.0%}." if total != layers else ""
         lines = (
             f"{admit.name} asks for stage {stage}, which is {model.share(layers):.0%} of the model.{before}",

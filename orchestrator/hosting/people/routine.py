@@ -5,9 +5,8 @@ from __future__ import annotations
 import contextlib
 
 from checkpoint.admissions import spans_of
-from checkpoint.format.holdings import Holdings
 from checkpoint.sealing.charter import machine_code
-from checkpoint.storage.holding_marks import from_marks, stored_marks
+from checkpoint.storage.holding_marks import marked_holdings
 from checkpoint.storage.store import Store
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import REVOKED
@@ -70,7 +69,7 @@ def _enter_revocations(club: ClubFolder, club_log: ClubLog) -> None:
 def _enter_holders(club_log: ClubLog, store: Store) -> None:
     """Where the host alone admits, the run gives out the stages. Their holders need seats, to deal keys again."""
     charter = club_log.state.charter
-    held = Holdings(from_marks(stored_marks(store)))
+    held = marked_holdings(store)
     keys = {one.key for one in held.entries if not charter.has_removed(one.key)}
     unseated = {key for key in keys if (seat := charter.seat(key)) is None or not held.of(key) <= seat.layers}
     for key, (name, person) in voted_machines(store, charter.training).items() if unseated else ():

@@ -135,7 +135,10 @@ class Gathering:
             config = replace(config, checkpoint=with_charter(config.checkpoint, charters))
             present = {peer: one for peer, one in present.items() if not charters[-1].has_removed(peer, one.offer.name)}
             for seat in (*charters[-1].seats, *charters[-1].removed):  # the log counts a seat that was never taken, too
+                is_taken = seat.layers <= held.of(seat.key)
                 held.add(seat.key, seat.person, seat.layers)
+                if not (is_taken or model.allows(held.of(seat.key, seat.person))):  # a run has given her other layers
+                    present.pop(seat.key, None)
         stages = earlier_stages(model, config.layout.stages, held, present)
         if empty := [str(one) for one in range(config.layout.stages) if one not in stages.values()]:
             invited = {

@@ -5,9 +5,11 @@ from __future__ import annotations
 import itertools
 import random
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
+from checkpoint.format.holdings import Holding, Holdings
 from checkpoint.sealing.charter import Charter, Seat, followed, machine_code
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.sealing.mailbox import LIFETIME
@@ -16,8 +18,10 @@ from orchestrator.hosting.formats.versions import Version, VersionState
 from orchestrator.hosting.log import changes as log
 from orchestrator.hosting.log.ballots import Look, Save, Voter, VoterRecord, decision, of_voters
 from orchestrator.hosting.log.changes import ClubFile, Entry, Intention, Model, Signature, Word
+from orchestrator.hosting.log.club_log import Request
 from orchestrator.hosting.log.head import Head
 from orchestrator.hosting.log.messages import NO_BALLOT, Ballot, Promise, Vote
+from orchestrator.hosting.log.ordering import next_entry
 from orchestrator.hosting.log.rules import REFUSED, NotReadyError, fold, with_file_change
 from orchestrator.hosting.log.state import ClubState
 from orchestrator.hosting.log.voter_file import FILE, VoterFile, mark_restored
@@ -89,6 +93,23 @@ def test_a_person_stays_within_her_share_with_any_approvals_machines_and_removal
     state = fold(state, signed(state, log.Remove("Cy", "site-cy"), "Ada Bo"))
     for change, key, problem in ((admit(0), CY, "was removed"), (admit(1, "dd" * 32, "Cy-2"), "dd" * 32, "100%")):
         assert problem in fold(state, signed(state, change, "Bo", machine=key)).settled[-1].problem
+
+
+@pytest.mark.parametrize(
+    ("runs_rule", "held", "seats"),
+    [("trustees", (), [0, 1]), ("trustees", HALVES[1:], [1]), ("host", (), []), ("host", HALVES[1:], [1])],
+)
+def test_a_seat_is_proposed_only_if_it_fits_what_the_runs_give_out(monkeypatch, runs_rule, held, seats):
+    monkeypatch.setattr(ClubState, "notice", SimpleNamespace(settings={"checkpoint.admission": runs_rule}))
+    state = club()
+
+    def is_proposed(stage, agreeing, refusing=""):
+        entry = signed(state, admit(stage), agreeing, refusing, machine=CY)
+        request = Request(entry.intention, entry.signatures)
+        return next_entry(state, [request], lambda: [CY], Holdings([Holding(CY, "site-cy", held)])) == entry
+
+    assert [stage for stage in (0, 1) if is_proposed(stage, "Bo")] == seats
+    assert is_proposed(0, "", refusing="Ada Bo")
 
 
 def test_no_signature_counts_twice_after_a_refusal_or_in_a_later_year():
