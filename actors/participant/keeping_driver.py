@@ -127,6 +127,7 @@ class KeepingDriver:
         self._told: object = None
         """What the keeper was last told of the folder and the run."""
         self._tidied: object = None
+        self._counted: object = None
         self._problem = ""
         self._full_until = -math.inf
         self._lacked = 0
@@ -297,8 +298,12 @@ class KeepingDriver:
     def _count_copies(self, run: RunState) -> None:
         disks = self._disks()
         newest = run.newest
-        settled = {id: one for id, one in self._folder.manifests.items() if newest and id <= newest}
-        copies = {id: stage_copies(one, disks) for id, one in settled.items() if run.may_exist(id)}
+        manifests = self._folder.manifests.items()
+        settled = {id: one for id, one in manifests if newest and id <= newest and run.may_exist(id)}
+        if self._counted == (inputs := (newest, settled, disks)):
+            return
+        self._counted = inputs
+        copies = {id: stage_copies(one, disks) for id, one in settled.items()}
         self._whole = sorted((id for id in copies if all(copies[id])), reverse=True)
         self.copies = (newest, copies[newest]) if newest is not None and newest in copies else None
 

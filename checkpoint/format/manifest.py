@@ -61,7 +61,7 @@ class Manifest:
     @cached_property
     def digest(self) -> str:
         """Hash of the file."""
-        return digest(self.to_bytes())
+        return digest(self._encoded())
 
     @property
     def tensor_bytes(self) -> int:
@@ -86,6 +86,11 @@ class Manifest:
 
     def to_bytes(self) -> bytes:
         """Return the file's content. Raises MalformedError (a ValueError) when `parse_manifest` would refuse it."""
+        data = self._encoded()
+        parse_manifest(data)
+        return data
+
+    def _encoded(self) -> bytes:
         body: JsonObject = {
             "format": FORMAT,
             "version": self.version,
@@ -102,9 +107,7 @@ class Manifest:
         }
         if self.seal is not None:
             body["seal"] = self.seal.to_json()
-        data = encode(body | {"digest": digest(encode(body))})
-        parse_manifest(data)
-        return data
+        return encode(body | {"digest": digest(encode(body))})
 
 
 def parse_manifest(data: bytes) -> Manifest:

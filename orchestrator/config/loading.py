@@ -125,9 +125,12 @@ def as_settings(config: RunConfig) -> dict[str, Any]:
 
 def as_yaml(config: RunConfig, *, for_sharing: bool = False, values_of: Callable[[RunConfig], Any] = as_dict) -> str:
     """Return the config as YAML; `for_sharing` without the user's folders and credentials."""
-    values = json.loads(json.dumps(values_of(config)))
-    text: str = yaml.safe_dump(
-        shareable(values) if for_sharing else values, sort_keys=False, allow_unicode=True, width=120
+    encoded = json.dumps(values_of(config))
+    values = json.loads(encoded)
+    # libyaml is several times as fast, but escapes special characters in another way.
+    dumper = yaml.CSafeDumper if yaml.__with_libyaml__ and "\\" not in encoded else yaml.SafeDumper
+    text: str = yaml.dump(
+        shareable(values) if for_sharing else values, Dumper=dumper, sort_keys=False, allow_unicode=True, width=120
     )
     return text
 

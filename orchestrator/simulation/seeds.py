@@ -30,8 +30,10 @@ def many(
     """Run the world of every seed. Returns how many seeds reached each thing, and the failures."""
     reached: Counter[str] = Counter()
     broken: list[str] = []
+    seeds = list(seeds)
+    chunk = min(8, 1 + len(seeds) // 1000)  # few seeds are long ones, and a last chunk would leave the other cores idle
     with multiprocessing.get_context("fork").Pool(jobs, gc.freeze) as pool:  # frozen: all that this process has
-        for _, found, failure in pool.imap_unordered(partial(_attempt, one), seeds, chunksize=8):
+        for _, found, failure in pool.imap_unordered(partial(_attempt, one), seeds, chunksize=chunk):
             reached += found
             if failure:
                 broken.append(failure)

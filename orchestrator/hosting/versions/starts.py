@@ -16,7 +16,6 @@ from checkpoint.format.holdings import Holdings
 from checkpoint.sealing.charter import Charter, Seat
 from checkpoint.storage.store import Store
 from orchestrator.config.checks import check
-from orchestrator.config.loading import as_yaml
 from orchestrator.config.run_config import RunConfig
 from orchestrator.hosting.folder.host_record import Training
 from orchestrator.hosting.folder.settings import as_noticed
@@ -36,7 +35,7 @@ from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.founding import founding_signature, genesis_of
 from orchestrator.run.participants.guest_store import RESUME, RULES, URL, shared_service, shared_url
 from orchestrator.run.participants.invitations import RunData
-from orchestrator.run.participants.run_settings import shared_settings
+from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.participants.site_shares import held_before
 from orchestrator.run.resolve import resolve_data
 from orchestrator.serving.served_config import served_config
@@ -181,7 +180,7 @@ class Gathering:
 
     def _notice(self, config: RunConfig) -> Notice:
         store = config.checkpoint
-        settings = shared_settings(as_yaml(config))
+        settings = shared_settings_of(config)
         if store.is_sealed:
             settings |= {f"checkpoint.{name}": getattr(store, name) for name in RULES}
         if store.is_sealed and not store.keepers:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -54,8 +55,17 @@ def shared_settings(config_text: str) -> dict[str, Any]:
 
     Defaults are left out, except for those that depend on other settings: the model's sizes and the codec's name.
     """
+    return _shared(yaml.safe_load(config_text))
+
+
+def shared_settings_of(config: RunConfig) -> dict[str, Any]:
+    """Return the `shared_settings` of a config that is at hand."""
+    return _shared(json.loads(json.dumps(as_dict(config))))
+
+
+def _shared(values: dict[str, Any]) -> dict[str, Any]:
     defaults = dict(flat(as_dict(RunConfig())))
-    given = dict(flat(without_added_defaults(yaml.safe_load(config_text))))
+    given = dict(flat(without_added_defaults(values)))
     found = {
         key: value
         for key, value in given.items()

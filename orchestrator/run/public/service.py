@@ -23,7 +23,6 @@ from actors.transport.connections.sockets import lan_host
 from actors.transport.security.identity import Identity, Owner, authority_id, chain_as_der
 from actors.transport.security.vouchers import Delegate, Voucher
 from actors.transport.wire.levels import speaks
-from orchestrator.config.loading import as_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.stored.source_digest import unchecked_sources
@@ -31,7 +30,7 @@ from orchestrator.installation.versions import VERSION
 from orchestrator.output.shareable import shareable
 from orchestrator.run.participants.guest_store import shared_service
 from orchestrator.run.participants.invitations import RunData, read_invitation
-from orchestrator.run.participants.run_settings import shared_settings
+from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.participants.tickets import Ticket, reachable_addresses
 from orchestrator.run.public.accounts import account_check
 from orchestrator.run.public.capacity import joining, present, room
@@ -298,7 +297,7 @@ def _founders(status: MeshStatus) -> tuple[ParticipantStatus, ...]:
 
 def contributors_settings(config: RunConfig, say: Callable[[str], None]) -> dict[str, Any]:
     """Return the settings in a contributor's ticket. It reads the data itself only if it can check each block."""
-    settings = shared_settings(as_yaml(config))
+    settings = shared_settings_of(config)
     is_shared = settings.get("data.source") != NO_CORPUS
     secret = {key for key, value in settings.items() if "://" in str(value) and shareable(value) != value}
     has_secret = any(key.startswith("data.") for key in secret)

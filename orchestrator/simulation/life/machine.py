@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 
 from actors.participant.runtime import ParticipantRuntime
@@ -62,7 +63,7 @@ class Machine:
         finally:
             os.environ[STATE] = before
 
-    @property
+    @cached_property
     def folder(self) -> Path:
         """Its folder of the club."""
         return self.disk / "tessera" / "joined" / CLUB / self.name
