@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import random
 import time
+import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
@@ -41,7 +42,7 @@ LIVES = "lives"
 
 def options(parser: argparse.ArgumentParser) -> None:
     """Add the options of this benchmark."""
-    parser.add_argument("--seeds", type=int, default=500, help="the number of worlds")
+    parser.add_argument("--seeds", type=int, default=500, help="the number of worlds; 1 prints the trace of a failure")
     parser.add_argument("--first", type=int, help="the first seed; by default a random one")
     parser.add_argument("--jobs", type=int, default=2, help="the number of processes")
     parser.add_argument("--kind", choices=KINDS, default=KINDS[0], help="what the seeds draw")
@@ -53,9 +54,9 @@ def run(options: argparse.Namespace) -> dict[str, float]:
     first = random.randrange(10**9) if options.first is None else options.first
     say = Console().out
     say(f"Seeds {first} to {first + options.seeds - 1}.")
-    one = partial(outcome, kind=getattr(options, "kind", KINDS[0]))
+    one = partial(outcome, kind=getattr(options, "kind", KINDS[0]), shows_trace=options.seeds == 1)
     with planted(options.plant) if options.plant else nullcontext():
-        counts, unbuilt = many(one, range(first, first + options.seeds), options.jobs, say)
+        counts, unbuilt = many(one, range(first, first + options.seeds), options.jobs, say, shows_progress=True)
     counts[BROKEN] += len(unbuilt)
     say(pair_table(counts))
     say("\n".join(["Lives with", *(f"{counts[_in_life(name)]:4} {name}" for name in OCCURRENCES)]))
@@ -69,34 +70,36 @@ def run(options: argparse.Namespace) -> dict[str, float]:
     }
 
 
-def outcome(seed: int, kind: str = KINDS[0]) -> Counter[str]:
+def outcome(seed: int, kind: str = KINDS[0], *, shows_trace: bool = False) -> Counter[str]:
     """Return what has occurred in the world of a seed, its kind of failure, and its processor time."""
     began = time.process_time()
     is_life = kind == "life" or (kind == "both" and seed % 3 == 2)
     is_careless = kind == "careless" or (kind == "both" and seed % 6 == 5)
-    counts = _life(seed, is_careless=is_careless) if is_life or is_careless else _training(seed)
+    failures = partial(_failures, seed, shows_trace=shows_trace)
+    counts = _life(seed, failures, is_careless=is_careless) if is_life or is_careless else _training(seed, failures)
     return counts + Counter(milliseconds=round(1000 * (time.process_time() - began)))
 
 
-def _training(seed: int) -> Counter[str]:
+def _training(seed: int, failures: Callable[..., Counter[str]]) -> Counter[str]:
     with MonthsWorld(story_of(seed)) as world:
-        counts = _failures(seed, world.train, partial(audit, world))
+        counts = failures(world.train, partial(audit, world))
     return counts + Counter(_key(pair) for pair in PAIRS if set(pair) <= world.met)
 
 
-def _life(seed: int, *, is_careless: bool) -> Counter[str]:
+def _life(seed: int, failures: Callable[..., Counter[str]], *, is_careless: bool) -> Counter[str]:
     with LifeWorld(seed) as world:
         player = CarelessPlayer(world, careless_life(seed)) if is_careless else Player(world, life_of(seed))
-        counts = _failures(seed, partial(play, player))
+        counts = failures(partial(play, player))
     return counts + Counter([LIVES, *map(_in_life, player.met)])
 
 
-def _failures(seed: int, *parts: Callable[[], None]) -> Counter[str]:
+def _failures(seed: int, *parts: Callable[[], None], shows_trace: bool) -> Counter[str]:
     try:
         for part in parts:
             part()
     except Exception as error:  # any exception breaks this world, and the others still count
-        Console().out(f"seed {seed}: {getattr(error, 'what', repr(error))}")
+        summary = f"seed {seed}: {getattr(error, 'what', repr(error))}"
+        Console().out(traceback.format_exc() if shows_trace else summary, highlight=False)
         return Counter([FAILURES.get(type(error), BROKEN)])
     return Counter()
 

@@ -10,11 +10,15 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from rich.console import Console
+from rich.progress import track
+
 TOTAL = "total "
 """Prefix of what is counted each time it happens, instead of once for each seed."""
+_Result = tuple[int, Counter[str], str]
 
 
-def _attempt(one: Callable[[int], Counter[str]], seed: int) -> tuple[int, Counter[str], str]:
+def _attempt(one: Callable[[int], Counter[str]], seed: int) -> _Result:
     try:
         return seed, one(seed), ""
     except Exception as error:
@@ -26,6 +30,8 @@ def many(
     seeds: Iterable[int],
     jobs: int,
     tell: Callable[[str], None] = lambda text: None,
+    *,
+    shows_progress: bool = False,
 ) -> tuple[Counter[str], list[str]]:
     """Run the world of every seed. Returns how many seeds reached each thing, and the failures."""
     reached: Counter[str] = Counter()
@@ -33,7 +39,12 @@ def many(
     seeds = list(seeds)
     chunk = min(8, 1 + len(seeds) // 1000)  # few seeds are long ones, and a last chunk would leave the other cores idle
     with multiprocessing.get_context("fork").Pool(jobs, gc.freeze) as pool:  # frozen: all that this process has
-        for _, found, failure in pool.imap_unordered(partial(_attempt, one), seeds, chunksize=chunk):
+        results: Iterable[_Result] = pool.imap_unordered(partial(_attempt, one), seeds, chunksize=chunk)
+        if shows_progress:  # its thread begins after the forks
+            results = track(
+                results, "Worlds", len(seeds), console=Console(stderr=True), transient=True, refresh_per_second=1
+            )
+        for _, found, failure in results:
             reached += found
             if failure:
                 broken.append(failure)
