@@ -308,13 +308,16 @@ class KeepingDriver:
         self.copies = (newest, copies[newest]) if newest is not None and newest in copies else None
 
     def _tidy(self, named: Collection[CheckpointId], run: RunState, *, is_short: bool) -> None:
-        """A member that is short of room keeps the data of the newest whole checkpoint only."""
+        """A member that is short of room keeps the data of only the newest whole checkpoint and the best one."""
         rules = self._rules
         folder = self._folder
         disks = self._disks()
         run = replace(run, whole=next(iter(self._whole), None))
-        provable = set(last_before_gap(folder.store, self._context.setup.run_id))
-        spared = Spared(run.whole, provable | live_checkpoints(disks, run, rules), rules.first_timeline, rules.resumed)
+        needed = set(last_before_gap(folder.store, self._context.setup.run_id))
+        # Readers take the best checkpoint from the manifest. This member's decision may be older or newer than that.
+        bests = (one.best for id, one in folder.manifests.items() if id in (run.newest, run.whole))
+        needed.update(best.checkpoint for best in bests if best and best.checkpoint)
+        spared = Spared(run.whole, needed | live_checkpoints(disks, run, rules), rules.first_timeline, rules.resumed)
         completed = {*named, *filter(run.may_exist, checkpoints_with(Kind.MANIFEST, disks))}
         if named:
             folder.drop_attempts(spared, completed)
@@ -323,7 +326,7 @@ class KeepingDriver:
         folder.tidy(RetentionPolicy(rules.keep_last, rules.keep_every_n, rules.keep_hours * 3600.0), spared)
         if is_short:
             fewest = live_checkpoints(disks, run, replace(rules, keep_last=1))
-            folder.drop_data(replace(spared, live=provable | fewest))
+            folder.drop_data(replace(spared, live=needed | fewest))
 
     def is_given_up(self, id: CheckpointId) -> bool:
         """Whether the run should return to an older checkpoint, because files of this one have long been missing."""

@@ -99,6 +99,10 @@ def test_the_last_validation_outlasts_a_partition_that_is_too_short_to_break_a_l
     assert {Trouble.STOP, Trouble.PARTITION} <= play(story_of(12_001_000)).met
 
 
+def test_a_keeper_whose_disk_is_full_keeps_the_checkpoint_that_the_newest_manifest_calls_the_best():
+    assert {Feature.PATIENCE, Trouble.FULL_DISK, Trouble.WIPED_DISK} <= play(story_of(13_000_207)).met
+
+
 def test_failed_attempts_are_deleted_although_the_run_has_named_no_checkpoint_yet():
     assert Trouble.STORE_OUTAGE in play(story_of(9_200_200)).met
 
