@@ -56,9 +56,9 @@ def next_entry(
 
 
 def _fits_runs(state: ClubState, seat: Seat, held: Holdings) -> bool:
-    """A run whose host admits alone chooses the stages, so an approval from before it may name another one."""
+    """A run that has begun while the host admitted alone still chooses the stages, whichever the trustees approve."""
     is_runs_choice = state.notice.settings.get("checkpoint.admission") != "trustees"
-    if is_runs_choice and not seat.layers <= held.of(seat.key):
+    if is_runs_choice and state.charter.admission == "trustees" and not seat.layers <= held.of(seat.key):
         return False
     return state.model.layer_shares.allows(seat.layers | held.of(seat.key, seat.person))
 
