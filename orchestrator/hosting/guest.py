@@ -208,7 +208,9 @@ class GuestCommand:
         """Ask for notices. Without a run the guest also exchanges mail, which another thread does during one."""
         reached: list[str] = []
         request = self._request(draft)
-        answers = ask_all(self._greeter, self._addresses, request, self._charters, self._system.network, reached.append)
+        applies_at = draft.address if draft else ""
+        network = self._system.network
+        answers = ask_all(self._greeter, self._addresses, request, self._charters, network, reached.append, applies_at)
         for address in reached:
             self._duties.courier.reached(address)
         if self._stop is None:

@@ -663,3 +663,11 @@ def test_a_successor_calls_the_restored_founder_who_takes_herself_for_the_host()
         player = CarelessPlayer(world, careless_life(9_800_315))
         play(player)
         assert player.met >= {"take-over", "restore"}
+
+
+@pytest.mark.large
+def test_a_former_host_in_her_old_run_hides_no_successor_and_is_refused_by_no_rival():
+    with LifeWorld(14_000_291) as world:
+        player = CarelessPlayer(world, careless_life(14_000_291))
+        play(player)
+        assert "take-over" in player.met and "refuses this machine" not in world.machines["Olga"].refusal

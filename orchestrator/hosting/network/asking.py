@@ -61,6 +61,7 @@ def ask_all(
     charters: Sequence[Charter] = (),
     network: Network = NETWORK,
     reached: Callable[[str], None] = lambda address: None,
+    applies_at: str = "",
 ) -> tuple[Answer, ...]:
     """Return the notices at these addresses. Raises ConfigError if the host refuses the application in `request`.
 
@@ -71,14 +72,31 @@ def ask_all(
         charters: the known ones, by which a new host is believed.
         network: makes the calls.
         reached: gets each address at which a member has answered, also with a notice that cannot be checked yet.
+        applies_at: the only address whose refusal counts. A member who waits to become the host has a lobby, too.
     """
+
+    def ask_one(address: str) -> Answer | None:
+        try:
+            return _ask(greeter, address, request, charters, network, reached)
+        except ConfigError:
+            if applies_at in ("", address):
+                raise
+            return None
+
     answers = []
-    for answer in network.at_each(addresses, lambda one: _ask(greeter, one, request, charters, network, reached)):
+    for answer in network.at_each(addresses, ask_one):
         if answer is not None:
             answers.append(answer)
-            if answer.decision or not answer.notice.founders:  # the host itself, so dead addresses cost no time
+            is_from_host = bool(answer.decision) or not answer.notice.founders
+            if is_from_host and not _is_of_former_host(answer.notice, charters):  # so dead addresses cost no time
                 break
     return tuple(answers)
+
+
+def _is_of_former_host(notice: Notice, charters: Sequence[Charter]) -> bool:
+    """Her run may go on while her successor gathers the members."""
+    named = notice.charters[-1].digest if notice.charters else notice.charter
+    return any(one.authority != charters[-1].authority and one.digest == named for one in charters)
 
 
 def correct(greeter: Greeter, address: str, correction: Correction, network: Network = NETWORK) -> None:
