@@ -162,10 +162,26 @@ def _await_consent(
     sleep: Callable[[float], None],
     system: System,
 ) -> None:
+    look = logging_failures(Duties(club, say, None, system.clock, system.network).look, "duties")
+    addresses = known_addresses(club)
+
+    def follow_log() -> None:
+        if running_join(club.folder) is None:  # else that command orders the log
+            look(addresses, is_paced=True)
+        sleep(LOOK_S)
+
     rules = Governance(club)
-    since = rules.log.state.entry
     proposal = rules.with_own_host(authority, contacts)
     intention = rules.intention_of(proposal)
+    if rules.is_being_withdrawn(intention):
+        # The trustees may have agreed first, and no other command may be running here that would hear of it.
+        say("You have withdrawn this request. This command waits for enough trustees, and asks again if it has to.")
+        while (rules := Governance(club)).is_being_withdrawn(intention):
+            follow_log()
+        if rules.charter.authority == authority.decode():
+            return
+        proposal = rules.with_own_host(authority, contacts)
+    since = rules.log.state.entry
     if missing := rules.propose(proposal):
         say(
             f"{rules.charter.host}, or {missing} more of the trustees, have to run `tessera trustee approve`. Tell "
@@ -174,17 +190,13 @@ def _await_consent(
         )
     if outdated := rules.log.outdated():
         say(upgrade_sentence(outdated))
-    look = logging_failures(Duties(club, say, None, system.clock, system.network).look, "duties")
-    addresses = known_addresses(club)
     while (state := club.state()).charter.authority != authority.decode():
         settled = state.outcome(intention.digest)
         if settled is not None and settled.entry > since:
             raise ConfigError(f"{club.folder.name} does not become the host. {settled.problem}".strip())
         if state.entry > since + mailbox.LIFETIME:
             raise ConfigError("The request has waited too long. Repeat this command.")
-        if running_join(club.folder) is None:  # else that command orders the log
-            look(addresses, is_paced=True)
-        sleep(LOOK_S)
+        follow_log()
 
 
 def _replace_owner(training: Training) -> None:

@@ -313,10 +313,14 @@ class Governance:
     def propose(self, proposal: Charter) -> int:
         """Put a proposal where the trustees see it, with this person's consent. Return how many more are needed."""
         intention = self.intention_of(proposal)
-        if self.log.request(intention).has_word(intention.asker, Word.WITHDRAWS):
+        if self.is_being_withdrawn(intention):
             raise ConfigError("You have just withdrawn this request. Ask again once enough trustees have been on.")
         self.log.ask(intention)
         return self.log.missing(intention)
+
+    def is_being_withdrawn(self, intention: Intention) -> bool:
+        """Whether its asker has withdrawn a request, and this machine knows of no entry that settles it."""
+        return self.log.request(intention).has_word(intention.asker, Word.WITHDRAWS)
 
     def own_requests(self) -> list[Intention]:
         """Return what this machine has asked for, and can still withdraw."""
