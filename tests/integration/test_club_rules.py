@@ -13,10 +13,12 @@ from functools import partial
 import pytest
 
 from benchmarks import years
+from checkpoint.format.holdings import Holding
 from checkpoint.format.seal import key_name
 from checkpoint.load import load_keys, load_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.charter import Charter, machine_code
+from checkpoint.storage.holding_marks import marks_of, write_marks
 from orchestrator.cli.club_rules import club_rules_command
 from orchestrator.cli.joining.owner import revoke
 from orchestrator.config.run_config import ConfigError
@@ -457,6 +459,54 @@ def test_a_run_whose_host_admits_alone_keeps_to_a_seat_that_was_never_taken():
         on(player, cy)
         player.until(lambda: "Cy" in player.world.held, "Cy has a stage")
         assert player.world.held["Cy"] == {crowded}
+
+
+def test_nobody_founds_a_run_with_her_seat_if_an_earlier_run_has_given_her_the_other_layers():
+    with club() as player:
+        olga, ada, bo = player.members
+        cy = player.invite("mesh.stage=0")
+        player.until(lambda: cy.peer and sees(ada, machine_code(cy.peer)), "Cy has applied")
+        off(player, cy)
+        approve(player, machine_code(cy.peer), ada)
+        player.until(lambda: olga.state.charter.seat(cy.peer), "Cy has a seat")
+        person = olga.state.charter.seat(cy.peer).person
+        write_marks(olga.store, marks_of([Holding.of("laptop", person, olga.state.model.layer_shares.layers([1]))]))
+
+        off(player, ada, bo)
+        player.world.type(olga, player._hosts(version=2, continues=True))
+        on(player, cy)
+        player.until(lambda: cy.runtime, "Cy is back in the old run")
+        player.until(lambda: not cy.runtime, "Cy waits for the next one")
+        player.wait(5)
+        on(player, ada, bo)
+        player.until(lambda: olga.notice.answering == 2, "version 2 answers")
+        assert "Cy" not in player.world.held and cy.peer not in {one.peer_id for one in olga.notice.founders}
+
+
+@pytest.mark.parametrize("agrees_first", [True, False])
+def test_a_successor_who_has_withdrawn_unheard_takes_over_by_the_same_command(agrees_first):
+    with club() as player:
+        olga, ada, bo = player.members
+        player.host = ada
+        command = player._hosts(take_over=True)
+        player.world.type_beside(ada, command)
+        player.until(lambda: rules(bo, Governance.questions), "Bo hears of it")
+        (code,) = (one.code for one in rules(bo, Governance.questions))
+        off(player, ada)
+        rules(ada, lambda one: one.withdraw(*one.own_requests()))
+        entry = bo.state.entry
+        if agrees_first:
+            approve(player, code, bo)
+            player.until(lambda: bo.state.charter.host == "Ada", "the others have agreed")
+
+        player.world.type(ada, command)
+        on(player, ada)
+        if not agrees_first:
+            player.until(lambda: bo.state.entry > entry, "the withdrawal is an entry")
+            assert bo.state.charter.host == "Olga"
+            approve(player, code, bo)
+        player.until(lambda: all(one.notice.host == "Ada" for one in (olga, ada, bo)), "all follow Ada")
+        assert has_said(player, ada, "You have withdrawn this request")
 
 
 def newcomer_before_a_succession(player):

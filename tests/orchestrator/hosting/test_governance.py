@@ -12,10 +12,12 @@ import pytest
 from actors.keeping.listing import HANDED_OVER, LEAVING
 from actors.transport.security.identity import Identity
 from checkpoint.admissions import Applicant
+from checkpoint.format.holdings import Holding
 from checkpoint.load import load_first_keys, load_keys, load_manifest
 from checkpoint.sealing import resealing
 from checkpoint.sealing.charter import followed, machine_code, post_consent, stored_charters
 from checkpoint.sealing.keys import PrivateKey
+from checkpoint.storage.holding_marks import marks_of, write_marks
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import load
 from orchestrator.hosting import succession as take_over
@@ -135,6 +137,19 @@ def test_a_dealer_learns_only_the_keys_of_her_own_layers(finished, capsys, monke
     Machines(finished).settle()
     seats = rules(finished, "Ada").charter.seats
     assert dealt.keys() == {one.key for one in seats} and all(dealt[one.key] <= one.layers for one in seats)
+
+
+def test_a_dealer_gets_no_keys_for_her_seat_if_a_run_has_given_her_the_other_layers(finished, capsys):
+    replace_lost_key(finished, capsys)
+    seats = rules(finished, "Olga").charter.seats
+    ada = next(one for one in seats if one.name == "Ada")
+    other = next(one for one in seats if one.layers != ada.layers)
+    write_marks(Store.open(ClubFolder.find("club").url), marks_of([Holding("laptop", ada.person, other.spans)]))
+    copy_kept_files(finished)
+
+    with patch.object(resealing.Dealing, "of", wraps=resealing.Dealing.of) as deal:
+        Machines(finished).settle()
+    assert {call.args[-1] for call in deal.call_args_list} == {one.key for one in seats} - {ada.key}
 
 
 def test_a_change_does_not_count_if_a_dealer_has_split_wrong_keys(finished, capsys, monkeypatch):
