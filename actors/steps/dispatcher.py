@@ -248,7 +248,7 @@ class Dispatcher:
     def _tick(self, stalled_s: float) -> None:
         context = self._context
         if stalled_s:
-            context.timeouts.extend_after_stall(stalled_s)
+            context.timeouts.extend_after_stall(stalled_s, context.now)
             for member in context.view.members:
                 if member.peer_id in context.peers.reachable:
                     context.greet(member.peer_id, DecisionRequest(context.decision.slot))

@@ -116,11 +116,15 @@ class AdaptiveTimeouts:
         """Stop all timers. What was measured stays."""
         self._open.clear()
 
-    def extend_after_stall(self, seconds: float) -> None:
-        """This process did not run for a while, so it could not hear the peers that it waits for."""
+    def extend_after_stall(self, seconds: float, now: float = math.inf) -> None:
+        """This process did not run for a while, so it could not hear the peers that it waits for.
+
+        No wait begins later than `now`: messages that were read before the stall was noticed have started new ones.
+        """
         for wait in self._open.values():
-            wait.since += seconds
-            wait.deadline += seconds
+            missed = min(seconds, now - wait.since)
+            wait.since += missed
+            wait.deadline += missed
 
     def next_deadline(self) -> float | None:
         """Return when the next timer expires or its peer becomes suspect; None without timers."""

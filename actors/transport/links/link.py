@@ -280,7 +280,7 @@ class PeerLink:
 
     def extend_after_stall(self, seconds: float) -> None:
         """This process did not run for a while."""
-        self._liveness.extend_after_stall(seconds)
+        self._liveness.extend_after_stall(seconds, self._loop.time())
 
     def on_dial_refused(self) -> None:
         """The peer's machine refused a connection. If the link is broken, too, the peer's process has ended."""

@@ -91,12 +91,12 @@ class Liveness:
             return LinkState.LOST
         return LinkState.BROKEN if formed else LinkState.DIALING
 
-    def extend_after_stall(self, seconds: float) -> None:
-        """This process did not run for a while."""
-        self._wanted_at += seconds
-        self.heard_at += seconds
+    def extend_after_stall(self, seconds: float, now: float = math.inf) -> None:
+        """This process did not run for a while. What has happened since it woke up does not move past `now`."""
+        self._wanted_at = min(now, self._wanted_at + seconds)
+        self.heard_at = min(now, self.heard_at + seconds)
         if self._broken_at is not None:
-            self._broken_at += seconds
+            self._broken_at = min(now, self._broken_at + seconds)
 
     def reason_lost(self, now: float) -> str | None:
         """Return why the peer is lost; None if it is not, or if the loss was reported."""

@@ -186,6 +186,16 @@ def test_the_next_deadline_is_the_first_of_all() -> None:
     assert one.next_deadline() == 3.0
 
 
+def test_a_wait_that_begins_after_a_sleep_is_not_longer_by_that_sleep() -> None:
+    one = AdaptiveTimeouts(FLOOR)
+    one.after(0.0, "before", 20.0, "")
+    one.after(3605.0, "after", 20.0, "")
+    one.extend_after_stall(3600.0, now=3605.0)
+    assert one.next_deadline() == 3620.0
+    one.cancel("before")
+    assert one.next_deadline() == 3625.0
+
+
 def test_a_stall_of_this_process_is_not_blamed_on_peers() -> None:
     """Five seconds in which nothing ran: all deadlines and doubts move by five, and the pause is not measured."""
     one = AdaptiveTimeouts(FLOOR)

@@ -106,3 +106,12 @@ def test_the_state_for_users(story: Story, paths: set[Path], silent: bool, forme
 
 def test_an_idle_link_is_pinged_three_times_before_its_peer_counts_as_silent() -> None:
     assert all(profile.idle_ping_s <= profile.silence_s / 3 for profile in PROFILES.values())
+
+
+def test_a_peer_that_is_heard_after_a_sleep_of_this_process_may_not_be_silent_for_as_long() -> None:
+    liveness = Liveness(TIMES, 0.0)
+    liveness.on_up(0.0)
+    liveness.on_bytes(3600.0)
+    liveness.extend_after_stall(3600.0, now=3600.0)
+    assert liveness.reason_lost(3600.0 + TIMES.silence_s - 0.1) is None
+    assert "silent" in liveness.reason_lost(3600.0 + TIMES.silence_s + 0.1)
