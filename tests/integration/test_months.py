@@ -302,6 +302,22 @@ def test_a_leader_that_restarts_when_every_vote_is_needed_is_soon_followed_again
         world.until(lambda: world.newest.slot > slot, 90, "the next decision")
 
 
+@pytest.mark.parametrize("restarts", [2, 3])
+def test_the_others_catch_up_with_a_leader_that_has_restarted_again_and_again_when_every_vote_is_needed(restarts):
+    """Each restart puts its ballot one turn ahead. Seed 16000353 waited for timeouts that doubled with every ballot."""
+    with MonthsWorld(Story(0, (2, 2), BUCKET | LIARS, steps=4)) as world:
+        world.until(lambda: all(home.participant and home.participant.step >= 1 for home in world.up()), 100)
+        for _ in range(restarts):
+            for home in world.up():
+                world.crash(home, machine=True)
+                world.switch_on(home)
+            world.until(lambda later=world.now + 3: world.now > later, 10)
+        (leader,) = (one for one in world.up() if one.participant.context.paxos.promised == 4 * restarts)
+        world.crash(next(one for one in world.founders if one.spec.stage != leader.spec.stage), machine=True)
+        slot = world.newest.slot
+        world.until(lambda: world.newest.slot > slot, 60 * restarts, "the next decision")
+
+
 def test_the_others_soon_catch_up_with_the_ballot_of_a_restarted_leader_whose_stage_they_need():
     with MonthsWorld(Story(0, (1, 3), BUCKET | LIARS, steps=9)) as world:
         host = world.founders[0]

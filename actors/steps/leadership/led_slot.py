@@ -350,13 +350,16 @@ class LedSlot:
         """Whether the pause may be for a voter that has promised a higher ballot, as a leader does after a restart.
 
         It can never follow this leader, so the others have to catch up with it. A liar gains nothing by claiming that
-        for a missing stage, which already waits for each reachable replica that does not report.
+        for a missing stage, which already waits for each reachable replica that does not report, or in an election
+        that lacks a quorum without its vote.
         """
         context = self.context
         reports = self.member_reports
-        if self.paused is None or not self.has_worked:
+        if self.paused is None:
             return False
         ahead = (context.paxos.voters_ahead & context.peers.reachable) - reports.reports.keys()
+        if not self.has_worked:
+            return bool(ahead) and context.has_quorum and not context.paxos.has_quorum_of_promises
         if self.paused.reason is PauseReason.STAGE_MISSING:
             missing = reports.missing_stages()
             return any(one.peer_id in ahead and one.stage in missing for one in context.view.members)
