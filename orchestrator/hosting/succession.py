@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from actors.messaging.gossip_driver import read_saved
@@ -13,6 +14,7 @@ from actors.participant.storage.state_dir import NOTICE
 from actors.transport.security.identity import Owner
 from checkpoint.sealing import mailbox
 from checkpoint.storage.atomic_file import atomic_write
+from checkpoint.storage.file_lock import FileLock
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.given import from_argument
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -35,6 +37,7 @@ NEXT_OWNER = "next.owner"
 """The folder with the authority that a member has proposed. It becomes `owner` once that member is the host."""
 MODEL = "model.json"
 """The file in a successor's folder that says where the base model is, as `tessera join` has named it."""
+LOCK = "take-over.lock"
 LOOK_S = 1.0
 OF_THE_CLUB = ("model.", "layout.", "checkpoint.keepers", "data.tokenizer")
 """The settings that a successor gets from the club, whatever her config file says. No version can change them."""
@@ -123,20 +126,38 @@ def take_over(
     """
     club = inherited_club(config.run_id, name, takes_over=True) or club_named(config.run_id)
     folder = club.folder
-    known = Training.find(club.name)
-    if known is not None and not is_succeeded(known):
-        return
-    training = with_port(Training(config.run_id, folder.name), config.mesh, port, address, relay)
-    authority = Owner.load_or_create(folder / NEXT_OWNER).ca_pem
-    with system.opened_port(training, config.mesh, say) as contacts:
-        training = replace(training, contacts=contacts, asked=asked_settings(config))
-        if Governance(club).charter.authority != authority.decode():
-            lobby = system.lobby(training, bound_host(training, config.mesh), (folder / NOTICE).read_bytes(), ())
-            with lobby:
-                _await_consent(club, authority, contacts, say, sleep or system.clock.sleep, system)
-    say(f"{folder.name} is the host of {config.run_id} from now on.")
-    if running_join(folder) is not None:
-        end_command(folder, system.clock)
+    with _only_take_over(folder):
+        known = Training.find(club.name)
+        if known is not None and not is_succeeded(known):
+            return
+        training = with_port(Training(config.run_id, folder.name), config.mesh, port, address, relay)
+        authority = Owner.load_or_create(folder / NEXT_OWNER).ca_pem
+        with system.opened_port(training, config.mesh, say) as contacts:
+            training = replace(training, contacts=contacts, asked=asked_settings(config))
+            if Governance(club).charter.authority != authority.decode():
+                lobby = system.lobby(training, bound_host(training, config.mesh), (folder / NOTICE).read_bytes(), ())
+                with lobby:
+                    _await_consent(club, authority, contacts, say, sleep or system.clock.sleep, system)
+        say(f"{folder.name} is the host of {config.run_id} from now on.")
+        if running_join(folder) is not None:
+            end_command(folder, system.clock)
+        _make_host(club, training, config)
+
+
+@contextlib.contextmanager
+def _only_take_over(folder: Path) -> Iterator[None]:
+    """Two commands would share the proposed authority, which the first one to finish moves away."""
+    lock = FileLock(folder / LOCK)
+    if not lock.acquire():
+        raise ConfigError("Another `tessera host --take-over` runs on this machine. Let it go on, or end it first.")
+    try:
+        yield
+    finally:
+        lock.release(delete=True)
+
+
+def _make_host(club: ClubFolder, training: Training, config: RunConfig) -> None:
+    folder = club.folder
     charters = club.state().charters
     install_succession(folder / folder.name, charters)
     for part, seats in ((TICKETS, charters[-1].seats), (REVOKED, charters[-1].removed)):
@@ -204,8 +225,8 @@ def _replace_owner(training: Training) -> None:
     folder = training.folder
     (folder / "owner").mkdir(mode=0o700, exist_ok=True)
     for name in ("owner.key", "ca.pem"):
-        (folder / "owner" / name).unlink(missing_ok=True)
-        (folder / "owner" / name).hardlink_to(folder / NEXT_OWNER / name)
+        with atomic_write(folder / "owner" / name) as file:
+            file.write((folder / NEXT_OWNER / name).read_bytes())
     training.save()
     for name in ("owner.key", "ca.pem"):
         (folder / NEXT_OWNER / name).unlink()

@@ -509,6 +509,20 @@ def test_a_successor_who_has_withdrawn_unheard_takes_over_by_the_same_command(ag
         assert has_said(player, ada, "You have withdrawn this request")
 
 
+def test_a_second_take_over_on_one_machine_is_refused_and_the_first_goes_on():
+    with club() as player:
+        olga, ada, bo = player.members
+        player.host = ada
+        for _ in range(2):
+            player.world.type(ada, player._hosts(take_over=True))
+        player.until(lambda: rules(bo, Governance.questions), "Bo hears of it")
+        assert has_said(player, ada, "Another `tessera host --take-over` runs")
+        key = (ada.folder / "next.owner" / "owner.key").read_bytes()
+        approve(player, rules(bo, Governance.questions)[0].code, bo)
+        player.until(lambda: all(one.notice.host == "Ada" for one in (olga, ada, bo)), "all follow Ada")
+        assert (ada.folder / "owner" / "owner.key").read_bytes() == key
+
+
 def newcomer_before_a_succession(player):
     """Return a newcomer who has applied with Olga's ticket, once Olga knows that Bo is the host."""
     olga, ada, bo = player.members
