@@ -18,7 +18,7 @@ from orchestrator.simulation.life.machine import CLUB
 from orchestrator.simulation.life.player import Player
 from orchestrator.simulation.life.story import Chapter, Life, Plan
 from orchestrator.simulation.life.world import LifeWorld
-from tests.integration.test_club_rules import club, has_said, off, on
+from tests.integration.club_world import club, has_said, off, on
 
 pytestmark = pytest.mark.slow
 
