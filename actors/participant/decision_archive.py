@@ -41,7 +41,7 @@ PAGE_DECISIONS = 256
 PAGE_BYTES = 2 << 20
 
 MAX_PENDING = 16 * PAGE_DECISIONS
-"""While the store fails, a process keeps this many decisions. It reports that it keeps no further ones."""
+"""While the store or the disk fails, a process keeps this many decisions. It reports that it keeps no further ones."""
 PAGE_S = 3600.0
 """The longest time for which a decision stays out of the store while nobody comes back."""
 
@@ -135,6 +135,8 @@ class DecisionArchive:
         self._is_due = asyncio.Event()
         self._has_ended = asyncio.Event()
         self._pending = 0
+        self._unwritten: dict[int, bytes] = {}
+        """Decisions that wait for room on the disk, by slot. All witnesses may lack it at the same time."""
         self._has_warned = False
 
     @classmethod
@@ -150,20 +152,26 @@ class DecisionArchive:
         decision = proven.decision
         if not decision.has_details:  # in a large run only the voters have them
             return
-        if self._pending >= MAX_PENDING:
+        if self._pending + len(self._unwritten) >= MAX_PENDING:
             self._warn("too many of them wait for the store")
             return
-        try:
-            (self._folder / PENDING).mkdir(exist_ok=True)
-            with atomic_write(self._folder / PENDING / f"{self._config_hash}-{decision.slot:012d}") as file:
-                file.write(packed(proven, details=True))
-            self._pending += 1
-        except OSError as error:
-            self._warn(str(error))
+        self._unwritten[decision.slot] = packed(proven, details=True)
+        self._write()
         if decision.finished:
             self._has_ended.set()
-        if decision.finished or self._pending >= PAGE_DECISIONS or proven.changes_view:
+        if decision.finished or self._pending >= PAGE_DECISIONS or proven.changes_view or self._unwritten:
             self.publish_soon()
+
+    def _write(self) -> None:
+        try:
+            for slot, data in list(self._unwritten.items()):
+                (self._folder / PENDING).mkdir(exist_ok=True)
+                with atomic_write(self._folder / PENDING / f"{self._config_hash}-{slot:012d}") as file:
+                    file.write(data)
+                del self._unwritten[slot]
+                self._pending += 1
+        except OSError as error:
+            self._warn(str(error))
 
     def publish_soon(self) -> None:
         """Somebody has come who may have missed decisions."""
@@ -173,6 +181,7 @@ class DecisionArchive:
         """Publish until the task is cancelled, first of all what an earlier process has left."""
         while True:
             self._is_due.clear()
+            self._write()
             taken = self._pending
             try:
                 await asyncio.to_thread(lambda: publish(self._folder, Store.open(self._url)))
@@ -182,7 +191,7 @@ class DecisionArchive:
                 continue
             self._pending -= taken
             self._has_warned &= not taken
-            await _wait(self._is_due, PAGE_S)
+            await _wait(self._is_due, RETRY_S if self._unwritten else PAGE_S)
             await _wait(self._has_ended, self._turn_s)
 
     def _warn(self, why: str) -> None:

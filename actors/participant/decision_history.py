@@ -10,6 +10,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import itertools
+from collections import deque
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -38,6 +39,8 @@ class DecisionHistory:
         self._folder = folder / FOLDER
         self._config_hash = config_hash
         self._report = report
+        self._unwritten: deque[ProvenDecision] = deque(maxlen=FILE_SLOTS)
+        """The newest decisions that the disk has refused. They are written with the next one."""
         self._has_warned = False
 
     def add(self, proven: ProvenDecision) -> None:
@@ -45,16 +48,23 @@ class DecisionHistory:
         decision = proven.decision
         if not decision.has_details or len(decision.members) > FEW:
             return
+        self._unwritten.append(proven)
         try:
-            if not (path := self._path(decision.slot)).exists():
-                self._make_room()
-            with path.open("ab") as file:
-                file.write(b"\n%d %s" % (decision.slot, base64.b64encode(packed(proven, details=True))))
+            while self._unwritten:
+                self._write(self._unwritten[0])
+                self._unwritten.popleft()
             self._has_warned = False
         except OSError as error:
             if not self._has_warned:
                 self._report(DecisionsNotKept(self._folder.parent.name, str(error)))
             self._has_warned = True
+
+    def _write(self, proven: ProvenDecision) -> None:
+        slot = proven.decision.slot
+        if not (path := self._path(slot)).exists():
+            self._make_room()
+        with path.open("ab") as file:
+            file.write(b"\n%d %s" % (slot, base64.b64encode(packed(proven, details=True))))
 
     def since(self, first: int) -> Iterator[ProvenDecision]:
         """Yield the decisions from a slot on, until one is missing or damaged."""

@@ -71,6 +71,10 @@ def test_a_stop_writes_its_checkpoint_again_if_a_disk_is_lost_before_its_part_is
     assert {Trouble.STOP, Trouble.WIPED_DISK} <= world.met
 
 
+def test_the_records_have_a_step_that_was_decided_while_all_disks_were_full():
+    assert Trouble.FULL_DISK in play(story_of(18_000_159)).met
+
+
 def test_a_witness_that_learns_of_a_commit_after_its_restart_disputes_no_pass_of_that_round():
     assert {Trouble.SLEEP, Trouble.SHUTDOWN} <= play(story_of(9_200_038)).met
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import json
 import shutil
@@ -12,6 +13,7 @@ import pytest
 from rich.console import Console
 
 from actors.participant.decision_archive import PENDING, DecisionArchive, pages_of, publish, write_page
+from actors.participant.decision_history import DecisionHistory
 from actors.participant.stored_proofs import packed
 from actors.steps.consensus.decision import Decision
 from checkpoint.storage.store import Store
@@ -193,6 +195,40 @@ def test_members_publish_only_what_no_true_page_has(host, tmp_path):
         publish(folder, host.store)
         assert not list((folder / PENDING).iterdir())
     assert [(one.first, one.last) for one in pages_of(host.store, config_hash)] == [(1, 4), (1, 11), (5, 8), (9, 11)]
+
+
+def test_decisions_that_the_disk_has_refused_are_written_with_the_next_one(host, tmp_path):
+    folder, said = tmp_path / "ada", []
+    archive = DecisionArchive(folder, "", "hash", said.append)
+    history = DecisionHistory(folder, "hash", said.append)
+    for proven in host.decisions:
+        if proven.decision.slot == 3:
+            folder.mkdir()
+        archive.decided(proven)
+        history.add(proven)
+    publish(folder, host.store)
+    (page,) = pages_of(host.store, "hash")
+    assert list(page.read(host.store)) == list(history.since(1)) == list(host.decisions)
+    assert len(said) == 2
+
+
+def test_a_last_decision_that_the_disk_has_refused_is_published_once_there_is_room(host, tmp_path, monkeypatch):
+    for name in ("RETRY_S", "TURN_S"):
+        monkeypatch.setattr(f"actors.participant.decision_archive.{name}", 0.01)
+    folder, store = tmp_path / "ada", Store.open(str(tmp_path))
+
+    async def published():
+        archive = DecisionArchive(folder, str(tmp_path), "hash", lambda event: None)
+        archive.decided(host.decisions[0])
+        task = asyncio.create_task(archive.run())
+        await asyncio.sleep(0)  # its first attempt fails, too
+        folder.mkdir()
+        while not (pages := pages_of(store, "hash")):
+            await asyncio.wait([task], timeout=0.01)
+        return pages
+
+    (page,) = asyncio.run(asyncio.wait_for(published(), 60))
+    assert list(page.read(store)) == [host.decisions[0]]
 
 
 def test_serving_completes_the_training_and_counts_tokens_of_other_gateways(host, asked, tmp_path, monkeypatch):
