@@ -96,7 +96,7 @@ class ParticipantSpec(ParticipantSections):
     faults_folder: str = ""
     """Folder in which faults that have happened are recorded."""
     places: tuple[tuple[str, int, int], ...] = ()
-    """(name, stage, replica) of all participants, for faults that name several."""
+    """(name, stage, replica) of all participants, in the order of `founders`."""
     shareable_config_text: str = ""
     """`config_text` without the user's folders and credentials, for checkpoints."""
     founders: tuple[tuple[str, int], ...] = ()
@@ -112,6 +112,12 @@ class ParticipantSpec(ParticipantSections):
     rendezvous = Alias[str]("mesh.rendezvous")
     lan_discovery = Alias[bool]("mesh.lan_discovery")
     trusted_decision = Alias[str]("mesh.trusted_decision")
+
+    @property
+    def listed_founders(self) -> list[tuple[str, str, int]]:
+        """Peer id, name and stage of each of the `founders`, by peer id; empty without their `places`."""
+        pairs = zip(self.founders, self.places, strict=False)
+        return sorted((peer_id, name, stage) for (peer_id, stage), (name, _, _) in pairs)
 
     @property
     def actor_name(self) -> str:

@@ -79,6 +79,11 @@ log = logging.getLogger("tessera.participant")
 MAX_GATHER_S = {"local": 180.0, "lan": 600.0, "wan": 3600.0}
 """Time for the run's participants to find each other, by network profile. With less, a run fails because one machine is
 slow to start; with more, a run that lacks a participant takes longer to say so."""
+FOUNDERS_S = 30.0
+"""In a hosted run, a founder looks for the others for this long, and then takes view 0 from the host's list.
+
+Its folder may be a backup from before the run, which has long gone on without some founders. If the run has yet to
+begin, nothing is risked: the first decision needs an answer from every founder."""
 CALL_HOST_S = 3.0
 MAX_DETAILS_WAIT_S = 2.0
 """See `fetch_details`. With less, more participants of a site fetch the same; with more, progress is shown later."""
@@ -279,23 +284,29 @@ class ParticipantRuntime:
                 self.gossip.join(addresses)
 
     async def _gather(self) -> None:
-        """Wait until every stage has its replicas; then begin the run with them."""
+        """Wait until every stage has its replicas; then begin the run with them. See `FOUNDERS_S`."""
         layout = self.spec.layout
-        timeout_s = MAX_GATHER_S[self.spec.profile]
+        listed = self.spec.listed_founders
+        hosted_s = FOUNDERS_S if listed else None
+        timeout_s = hosted_s if self.spec.mesh.hosted else MAX_GATHER_S[self.spec.profile]
         founders = dict(self.spec.founders)
         try:
-            async with asyncio.timeout(None if self.spec.mesh.hosted else timeout_s):
+            async with asyncio.timeout(timeout_s):
                 while not complete(self.gossip.core, layout.stages, layout.replicas, founders):
                     self.gossip.changed.clear()
                     await self.gossip.changed.wait()
         except TimeoutError:
-            lack = missing(self.gossip.core, layout.stages, layout.replicas, founders)
-            self.log.never_began(f"{self.spec.name} did not find all participants within {timeout_s:.0f} s: {lack}")
-            return
+            if not self.spec.mesh.hosted:
+                lack = missing(self.gossip.core, layout.stages, layout.replicas, founders)
+                self.log.never_began(f"{self.spec.name} did not find all participants within {timeout_s:.0f} s: {lack}")
+                return
+            if self.log.ended_at is not None:
+                return
         if needs_same_store(self.spec):
             await leave_mark(self.spec, self.transport.peer_id)
-        members = first_members(self.gossip.core, founders)
-        self._begin(tuple(Voter(member.peer_id, 0, member.name, member.stage) for member in members))
+        found = [(one.peer_id, one.name, one.stage) for one in first_members(self.gossip.core, founders)]
+        members = listed if len(found) < len(listed) else found
+        self._begin(tuple(Voter(peer_id, 0, name, stage) for peer_id, name, stage in members))
         if needs_same_store(self.spec) and self.protocol is not None:
             await check_marks(self.spec, self.protocol.context, lambda why: self.stop(why, failed=True))
 

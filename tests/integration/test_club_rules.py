@@ -491,6 +491,28 @@ def test_two_friends_serve_on_after_one_has_restored_a_backup_from_before_their_
         assert olga.home.participant.context.has_quorum
 
 
+@pytest.mark.parametrize(
+    ("restored", "absent", "is_removed"), [("Ada", "Bo", True), ("Ada", "Olga", False), ("Olga", "Bo", False)]
+)
+def test_a_founder_with_a_backup_from_before_her_run_rejoins_it_without_another_founder(restored, absent, is_removed):
+    with club(founders=4) as player:
+        machine, away = (player.world.machines[name] for name in (restored, absent))
+        here = [one for one in player.members if one is not away]
+        run = machine.notice.run
+        off(player, away)
+        if is_removed:
+            approve(player, propose(here[0], lambda one: one.without(absent)), *here[1:])
+        player.until(lambda: not machine.runtime.protocol.context.view.member(away.peer), "the run goes on")
+        player.mishaps.restore(machine, machine.backups[0], 2)
+        player.until(lambda: all(has_weights(one) for one in here), f"{restored} serves again")
+        assert machine.notice.run == run
+
+
+def has_weights(machine):
+    protocol = machine.runtime and machine.runtime.protocol
+    return protocol and protocol.started and protocol.is_admitted and protocol.commit == protocol.context.step
+
+
 def test_two_restored_members_vote_again_without_the_third_whom_the_club_has_removed():
     with LifeWorld(9_920_219) as world:
         player = CarelessPlayer(world, careless_life(9_920_219))

@@ -222,7 +222,7 @@ def _with_faults(config: RunConfig, report: ReportOpener, spec: ParticipantSpec)
     faults = fault_schedule(config)
     if not faults:
         return spec
-    places = tuple(initial_participants(config))
+    places = spec.places or tuple(initial_participants(config))
     return dataclasses.replace(spec, faults=faults, faults_folder=str(fault_folder(report.folder)), places=places)
 
 
