@@ -134,6 +134,7 @@ class KeepingDriver:
         self._past_mail: set[str] = set()
         self._mail_at = -math.inf
         self._continues = not spec.serve.only
+        self._first_step_id = context.step_id
         self._doubted: set[str] = set()
         """The files that the next look verifies again."""
         self._asked_at: dict[str, float] = {}
@@ -320,7 +321,8 @@ class KeepingDriver:
         spared = Spared(run.whole, needed | live_checkpoints(disks, run, rules), rules.first_timeline, rules.resumed)
         completed = {*named, *filter(run.may_exist, checkpoints_with(Kind.MANIFEST, disks))}
         if named:
-            folder.drop_attempts(spared, completed)
+            has_advanced = self._context.step_id > self._first_step_id and self._context.held.commit >= 0
+            folder.drop_attempts(spared, completed, goes_on=self._continues and has_advanced)
         else:  # the run has no checkpoint to return to, whoever is away
             folder.drop_attempts(replace(spared, live={*spared.live, *completed}), ())
         folder.tidy(RetentionPolicy(rules.keep_last, rules.keep_every_n, rules.keep_hours * 3600.0), spared)

@@ -75,6 +75,10 @@ def test_the_records_have_a_step_that_was_decided_while_all_disks_were_full():
     assert Trouble.FULL_DISK in play(story_of(18_000_159)).met
 
 
+def test_failed_checkpoints_do_not_pile_up_while_the_keepers_of_the_last_one_are_off():
+    assert {Feature.KEEPERS, Trouble.SHUTDOWN, Trouble.STORE_OUTAGE} <= play(story_of(19_000_168)).met
+
+
 def test_a_witness_that_learns_of_a_commit_after_its_restart_disputes_no_pass_of_that_round():
     assert {Trouble.SLEEP, Trouble.SHUTDOWN} <= play(story_of(9_200_038)).met
 

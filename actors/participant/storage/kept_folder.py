@@ -308,16 +308,18 @@ class KeptFolder:
                 self.store.delete([path])
                 self._unlist(path)
 
-    def drop_attempts(self, spared: Spared, completed: Collection[CheckpointId]) -> None:
+    def drop_attempts(self, spared: Spared, completed: Collection[CheckpointId], *, goes_on: bool = False) -> None:
         """Delete what the run has begun to write and has given up, so that failed attempts do not fill the disk.
 
         Args:
             spared: as for `replaced`.
             completed: the checkpoints that the run has named, or of which a member that is present has a manifest.
+            goes_on: whether the run trains on. It then needs room for its next checkpoint, so the attempts since
+                the last completed one go even if none is whole.
         """
-        if completed and spared.whole is None:  # a member that is away may have the manifest of the only whole one
-            return
         for id in checkpoint_ids(self.store):
+            if completed and spared.whole is None and not (goes_on and id > max(completed)):
+                continue  # a member that is away may have the manifest of the only whole one
             is_given_up = id not in spared.live and id not in completed and any(id < one for one in spared.live)
             if is_given_up and id.timeline >= spared.first_timeline and not self.store.exists(id.manifest):
                 self.store.delete_folder(id.folder)

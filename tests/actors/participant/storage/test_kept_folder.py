@@ -79,6 +79,13 @@ def test_data_without_a_manifest_goes_only_if_it_cannot_be_needed(tmp_path, whol
     assert with_data(folder) == ([FIRST, SECOND, THIRD] if stays else [FIRST, THIRD])
 
 
+def test_a_run_that_trains_on_without_a_whole_checkpoint_gives_up_only_the_attempts_since_its_last_one(tmp_path):
+    folder = kept(tmp_path, FIRST, SECOND, THIRD, LATER)
+    folder.store.delete([FIRST.manifest, THIRD.manifest, LATER.manifest])
+    folder.drop_attempts(Spared(None, {LATER}), {SECOND}, goes_on=True)
+    assert with_data(folder) == [FIRST, SECOND, LATER]
+
+
 @pytest.mark.parametrize("is_named", [False, True])
 def test_a_wrong_hash_in_an_index_costs_no_good_data(tmp_path, is_named):
     before = kept(tmp_path, THIRD)
