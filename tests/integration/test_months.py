@@ -79,6 +79,10 @@ def test_failed_checkpoints_do_not_pile_up_while_the_keepers_of_the_last_one_are
     assert {Feature.KEEPERS, Trouble.SHUTDOWN, Trouble.STORE_OUTAGE} <= play(story_of(19_000_168)).met
 
 
+def test_a_leader_that_takes_over_the_average_of_one_local_step_does_not_validate_the_moved_weights():
+    assert {Feature.LOCAL_STEPS, Trouble.SHUTDOWN, Trouble.FULL_DISK} <= play(story_of(20_000_041)).met
+
+
 def test_a_witness_that_learns_of_a_commit_after_its_restart_disputes_no_pass_of_that_round():
     assert {Trouble.SLEEP, Trouble.SHUTDOWN} <= play(story_of(9_200_038)).met
 

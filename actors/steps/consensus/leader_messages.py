@@ -108,6 +108,9 @@ class StartAveraging(SlotMessage):
     """The packed work that takes the place of `bitmaps` in a long round."""
     attempts: dict[int, Attempt] | None = field(default=None, metadata=ADDED)
     """If averages can be resumed: stage -> the attempt that it begins, or goes on with."""
+    validated: tuple[float, ...] = field(default=(), metadata=ADDED)
+    """The losses of the round's validation, if no plan has had them. Averaging moves the replicas' weights, so the next
+    leader could not validate again."""
 
     @property
     def has_local_steps(self) -> bool:

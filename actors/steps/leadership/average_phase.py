@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from actors.run_events.planning import AveragingRestarted, ParametersDisputed
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, ReportUpdate
@@ -29,7 +31,9 @@ class AveragePhase(Phase):
         context = self._context
         broadcast = self._slot.broadcast
         context.timeouts.done(context.now, ("done",), 4)
-        broadcast.send_order(self._slot.averaging.begin(broadcast.next(), self._slot.planner.round.begun))
+        planner = self._slot.planner
+        order = self._slot.averaging.begin(broadcast.next(), planner.round.begun)
+        broadcast.send_order(replace(order, validated=losses) if (losses := planner.unannounced_losses) else order)
         text = f"step {context.step}: not all members reported their stage's average"
         context.timeouts.start(context.now, ("prepared",), "prepared", text, 3)
         return self.name

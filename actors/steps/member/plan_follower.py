@@ -133,6 +133,8 @@ class PlanFollower(Part):
         if isinstance(order, Plan):
             self._plan(order)
             return
+        if order.validated and context.is_local(context.step):
+            context.plan.validated = order.validated[: context.setup.most_validations]
         order = with_group(context.view, context.me.stage, order)
         if context.ready and context.me.peer_id in order.groups.get(context.me.stage, ()):
             self._average(order)

@@ -28,6 +28,8 @@ from actors.steps.routing.stragglers import Segment, Straggler, StragglerWatch, 
 from sharding.plan.pairs import NO_TALLY, PairTally
 
 Key = tuple[Purpose, int]
+VALIDATED_LEVEL = 12
+"""From this protocol level on, `StartAveraging` may have validation losses."""
 FEW_REPEATS = 16
 """So many repeats fit any plan. Their rows are twice as long, so a plan otherwise has half as many as a step."""
 STRAGGLER_SPEED = 0.25
@@ -95,6 +97,13 @@ class Planner:
     def validated(self) -> list[float]:
         """Losses of the validation microbatches, ordered by index."""
         return self._losses()[: self._context.setup.validation_microbatches] if self._validates else []
+
+    @property
+    def unannounced_losses(self) -> tuple[float, ...]:
+        """See `StartAveraging.validated`. A round of one step has no second plan."""
+        context = self._context
+        is_needed = self.round.is_local and not (self.closing or context.plan.validated)
+        return tuple(self._losses()) if is_needed and context.decision.level >= VALIDATED_LEVEL else ()
 
     @property
     def validated_tally(self) -> PairTally:
