@@ -16,6 +16,7 @@ from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.planning.planner import Planner, RemainingWork
+from sharding.config import AveragingConfig
 from tests.actors.steps.support.builders import context_of, decision_of, done_by, report_of, reported, survey_of, voters
 
 MEMBERS = voters(a=0, b=0, c=1, d=1)
@@ -54,6 +55,20 @@ def test_each_nth_step_and_the_closing_step_validate_and_the_closing_step_does_n
     assert planner.remaining() == left
     assert bool(left) is bool(left.train or left.validate)
     assert planner.closing is (step == 10)
+
+
+@pytest.mark.parametrize(
+    ("level", "interval", "in_plan", "wanted"),
+    [(12, 4, (), (3.0,)), (11, 4, (), ()), (12, 1, (), ()), (12, 4, (3.0,), ())],
+)
+def test_the_order_to_average_has_a_local_rounds_validation_if_no_plan_has_had_it(level, interval, in_plan, wanted):
+    decision = replace(decision_of(MEMBERS, step=4), level=level)
+    averaging = AveragingConfig(interval=interval)
+    context = context_of(decision, validate_every=1, validation_microbatches=1, averaging=averaging)
+    planner = Planner(context, survey_of(context, **{peer: report_of(held=4) for peer in "abcd"}))
+    planner.completed(done(0, "c", purpose=Purpose.VALIDATE, loss=3.0))
+    context.plan.validated = in_plan
+    assert planner.unannounced_losses == wanted
 
 
 def test_completed_microbatches_do_not_remain() -> None:
