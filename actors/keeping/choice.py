@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import filterfalse
 
-from actors.keeping.listing import LEAVING, Files, Kind, Place, place_of
+from actors.keeping.listing import LEAVING, Files, Kind, Place, changed_paths, place_of
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
@@ -90,7 +90,7 @@ class Disk:
         changed: all paths that may have come or gone, if that is known.
         """
         if earlier is not None:
-            differing = self.files.keys() ^ earlier.files.keys() if changed is None else set(changed)
+            differing = changed_paths(self.files, earlier.files) if changed is None else set(changed)
             new = _by_kind(sorted(path for path in differing if path not in earlier.files and path in self.files))
             gone = _by_kind(path for path in differing if path not in self.files and path in earlier.files)
             kinds = dict(earlier._kinds)

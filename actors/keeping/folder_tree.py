@@ -6,7 +6,7 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 QUIET_AT_ONCE = 16
@@ -17,18 +17,20 @@ TICK_S = 2.5
 """The coarsest file systems give all changes within two seconds the same time."""
 
 
-@dataclass
+@dataclass(slots=True)
 class _Folder:
+    """It has tuples, which the garbage collector need not follow. An old club has a thousand folders."""
+
     modified: int = 0
     modified_seen: float = 0.0
     """When that time was first seen, by the monotonic clock."""
     is_settled: bool = False
     """Whether it was listed so long after that, that any further change has another time."""
-    names: list[str] = field(default_factory=list)
-    files: set[str] = field(default_factory=set)
-    folders: set[str] = field(default_factory=set)
+    names: tuple[str, ...] = ()
+    files: tuple[str, ...] = ()
+    folders: tuple[str, ...] = ()
     """All paths of folders end with a slash."""
-    watched: list[str] = field(default_factory=list)
+    watched: tuple[str, ...] = ()
     """The entries of `folders` that are not quiet."""
 
 
@@ -86,7 +88,7 @@ class FolderTree:
                 known.is_settled = False
             if not known.is_settled:
                 known.is_settled = time.monotonic() > known.modified_seen + TICK_S
-                if not known.names or os.listdir(path) != known.names:
+                if not known.names or tuple(os.listdir(path)) != known.names:
                     with os.scandir(path) as entries:
                         self._update(folder, list(entries))
         except OSError:  # it may have been deleted
@@ -97,17 +99,20 @@ class FolderTree:
 
     def _update(self, folder: str, entries: list[os.DirEntry[str]]) -> None:
         known = self._folders[folder]
-        before = replace(known)
-        known.names = [one.name for one in entries]
-        files = known.files = {folder + one.name for one in entries if not one.is_dir()}
-        folders = known.folders = {f"{folder}{one.name}/" for one in entries if one.is_dir(follow_symlinks=False)}
-        watched = known.watched = sorted(one for one in folders if not self._is_quiet(one))
-        self.changes += files != before.files
-        self.paths -= before.files - files
+        files_before = set(known.files)
+        folders_before = set(known.folders)
+        files = {folder + one.name for one in entries if not one.is_dir()}
+        folders = {f"{folder}{one.name}/" for one in entries if one.is_dir(follow_symlinks=False)}
+        known.names = tuple(one.name for one in entries)
+        known.files = tuple(files)
+        known.folders = tuple(folders)
+        known.watched = tuple(sorted(one for one in folders if not self._is_quiet(one)))
+        self.changes += files != files_before
+        self.paths -= files_before - files
         self.paths |= files
-        for gone in before.folders - folders:
+        for gone in folders_before - folders:
             self._forget(gone)
-        for new in sorted(folders - before.folders - {*watched}):
+        for new in sorted(folders.difference(folders_before, known.watched)):
             self._turns.append(new)
             self._busy[new] = BUSY_SCANS
             self._list(new)

@@ -165,7 +165,7 @@ class Keeper:
             self.disks[self._me] = replace(own, files=event.files, is_full=event.is_full).following(own)
             self.progress_at = now
             before = self._own_listings
-            (root, self._own_listings) = self._lister.update(dict(event.files))
+            (root, self._own_listings) = self._lister.update(event.files)
             self._sources = {blob.digest: data for blob, data in (before | self._own_listings).items()}
             self._paths = None
             self._own = FilesKept(*root, event.is_full)
@@ -271,11 +271,11 @@ class Keeper:
         earlier = self.disks.get(peer)
         self._read[peer] = listings
         files = dict(earlier.files if earlier else {})
-        old = [path for blob in before.keys() - listings.keys() for path in before[blob]]
-        for path in old:
-            files.pop(path, None)
         new = {path: one for blob in listings if blob not in before for path, one in listings[blob].items()}
-        changed = [*old, *new] if earlier else None
+        gone = [path for blob in before.keys() - listings.keys() for path in before[blob] if path not in new]
+        changed = [*gone, *(path for path in new if path not in files)] if earlier else None
+        for path in gone:  # only these, since a dictionary with gaps is several times slower to copy
+            files.pop(path, None)
         files.update(new)
         return replace(disk, files=files).following(earlier or self.disks[self._me], changed)
 

@@ -7,7 +7,8 @@ files by theirs. All three are fetched by hash, so a folder that is the same at 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+import weakref
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import lru_cache
@@ -46,6 +47,33 @@ class Blob(NamedTuple):
 
 Files = Mapping[str, Blob]
 """Files by their paths in the store."""
+
+
+class Snapshot(dict[str, Blob]):
+    """A folder's files at one moment. Nobody changes it.
+
+    It knows how it differs from the one before: an old club has thousands of files, and a few change at a time.
+
+    Args:
+        files: the present ones, which are copied.
+        before: the previous snapshot.
+        touched: all paths that may have come, gone or changed since then.
+    """
+
+    def __init__(self, files: Files, before: Snapshot | None = None, touched: Collection[str] = ()) -> None:
+        super().__init__(files)
+        earlier: Files = {} if before is None else before
+        self.before = None if before is None else weakref.ref(before)
+        self.changed = {path for path in (files if before is None else touched) if files.get(path) != earlier.get(path)}
+        added, removed = (sum(one[path].size for path in self.changed if path in one) for one in (files, earlier))
+        self.total_bytes: int = (0 if before is None else before.total_bytes) + added - removed
+
+
+def changed_paths(files: Files, earlier: Files) -> Collection[str]:
+    """Return the paths that have come, have gone, or have other content."""
+    if isinstance(files, Snapshot) and files.before is not None and files.before() is earlier:
+        return files.changed
+    return {path for path, _ in files.items() ^ earlier.items()}
 
 
 @dataclass(frozen=True)
@@ -123,7 +151,7 @@ class Listings:
 
     def update(self, files: Files) -> tuple[Blob, dict[Blob, bytes]]:
         """Return the root listing, and the content of all listings. The caller no longer changes `files`."""
-        paths = {path for path, _ in files.items() ^ self._files.items()}
+        paths = changed_paths(files, self._files)
         self._files = files
         for path in paths:
             entries = self._folders.setdefault(_listing_of(path), {})

@@ -7,11 +7,10 @@ import errno
 import time
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
-from operator import attrgetter
 from pathlib import Path
 
 from actors.keeping.folder_tree import FolderTree
-from actors.keeping.listing import HANDED_OVER, MAX_FILE_BYTES, Blob, Files, Kind, Place, place_of
+from actors.keeping.listing import HANDED_OVER, MAX_FILE_BYTES, Blob, Files, Kind, Place, Snapshot, place_of
 from checkpoint.catalog import CheckpointState, catalog, checkpoint_ids
 from checkpoint.compat.moved import deprecated
 from checkpoint.format.errors import StoreError
@@ -69,8 +68,9 @@ class KeptFolder:
         )
         self.files: dict[str, Blob] = {}
         """The files that this process has verified."""
-        self._listing: tuple[Files, int] | None = None
-        """A copy of `files` with their bytes, until they change. An old club has thousands, and many looks at them."""
+        self._snapshot = Snapshot(self.files)
+        self._touched: set[str] = set()
+        """The paths of `files` that were set or deleted since that snapshot."""
         self.damaged: list[str] = []
         """The files that were deleted because they were wrong. The caller reports them, and empties the list."""
         self._manifests: dict[CheckpointId, tuple[Manifest, str]] = {}
@@ -89,16 +89,17 @@ class KeptFolder:
     @property
     def listing(self) -> Files:
         """A copy of `files` that nobody changes. It is the same object for as long as they stay the same."""
-        return self._listed()[0]
+        return self._listed()
 
-    def _listed(self) -> tuple[Files, int]:
-        if self._listing is None:
-            self._listing = dict(self.files), sum(map(attrgetter("size"), self.files.values()))
-        return self._listing
+    def _listed(self) -> Snapshot:
+        if self._touched:
+            self._snapshot = Snapshot(self.files, self._snapshot, self._touched)
+            self._touched = set()
+        return self._snapshot
 
     def _unlist(self, path: str) -> None:
         self.files.pop(path, None)
-        self._listing = None
+        self._touched.add(path)
 
     def doubt(self, paths: Collection[str]) -> None:
         """Let the next scans read these files again, and delete those that have changed."""
@@ -112,10 +113,12 @@ class KeptFolder:
         if state == self._scanned:
             return
         paths = self._tree.paths
-        for path in self.files.keys() - paths:
-            self._unlist(path)
+        unlisted = paths.difference(self.files)
+        if len(paths) - len(unlisted) < len(self.files):  # some are gone
+            for path in self.files.keys() - paths:
+                self._unlist(path)
         listed = len(self.files)
-        found = {path: place for path in paths.difference(self.files) if (place := place_of(path)) is not None}
+        found = {path: place for path in unlisted if (place := place_of(path)) is not None}
         new = sorted(sorted(found, reverse=True), key=lambda one: found[one].kind)
         budget = self._verify_new({path: found[path] for path in new if found[path].kind is not Kind.DATA}, budget)
         self._manifests = {id: one for id, one in self._manifests.items() if id.manifest in self.files}
@@ -181,7 +184,7 @@ class KeptFolder:
         else:
             if len(data) <= MAX_FILE_BYTES:
                 self.files[path] = Blob.of(data)
-                self._listing = None
+                self._touched.add(path)
 
     def _verify(self, path: str, place: Place, data: bytes) -> None:
         name = f"{place.part}.index.json"
@@ -220,7 +223,7 @@ class KeptFolder:
 
     def room(self) -> int:
         """Return how many more bytes the folder may take."""
-        used = self._listed()[1]
+        used = self._listed().total_bytes
         free = self.store.free_bytes()
         free = 1 << 60 if free is None else free
         return min(free, (self._quota or (free + used) // 2) - used)

@@ -13,6 +13,7 @@ import shutil
 from collections import Counter
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from itertools import chain
 from pathlib import Path
 
 from actors.transport.security.credentials import RunCrypto
@@ -111,7 +112,7 @@ class Contributions:
         for one in self._files():
             state = {None: State.WAITING, True: State.ACCEPTED, False: State.DECLINED}[one.is_accepted]
             state = State.WITHDRAWN if one.is_withdrawn else state
-            versions = tuple(number for span in one.versions for number in range(*span))
+            versions = tuple(chain.from_iterable(range(*span) for span in one.versions))
             is_own = one.person == self._person
             found.append(
                 Contribution(one.code, one.person, one.name, one.field, one.bundle, state, is_own, one.serial, versions)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from actors.keeping.listing import Blob, changed_paths
 from actors.participant.storage.kept_folder import KeptFolder, Spared
 from checkpoint.format.manifest import parse_manifest
 from checkpoint.format.names import CheckpointId
@@ -133,3 +134,23 @@ def test_the_tidy_of_version_0_5_deletes_only_abandoned_checkpoints_while_the_ne
     with pytest.warns(FutureWarning):
         folder.tidy(RetentionPolicy(keep_last=1), THIRD, {THIRD})
     assert with_data(folder) == [FIRST, THIRD]
+
+
+def test_listings_and_room_follow_files_that_come_go_and_change(tmp_path):
+    folder = KeptFolder(str(tmp_path), 100)
+    seen = [folder.listing]
+    for contents in ({"a": 1, "b": 2}, {"a": 1, "c": 4}, {"a": 8, "c": 4}, {"a": 8, "c": 4}, {}):
+        folder.drop(folder.files.keys() & {"records/a"})
+        for path in tmp_path.glob("records/*"):
+            if path.name not in contents:
+                path.unlink()
+        for name, size in contents.items():
+            folder.add(f"records/{name}", bytes(size), within_quota=True)
+        folder.scan({})
+        listing = folder.listing
+        assert listing == {f"records/{name}": Blob.of(bytes(size)) for name, size in contents.items()}
+        assert folder.room() == 100 - sum(contents.values())
+        for earlier in seen:
+            differing = {path for path in listing | earlier if listing.get(path) != earlier.get(path)}
+            assert changed_paths(listing, earlier) == differing
+        seen.append(listing)
