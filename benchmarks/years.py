@@ -13,9 +13,13 @@ import gc
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import lru_cache
-from typing import Any
+from multiprocessing import get_context
+from statistics import fmean
+from typing import Any, NamedTuple
 
 from rich.console import Console
 from rich.progress import track
@@ -59,26 +63,71 @@ def options(command: argparse.ArgumentParser) -> None:
 
 def run(given: argparse.Namespace) -> dict[str, float]:
     """Return the figures."""
-    return figures(given.members, *given.versions)
+    early, late = given.versions
+    return figures(given.members, early, late, given.repeats)
 
 
-def figures(members: int, early: int, late: int) -> dict[str, float]:
-    """Return what a start costs at two versions, the later one's multiple of it, and what has grown."""
+def figures(members: int, early: int, late: int, repeats: int = 1) -> dict[str, float]:
+    """Return the mean cost of a start at two versions, the later one's multiple of it, and what has grown.
+
+    Each age is a club in a process of its own. They start in turns, so that a change in load meets both.
+    """
+    ages = {"early": early, "late": late}
+    starts: dict[str, list[Start]] = {name: [] for name in ages}
+    with ExitStack() as stack:
+        pools = {name: stack.enter_context(ProcessPoolExecutor(1, get_context("spawn"))) for name in ages}
+        for pool in pools.values():
+            stack.callback(pool.submit, _close_world)
+        for name, last in ages.items():
+            pools[name].submit(_age, members, last).result()
+        for name in track([*ages] * repeats, "Starts", console=Console(stderr=True), transient=True):
+            starts[name].append(pools[name].submit(_start).result())
     found: dict[str, float] = {}
-    with CountingWorld(0) as world:
-        club = AgingClub(world, Life(0, (Chapter(Plan.FOUND),), founders=members))
-        club.play()
-        for name, last in (("early", early), ("late", late)):
-            club.age_until(last)
-            found[f"start_bytes_{name}"], found[f"start_seconds_{name}"] = club.start_cost()
-            found[f"state_bytes_{name}"] = len(club.state.text)
-        for cost in ("bytes", "seconds"):
-            found[f"start_{cost}_ratio"] = found[f"start_{cost}_late"] / found[f"start_{cost}_early"]
-        return found | {
-            "start_cost_ratio": max(found["start_bytes_ratio"], found["start_seconds_ratio"]),
-            "entries": club.state.entry,
-            "largest_frame_bytes": max(world.largest_frame, club.post.largest_frame),
-        }
+    for name, own in starts.items():
+        found[f"start_bytes_{name}"] = fmean(one.sent for one in own)
+        found[f"start_seconds_{name}"] = fmean(one.seconds for one in own)
+        found[f"state_bytes_{name}"] = own[-1].state_bytes
+    for cost in ("bytes", "seconds"):
+        found[f"start_{cost}_ratio"] = found[f"start_{cost}_late"] / found[f"start_{cost}_early"]
+    pairs = [old.seconds / young.seconds for young, old in zip(starts["early"], starts["late"], strict=True)]
+    return found | {
+        "start_seconds_ratio_min": min(pairs),
+        "start_seconds_ratio_max": max(pairs),
+        "start_cost_ratio": max(found["start_bytes_ratio"], found["start_seconds_ratio"]),
+        "entries": starts["late"][-1].entries,
+        "largest_frame_bytes": max(own[-1].largest_frame for own in starts.values()),
+    }
+
+
+class Start(NamedTuple):
+    """What one morning has cost all members together, and the club's size after it."""
+
+    sent: float
+    seconds: float
+    state_bytes: int
+    entries: int
+    largest_frame: int
+
+
+# A worker process keeps its one club between calls.
+_world = ExitStack()
+_clubs: list[AgingClub] = []
+
+
+def _age(members: int, version: int) -> None:
+    club = AgingClub(_world.enter_context(CountingWorld(0)), Life(0, (Chapter(Plan.FOUND),), founders=members))
+    club.play()
+    club.age_until(version)
+    _clubs.append(club)
+
+
+def _start() -> Start:
+    (club,) = _clubs
+    return Start(*club.start_cost(), len(club.state.text), club.state.entry, club.largest_frame)
+
+
+def _close_world() -> None:
+    _world.close()
 
 
 class CountingWorld(LifeWorld):
@@ -139,6 +188,11 @@ class AgingClub(Player):
         """The host's."""
         assert self.host.state is not None
         return self.host.state
+
+    @property
+    def largest_frame(self) -> int:
+        """The bytes of the largest call or answer so far."""
+        return max(self._counts.largest_frame, self.post.largest_frame)
 
     def age_until(self, last: int) -> None:
         """Make up the weeks up to a version. Then the real commands come back, and serve."""
