@@ -17,7 +17,7 @@ from orchestrator.hosting.versions.contributions import FOLDER, Contributions, S
 from tests.orchestrator.hosting.homes import Machines, copy_kept_files, write_chats
 from tests.releases.clubs import site_folder
 
-pytestmark = pytest.mark.connected
+pytestmark = [pytest.mark.connected, pytest.mark.slow]
 
 
 def offer(homes, capsys, name="garden.jsonl"):

@@ -73,6 +73,7 @@ def test_the_stored_rows_of_format_1_open():
 
 
 @pytest.mark.connected
+@pytest.mark.slow
 def test_a_released_club_learns_one_choice_between_two_answers_and_its_members_get_the_same_lesson(finished, capsys):
     turns = {"prompt": "Cook 3?", "chosen": "The cook 3 has a ladle.", "rejected": "No."}
     row = {name: [{"role": "user" if name == "prompt" else "assistant", "content": one}] for name, one in turns.items()}

@@ -39,7 +39,7 @@ from tests.orchestrator.hosting.homes import write_chats
 from tests.orchestrator.hosting.test_life import notice
 from tests.releases.clubs import site_folder
 
-pytestmark = pytest.mark.connected
+pytestmark = [pytest.mark.connected, pytest.mark.slow]
 LAST = "t0000-c0000000040"
 
 
@@ -173,7 +173,6 @@ def test_a_damaged_version_falls_back_to_its_earlier_checkpoint_until_the_host_t
     assert finished.gather(serves=1)[0].checkpoint.resumed.commit == 40
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("last_loss", "patience", "steps"), [(6.0, 0, 4), (0.5, 1, 40)], ids=["diverged", "early"])
 def test_a_training_with_an_unusual_end_is_served_by_its_best_good_checkpoint(last_loss, patience, steps):
     spec = club_spec(2, steps)

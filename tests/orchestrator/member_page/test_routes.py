@@ -90,6 +90,7 @@ def test_the_address_stays_also_after_a_day_on_which_its_port_was_taken(finished
     assert address() == first
 
 
+@pytest.mark.slow
 def test_no_other_program_gets_the_port_while_a_command_replaces_its_process(tmp_path):
     (folder := tmp_path / "joined" / "club" / "Ada").mkdir(parents=True)
     (port,) = free_ports(1)

@@ -16,6 +16,8 @@ from orchestrator.planning.offers import FULL_CARDS, USABLE_MEMORY, Offer, chose
 from orchestrator.planning.plan_text import chat_speed, notes, without_splitting
 from orchestrator.planning.traffic_settings import with_tuning_settings
 
+pytestmark = pytest.mark.slow
+
 FOR_70B = {
     "model.frozen": "nf4",
     "local.activation_checkpointing": "true",
