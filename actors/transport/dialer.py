@@ -125,6 +125,7 @@ class Dialer:
                 connection.abort("the handshake failed")
                 if earlier is not None:
                     earlier.pause("it is replaced", False)
+            link.on_handshake_ended()
 
     def _start(self, search: Coroutine[None, None, None]) -> None:
         """Look for a direct connection in the background."""

@@ -403,7 +403,10 @@ class TcpTransport:
         """Bytes that are not a frame. The connection closes, and the peer does not send them again."""
         self._refusals.count(error.reason, f"{connection.peer_id[:8]}: {error.detail}", connection.peer_id)
         if (link := self._connections.link_of(connection)) is not None:
-            link.count_received(connection, 0)
+            if error.reason == "bad-ack":
+                link.end_session(error.detail)
+            else:
+                link.count_received(connection, 0)
 
     def on_bytes(self, connection: Connection, nbytes: int) -> None:
         """The peer sent bytes."""

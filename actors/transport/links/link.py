@@ -159,6 +159,8 @@ class PeerLink:
         sessions = {hello.session for hello in hellos if hello is not None}
         if len(hellos) < len(self.lanes) or len(sessions) != 1:
             return
+        if any(not lane.live and lane.pending not in (None, lane.connection) for lane in self.lanes.values()):
+            return  # the replacement's hello does not count the messages that wait, so the peer will repeat them
         (session,) = sessions
         if self._peer_session not in (None, session):
             self._restart("it restarted, or had given this link up", report=self._reported_up)
@@ -178,6 +180,22 @@ class PeerLink:
             if connection is not None and connection.hello is not None and not connection.live:
                 known = connection.hello.peer_session == self._own_session
                 lane.start(connection.hello.received if known else 0)
+
+    def on_handshake_ended(self) -> None:
+        """A lane has no pending connection any more. Its present one may have waited for that."""
+        if not self.closed and not all(lane.live for lane in self.lanes.values()):
+            try:
+                self._go_live()
+            except WireError as error:
+                self.end_session(error.detail)
+
+    def end_session(self, reason: str) -> None:
+        """Count from zero on both sides. Once their counts differ, every connection of the session would fail."""
+        for lane in self.lanes.values():
+            if lane.pending is not None:  # its hello names the old session
+                lane.pending.abort(reason)
+        if not (self.closed or self._liveness.lost):
+            self._declare_lost(reason)
 
     def _restart(self, reason: str, *, report: bool) -> None:
         for lane in self.lanes.values():

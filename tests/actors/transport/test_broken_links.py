@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 from actors.transport.security.identity import Owner
+from actors.transport.wire.schema import Lane
 from actors.transport.wire.values import Peer
 from tests.actors.transport.helpers import (
     QUICK,
@@ -72,6 +73,7 @@ CHILD = """
 import asyncio, sys
 from pathlib import Path
 from actors.transport.security.identity import Owner
+from actors.transport.wire.schema import Lane
 from actors.transport.wire.values import Peer
 from tests.actors.transport.helpers import start
 
@@ -166,5 +168,60 @@ def test_many_members_form_a_full_mesh(tmp_path: Path) -> None:
             assert len({peer_id for peer_id, _, _ in node.events.messages}) == 4
             assert all(link.up for link in node.transport.links())
         await close(*nodes)
+
+    virtually(run)
+
+
+@pytest.mark.parametrize("replacement_fails", [False, True])
+def test_a_lane_that_is_replaced_while_the_link_forms_repeats_no_message(tmp_path: Path, replacement_fails) -> None:
+    """A punched connection for one lane can be ready before the relay has brought the other lane's hello."""
+
+    async def run() -> None:
+        a, b = sorted(await pair(tmp_path), key=lambda one: one.peer.peer_id)
+        link = a.transport._links[b.peer.peer_id]
+        control = link.lanes[Lane.CONTROL]
+        link._go_live = lambda: None
+        control.connection.abort("cut by the test")
+        await b.transport.send(a.peer.peer_id, Note("early"), deadline=soon())
+        for _ in range(10_000):
+            if all(one.connection for one in link.lanes.values()) and control.connection._early_frames:
+                break
+            await asyncio.sleep(0.001)
+        assert control.connection._early_frames
+        del link._go_live
+
+        def hello(lane):
+            del link.hello
+            said = link.hello(lane)
+            link._go_live()  # the other lane's hello arrives
+            if replacement_fails:
+                control.pending.abort("cut by the test")
+            return said
+
+        link.hello = hello
+        assert await a.transport.dial(link, Lane.CONTROL) != replacement_fails
+        await b.transport.send(a.peer.peer_id, Note("late"), deadline=soon())
+        await a.events.message_count(2)
+        assert [message.text for _, message, _ in a.events.messages] == ["early", "late"]
+        assert a.events.downs == b.events.downs == []
+        await close(a, b)
+
+    virtually(run)
+
+
+@pytest.mark.parametrize("lane", Lane)
+@pytest.mark.parametrize("in_hello", [False, True])
+def test_a_link_whose_sides_count_differently_begins_a_new_session(tmp_path: Path, lane, in_hello) -> None:
+    async def run() -> None:
+        a, b = await pair(tmp_path)
+        miscounting = a.transport._links[b.peer.peer_id].lanes[lane]
+        miscounting.received += 2
+        if in_hello:
+            miscounting.connection.abort("cut by the test")
+        for one in (a, b):
+            await one.events.until(lambda one=one: len(one.events.ups) == 2, "the new session")
+        await chat(a, b, "counted from zero")
+        assert len(a.events.downs) == len(b.events.downs) == b.transport.refused["bad-ack"] == 1
+        await close(a, b)
 
     virtually(run)
