@@ -4,9 +4,12 @@ from __future__ import annotations
 
 FIRST_LEVEL = 10
 """The level of every decision and file that names none. It never changes."""
-NEWEST_LEVEL = 12
-"""It is not released yet, so changes that members must agree on join it. Versions 0.5.0 and 0.6.0 have level 11."""
-LAST_TO_SPEAK_FIRST = 12
+NEWEST_LEVEL = 13
+"""It is not released yet, so changes that members must agree on join it.
+
+Version 0.7.0 has level 12, and versions 0.5.0 and 0.6.0 have level 11.
+"""
+LAST_TO_SPEAK_FIRST = 13
 """Releases up to this level speak all earlier ones: runs that 0.5.0 and 0.6.0 have stored may still be at the first."""
 
 
