@@ -25,7 +25,7 @@ print("".join(f"{line}: {why}\\n" for line in lines if (why := why_broken(line))
 @pytest.mark.slow
 def test_no_released_name_is_lost_or_takes_other_arguments() -> None:
     """It has a process of its own, because some former modules change torch or warn only at their first import."""
-    lists = [FOLDER / name / "names.txt.xz" for name in RELEASES if name != "0275dc1"]
+    lists = sorted(FOLDER.glob("*/names.txt.xz"))
     command = [sys.executable, "-W", "ignore", "-c", CHECK, *lists]
     done = subprocess.run(command, cwd=FOLDER.parents[1], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
