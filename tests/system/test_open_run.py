@@ -1,4 +1,4 @@
-"""The short form of `bench open --only journey`: a lab and two strangers, on loopback."""
+"""The small twin of the open run, on loopback."""
 
 from __future__ import annotations
 
@@ -6,17 +6,29 @@ import pytest
 
 from benchmarks.open.journey import PACE, Story, settings_in, steps_lost_by_steering
 from benchmarks.testbed.loopback_club import loopback_club
+from orchestrator.cli.main import main
+from orchestrator.config.loading import load
+from orchestrator.data.samples.source import OpenTokens
 from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.run.local_steps_reference import run_local_steps
+from orchestrator.run.resolve import resolve_config
+from orchestrator.run.round_routes import recorded_routes
 from tests.ports import free_ports
+from tests.system.conftest import SMALL
 
 pytestmark = pytest.mark.system
 
+TWIN = str(RUN_CONFIGS / "open_small.yaml")
+EXACT = ["layout.stages=2", "layout.replicas=2", "codec.name=dense", "averaging.bits=32", "train.steps=24"]
+"""Rounding would turn the last bits, in which a mesh and the reference differ, into whole levels."""
+
 
 def test_a_stranger_types_one_line_and_stays_through_changes_and_a_resume(tmp_path, forking):
+    """The short form of `bench open --only journey`, with a lab and two strangers."""
     with loopback_club({name: tmp_path / name for name in ("lab", "Slow", "Ada")}, forking) as machines:
         lab, slow, ada = machines.friends
         story = Story(lab)
-        lab.command = ["simulate", "--config", str(RUN_CONFIGS / "open_small.yaml"), *settings_in(lab.folder), PACE]
+        lab.command = ["simulate", "--config", TWIN, *settings_in(lab.folder), PACE]
         lab.command += [f"public.listen=127.0.0.1:{free_ports(1)[0]}"]
         lab.switch_on()
         story.open()
@@ -34,3 +46,19 @@ def test_a_stranger_types_one_line_and_stays_through_changes_and_a_resume(tmp_pa
         story.finish([ada])
         assert ada.commands == 1
         assert story.verified_rows(ada) == (2, 2)
+
+
+def test_the_twin_loses_a_home_between_two_rounds_equals_the_reference_and_is_verified(cluster):
+    kill = "faults=[kill stage-1/1 at step 16]"
+    code, output = cluster.run("simulate", *EXACT, kill, "--config", TWIN, run_id="twin")
+    assert code == 0, output
+
+    folder = str(cluster.output / "twin")
+    config = resolve_config(load(TWIN, [*SMALL, *EXACT]))
+    rounds = recorded_routes(folder, config)
+    assert [len({route[1] for step in one.routes for route in step}) for one in rounds] == [2, 2, 1]
+    steps = []
+    run_local_steps(config, rounds, OpenTokens(config.data, config.train)(), steps.append, threads=1)
+    losses = [step["loss"] for step in cluster.report("twin")["steps"]]
+    assert losses == pytest.approx([step.loss for step in steps[:-1]], rel=1e-5)
+    assert main(["verify", folder]) == 0
