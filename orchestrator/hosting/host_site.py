@@ -55,6 +55,7 @@ def inspect_folder(
         return standing
     members = last_members(participant, notice.run_id)
     standing = replace(standing, members={peer: name for peer, name in members.items() if name != training.name})
+    standing = replace(standing, revoked=tuple(training.revoked()))
     if standing.has_history and not has_started:
         standing = replace(standing, outdated=tuple(ClubLog(folder, ClubFolder(folder, notice).state()).outdated()))
     if standing.has_finished:  # the closing decision has the last loss

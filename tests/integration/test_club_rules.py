@@ -333,6 +333,14 @@ def test_an_approval_from_before_the_host_admitted_alone_gives_no_second_stage()
         assert player.met >= {"trustee rule", "newcomer"} and len(world.held["Di"]) == 1
 
 
+@pytest.mark.large
+def test_a_founder_who_is_removed_before_the_first_decision_does_not_stall_the_club():
+    with LifeWorld(1_261_043) as world:
+        player = CarelessPlayer(world, careless_life(1_261_043))
+        play(player)
+        assert has_said(player, world.machines["Bo"], "Cy has gone before the run could begin")
+
+
 def test_a_run_whose_host_admits_alone_keeps_to_a_seat_that_was_never_taken():
     with club() as player:
         olga, ada, bo = player.members

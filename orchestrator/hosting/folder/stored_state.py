@@ -68,6 +68,14 @@ class StoredState:
     """Whether the club has removed this machine."""
     outdated: tuple[str, ...] = ()
     """The members whose release may lack the log. Only the host needs them."""
+    revoked: tuple[str, ...] = ()
+    """The names whose tickets the host has taken back. A club that has no log yet knows them from nowhere else."""
+
+    def is_barred(self, peer_id: str, name: str) -> bool:
+        """Whether the club has removed a machine, or the host has revoked its ticket or that of its delegate."""
+        if name in self.revoked or name.partition("_")[0] in self.revoked:
+            return True
+        return bool(self.charters) and self.charters[-1].has_removed(peer_id, name)
 
     @property
     def charters(self) -> tuple[Charter, ...]:

@@ -168,9 +168,17 @@ class HostLife:
         return self.is_provisional and isinstance(next_goal(standing, self._wish), Goal)
 
     def _give_up_if_silent(self, now: float) -> list[life.Effect]:
+        """Give up a start that lacks a founder for good.
+
+        A barred founder counts as silent although its command still calls for the mail, since it will never vote. The
+        wait is the same for it: a host with an old backup needs that time to learn that the run has long begun.
+        """
         assert self._notice is not None
         silent = [
-            one.name for one in self._notice.founders[1:] if self._heard_at.get(one.peer_id, -math.inf) < now - SILENT_S
+            founder.name
+            for founder in self._notice.founders[1:]
+            if self._heard_at.get(founder.peer_id, -math.inf) < now - SILENT_S
+            or self._standing.is_barred(founder.peer_id, founder.name)
         ]
         last_call = max(self._heard_at.values(), default=-math.inf)
         if last_call < now - SILENT_S / 2:  # this machine itself may be cut off

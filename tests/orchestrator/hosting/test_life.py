@@ -15,7 +15,7 @@ from orchestrator.hosting.formats.versions import Phase, Version, VersionState
 from orchestrator.hosting.life import events as life
 from orchestrator.hosting.life.goals import Goal, HostRequest, Refusal, Resume, next_goal
 from orchestrator.hosting.life.guest_life import FOLLOWS, REPORT_S, SLOW_WATCH_S, UNFINISHED_S, WATCH_S, GuestLife
-from orchestrator.hosting.life.host_life import INSPECT_S, RETURN_S, TELL_S, HostLife
+from orchestrator.hosting.life.host_life import INSPECT_S, RETURN_S, SILENT_S, TELL_S, HostLife
 from orchestrator.planning.offers import Shortfall
 from orchestrator.run.participants.invitations import RunData
 
@@ -272,6 +272,24 @@ def test_no_guest_makes_a_host_give_up_what_she_has(shown, said):
     machine = running_host(begun(TRAINS_2))
     machine.handle(0, life.Corrected(shown, b"signed", has_decided=True))
     assert kinds(machine.handle(0, life.Inspected(begun(TRAINS_2)))) == said
+
+
+@pytest.mark.parametrize("has_decided", [False, True])
+@pytest.mark.parametrize("fate", ["stays", "removed", "revoked"])
+@pytest.mark.parametrize("stored", [TRAINS_1, SERVES_1, TRAINS_2])
+def test_a_start_does_not_wait_for_a_barred_founder_whose_command_still_calls(stored, fate, has_decided):
+    first = Charter("club", (), 1, "", "Olga", "hers")
+    standing = begun(replace(stored, charters=(first,)), has_decided=has_decided)
+    machine = running_host(standing)
+    if fate == "removed":
+        standing = replace(standing, amended=(first, replace(first, removed=(Seat("Ada", "", "a", ()),), number=1)))
+    elif fate == "revoked":
+        standing = replace(standing, revoked=("Ada",))
+    machine.handle(0, life.Heard(frozenset({"a"})))
+    assert machine.handle(0, life.Inspected(standing)) == []
+    machine.handle(SILENT_S, life.Heard(frozenset({"a"})))
+    expected = [] if has_decided or fate == "stays" else [life.Say, life.MarkGivenUp, life.StopRun]
+    assert kinds(machine.handle(SILENT_S, life.Inspected(standing))) == expected
 
 
 def test_a_host_who_lacks_a_manifest_trains_on_as_soon_as_she_has_it():
