@@ -169,6 +169,9 @@ def _add_join(commands: Subcommands) -> None:
     )
     settings = join.add_argument("set", nargs="*", metavar="section.key=value", help="settings of this machine")
     complete_with(settings, complete_assignment)
+    join.add_argument(
+        "--ticket-file", default="", metavar="FILE", help="read the ticket there, so that no process list shows it"
+    )
     join.add_argument("--address", default="", metavar="HOST:PORT", help="where the run is, if it has moved")
     join.add_argument(
         "--name", default="", help="your public name in an open run (default: the last one, or a new one)"

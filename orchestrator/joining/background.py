@@ -19,6 +19,7 @@ from rich.console import Console
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, PAUSE, Allowance
 from actors.participant.storage.state_dir import NOTICE
 from orchestrator.config.run_config import ConfigError
+from orchestrator.joining.ticket_file import without_secret
 from orchestrator.run.interrupts import INTERRUPTED
 from orchestrator.run.local.join_lock import joined_folder, joined_folders, running_join
 from orchestrator.run.participants.pasted_ticket import with_clean_ticket
@@ -38,9 +39,10 @@ SERVICE = "--service"
 
 
 def own_command(*without: str) -> list[str]:
-    """Return the command line of this process, with a clean ticket and without some options."""
+    """Return the command line of this process, with its ticket in a file and without some options."""
     first = sys.orig_argv.index("join") + 1 if "join" in sys.orig_argv else len(sys.orig_argv)
-    return [one for one in [*sys.orig_argv[:first], *with_clean_ticket(sys.orig_argv[first:])] if one not in without]
+    arguments = map(without_secret, with_clean_ticket(sys.orig_argv[first:]))
+    return [word for word in [*sys.orig_argv[:first], *arguments] if word not in without]
 
 
 def start_in_background(run_id: str, name: str, console: Console) -> int:

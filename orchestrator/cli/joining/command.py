@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import re
 from functools import partial
@@ -13,7 +14,8 @@ from actors.participant.storage.state_dir import joined_folders
 from checkpoint.compat.moved import moved_name
 from orchestrator.cli.joining.join import How, is_renewed, join_run
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.participants.tickets import Ticket
+from orchestrator.joining.ticket_file import TICKET_FILE, read_ticket, without_secret
+from orchestrator.run.participants.tickets import Ticket, is_ticket
 from orchestrator.run.public.line import PublicLine, is_public_line
 
 _SETTING = re.compile(r"[a-z_]+\.[a-z_.]+=")
@@ -32,6 +34,13 @@ def join_command(options: argparse.Namespace, console: Console) -> int:
     settings = [*given, *options.set]
     name = getattr(options, "name", "")
     account = getattr(options, "account", "")
+    ticket_file = getattr(options, "ticket_file", "")
+    if ticket_file:
+        if text and ("=" not in text or is_ticket(text)):
+            raise ConfigError(f"Give either a ticket or {TICKET_FILE}, and not both.")
+        if text:  # argparse has taken the first setting for the ticket
+            settings.insert(len(given), text)
+        text = read_ticket(ticket_file)
     if is_public_line(text):
         from orchestrator.cli.joining.contributor import contribute
 
@@ -46,7 +55,10 @@ def join_command(options: argparse.Namespace, console: Console) -> int:
 
         text, settings = remembered_join(text, settings)
     public = options.command_line.replace(text, "TICKET")  # users share their reports
-    if (ticket := Ticket.decode(text, is_renewed)).is_hosted:
+    ticket = Ticket.decode(text, is_renewed)
+    with contextlib.suppress(OSError):
+        without_secret(options.ticket)  # stored now, since the disk may be full when this command starts itself again
+    if ticket.is_hosted:
         from orchestrator.cli.joining.hosted_join import join_hosted
 
         return join_hosted(ticket, settings, how, public, console, options.allow_block)

@@ -35,6 +35,7 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.joining.account import own_account
 from orchestrator.joining.background import PROGRAM, STARTED_AGAIN, Waiting, service_unit, start_in_background
 from orchestrator.joining.minimums import contributor_config, measure, shortfalls
+from orchestrator.joining.ticket_config import prepare
 from orchestrator.output.files import write_atomic
 from orchestrator.run.interrupts import sigterm_raises
 from orchestrator.run.local.join_lock import only_join, running_join
@@ -208,9 +209,10 @@ class Contributor:
         ticket = Ticket.decode(admission.ticket)
         if MachineName.parse(ticket.name) is None or ticket.run_id != self._run_id:
             raise ConfigError("The door has sent a ticket for something else than this line. Tell the run's owner.")
-        ticket = replace(ticket, voucher=Voucher(ticket.voucher.certificate, self._client.machine.private_bytes))
         folder = self._fresh_folder(ticket.name, admission.start)
         _give_key(folder / ticket.name, self._client.machine)
+        # Other accounts can read the child's arguments. With its certificate made here, its ticket needs no key.
+        prepare(replace(ticket, voucher=Voucher(ticket.voucher.certificate, self._client.machine.private_bytes)))
         _copy(self._waiting.folder, folder, PAUSE, USAGE)
         allowed = ["--allow-block", self._block] if self._block else []
         process = self._start([*PROGRAM, "join", ticket.encode(), *self._settings, *allowed])

@@ -125,6 +125,7 @@ class WandbSink:
             init_timeout=INIT_S,
             login_timeout=INIT_S,
             x_disable_stats=True,
+            x_disable_meta=True,  # it would record the arguments of the process, which may have a ticket
             disable_git=True,
             save_code=False,
         )

@@ -1,9 +1,12 @@
-"""Which runs share their curves in wandb, which is replaced here."""
+"""Which runs share their curves in wandb, and what it must not record."""
 
 from __future__ import annotations
 
+import subprocess
 import sys
 from unittest import mock
+
+import pytest
 
 from orchestrator.telemetry.sinks import wandb_sink
 
@@ -28,3 +31,19 @@ def test_a_resumed_run_continues_its_curves_and_a_new_training_does_not(tmp_path
     assert id_of("c", "/models/branch", 20) != first
     assert id_of("d", "/models/one", 0) != first, "the folder was emptied"
     assert id_of("guest", "", 7) == id_of("guest", "", 30)
+
+
+@pytest.mark.slow
+def test_the_files_of_the_real_wandb_do_not_have_the_arguments_of_the_process(tmp_path):
+    program = """
+from pathlib import Path
+from orchestrator.telemetry.sinks import wandb_sink
+wandb_sink.values = lambda step: {"step": step}
+sink = wandb_sink.WandbSink("offline", "tessera", "a-run", Path(), {"checkpoint": {"url": ""}})
+sink.commit(1)
+sink.close()
+sink._thread.join()
+"""
+    subprocess.run([sys.executable, "-c", program, "join", "tessera1-secret"], cwd=tmp_path, check=True)
+    assert any(b"a-run" in path.read_bytes() for path in tmp_path.rglob("*.wandb"))
+    assert not [path for path in tmp_path.rglob("*") if path.is_file() and b"tessera1-secret" in path.read_bytes()]

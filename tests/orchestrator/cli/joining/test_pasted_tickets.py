@@ -39,10 +39,14 @@ def test_options_inside_a_pasted_line_hold():
     assert with_clean_ticket([line]) == [TICKETS[0], "--hours", "22-7"]
 
 
-def test_a_service_has_the_clean_ticket(monkeypatch):
+def test_a_service_names_a_file_with_the_clean_ticket(monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     pasted = PASTED["wrapped by mail"](TICKETS[0])
     monkeypatch.setattr(sys, "orig_argv", ["python", "tessera", "join", *pasted, "--service"])
-    assert f"tessera join {TICKETS[0]}\n" in service_unit("a-run")
+    unit = service_unit("a-run")
+    (stored,) = tmp_path.glob("tessera/tickets/*")
+    assert f"tessera join --ticket-file={stored}\n" in unit
+    assert stored.read_text() == TICKETS[0]
 
 
 @pytest.mark.parametrize(

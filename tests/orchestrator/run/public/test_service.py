@@ -112,6 +112,7 @@ def test_a_ticket_of_the_door_makes_a_contributor_of_its_account_and_its_key_nev
         assert Ticket.decode(client.ask("ticket").ticket).voucher.key == b""
         assert contributor_of(client, lambda command: commands.append(command) or Participant(0)).run() == 0
     ticket = Ticket.decode(commands[0][-1])
+    assert ticket.voucher.key == b"", "every account of the machine can read a process's arguments"
     crypto = RunCrypto(Identity.load_or_create(prepare(ticket) / ticket.name), "lab")
     assert is_contributor_ticket(crypto.ticket(crypto.credential), crypto.group(crypto.credential))
     assert crypto.ticket(crypto.credential).startswith(f"{account_id(client.account.peer_id)}/")
