@@ -323,6 +323,24 @@ class LayoutConfig:
     reserved_stages: list[Annotated[int, Interval(ge=-1_000, le=1_000)]] = field(default_factory=list)
     """Stages that only founders get; -1 is the last one. With any, the run is open: its guests are contributors, which
     never vote, and `tessera ticket --public` lets strangers join."""
+    holders: Annotated[int, Interval(ge=0, le=1_000)] = 0
+    """Founders that the launcher starts on the CPU for each stage that is not reserved, beside its replicas. They keep
+    its state, write its checkpoints and feed newcomers, and compute only if nobody else can. With 2, one may be off
+    without a pause. It has no effect in a closed run."""
+
+    @property
+    def has_holders(self) -> bool:
+        """Whether the run is open, and its open stages have holders."""
+        return bool(self.holders and self.reserved_stages)
+
+    def holders_of(self, stage: int) -> int:
+        """Return the number of holders with which a stage begins."""
+        return self.holders if self.has_holders and stage not in self.reserved else 0
+
+    @property
+    def founders(self) -> int:
+        """The number of participants with which the run begins: the replicas and the holders of all stages."""
+        return sum(self.replicas + self.holders_of(stage) for stage in range(self.stages))
 
     @property
     def reserved(self) -> tuple[int, ...]:

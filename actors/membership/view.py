@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from actors.membership.membership import Membership
@@ -63,17 +63,31 @@ def first_members(core: Membership, founders: Mapping[str, int] | None = None) -
     return [member for member in members if not founders or founders.get(member.peer_id) == member.stage]
 
 
-def complete(core: Membership, stages: int, replicas: int, founders: Mapping[str, int] | None = None) -> bool:
-    """Return whether every stage has its replicas, and all founders that are known are there."""
+def complete(
+    core: Membership,
+    stages: int,
+    replicas: int,
+    founders: Mapping[str, int] | None = None,
+    holders: Callable[[int], int] = lambda stage: 0,
+) -> bool:
+    """Return whether every stage has its replicas and `holders(stage)`, and all founders that are known are there."""
     counts = Counter(member.stage for member in first_members(core, founders))
-    return all(counts[stage] >= replicas for stage in range(stages)) and counts.total() >= len(founders or ())
+    return all(counts[stage] >= replicas + holders(stage) for stage in range(stages)) and counts.total() >= len(
+        founders or ()
+    )
 
 
-def missing(core: Membership, stages: int, replicas: int, founders: Mapping[str, int] | None = None) -> str:
+def missing(
+    core: Membership,
+    stages: int,
+    replicas: int,
+    founders: Mapping[str, int] | None = None,
+    holders: Callable[[int], int] = lambda stage: 0,
+) -> str:
     """Return a phrase that names the stages without enough replicas."""
     counts = Counter(member.stage for member in first_members(core, founders))
-    lacking = [stage for stage in range(stages) if counts[stage] < replicas]
-    parts = [f"stage {stage} has {counts[stage]} of {replicas} replicas" for stage in lacking]
+    lacking = [stage for stage in range(stages) if counts[stage] < replicas + holders(stage)]
+    parts = [f"stage {stage} has {counts[stage]} of {replicas + holders(stage)} replicas" for stage in lacking]
     return ", ".join(parts) or "every stage has its replicas"
 
 

@@ -292,12 +292,12 @@ class ParticipantRuntime:
         founders = dict(self.spec.founders)
         try:
             async with asyncio.timeout(timeout_s):
-                while not complete(self.gossip.core, layout.stages, layout.replicas, founders):
+                while not complete(self.gossip.core, layout.stages, layout.replicas, founders, layout.holders_of):
                     self.gossip.changed.clear()
                     await self.gossip.changed.wait()
         except TimeoutError:
             if not self.spec.mesh.hosted:
-                lack = missing(self.gossip.core, layout.stages, layout.replicas, founders)
+                lack = missing(self.gossip.core, layout.stages, layout.replicas, founders, layout.holders_of)
                 self.log.never_began(f"{self.spec.name} did not find all participants within {timeout_s:.0f} s: {lack}")
                 return
             if self.log.ended_at is not None:

@@ -104,6 +104,8 @@ class ReplicaMoved(RunEvent):
 
     @property
     def sentence(self) -> str:
+        if self.after <= self.before:
+            return f"{self.participant} moves to stage {self.stage}, since others carry its stage"
         gain = f"from {self.before:.0f} to {self.after:.0f} tokens/s"
         return f"{self.participant} moves to stage {self.stage}, which should speed up the slowest stage {gain}"
 

@@ -80,8 +80,9 @@ class ReceivedState:
             return False
         self._write(data, block * self._block_bytes)
         with self._lock:
+            is_new = block not in self._blocks  # a second copy must not cut off the index while shards read it
             self._blocks[block] = found
-            if len(self._blocks) == -(-self._size // self._block_bytes):
+            if is_new and len(self._blocks) == -(-self._size // self._block_bytes):
                 self._finish()
         return True
 

@@ -244,7 +244,7 @@ def _check_run_size(config: RunConfig) -> None:
     layout = config.layout
     train = config.train
     validations = run_shape(config).validation_microbatches
-    members = layout.stages * (layout.replicas + layout.spares)
+    members = layout.founders + layout.stages * layout.spares
 
     def fits(microbatches: int, validations: int = validations, interval: int = 1) -> bool:
         return RunShape(layout.stages, microbatches, validations, config.consensus.liars, interval).can_begin(members)
@@ -262,9 +262,10 @@ def _check_run_size(config: RunConfig) -> None:
             "train.microbatch_size and fewer microbatches."
         )
     if not fits(1, 0):
+        holders = ", layout.holders" if layout.has_holders else ""
         raise ConfigError(
             f"{members:,} participants are more than the decisions of a run can name. "
-            "Use fewer layout.stages, layout.replicas or layout.spares."
+            f"Use fewer layout.stages, layout.replicas{holders} or layout.spares."
         )
     most = bisect.bisect_left(range(1, train.num_microbatches), True, key=lambda number: not fits(number))
     if not most:

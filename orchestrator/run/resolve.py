@@ -55,7 +55,7 @@ def resolve_config(
     sized = with_data_sizes(config) if config.faults or config.churn else config  # those name steps
     fault_schedule(sized)
     joins = sum(event.action is ChurnAction.JOIN for event in churn_schedule(sized))
-    started = participant_names(config.run_id, config.layout.stages * config.layout.replicas + joins)
+    started = participant_names(config.run_id, config.layout.founders + joins)
     check_deepspeed(config.local)
     check_overrides(config, [member.name for member in invited] or started)
     config = resolve_data(config, console, report_event)

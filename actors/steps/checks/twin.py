@@ -13,6 +13,7 @@ from actors.steps.checks.verdict import differs, distance, is_signed, signed
 from actors.steps.consensus.evidence import SignedAnswer, TwinFinding
 from actors.steps.core.effects import ReadTokens, Recompute
 from actors.steps.core.events import Recomputed
+from actors.steps.core.founders import HOLDER_TIMEOUTS, is_holder
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import Payload, Purpose, Tensors, TokensOf
@@ -161,7 +162,10 @@ class Twin(Part):
             self._answer(task)
             return
         task.is_overdue = True
-        context.timeouts.after(context.now, ("twin", key), context.timeouts.timeout("hop", 2), "")
+        seconds = context.timeouts.timeout("hop", 2)
+        if is_holder(context, context.me.peer_id):
+            seconds += HOLDER_TIMEOUTS * context.setup.min_timeout_s
+        context.timeouts.after(context.now, ("twin", key), seconds, "")
         self._compute_if_complete(task)
 
     # Computing
@@ -178,6 +182,9 @@ class Twin(Part):
         task.answers = {way: one for way, one in task.answers.items() if (backward if way else forward)}
         if len(task.answers) < forward + backward or not all(self._fits(task, *one) for one in task.answers.items()):
             self._answer(task, other_inputs=True)
+            return
+        if is_holder(context, context.me.peer_id) and any(other.request for other in self._tasks.values()):
+            self._answer(task)  # a queue of passes on a CPU would keep it from applying the next average
             return
         common = not any(one.inner_steps for one in task.answers.values())
         task.inner_steps = 0 if common else self._inner_steps()

@@ -25,6 +25,7 @@ from actors.steps.checks.verdict import accusers_needed, differs, is_finding, is
 from actors.steps.consensus.evidence import Evidence, SignedAnswer, TwinFinding
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.core.events import Computed
+from actors.steps.core.founders import HOLDER_TIMEOUTS, holders_of
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.shard_jobs import JobKind, Payload, Purpose
@@ -256,15 +257,19 @@ class Witness(Part, PassWatch):
         context = self._context
         peers = self._context.peers
         left_out = {check.route.replicas[check.stage], *check.asked}
+        holders = holders_of(context, check.stage)
+        if not check.disagreeing:  # a CPU has time only for disputes
+            left_out.update(holders)
         able = [one.peer_id for one in context.view.replicas(check.stage) if one.peer_id in peers.reachable]
 
         contributors = context.decision.contributors
         needs_founder = bool(check.disagreeing) and contributors.issuperset(check.disagreeing)
 
-        def rank(peer: str) -> tuple[bool, bool, bool, bytes]:
+        def rank(peer: str) -> tuple[bool, bool, bool, bool, bytes]:
             is_doubtful = peer in self._silent or peer not in context.plan.workers
             is_unlinked = peer in peers.presumed  # a new link costs a handshake
-            return needs_founder and peer in contributors, is_doubtful, is_unlinked, digest((check.seed, peer))
+            cannot_decide = needs_founder and peer in contributors
+            return cannot_decide, peer in holders, is_doubtful, is_unlinked, digest((check.seed, peer))
 
         twin = min(
             (peer for peer in able if peer not in left_out),
@@ -278,6 +283,8 @@ class Witness(Part, PassWatch):
                 check.asked.append(twin)
                 context.send(twin, CheckRequest(context.step_id, order))
                 seconds = context.setup.min_timeout_s + context.timeouts.timeout("hop", 2)
+                if twin in holders:
+                    seconds += HOLDER_TIMEOUTS * context.setup.min_timeout_s
                 context.timeouts.after(context.now, ("check", check.seed), seconds, "")
                 return
         self._end(check, is_disputed=bool(check.disagreeing))

@@ -1,7 +1,10 @@
 """What an open run leaves to its founders. Pure functions. In any other run, every participant counts as a founder.
 
-Every commit has a founder among the holders of each stage. So contributors that all vanish cost only their work in the
-round under way, and where they contradict a founder, the founder is believed.
+In each stage, a founder has every commit. So contributors that all vanish cost only their work in the round under way,
+and where they contradict a founder, the founder is believed.
+
+With `layout.holders`, the founders that are spares of an open stage are its *holders*. `Decision.holders` is something
+else: all members that have a commit's average.
 """
 
 from __future__ import annotations
@@ -13,6 +16,9 @@ from actors.steps.consensus.contributors import is_contributor_ticket
 
 if TYPE_CHECKING:
     from actors.steps.core.step_state import StepContext
+
+HOLDER_TIMEOUTS = 15
+"""The minimum timeouts that a holder's CPU gets for a pass, beyond the time that a GPU gets."""
 
 
 def is_contributor(context: StepContext, peer: str) -> bool:
@@ -37,6 +43,25 @@ def founders_among(context: StepContext, peers: Iterable[str]) -> list[str]:
     if not context.setup.layout.reserved_stages:
         return list(peers)
     return [peer for peer in peers if not is_contributor(context, peer)]
+
+
+def is_holder(context: StepContext, peer: str) -> bool:
+    """Whether a participant is a founder that keeps the state of an open stage without computing it."""
+    decision = context.decision
+    if not context.setup.layout.has_holders or peer not in decision.spares or peer in decision.contributors:
+        return False
+    stages = decision.assignments.get(peer, ())
+    return bool(stages) and stages[-1] not in decision.reserved
+
+
+def holders_of(context: StepContext, stage: int) -> list[str]:
+    """Return the members that are holders of a stage, also those that cannot be reached."""
+    return [member.peer_id for member in context.view.replicas(stage) if is_holder(context, member.peer_id)]
+
+
+def is_trusted_source(context: StepContext, peer: str) -> bool:
+    """Whether a participant's word about its stage's state counts. In a run with holders, only a founder's does."""
+    return not (context.setup.layout.has_holders and is_contributor(context, peer))
 
 
 def is_last_founder(context: StepContext, peer: str) -> bool:

@@ -27,6 +27,7 @@ from actors.steps.consensus.room import RunShape
 from actors.steps.consensus.timeline import step_id, timeline_of
 from actors.steps.core.arrays import Chunk, Float32, KeptGradient
 from actors.steps.core.effects import EVERYONE, Effect, Failed, Notify, Send
+from actors.steps.core.founders import is_holder
 from actors.steps.core.hooks import Hooks
 from actors.steps.core.measured_speeds import MeasuredSpeeds
 from actors.steps.core.round_bounds import has_local_steps
@@ -93,6 +94,8 @@ class HeldParameters:
     """Whether they cannot be built until frozen weights are fetched."""
     hashing: bool = False
     """Whether `parameter_hash` is still being computed, beside the step. It is empty meanwhile."""
+    is_fresh: bool = field(default=True, kw_only=True)
+    """Whether the shards have neither restored a state nor been up to date since they were built."""
 
 
 @dataclass
@@ -384,6 +387,15 @@ class StepContext:
             sorted(commit for timeline, commit in self.saved.snapshots if self.timeline_of(commit) == timeline)
         )
 
+    @property
+    def snapshot_to_replay(self) -> int | None:
+        """The earlier commit that a holder's new shards load, so that it has to fetch only the averages since then."""
+        if not self.held.is_fresh or not is_holder(self, self.me.peer_id):
+            return None
+        return max(
+            (commit for commit in self.rollback_candidates if self.held.commit < commit <= self.step), default=None
+        )
+
     def may_exist(self, place: tuple[int, int]) -> bool:
         """Whether a checkpoint is of the present timeline, and at most of the next decision's commit."""
         timeline, commit = place
@@ -492,7 +504,10 @@ class StepContext:
             return able
         stages = {peer: member.stage for peer in able if (member := self.view.member(peer)) is not None}
         served = {stage for peer, stage in stages.items() if peer not in spares}
-        return [peer for peer in able if peer not in spares or stages.get(peer) not in served]
+        needed = [peer for peer in able if peer not in spares or stages.get(peer) not in served]
+        holders = {peer for peer in spares.intersection(needed) if is_holder(self, peer)}
+        computed = {stages.get(peer) for peer in needed if peer not in holders}  # any other spare may have a GPU
+        return [peer for peer in needed if peer not in holders or stages.get(peer) not in computed]
 
     def adopt_plan(self, number: PlanNumber, table: RouteTable) -> None:
         """Take the routes of a plan, if it is newer. Rows that do not fit this run or this plan are ignored."""

@@ -6,6 +6,7 @@ from actors.run_events.parameters import CheckpointNotLoaded, SnapshotRestored
 from actors.steps.consensus.decision import UnusableCheckpoint
 from actors.steps.core.effects import DeleteSnapshot, FetchCheckpoint, LoadSnapshot, SaveSnapshot
 from actors.steps.core.events import CheckpointUnusable, KeysNotGiven, SnapshotsListed, StateRestored
+from actors.steps.core.founders import is_contributor, is_holder
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_timer
 from actors.steps.core.round_bounds import is_due
@@ -27,6 +28,8 @@ class LocalSnapshots(Part):
         super().__init__(context)
         self._asked = -1
         """The commit whose snapshot was requested last."""
+        self._earlier: int | None = None
+        """The commit of the snapshot that is being restored, if it is older than the step under way."""
         self._dropped: set[tuple[int, int]] = set()
 
     def decided(self, change: DecisionChange) -> None:
@@ -43,7 +46,8 @@ class LocalSnapshots(Part):
         context = self._context
         context.saved.snapshots = event.snapshots
         self.tidy()
-        if context.timeouts.is_running(("load",)) and context.held.restoring and not self._can_restore():
+        is_there = self._can_restore() or self._earlier in context.rollback_candidates
+        if context.timeouts.is_running(("load",)) and context.held.restoring and not is_there:
             context.held.restoring = False
             context.timeouts.cancel(("load",))
         if not context.ready:
@@ -60,7 +64,8 @@ class LocalSnapshots(Part):
     def parameters_ready(self) -> None:
         """Save a snapshot, if it is due."""
         context = self._context
-        every = context.setup.snapshot_interval
+        context.held.is_fresh = False
+        every = self._interval()
         commit = context.held.commit
         length = context.setup.rounds.length(commit)  # the same for all stages, however the round ends
         due = every > 0 and (is_due(every, commit, length) or commit == context.setup.first_commit)
@@ -69,28 +74,49 @@ class LocalSnapshots(Part):
         self._asked = commit
         context.out.append(SaveSnapshot(context.timeline_of(commit), commit))
 
+    def _interval(self) -> int:
+        """Return the steps between two snapshots; 0 for none.
+
+        Holders write one in every round, and only the newest few are kept. The other founders keep pace, because a
+        return to snapshots needs the same commit of every stage.
+        """
+        context = self._context
+        every = context.setup.snapshot_interval
+        me = context.me.peer_id
+        if not context.setup.layout.has_holders or is_contributor(context, me):
+            return every
+        return 1 if every or is_holder(context, me) else 0
+
     def parameters_missing(self) -> None:
         """Restore them, if the shards can take them now."""
         if self._context.held.built and not self._context.held.loading:
             self.restore()
 
     def restore(self) -> bool:
-        """Load exactly the state that the step needs, from disk or store; return whether it is on its way."""
+        """Load the state that the step needs, or a holder's newest one; return whether one is on its way."""
         context = self._context
         if context.held.restoring:
             return True
+        self._earlier = None
         if self._can_restore():
-            context.out.append(LoadSnapshot(context.timeline_of(context.step), context.step))
-            context.timeouts.start(context.now, ("load",), "load", f"the shards of {context.me.name} took no state")
+            self._load(context.step)
         elif (source := self._source()) is not None and self._may_fetch(source):
             context.out.append(FetchCheckpoint(*source, context.step == context.setup.first_commit))
             text = f"{context.me.name} did not get commit {context.step} from the checkpoint store"
             context.timeouts.after(context.now, ("fetch",), FETCH_FLOORS * context.setup.min_timeout_s, text)
+        elif (earlier := context.snapshot_to_replay) is not None:
+            self._earlier = earlier
+            self._load(earlier)
         else:
             return False
         context.held.restoring = True
         context.held.commit = -1  # the shards hold neither the one nor the other meanwhile, nor after a failure
         return True
+
+    def _load(self, commit: int) -> None:
+        context = self._context
+        context.out.append(LoadSnapshot(context.timeline_of(commit), commit))
+        context.timeouts.start(context.now, ("load",), "load", f"the shards of {context.me.name} took no state")
 
     def _may_fetch(self, source: tuple[int, int]) -> bool:
         """Whether a checkpoint is not known to be damaged, and the pause after a failure of the store is over."""
@@ -156,6 +182,7 @@ class LocalSnapshots(Part):
             context.held.restoring = False
             context.timeouts.done(context.now, ("load",))
             context.timeouts.cancel(("fetch",))
+            context.held.is_fresh = False
             context.held.commit = event.commit
             context.held.parameter_hash = event.parameter_hash
             context.saved.unusable_checkpoints = {
@@ -167,5 +194,6 @@ class LocalSnapshots(Part):
     def shards_lost(self) -> None:
         """The shards are gone, with all that they were asked for."""
         self._asked = -1
+        self._context.held.is_fresh = True
         self._context.held.restoring = False
         self._context.timeouts.cancel(("fetch",))

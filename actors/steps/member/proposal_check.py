@@ -136,6 +136,9 @@ class ProposalCheck:
             return "it changes the last commit"
         asked = {peer for peer, one in waiting.stage_requests.items() if one.spare}
         asked |= {peer for peer, one in waiting.joiners.items() if one.report.spare}
+        if known.view_number == 0 and self._context.setup.layout.has_holders:  # each founder knows only its own role
+            me = self._context.me.peer_id
+            asked |= {peer for peer in known.view.peers if peer != me or self._context.process.spare}
         if len(set(decision.spares)) < len(decision.spares):
             return "it names a spare twice"
         return "" if set(decision.spares) - set(known.spares) <= asked else "a participant has not asked to be a spare"

@@ -14,7 +14,7 @@ from actors.steps.consensus.membership_messages import AdmissionRequest, Request
 from actors.steps.consensus.messages import DecisionRequest
 from actors.steps.consensus.room import COUNTED
 from actors.steps.core.effects import Departed
-from actors.steps.core.founders import is_contributor
+from actors.steps.core.founders import holders_of, is_contributor
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, is_guest, writers
@@ -222,7 +222,7 @@ class SelfReport(Part):
         replicas = [one.peer_id for one in view.replicas(me.stage) if one.peer_id in here]
         others = [] if context.has_quorum else sorted(here)
         asked = (context.some_of(peers, ASKED, self._requests) for peers in (replicas, others))
-        return sorted({*voters}.union(*asked))
+        return sorted({*voters}.union(*asked, here.intersection(holders_of(context, me.stage))))
 
     def _store_access(self) -> StoreAccess | None:
         """Return what others have to be told in a large mesh; None if `has_store` guesses it, or nobody has a store."""

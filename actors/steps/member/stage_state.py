@@ -7,6 +7,7 @@ from actors.steps.averaging.replica_round import ReplicaRound
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.timeline import Returns, timeline_of
 from actors.steps.core import effects, events
+from actors.steps.core.founders import HOLDER_TIMEOUTS, is_holder, is_trusted_source
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.step_state import PendingUpdate, StepContext
@@ -105,6 +106,11 @@ class StageState(Part):
         """The shards do not answer: build new ones, unless no other replica holds what the step needs."""
         context = self._context
         text = str(rest[-1])
+        extended = f"the shards of {context.me.name} did not answer in the time that a CPU gets"
+        if timer != "fetch" and text != extended and is_holder(context, context.me.peer_id):
+            seconds = HOLDER_TIMEOUTS * context.setup.min_timeout_s  # a disputed pass may be ahead in their queue
+            context.timeouts.after(context.now, (timer, *rest[:-1]), seconds, extended)
+            return
         if timer == "fetch" or not self._is_only_holder():
             context.out.append(effects.RestartShards(text))
             return
@@ -120,6 +126,8 @@ class StageState(Part):
         replicas = [
             m.peer_id for m in context.view.replicas(context.me.stage) if m.peer_id in others & context.peers.reachable
         ]
+        if is_trusted_source(context, context.me.peer_id):
+            replicas = [peer for peer in replicas if is_trusted_source(context, peer)]
         return mine >= context.step and replicas in ([], [context.me.peer_id])
 
     # Decisions

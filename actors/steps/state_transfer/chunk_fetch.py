@@ -1,7 +1,8 @@
 """A state or an average that is fetched from several replicas at once. Every chunk is checked by its hash.
 
 Each chunk is requested once, from the provider with the fewest outstanding chunks. If a provider is lost, its
-outstanding chunks are requested from others. A chunk may come from any provider, as its hash decides.
+outstanding chunks are requested from others. A chunk may come from any provider, as its hash decides. In a run
+with holders, providers that are done are also asked for the last chunks of the others, as in BitTorrent's endgame.
 """
 
 from __future__ import annotations
@@ -37,6 +38,8 @@ class ChunkRequests:
         self._first_missing = 0
         self._asked: dict[int, str] = {}
         """Chunk -> provider that was asked for it."""
+        self._also_asked: dict[int, set[str]] = {}
+        """Outstanding chunk -> the further providers that were asked for it."""
 
     @property
     def complete(self) -> bool:
@@ -69,6 +72,19 @@ class ChunkRequests:
             out.append((provider, chunk))
         return out
 
+    def ask_again(self, peer: str) -> int | None:
+        """Return a chunk that others owe, to request from a provider that has just delivered and has nothing left."""
+        is_all_asked = len(self._here) + len(self._asked) == self._chunking.count
+        if not is_all_asked or peer not in self.providers or peer in self.outstanding:
+            return None
+        # What was requested last is at the end of its provider's queue.
+        chunks = [chunk for chunk in reversed(self._asked) if peer not in self._also_asked.get(chunk, ())]
+        if not chunks:
+            return None
+        chunk = min(chunks, key=lambda chunk: len(self._also_asked.get(chunk, ())))
+        self._also_asked.setdefault(chunk, set()).add(peer)
+        return chunk
+
     def owed(self, load: dict[str, int]) -> None:
         """Add the outstanding chunks of each provider."""
         for peer in self._asked.values():
@@ -92,6 +108,7 @@ class ChunkRequests:
         while self._first_missing in self._here:
             self._first_missing += 1
         self._asked.pop(chunk, None)
+        self._also_asked.pop(chunk, None)
 
     def without(self, peer: str) -> None:
         """Drop a provider: its outstanding chunks are requested from others."""

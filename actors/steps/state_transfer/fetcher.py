@@ -6,14 +6,15 @@ parameters of the step, it can work, or get a vote.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 
 from actors.run_events.parameters import FetchOutrun, ParametersDiffer, StateFetched, TransferDamaged
 from actors.steps.averaging.formats import AverageFormat, format_of_step
 from actors.steps.core.arrays import average_digest, chunk_size
-from actors.steps.core.effects import ApplyUpdate, LoadState, StoreChunk
+from actors.steps.core.effects import ApplyUpdate, DeleteSnapshot, LoadState, StoreChunk
 from actors.steps.core.events import ChunkStored, ShardsReady, StateLoaded, StateNotLoaded
-from actors.steps.core.founders import counts_against
+from actors.steps.core.founders import counts_against, founders_among, is_contributor, is_holder, is_trusted_source
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import Tensors
@@ -21,6 +22,7 @@ from actors.steps.core.step_state import StepContext
 from actors.steps.state_transfer.chunk_fetch import AverageFetch, ChunkFetch, RoundedFetch, Transfers
 from actors.steps.state_transfer.chunks import MAX_PROVIDERS, Chunking, state_chunk_size
 from actors.steps.state_transfer.messages import (
+    ChunkRequest,
     ChunkUnavailable,
     StateChunk,
     StateMismatch,
@@ -51,6 +53,9 @@ class StateFetcher(Part):
     parameters. Damage is reported and fetched again. Senders of a bad chunk or average are avoided if there are others;
     those of a state with the wrong hash are not. It never gives up or raises: it asks until the parameters are here.
 
+    In a run with holders, a founder asks only founders. A contributor also asks other contributors, for their uplinks,
+    but fetches from them only what a founder has offered with the same hashes.
+
     Args:
         context: shared state.
         weights: is notified when the shards are ready, and when the parameters differ from a replica's.
@@ -68,6 +73,8 @@ class StateFetcher(Part):
         """The user was told that steps come faster than they are fetched."""
         self._bad: set[str] = set()
         """Providers of something damaged, until the state is complete."""
+        self._unconfirmed: dict[str, deque[StateOffer]] = {}
+        """Contributor that was asked -> its newest offers that no founder has made yet."""
         self._transfers = Transfers()
         self._busy: ChunkFetch | None = None
         """What is on its way into the shards."""
@@ -93,7 +100,8 @@ class StateFetcher(Part):
         context = self._context
         if self._here() or not context.held.built or self._busy is not None or self._asking or context.step < 0:
             return
-        self._ask()
+        if context.snapshot_to_replay is None:
+            self._ask()
 
     def _here(self) -> bool:
         context = self._context
@@ -105,7 +113,8 @@ class StateFetcher(Part):
         able = self._able()
         if context.is_large:
             count = max(MAX_PROVIDERS, min(LARGE_STAGE_PROVIDERS, len(able) // REPLICAS_A_PROVIDER))
-            able = context.some_of(able, count, self._asked)
+            always = self._always_asked(able)
+            able = always + context.some_of([peer for peer in able if peer not in always], count, self._asked)
         if not able:
             context.timeouts.after(context.now, ("catchup",), context.setup.heartbeat_s, "")
             return
@@ -117,15 +126,35 @@ class StateFetcher(Part):
         self._asked += 1
         text = f"{context.me.name} asked {context.names(able)} for commit {context.step} and got nothing"
         context.timeouts.after(context.now, ("catchup",), seconds, text)
+        self._unconfirmed = {peer: deque(maxlen=MAX_AHEAD) for peer in able if not is_trusted_source(context, peer)}
         for peer in able:
-            context.send(peer, StateRequest(context.held.commit, -1))
+            context.send(peer, StateRequest(context.held.commit, self._oldest_useful()))
+
+    def _always_asked(self, able: Sequence[str]) -> list[str]:
+        """Return the founders whose hashes are believed: the holders, and others while there are only a few."""
+        context = self._context
+        if not context.setup.layout.holders_of(context.me.stage):
+            return []
+        founders = sorted(founders_among(context, able), key=lambda peer: not is_holder(context, peer))
+        return founders[: max(MAX_PROVIDERS, context.setup.layout.holders)]
+
+    def _oldest_useful(self) -> int:
+        """Return the commit whose state all should offer. Contributors can help only with the one that holders have."""
+        if not self._context.setup.layout.has_holders:
+            return -1
+        state = self._transfers.state
+        return self._context.step if state is None else state.offer.commit
 
     def _able(self) -> list[str]:
         """Replicas to ask. Those that sent something damaged are left out as long as there are others."""
         context = self._context
         replicas = [member.peer_id for member in context.view.replicas(context.me.stage)]
         able = [peer for peer in replicas if peer in context.peers.reachable and peer != context.me.peer_id]
-        return [peer for peer in able if peer not in self._bad] or able
+        trusted = [peer for peer in able if is_trusted_source(context, peer)]
+        chosen = [peer for peer in trusted if peer not in self._bad] or trusted
+        if chosen and is_contributor(context, context.me.peer_id):
+            return chosen + [peer for peer in able if not is_trusted_source(context, peer) and peer not in self._bad]
+        return chosen
 
     @on_timer("catchup")
     def overdue(self, timer: str, text: str) -> None:
@@ -157,6 +186,12 @@ class StateFetcher(Part):
         if not needed or not fits or peer not in self._able():
             context.ignore("an offer that is not needed, or does not fit")
             return
+        if not is_trusted_source(context, peer):
+            self._offer_of_contributor(peer, offer)
+            return
+        leads_on = offer.part is TransferKind.AVERAGE and 0 <= context.held.commit == offer.commit - offer.length
+        if leads_on and context.setup.layout.has_holders:
+            self._transfers.state = None  # a founder that lacks this average may have offered its whole state first
         if offer.part is TransferKind.STATE:
             self._offer_state(peer, offer, chunking)
         elif (state := self._transfers.state) is None or offer.commit > state.offer.commit:
@@ -167,7 +202,25 @@ class StateFetcher(Part):
             elif offer.commit not in averages:
                 averages[offer.commit] = AverageFetch(offer, chunking, context.now)
             self._join_in(averages[offer.commit], peer, offer)
+        self._confirm_offers()
         self._next()
+
+    def _offer_of_contributor(self, peer: str, offer: StateOffer) -> None:
+        """It never begins a transfer, so its offer waits for a founder's."""
+        if (fetch := self._transfers.find(offer.part, offer.commit)) is not None:
+            self._join_in(fetch, peer, offer)
+            self._next()
+        elif peer in self._unconfirmed:
+            self._unconfirmed[peer].append(offer)
+
+    def _confirm_offers(self) -> None:
+        """Add the contributors that have offered the same before a founder did."""
+        for peer, offers in self._unconfirmed.items():
+            for offer in list(offers):
+                fetch = self._transfers.find(offer.part, offer.commit)
+                if fetch is not None and peer not in self._bad and peer in self._context.peers.reachable:
+                    offers.remove(offer)
+                    self._join_in(fetch, peer, offer)
 
     def _offer_state(self, peer: str, offer: StateOffer, chunking: Chunking) -> None:
         current = self._transfers.state
@@ -182,7 +235,8 @@ class StateFetcher(Part):
                 self._context.send(other, StateRequest(-1, offer.commit))
         elif offer.commit == current.offer.commit:
             self._join_in(current, peer, offer)
-        elif offer.commit < current.offer.commit:
+        elif offer.commit < current.offer.commit and not self._context.setup.layout.has_holders:
+            # With holders, it was asked for the newest state already, and would only repeat its offer.
             self._context.send(peer, StateRequest(-1, current.offer.commit))
 
     def _replays(self) -> bool:
@@ -228,6 +282,8 @@ class StateFetcher(Part):
     def stored(self, event: ChunkStored) -> None:
         """A chunk of a state is on the disk, or has another hash."""
         fetch = self._transfers.find(TransferKind.STATE, event.commit)
+        if fetch is not None and not fetch.misses(event.chunk):
+            self._ask_for_last_chunk(event.peer, fetch)
         if fetch is None or not fetch.misses(event.chunk) or fetch.offer.chunks[event.chunk] != event.digest:
             return  # it was requested for an earlier offer
         if event.intact:
@@ -242,6 +298,12 @@ class StateFetcher(Part):
         elif self._has_base():
             self._context.timeouts.restart(self._context.now, ("catchup",))
         self._next()
+        self._ask_for_last_chunk(peer, fetch)
+
+    def _ask_for_last_chunk(self, peer: str, fetch: ChunkFetch) -> None:
+        """Let a provider that is done send what a slower one still owes."""
+        if self._context.setup.layout.has_holders and (chunk := fetch.ask_again(peer)) is not None:
+            self._context.send(peer, ChunkRequest(fetch.offer.part, fetch.offer.commit, chunk))
 
     def _has_base(self) -> bool:
         """Whether there will be parameters to apply fetched averages to. If not, an offer was lost."""
@@ -295,6 +357,7 @@ class StateFetcher(Part):
         providers = tuple(sorted(context.name(peer) for peer in state.providers))
         seconds = context.now - state.began
         context.notify(StateFetched(context.me.name, state.offer.commit, state.nbytes, seconds, providers))
+        context.held.is_fresh = False
         context.held.commit = -1
         context.timeouts.start(context.now, ("load",), "load", f"the shards of {context.me.name} took no state")
         context.out.append(LoadState(state.offer.commit))
@@ -377,11 +440,13 @@ class StateFetcher(Part):
         context = self._context
         mine = message.commit == context.held.commit and message.parameter_hash == context.held.parameter_hash
         to_be_believed = not context.paxos.is_admitted or peer == context.leader.peer_id
-        to_be_believed &= counts_against(context, peer, context.me.peer_id)
+        to_be_believed &= counts_against(context, peer, context.me.peer_id) and is_trusted_source(context, peer)
         if not mine or not to_be_believed or self._busy is not None:
             context.ignore("an unfounded mismatch")
             return False
         context.notify(ParametersDiffer(context.me.name, context.held.commit, context.named(peer)))
+        if context.setup.layout.has_holders:  # this round's snapshot would bring the wrong parameters back
+            context.out.append(DeleteSnapshot(context.timeline_of(message.commit), message.commit))
         context.held.commit = -1
         self._weights.doubt()
         self._restart()
@@ -398,6 +463,7 @@ class StateFetcher(Part):
         self._asking = False
         self._asked = 0
         self._bad.clear()
+        self._unconfirmed.clear()
         self._transfers.clear()
 
     def shards_lost(self) -> None:

@@ -13,6 +13,7 @@ from actors.steps.consensus.membership_messages import RequestDenied
 from actors.steps.core.arrays import KeptGradient, average_digest, chunk_size
 from actors.steps.core.effects import ExportState
 from actors.steps.core.events import StateExported, StateNotExported
+from actors.steps.core.founders import is_contributor, is_holder
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import ChunkOf, ChunkSource
@@ -29,6 +30,8 @@ from actors.steps.state_transfer.messages import (
 )
 
 MAX_FETCHERS = 8
+MAX_FOUNDER_FETCHERS = 64
+"""The same limit for a founder in a run with holders, where nobody can fetch without a founder's offer."""
 MAX_AVERAGES = 8
 """Averages that are kept. A replica that needs an earlier one begins with a newer state."""
 MAX_AVERAGE_BYTES = 2 << 30
@@ -64,6 +67,8 @@ class StateProvider(Part):
 
     One exported state serves all who ask. `MAX_FETCHERS` and `MAX_AVERAGES` bound what is kept, and it is dropped when
     nobody asks any more. A request that cannot be served may get no answer, so the asking side repeats it.
+
+    A holder keeps the newest averages although nobody has asked, for members that are off at the moment.
     """
 
     def __init__(self, context: StepContext) -> None:
@@ -76,7 +81,7 @@ class StateProvider(Part):
         self._last: PendingUpdate | None = None
         self._snapshot: _Kept | None = None
         self._replaced: _Kept | None = None
-        """In a large mesh: the state before it, while that is fetched. A large state can take longer than a round."""
+        """In a large mesh or with holders: the state before it, while that is fetched, which can outlast a round."""
         self._averages: dict[int, _Kept] = {}
         """Commit -> the average that leads to it. Without gaps, the newest last."""
 
@@ -87,12 +92,23 @@ class StateProvider(Part):
         """A replica lacks something."""
         if not may_receive(self._context, peer):
             return
-        if len(self._receivers) + len(self._asked) >= MAX_FETCHERS and peer not in self._receivers:
+        if not self._has_room_for(peer) and peer not in self._receivers:
             self._context.ignore("too many requests for the state")
             return
         self._receivers.pop(peer, None)
         self._asked[peer] = message
         self.serve()
+
+    def _has_room_for(self, peer: str) -> bool:
+        context = self._context
+        fetchers = len(self._receivers) + len(self._asked)
+        if not context.setup.layout.has_holders or is_contributor(context, context.me.peer_id):
+            return fetchers < MAX_FETCHERS
+        return fetchers < MAX_FOUNDER_FETCHERS or not is_contributor(context, peer)  # strangers crowd out no founder
+
+    @property
+    def _keeps_averages(self) -> bool:
+        return is_holder(self._context, self._context.me.peer_id)
 
     def peer_up(self, peer: str) -> None:
         """It may have asked for something."""
@@ -112,13 +128,15 @@ class StateProvider(Part):
         if not context.ready or not self._asked:
             return
         self._keep_last()
+        # With holders, all ask for the newest state. A third export would end the transfers of the first.
+        is_full = context.setup.layout.has_holders and self._replaced is not None
         for peer, want in list(self._asked.items()):
             if peer not in context.peers.reachable:
                 continue  # the answer would be lost
             begins = self._snapshot.offer.commit if self._snapshot is not None else -1
             if self._leads_here(want.commit):
                 self._offer_averages(peer, want.commit)
-            elif begins >= max(want.oldest_useful, 0) and self._leads_here(begins):
+            elif (is_full or begins >= max(want.oldest_useful, 0)) and self._leads_here(begins):
                 assert self._snapshot is not None
                 context.send(peer, self._snapshot.offer)
                 self._offer_averages(peer, begins)
@@ -153,7 +171,7 @@ class StateProvider(Part):
         proof = self._exporting or ""
         self._exporting = None
         offer = StateOffer(TransferKind.STATE, commit, context.timeline_of(commit), hashes, proof, 1.0, 1)
-        self._replaced = self._snapshot if context.is_large else None
+        self._replaced = self._snapshot if context.is_large or context.setup.layout.has_holders else None
         self._snapshot = _Kept(event.state, offer)
         if self._replaced is not None:
             self._restart_idle_timer("replaced")
@@ -176,7 +194,7 @@ class StateProvider(Part):
         if isinstance(last.average, KeptGradient):  # those that have come since its round need the state after it
             self._asked |= dict.fromkeys(self._receivers, StateRequest(-1, last.commit))
             self._receivers.clear()
-        if self._receivers or self._asked:
+        if self._receivers or self._asked or self._keeps_averages:
             self._keep_last()
         for peer, commit in list(self._receivers.items()):
             if commit == last.commit - last.length and last.commit in self._averages:
@@ -274,7 +292,8 @@ class StateProvider(Part):
         self.drop_replaced()
         self._context.timeouts.cancel(("snapshot",))
         self._snapshot = None
-        self._averages.clear()
+        if not self._keeps_averages:
+            self._averages.clear()
 
     def peer_lost(self, peer: str) -> None:
         """Drop its request; it asks again when it is back."""
@@ -297,6 +316,7 @@ class StateProvider(Part):
         """The shards are gone: replicas ask others."""
         self._exporting = None
         self._last = None
+        self._averages.clear()
         self._asked.clear()
         self._receivers.clear()
         self._forget()

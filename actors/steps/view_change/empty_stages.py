@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Collection
 
 from actors.steps.consensus.decision import NO_CHECKPOINT
+from actors.steps.core.founders import is_trusted_source
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part
 from actors.steps.core.setup import LostStagePolicy
@@ -36,16 +37,18 @@ class EmptyStages(Part):
     def peer_lost(self, peer: str) -> None:
         """It may have been the last one."""
         member = self._context.view.member(peer)
-        if member is not None and self._is_empty(member.stage):
+        if member is not None and is_trusted_source(self._context, peer) and self._is_empty(member.stage):
             self._context.times.stage_lost_at[member.stage] = self._context.now
 
     def peer_up(self, peer: str) -> None:
         """It may bring its stage back."""
-        if (member := self._context.view.member(peer)) is not None:
+        if (member := self._context.view.member(peer)) is not None and is_trusted_source(self._context, peer):
             self._context.times.stage_lost_at.pop(member.stage, None)
 
     def _is_empty(self, stage: int) -> bool:
-        return not any(one.peer_id in self._context.peers.reachable for one in self._context.view.replicas(stage))
+        context = self._context
+        peers = (member.peer_id for member in context.view.replicas(stage))
+        return not any(peer in context.peers.reachable and is_trusted_source(context, peer) for peer in peers)
 
 
 def stages_to_restore(context: StepContext, member_reports: MemberReports) -> list[int]:
@@ -70,7 +73,7 @@ def stand_in(context: StepContext, lost: Collection[int], leaving: Collection[st
     assigned = context.decision.assignments
     if not (lost and setup.rebalance):
         return None
-    coming = pending(context)
+    coming = [peer for peer in pending(context) if is_trusted_source(context, peer)]
     stays = context.peers.reachable.difference(leaving)
     here = [[one.peer_id for one in view.replicas(stage) if one.peer_id in stays] for stage in range(setup.stages)]
     if any(len(assigned[peer]) > 1 for peer in coming) or sum(map(len, here)) + len(coming) < setup.stages:

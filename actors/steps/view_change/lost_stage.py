@@ -58,7 +58,7 @@ class LostStageWatch:
         setup = self._context.setup
         who = "founder" if setup.layout.reserved_stages else "participant"
         why = f"no reachable {who} holds commit {context.step} of stage {', '.join(map(str, missing))}"
-        if setup.layout.reserved_stages:
+        if setup.layout.reserved_stages and not setup.layout.has_holders:
             self._limit_fetches(missing)
         lost = lost_stages(context, member_reports, missing) if context.step > setup.first_commit else []
         if not lost:

@@ -3,15 +3,17 @@
 A pipeline is as fast as its slowest stage, so a move pays if it raises the minimum of the stages' tokens/s. In Petals
 (Borzunov et al. 2023) each server decides for itself, and they may thrash. Here the leader proposes one move at a time,
 and none before the last one is complete and measured.
+
+In a run with holders, the founders' GPUs follow `founder_move` instead, since strangers never stop coming and going.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from actors.steps.core.founders import is_last_founder
-from actors.steps.core.stage_assignment import pending, within_share
+from actors.steps.core.founders import founders_among, is_contributor, is_holder, is_last_founder
+from actors.steps.core.stage_assignment import pending, serving, within_share
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import is_last_with_store
 
@@ -26,6 +28,11 @@ GREAT_GAIN = 1.8
 # this many times the minimum timeout, in which a member that was lost for a moment returns.
 STEADY_STEPS = 5
 STEADY_TIMEOUTS = 1.0
+
+# A founder leaves an open stage that has `CARRIED` of a reserved stage's speed, and comes to a stage that has less than
+# `LACKING` of its own. Both compare the stages without that founder, so no move gives a reason to move back.
+CARRIED = 0.9
+LACKING = 0.75
 
 
 @dataclass(frozen=True)
@@ -92,11 +99,89 @@ def due_move(context: StepContext, workers: Collection[str]) -> Move | None:
         for member in members
         if len(speeds[member.stage]) > 1 + context.view.tolerated  # otherwise only a liar may be left with the stage
     }
+    if setup.layout.has_holders:
+        may = {peer: stages for peer, stages in may.items() if is_contributor(context, peer)}
     move = best_move(speeds, may, min_gain)
     if move is None or context.step - context.times.changed_step >= STEADY_STEPS:
         return move
     sure = all(context.speeds.measured(member.peer_id) for member in members)
     return move if sure and move.after >= GREAT_GAIN * move.before else None
+
+
+def founder_move(context: StepContext, ready: Collection[str], *, spent: bool = False) -> Move | None:
+    """Return the move of a founder's GPU that is due in a run with holders, if any.
+
+    Founders on their way count for their new stage, so several can move between the same two rounds. Contributors count
+    only while they can work.
+
+    Args:
+        context: shared state.
+        ready: the members that have the step's parameters and may work, with the holders.
+        spent: whether the round has begun. A move then loses work, which pays only if CPUs would compute a stage.
+    """
+    setup = context.setup
+    if not (setup.rebalance and setup.layout.has_holders) or context.view.number == 0:
+        return None
+    stages = range(setup.stages)
+    deserted = [stage for stage in stages if _is_deserted(context, stage)]
+    if spent and not deserted:
+        return None
+    able = set(ready)
+    replicas = [[one.peer_id for one in context.view.replicas(stage) if one.peer_id in able] for stage in stages]
+    if not all(founders_among(context, peers) for peers in replicas):
+        return None  # the policy for lost stages applies
+    sums = _stage_speeds(context, able)
+    slowest = min(stages, key=sums.__getitem__)
+    if spent and (sums[slowest] or slowest not in deserted):
+        return None
+
+    def move_to(target: int, sources: Iterable[int], factor: float) -> Move | None:
+        """Take a founder from the fastest stage that keeps more than `factor` times the target's speed."""
+        for source in sorted(sources, key=sums.__getitem__, reverse=True):
+            movable = _dispensable(context, source, replicas[source], is_urgent=not sums[target])
+            # One that has had the stage before sees no further part of the model.
+            for peer in sorted(movable, key=lambda peer: target not in context.decision.assignments[peer]):
+                speed = context.speeds.of(peer)
+                if sums[source] - speed > factor * sums[target] and may_serve(context, peer, target):
+                    after = {**sums, source: sums[source] - speed, target: sums[target] + speed}
+                    return Move(peer, source, target, sums[slowest], min(after.values()))
+        return None
+
+    move = move_to(slowest, stages, 1 / LACKING)
+    if spent:
+        return move
+    helped = [stage for stage in stages if context.decision.contributors.intersection(replicas[stage])]
+    for target in sorted(context.decision.reserved, key=sums.__getitem__):
+        move = move or move_to(target, helped, CARRIED)
+    return move
+
+
+def _is_deserted(context: StepContext, stage: int) -> bool:
+    """Whether a stage has no members but holders. One that is only out of reach may be back in a moment."""
+    return all(is_holder(context, member.peer_id) for member in context.view.replicas(stage))
+
+
+def _stage_speeds(context: StepContext, ready: Collection[str]) -> dict[int, float]:
+    """Return stage -> tokens/s of its ready contributors and its reachable founders, without spares."""
+    sums = dict.fromkeys(range(context.setup.stages), 0.0)
+    for peer, stage in serving(context).items():
+        if peer in ready or (peer in context.peers.reachable and not is_contributor(context, peer)):
+            sums[stage] += context.speeds.of(peer)
+    return sums
+
+
+def _dispensable(context: StepContext, stage: int, ready: Collection[str], *, is_urgent: bool) -> list[str]:
+    """Return the founders among a stage's ready members, of which any one may leave it."""
+    computing = [peer for peer in ready if peer not in context.decision.spares]
+    founders_needed = 1
+    computing_needed = 1 + context.view.tolerated
+    if not is_urgent and stage not in context.decision.reserved:
+        founders_needed = min(2, context.setup.layout.holders)  # a GPU stays in the place of a holder that is off
+        if context.setup.consensus.check_share:
+            computing_needed = max(2, computing_needed)  # a contributor needs a twin
+    if len(computing) <= computing_needed or len(founders_among(context, ready)) <= founders_needed:
+        return []
+    return founders_among(context, computing)
 
 
 def successor(context: StepContext, workers: Collection[str], leaving: Collection[str]) -> tuple[str, str] | None:
@@ -132,9 +217,9 @@ def successor(context: StepContext, workers: Collection[str], leaving: Collectio
 def may_serve(context: StepContext, peer: str, stage: int) -> bool:
     """Whether a stage fits into a member's memory, and into its share of the model.
 
-    The last replica of a stage that can write checkpoints stays where it is.
+    The last replica of a stage that can write checkpoints stays where it is, and so does a holder.
     """
-    if is_last_with_store(context, peer) or is_last_founder(context, peer):
+    if is_holder(context, peer) or is_last_with_store(context, peer) or is_last_founder(context, peer):
         return False
     capacity = context.process.memory if peer == context.me.peer_id else context.peers.capacities.get(peer, 0)
     fits = not capacity or context.setup.needs(stage) <= capacity

@@ -17,7 +17,7 @@ from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.consensus.timeline import MAX_ROLLBACKS
 from actors.steps.core.best_rules import best_after_rollback
-from actors.steps.core.founders import founders_among, is_contributor, is_overdue_source
+from actors.steps.core.founders import founders_among, is_contributor, is_overdue_source, is_trusted_source
 from actors.steps.core.named_manifests import known_manifests, manifests_to_name
 from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.stage_assignment import may_hold
@@ -44,7 +44,7 @@ def lost_stages(context: StepContext, member_reports: MemberReports, missing: Co
     """Return those of the missing stages whose parameters no member can hold any more.
 
     A member may hold them if it cannot be reached or has not reported yet, if it was excluded from this step, or if it
-    has the commit on its disk.
+    has the commit on its disk. In a run with holders, contributors do not count.
     """
     return [
         stage
@@ -56,7 +56,11 @@ def lost_stages(context: StepContext, member_reports: MemberReports, missing: Co
 def _may_hold(context: StepContext, member_reports: MemberReports, member: Voter) -> bool:
     peer = member.peer_id
     report = member_reports.reports.get(member.peer_id)
-    if peer in context.peers.gone or is_overdue_source(context, peer, member.stage):
+    if (
+        peer in context.peers.gone
+        or not is_trusted_source(context, peer)
+        or is_overdue_source(context, peer, member.stage)
+    ):
         return False
     if peer not in context.peers.reachable or report is None:
         return True

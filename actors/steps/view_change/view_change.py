@@ -35,7 +35,7 @@ from actors.steps.core.voter_choice import fewest_voters, has_reachable_quorum, 
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.admission_queue import AdmissionQueue, StageDenial
 from actors.steps.view_change.empty_stages import stages_to_restore, stand_in
-from actors.steps.view_change.rebalance import due_move, successor
+from actors.steps.view_change.rebalance import due_move, founder_move, successor
 from checkpoint.format.holdings import Holdings
 
 UNNOTICED_LOSS_S = 30.0
@@ -72,6 +72,8 @@ class _Draft:
                 m.peer_id: Voter(m.peer_id, generations.get(m.peer_id, 0), m.name, m.stage) for m in view.members
             }
             self.assignments = first_assignments(self.members.values())
+            if context.setup.layout.has_holders:
+                self.spares = {peer for peer, report in member_reports.reports.items() if report.spare}
         self.events: list[RunEvent] = []
         self.liars = dict(context.decision.liars_removed)
         self.denied: dict[str, StageDenial] = {}
@@ -159,6 +161,7 @@ class _Draft:
         waiting = self._admission_queue
         strength = strengths(context, waiting.leaving)
         standing_by = Counter(stages[-1] for peer, stages in self.assignments.items() if peer in self.spares)
+        standing_by.subtract({stage: context.setup.layout.holders_of(stage) for stage in strength})
         for peer, wanted in waiting.stage_requests.items():
             if peer in self.assignments or peer not in context.peers.reachable or peer in context.peers.gone:
                 continue
@@ -243,9 +246,11 @@ class _Draft:
             self.assignments[peer] = (*self.assignments[peer], stage)
             self.events.append(ReplicaStandsIn(self._context.named(peer), stage))
 
-    def move(self) -> None:
-        """Move a replica to the slowest stage, if that is worth it."""
-        move = due_move(self._context, self._member_reports.active_workers())
+    def move(self, *, spent: bool = False) -> None:
+        """Move a replica to a stage that needs it more, if that is worth it. `spent`: as for `next_view`."""
+        move = founder_move(self._context, self._member_reports.workers(), spent=spent)
+        if move is None and not spent:
+            move = due_move(self._context, self._member_reports.active_workers())
         if move is None or not self._has_room(newcomer=""):  # each move is remembered, and none is needed
             return
         del self.members[move.peer]
@@ -259,7 +264,8 @@ def next_view(
     """Return the change of view or of assignments that is due.
 
     Dead members are removed immediately. Joiners are admitted and stages assigned while nothing is averaged. Members
-    leave or move only before anything is counted, as their part of the step would be lost.
+    leave or move only before anything is counted, as their part of the step would be lost. Only a stage that is left
+    to its holders gets a founder at once.
 
     Args:
         context: shared state.
@@ -285,6 +291,12 @@ def next_view(
         if draft.view == view.members and (draft.tickets, draft.shares.groups) == (decision.tickets, decision.groups):
             # Moves count on decided shares.
             (draft.succeed if waiting.leaving else draft.move)()
+    elif (
+        idle
+        and context.setup.layout.has_holders
+        and (draft.view, draft.assignments) == (view.members, decision.assignments)
+    ):
+        draft.move(spent=True)
     after = draft.view
     denied = draft.denied
     spares = tuple(sorted(draft.spares))

@@ -57,7 +57,11 @@ def write_invitation(config: RunConfig, folder: Path, addresses: list[str], site
     """
     specs = initial_specs(config)
     if len(addresses) != len(specs):
-        raise ConfigError(f"The run has {len(specs)} participants, but --address was given {len(addresses)} times.")
+        holders = sum(spec.spare for spec in specs)
+        order = f" The last {holders} are the holders, stage by stage." if holders else ""
+        raise ConfigError(
+            f"The run has {len(specs)} participants, but --address was given {len(addresses)} times.{order}"
+        )
     try:
         addresses = _checked(addresses)
     except ValueError as error:
@@ -70,8 +74,12 @@ def write_invitation(config: RunConfig, folder: Path, addresses: list[str], site
     identities = [Identity.load_or_create(folder / spec.name) for spec in specs]
     stages = [spec.stage.index for spec in specs]
     with contextlib.suppress(ConfigError):  # the run says what is wrong with its store
-        keys = {identity.peer_id: group for identity, group in zip(identities, groups, strict=True)}
-        stages = keep_old_stages(LayerShares.of(config.model, config.layout), held_before(config), keys, stages)
+        keys = [(identity.peer_id, group) for identity, group in zip(identities, groups, strict=True)]
+        model = LayerShares.of(config.model, config.layout)
+        before = held_before(config)
+        computing = sum(not spec.spare for spec in specs)
+        for role in (slice(computing), slice(computing, None)):  # a holder's machine may have no GPU
+            stages[role] = keep_old_stages(model, before, dict(keys[role]), stages[role])
     members = []
     for spec, identity, group, stage, address in zip(specs, identities, groups, stages, addresses, strict=True):
         identity.install(owner.issue(identity.public_key, spec.name, config.run_id, holder=group), owner.ca_pem)
@@ -227,11 +235,12 @@ def _check_layout(config: RunConfig, members: Sequence[Member], path: Path) -> N
     """Check that the invitation has the participants of this config. Raises ConfigError."""
     layout = config.layout
     invited = Counter(member.stage for member in members)
-    if invited != {stage: layout.replicas for stage in range(layout.stages)}:
+    if invited != {stage: layout.replicas + layout.holders_of(stage) for stage in range(layout.stages)}:
+        holders = f", layout.holders={layout.holders}" if layout.reserved_stages else ""
         raise ConfigError(
             f"mesh.invitation_dir: {path} was made for another layout ({len(members)} participants in {len(invited)} "
-            f"stages) than layout.stages={layout.stages} and layout.replicas={layout.replicas}. Use the config with "
-            "which it was made, or invite again."
+            f"stages) than layout.stages={layout.stages}{holders} and layout.replicas={layout.replicas}. Use the "
+            "config with which it was made, or invite again."
         )
 
 

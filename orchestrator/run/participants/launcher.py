@@ -188,7 +188,7 @@ def create_newcomer(
 
     Raises NoRoomError.
     """
-    initial = config.layout.stages * config.layout.replicas
+    initial = config.layout.founders
     name = participant_names(config.run_id, initial + number)[-1]
     spec = dataclasses.replace(participant_spec(config, name, None, number), spare=spare)
     spec = _with_faults(config, report, spec)
@@ -271,7 +271,7 @@ def answers(
 
 def own_devices(config: RunConfig) -> list[LocalConfig]:
     """Return `local` of each participant that this driver starts at once; none if all have the common one."""
-    if not config.local.overrides:
+    if not (config.local.overrides or config.layout.has_holders):
         return []
     specs = initial_specs(config) if config.site.starts_all else invited_specs(config, read_invitation(config)[1])
     return [spec.local for spec in specs]

@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from actors.interface.fault_schedule import Fault, parse_all
 from actors.interface.listen_address import ListenAddress
-from actors.interface.overrides import settings_of
+from actors.interface.overrides import HOLDERS, holder_settings, settings_of
 from actors.interface.shard_needs import MIN_CPUS, ShardNeeds, gpus_per_shard
 from actors.interface.spec import ParticipantSections, ParticipantSpec
 from orchestrator.config.loading import as_yaml, config_hash
@@ -19,10 +19,15 @@ from sharding.plan.partition import partition, unassigned_stage
 
 
 def initial_participants(config: RunConfig) -> list[tuple[str, int, int]]:
-    """Return (name, stage, replica) of the participants that a run begins with, unless it uses invitations."""
+    """Return (name, stage, replica) of the participants that a run begins with, unless it uses invitations.
+
+    Holders come last, and their numbers follow those of their stage's replicas.
+    """
     layout = config.layout
-    names = participant_names(config.run_id, layout.stages * layout.replicas)
+    names = participant_names(config.run_id, layout.founders)
     places = [(stage, replica) for stage in range(layout.stages) for replica in range(layout.replicas)]
+    for stage in range(layout.stages):
+        places += [(stage, layout.replicas + number) for number in range(layout.holders_of(stage))]
     return [(name, stage, replica) for name, (stage, replica) in zip(names, places, strict=True)]
 
 
@@ -57,11 +62,15 @@ def check_overrides(config: RunConfig, names: Collection[str]) -> None:
     """
     layout = config.layout
     stages = [f"stage-{stage}" for stage in range(layout.stages)]
-    replicas = [f"{stage}/{replica}" for stage in stages for replica in range(layout.replicas + layout.spares)]
+    replicas = [
+        f"stage-{stage}/{replica}"
+        for stage in range(layout.stages)
+        for replica in range(layout.replicas + layout.holders_of(stage) + layout.spares)
+    ]
     given = [(f"emulate.overrides[{number}]", one.who) for number, one in enumerate(config.emulate.overrides)]
     given += [(f"local.overrides[{number}]", one.who) for number, one in enumerate(config.local.overrides)]
     for key, who in given:
-        if who not in {*names, *stages, *replicas}:
+        if who not in {*names, *stages, *replicas, HOLDERS}:
             raise ConfigError(
                 f"{key}.who={who} is no participant of this run. Use a name, a stage "
                 f"from stage-0 to {stages[-1]}, or a replica from stage-0/0 to {replicas[-1]}."
@@ -71,7 +80,7 @@ def check_overrides(config: RunConfig, names: Collection[str]) -> None:
 def participants_here(config: RunConfig) -> int:
     """Return how many participants this driver starts, with those that join later."""
     if not config.site.starts_all:
-        return len(set(config.mesh.participants)) or config.layout.stages * config.layout.replicas
+        return len(set(config.mesh.participants)) or config.layout.founders
     joins = sum(event.action is ChurnAction.JOIN for event in churn_schedule(config))
     return len(initial_participants(config)) + joins
 
@@ -102,15 +111,19 @@ def participant_spec(
     stages = config.layout.stages
     layers = config.layout.layers_per_stage
     part = unassigned_stage(stages) if stage is None else partition(config.model, stages, layers)[stage]
-    local = settings_of(config.local, name, part.index, replica)
+    is_founder = stage is not None and (config.site.starts_all or config.site.is_invited)
+    is_holder = is_founder and 0 <= replica - config.layout.replicas < config.layout.holders_of(part.index)
+    settings = holder_settings if is_holder else settings_of
+    local = settings(config.local, name, part.index, replica)
     gpus = gpus_per_shard(local, config.ray.gpus_per_shard)
-    emulate = settings_of(config.emulate, name, part.index, replica)
+    emulate = settings(config.emulate, name, part.index, replica)
     return ParticipantSpec(
         **ParticipantSections.taken_from(config, local=local, emulate=emulate),
         run_id=config.run_id,
         name=name,
         replica=replica,
         stage=part,
+        spare=is_holder,
         address=address or cluster_address(config.mesh),
         folder=folder,
         config_hash=config_hash(config),

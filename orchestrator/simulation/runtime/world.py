@@ -98,7 +98,7 @@ class RuntimeWorld:
 
     Args:
         seed: replays everything.
-        layout: replicas of each stage.
+        layout: replicas of each stage. The holders of `spec.layout` come on top, named like `s0h1`.
         spec: the run; `base_spec` by default.
         quality: of the network.
         compute_s: mean time of a microbatch at one stage.
@@ -153,6 +153,9 @@ class RuntimeWorld:
         for stage, count in enumerate(replicas):
             for replica in range(count):
                 self._add(f"s{stage}r{replica}", stage, replica)
+        for stage, count in enumerate(replicas):
+            for number in range(self.spec.layout.holders_of(stage)):
+                self._add(f"s{stage}h{number}", stage, count + number, spare=True)
         for number, home in enumerate(self.homes.values()):
             first = tuple(f"memory:{place + 1}" for place in range(min(3, len(self.homes))) if place != number)
             self._start(home, first)

@@ -221,6 +221,8 @@ class Invariants:
             for peer, node in self._nodes.items()
             if len(decision.assignments.get(peer, ())) > 1 and peer not in members and node.condition is Condition.UP
         ]
+        if node.core.context.setup.layout.has_holders and decision.contributors.isdisjoint(moved):
+            under_way = []  # founders do not wait for each other there: see `founder_move`
         self.moves += len(moved)
         if len(moved) > 1 or (moved and set(under_way) - set(moved)):
             names = ", ".join(self._nodes[peer].name for peer in {*moved, *under_way})

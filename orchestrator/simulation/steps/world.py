@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -35,6 +36,7 @@ from orchestrator.simulation.steps.storage import Storage
 from orchestrator.simulation.steps.stores import CheckpointStore, Disks
 from orchestrator.simulation.trace import Trace
 from orchestrator.simulation.world import DOWN, Node, World
+from sharding.config import LayoutConfig
 
 REPAIRS = ("reset", "rerouted", "excluded", "averaging", "damaged", "refused", "leader", "resigned", "slow")
 """Kinds of events that say that something was repeated or refused."""
@@ -79,7 +81,7 @@ class StepWorld(World[StepProtocol]):
 
     Args:
         seed: replays everything.
-        layout: replicas of each stage.
+        layout: replicas of each stage. The holders of `setup.layout` come on top, named like `s0h1`.
         quality: of the network.
         trace: records what happens.
         make: the class of the participants' protocol; planted bugs come in here.
@@ -88,6 +90,7 @@ class StepWorld(World[StepProtocol]):
         without_corpus: names of participants that have no training data.
         durable: whether disks keep anything when a process dies.
         liar: name of a participant that may break the rules; the others must not.
+        layout_config: replaces `setup.layout`, as for an open run.
         changes: to `step_setup`.
     """
 
@@ -103,11 +106,14 @@ class StepWorld(World[StepProtocol]):
         without_corpus: Collection[str] = (),
         durable: bool = True,
         liar: str = "",
+        layout_config: LayoutConfig | None = None,
         **changes: Any,
     ) -> None:
         super().__init__(seed, quality or Quality(0.02, 0.02), events.Tick, trace)
         replicas = list(layout)
         self.setup = step_setup(len(replicas), **changes)
+        if layout_config is not None:
+            self.setup = replace(self.setup, layout=layout_config)
         self.liar = liar
         self._make = partial(make, arrange=random.Random(f"parts {seed}").shuffle)
         self._meddle = meddle
@@ -123,6 +129,7 @@ class StepWorld(World[StepProtocol]):
         self._first_stages = {member.peer_id: member.stage for member in self.members}
         self._secrets: dict[str, bytes] = {}
         """Peer -> the key with which it signs."""
+        self._holders: set[str] = set()
 
         self.disks = Disks(durable)
         self.store = CheckpointStore(self.setup.stages, self.violation)
@@ -157,13 +164,25 @@ class StepWorld(World[StepProtocol]):
 
     def _begin(self) -> None:
         """Start the run's first members."""
+        self._add_holders()
         for member in self.members:
             me = Voter(member.peer_id, 1, member.name, member.stage)
-            core = self._make(self.setup, me, self.members, Traffic, self._signatures(me.peer_id), 0.0, _owner_signed)
+            signatures = self._signatures(me.peer_id)
+            spare = me.peer_id in self._holders
+            core = self._make(self.setup, me, self.members, Traffic, signatures, 0.0, _owner_signed, 0, None, spare)
             self.add(member.peer_id, member.name, core)
         for node in self.nodes.values():
             self.shards.build(node)
         self.peers.review(at_once=True)
+
+    def _add_holders(self) -> None:
+        for stage in range(self.setup.stages):
+            for number in range(self.setup.layout.holders_of(stage)):
+                peer = self._new_key()
+                self._holders.add(peer)
+                self._generations[peer] = 1
+                self._first_stages[peer] = stage
+                self.members = tuple(sorted((*self.members, Voter(peer, 0, f"s{stage}h{number}", stage))))
 
     def _new_key(self) -> str:
         """A peer id, short enough to be read in a trace."""
@@ -226,8 +245,9 @@ class StepWorld(World[StepProtocol]):
             me = Voter(node.peer, saved.generation, node.name, saved.decision.assignments[node.peer][-1])
         members = () if self.decided or self._started else self.members
         signatures = self._signatures(node.peer)
+        spare = before.process.spare and self.setup.layout.has_holders
         return self._make(
-            self._setup_of(node.name), me, members, Traffic, signatures, self.now, _owner_signed, 0, saved
+            self._setup_of(node.name), me, members, Traffic, signatures, self.now, _owner_signed, 0, saved, spare
         )
 
     def restart(self, node: Node[StepProtocol], *, memory: bool) -> None:
