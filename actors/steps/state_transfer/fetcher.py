@@ -69,6 +69,7 @@ class StateFetcher(Part):
         self._asking = False
         self._asked = 0
         """Requests since the parameters were last complete."""
+        self._asked_only_holders = False
         self._outrun = False
         """The user was told that steps come faster than they are fetched."""
         self._bad: set[str] = set()
@@ -111,7 +112,14 @@ class StateFetcher(Part):
         """Ask all replicas of this stage; in a large mesh a few, and others the next time."""
         context = self._context
         able = self._able()
-        if context.is_large:
+        holders = [peer for peer in able if is_holder(context, peer)]
+        # Only holders keep more than the newest average. All others would export their whole state in vain.
+        held = context.held.commit
+        has_missed_several = 0 < held < context.step and held + context.setup.rounds.length(held) < context.step
+        self._asked_only_holders = bool(holders) and has_missed_several and not self._asked
+        if self._asked_only_holders:
+            able = holders
+        elif context.is_large:
             count = max(MAX_PROVIDERS, min(LARGE_STAGE_PROVIDERS, len(able) // REPLICAS_A_PROVIDER))
             always = self._always_asked(able)
             able = always + context.some_of([peer for peer in able if peer not in always], count, self._asked)
@@ -231,6 +239,8 @@ class StateFetcher(Part):
             fetch = ChunkFetch(offer, chunking, self._context.now)
             self._transfers.begin_state(fetch)
             self._join_in(fetch, peer, offer)
+            if self._asked_only_holders:  # it needs a state after all, with which others can help
+                self._ask()
             for other in others:  # they offered an earlier commit, and will hold this one in a moment
                 self._context.send(other, StateRequest(-1, offer.commit))
         elif offer.commit == current.offer.commit:

@@ -190,7 +190,7 @@ def test_a_holder_decides_a_dispute_between_contributors_in_the_time_that_a_cpu_
     assert not run.who(effects.RestartShards)
 
 
-def test_a_member_that_has_missed_an_average_fetches_no_state() -> None:
+def test_a_member_that_has_missed_some_averages_fetches_no_state() -> None:
     run = HeldRun(3, **LARGE)
     run.rounds(1)
     run.done.clear()
