@@ -40,10 +40,10 @@ class _RosterMissingError(Exception):
 
 
 class LineWriter:
-    """Makes lines, of which each may build on those before it."""
+    """Makes lines, of which each may build on those before it, and the first one on the decision `last`."""
 
-    def __init__(self) -> None:
-        self._last: Decision | None = None
+    def __init__(self, last: Decision | None = None) -> None:
+        self._last = last
         self._changed = 0
         """Bytes of the changes since a whole roster. They stay fewer than its own, so a reader never goes far back."""
 
@@ -76,12 +76,13 @@ class LineReader:
     Args:
         file: the ledger. Its position changes.
         rosters: digest in hex -> offset of the first line that has this roster.
+        known: the roster on which the first line builds, if the file continues another one.
     """
 
-    def __init__(self, file: IO[bytes], rosters: Mapping[str, int]) -> None:
+    def __init__(self, file: IO[bytes], rosters: Mapping[str, int], known: Roster | None = None) -> None:
         self._file = file
         self._offsets = rosters
-        self._recent: deque[Roster] = deque(maxlen=4)
+        self._recent: deque[Roster] = deque([] if known is None else [known], maxlen=4)
 
     def decision(self, line: Mapping[str, Any]) -> ProvenDecision:
         """Return the decision of a line. Raises LedgerError.

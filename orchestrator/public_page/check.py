@@ -15,14 +15,13 @@ from pathlib import Path
 from pydantic import TypeAdapter
 from rich.console import Console
 
-from actors.steps.consensus.decision import Decision
 from actors.transport.security.identity import authority_id
 from orchestrator.ledger.genesis import Genesis, LedgerError
 from orchestrator.output.plain_names import visible
 from orchestrator.public_page.folder import INDEX, SUMMARY, PageFolder, page_url
 from orchestrator.public_page.html import MAX_ROWS, UPDATED, row_cells
 from orchestrator.public_page.public_genesis import read_genesis
-from orchestrator.public_page.segments import genesis_name, read_segment, segment_name, start_id
+from orchestrator.public_page.segments import SegmentReader, genesis_name, segment_name, start_id
 from orchestrator.public_page.standings import Standings
 from orchestrator.public_page.summary import Records, Row, Summary, rows_of
 from orchestrator.shares.lineage import ranges_text
@@ -93,7 +92,11 @@ def check_page(url: str, is_owner: IsOwner) -> PageCheck:
             f"The page claims {summary.step:,} steps and {summary.tokens:,} tokens, and its records have "
             f"{found.step:,} and {count.standings.tokens:,}."
         )
-    found.rows = list(_compared(rows_of(count.standings), summary.leaderboard, shown))
+    proven = rows_of(count.standings)
+    claimed = len(summary.leaderboard) + summary.omitted_rows
+    if not found.problems and summary.omitted_rows and claimed != len(proven):
+        found.problems.append(f"The page claims {claimed:,} rows, and its records have {len(proven):,}.")
+    found.rows = list(_compared(proven, summary, shown))
     return found
 
 
@@ -104,6 +107,7 @@ class _Count:
         self._folder = folder
         self._summary = summary
         self._cache = cache
+        self._reader = SegmentReader(self._load)
         self.standings = Standings()
         self.decisions = 0
 
@@ -117,15 +121,15 @@ class _Count:
             name = segment_name(records.start, number)
             data = self._file(name)
             (self._cache / f"{records.start}-{number}").write_bytes(data)
-            for proven in read_segment(data):
+            for proven in self._reader.read(records.start, number):
                 if chain.slot >= records.last_slot:
                     break
                 is_first = chain.slot == 0
                 if problem := chain.follow(proven) or convictions.follow(proven.decision):
                     raise LedgerError(f"In {name}, {problem}.")
                 if is_first:  # only now do signatures prove the settings
-                    self.standings.begin(genesis, self._read)
-                self.standings.add(proven.decision, number, self._read)
+                    self.standings.begin(genesis, self._reader.decisions)
+                self.standings.add(proven.decision, number, self._reader.decisions)
                 self.decisions += 1
             if not self.standings.starts or len(self.standings.starts[-1].segments) != number + 1:
                 raise LedgerError(f"{name} has no decisions that the page counts.")
@@ -146,8 +150,8 @@ class _Count:
             raise LedgerError(f"The page lacks its file {name}.")
         return data
 
-    def _read(self, start: str, number: int) -> Iterator[Decision]:
-        return (proven.decision for proven in read_segment((self._cache / f"{start}-{number}").read_bytes()))
+    def _load(self, start: str, number: int) -> bytes:
+        return (self._cache / f"{start}-{number}").read_bytes()
 
 
 class _ShownPage(HTMLParser):
@@ -197,7 +201,8 @@ def _read_page(folder: PageFolder, url: str) -> tuple[Summary, _ShownPage]:
     raise LedgerError(f"{INDEX} and {SUMMARY} at {url} are of different times. Try again in a minute.")
 
 
-def _compared(proven: Sequence[Row], listed: Sequence[Row], shown: _ShownPage) -> Iterator[CheckedRow]:
+def _compared(proven: Sequence[Row], summary: Summary, shown: _ShownPage) -> Iterator[CheckedRow]:
+    listed = summary.leaderboard
     true = {row.account: row for row in proven}
     in_json = {row.account: row for row in listed}
     in_html = dict(shown.rows)
@@ -208,7 +213,8 @@ def _compared(proven: Sequence[Row], listed: Sequence[Row], shown: _ShownPage) -
             yield CheckedRow(Row(0, account, name, 0, 0.0, 0), ["the page has a row, and the records have no work"])
             continue
         differences = ["the page has it more than once"] * (repeats[account] > 1)
-        differences += _differences(SUMMARY, asdict(in_json[account]) if account in in_json else None, asdict(row))
+        if account in in_json or row.rank <= MAX_ROWS or not summary.omitted_rows:
+            differences += _differences(SUMMARY, asdict(in_json[account]) if account in in_json else None, asdict(row))
         if account in in_html or row.rank <= MAX_ROWS:
             differences += _differences(INDEX, in_html.get(account), row_cells(row))
         yield CheckedRow(row, differences)
@@ -287,7 +293,10 @@ def _lines(found: PageCheck, problems: Sequence[str], account: str) -> Iterator[
         yield f"There are {len(problems) - MAX_SHOWN:,} more differences."
     if problems:
         return
-    if found.rows:
+    listed = {row.account for row in summary.leaderboard}
+    if any(checked.row.account not in listed for checked in found.rows):
+        yield f"The page agrees with the records. Its rows end at {MAX_ROWS:,}, and the records prove the others."
+    elif found.rows:
         rows = "this row" if len(found.rows) == 1 else f"all {len(found.rows):,} rows"
         yield f"The page says the same as the records in {rows}."
     else:

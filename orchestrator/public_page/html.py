@@ -20,7 +20,7 @@ from orchestrator.telemetry.page.page_style import SCRIPT, STYLE
 UPDATED = "tessera-updated"
 """The name of the meta tag that tells to which `run.json` a page belongs."""
 MAX_ROWS = 1000
-"""Later rows are only in `run.json`."""
+"""The page shows no later rows. `run.json` has those of accounts that compute now, and all once the run has ended."""
 FIRST_ROWS = 15
 MAX_SQUARES = 200
 MAX_TASKS = 12
@@ -72,7 +72,7 @@ def _number(number: int, noun: str) -> str:
 
 
 def _headline(run: Summary) -> str:
-    people = sum(row.rank > 0 for row in run.leaderboard)
+    people = sum(row.rank > 0 for row in run.leaderboard) + run.omitted_rows
     who = f"by its founders and {_number(people, 'contributor')}" if people else "in the open"
     return f"A language model of {_large(run.parameters)} parameters, trained {who}."
 
@@ -227,7 +227,10 @@ def _leaderboard(run: Summary) -> Markup:
     parts += [tag("div", tag("table", head, tag("tbody", *rows)), class_="board")] if rows else []
     if len(ranked) > FIRST_ROWS:
         parts.append(tag("button", f"Show {min(len(ranked), MAX_ROWS):,} rows", id="all", type="button"))
-    if len(ranked) > MAX_ROWS:
+    if run.omitted_rows:
+        total = len(ranked) + run.omitted_rows
+        parts.append(tag("p", f"The command below finds your row among all {total:,}.", class_="hint"))
+    elif len(ranked) > MAX_ROWS:
         parts.append(tag("p", f"{SUMMARY} has all {len(ranked):,} rows.", class_="hint"))
     if run.missing_steps:
         parts.append(

@@ -127,4 +127,7 @@ class Summary:
     missing_steps: list[tuple[int, int]] = field(default_factory=list)
     """First and last of each range of steps of which the page has no records."""
     records: list[Records] = field(default_factory=list)
-    format: Literal["tessera.page/1"] = "tessera.page/1"
+    format: Literal["tessera.page/1", "tessera.page/2"] = "tessera.page/1"
+    """In format 2, segments of the records may continue each other, and the leaderboard may omit rows."""
+    omitted_rows: int = 0
+    """The number of contributors with credit whom `leaderboard` leaves out while the run trains."""

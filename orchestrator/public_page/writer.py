@@ -2,28 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
 
-from pydantic import TypeAdapter
+from pydantic import TypeAdapter, ValidationError
 
-from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import ProvenDecision
 from actors.transport.security.identity import Owner, authority_id
 from orchestrator.ledger.genesis import Genesis, LedgerError
 from orchestrator.ledger.ledger_tail import LedgerTail, ledgers_in
 from orchestrator.output.evaluations import Figure
+from orchestrator.public_page.account_files import AccountChanges, AccountFiles
 from orchestrator.public_page.curves import Curves
 from orchestrator.public_page.folder import INDEX, STATE, SUMMARY, PageFolder
-from orchestrator.public_page.html import render_public_page
+from orchestrator.public_page.html import MAX_ROWS, render_public_page
 from orchestrator.public_page.public_genesis import genesis_file
 from orchestrator.public_page.segments import (
+    ROSTER_BYTES,
     SEGMENT_BYTES,
+    SegmentReader,
     SegmentWriter,
     genesis_name,
-    read_segment,
     segment_name,
     start_id,
 )
@@ -43,7 +45,14 @@ class PageState:
     """The part of the last segment that is counted here. The writer may have ended after it has uploaded more."""
     view: int = 0
     """The number of the view to which the last start's decisions have led."""
-    format: Literal["tessera.page-state/1"] = "tessera.page-state/1"
+    format: Literal["tessera.page-state/1", "tessera.page-state/2"] = "tessera.page-state/1"
+    """A page keeps format 1, which version 0.7.0 reads, until it has a continued segment or a file of accounts."""
+    continued: int = 0
+    """The number of segments since the last one that was begun with the whole roster."""
+    account_files: int = 0
+    """The number of those files. With any, `standings` is stored without accounts and forfeits."""
+    recent: AccountChanges = field(default_factory=AccountChanges)
+    """The accounts and forfeits that have changed since the last of those files."""
 
 
 _STATE = TypeAdapter(PageState)
@@ -79,9 +88,19 @@ class PageWriter:
         self.warning = ""
         """Why the page stays behind the run; empty if it does not."""
         folder.write(STATE, _STATE.dump_json(state))  # a store that takes nothing fails before months are read
+        try:
+            self._accounts = AccountFiles(folder, state.account_files)
+        except ValidationError:
+            raise ValueError(f"a file in its folder accounts is damaged or gone. {_REBUILD}") from None
+        self._accounts.restore(self._standings, state.recent)
+        self._reader = SegmentReader(self._load)
+        self._read = self._reader.decisions
         if self._standings.starts and (start := self._standings.starts[-1]).segments:
             self._number = len(start.segments) - 1
             self._segment = SegmentWriter(self._stored(start.id, self._number)[: state.segment_bytes])
+            # Without its last decision, each restart and each outage of the store would add a whole roster.
+            if last := deque(self._read(start.id, self._number), maxlen=1):
+                self._segment = SegmentWriter(bytes(self._segment.data), last[0])
         *earlier, newest = ledgers_in(report)
         self._tail = LedgerTail(newest)
         self._catch_up(earlier)
@@ -107,6 +126,10 @@ class PageWriter:
             self._is_saved = False
         self._save()
         summary = self._completed(now)
+        if not is_last:
+            summary = _shortened(summary)
+        if summary.omitted_rows or self._state.format != "tessera.page-state/1":
+            summary = replace(summary, format="tessera.page/2")  # or version 0.7.0 would call the page wrong
         self._folder.write(SUMMARY, _SUMMARY.dump_json(summary))
         self._folder.write(INDEX, render_public_page(summary).encode())
 
@@ -136,18 +159,31 @@ class PageWriter:
         self._folder.write(genesis_name(start_id(genesis)), genesis_file(genesis, self._owner))
         self._segment = SegmentWriter()
         self._number = 0
+        self._state.continued = 0
         self._standings.begin(genesis, self._read)
 
     def _add(self, proven: ProvenDecision) -> None:
         if len(self._segment.data) >= SEGMENT_BYTES:
-            self._save()
-            self._segment = SegmentWriter()
-            self._number += 1
+            self._next_segment()
         self._segment.add(proven)
         self._state.view = proven.decision.view_number
         self._standings.add(proven.decision, self._number, self._read)
         self._state.curves.add(proven.decision, self._standings)
         self._is_saved = False
+
+    def _next_segment(self) -> None:
+        self._save()
+        last = self._segment.last
+        assert last is not None
+        self._reader.note_end(self._standings.starts[-1].id, self._number, last.roster)
+        self._number += 1
+        if self._state.continued < last.roster.nbytes // ROSTER_BYTES:
+            self._state.continued += 1
+            self._state.format = "tessera.page-state/2"
+            self._segment = SegmentWriter(last=last)
+        else:
+            self._state.continued = 0
+            self._segment = SegmentWriter()
 
     def _save(self) -> None:
         if self._is_saved:
@@ -155,13 +191,22 @@ class PageWriter:
         data = bytes(self._segment.data)
         self._folder.write(segment_name(self._standings.starts[-1].id, self._number), data)
         self._state.segment_bytes = len(data)
-        self._folder.write(STATE, _STATE.dump_json(self._state))
+        self._save_state()
         self._is_saved = True
 
-    def _read(self, start: str, number: int) -> Iterator[Decision]:
+    def _save_state(self) -> None:
+        state = self._state
+        recent = self._accounts.save(self._standings)
+        if self._accounts.count:
+            state.format = "tessera.page-state/2"
+            starts = [replace(start, forfeits={}) for start in self._standings.starts]
+            standings = replace(self._standings, accounts={}, starts=starts)
+            state = replace(state, standings=standings, account_files=self._accounts.count, recent=recent)
+        self._folder.write(STATE, _STATE.dump_json(state))
+
+    def _load(self, start: str, number: int) -> bytes:
         is_open = (start, number) == (self._standings.starts[-1].id, self._number)
-        data = bytes(self._segment.data) if is_open else self._stored(start, number)
-        return (proven.decision for proven in read_segment(data))
+        return bytes(self._segment.data) if is_open else self._stored(start, number)
 
     def _stored(self, start: str, number: int) -> bytes:
         if (data := self._folder.read(segment_name(start, number))) is None:
@@ -188,6 +233,12 @@ class PageWriter:
             missing_steps=standings.missing_steps(),
             records=[Records(one.id, len(one.segments), one.last_slot) for one in standings.starts],
         )
+
+
+def _shortened(summary: Summary) -> Summary:
+    """Keep the rows that the page shows, and those of accounts that compute now. All others follow from the records."""
+    rows = [row for row in summary.leaderboard if row.rank <= MAX_ROWS or row.account in summary.online]
+    return replace(summary, leaderboard=rows, omitted_rows=len(summary.leaderboard) - len(rows))
 
 
 _REBUILD = f"Delete its {STATE}, and the page is made again from the ledgers in the report folder"
