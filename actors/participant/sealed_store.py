@@ -11,7 +11,15 @@ from typing import Any
 
 from actors.interface.spec import ParticipantSpec
 from actors.participant.keeping_driver import KeepingDriver
-from actors.participant.stored_proofs import PROOF, StoredProof, manifest_text, packed, post_proof, post_views
+from actors.participant.stored_proofs import (
+    PROOF,
+    StoredProof,
+    as_stored,
+    manifest_text,
+    packed,
+    post_proof,
+    post_views,
+)
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import KeepersAwaited, ProofNotStored, TrusteesAwaited
 from actors.serving.config import PublishedCheckpoint
@@ -70,6 +78,8 @@ class SealedStore:
     """Changes of view that this participant has still to store, by slot."""
     _named: NamedManifest | None = None
     """The newest manifest that a decision has named."""
+    _last_posted: tuple[ProvenDecision, ...] = field(default=(), init=False)
+    """The change of view on which the next one builds. The protocol may forget it while the store fails."""
     _posted_slot: int = -1
     _posting: asyncio.Lock = field(default_factory=asyncio.Lock)
     _fetches: int = 0
@@ -117,15 +127,17 @@ class SealedStore:
 
     def _post_views(self, views: tuple[ProvenDecision, ...]) -> None:
         settings = self.spec.checkpoint
-        post_views(Store.open(settings.url or settings.resume), self.spec.run_id, views)
+        earlier = (*self._last_posted, *self.context.proofs.view_changes)
+        post_views(Store.open(settings.url or settings.resume), self.spec.run_id, views, earlier)
         if settings.url and settings.resume not in ("", settings.url):  # for a rollback to the first checkpoint
             with contextlib.suppress(StoreError):
                 if mailbox.TRUST in (first := Store.open(settings.resume)).folders():
-                    post_views(first, self.spec.run_id, views)
+                    post_views(first, self.spec.run_id, views, earlier)
+        self._last_posted = views[-1:]
 
     def _post_named(self, id: CheckpointId, proven: ProvenDecision) -> None:
         if (store := Store.open(self.spec.checkpoint.url)).exists(id.manifest):
-            post_proof(store, id, StoredProof(proven))
+            post_proof(store, id, StoredProof(as_stored(proven, self.context.proofs.view_changes)))
 
     def manifest_signer(self) -> Callable[[Store, Manifest], None]:
         """Return a function for a thread, which stores this member's signature of a manifest. It raises StoreError."""
@@ -134,9 +146,9 @@ class SealedStore:
         me = self.context.me.peer_id
 
         def sign(store: Store, manifest: Manifest) -> None:
-            post_views(store, manifest.run, [one for one in views if one.decision.slot > self._posted_slot])
+            post_views(store, manifest.run, [one for one in views if one.decision.slot > self._posted_slot], views)
             signature = self.sign(manifest_text(manifest.run, manifest.digest))
-            post_proof(store, manifest.id, StoredProof(proven, me, signature))
+            post_proof(store, manifest.id, StoredProof(as_stored(proven, views), me, signature))
 
         return sign
 
@@ -163,7 +175,7 @@ class SealedStore:
         proofs = []
         for data in mailbox.contents(Store.open(self.spec.checkpoint.url), id.folder, PROOF):
             with contextlib.suppress(MalformedError):  # anybody may have put it there
-                proofs.append(StoredProof.parse(data))
+                proofs.append(StoredProof.parse(data, allows_head=True))
         return proofs
 
     @property
@@ -310,7 +322,7 @@ class SealedStore:
         run = self.spec.run_id
         views = self.context.proofs.view_changes
         me = self.context.me.peer_id
-        decision = packed(self._proven)
+        decision = packed(as_stored(self._proven, views))
         request = KeyRequest(manifest.id, manifest.digest, me, reply_key.public, run, decision).signed(self.sign)
         await asyncio.to_thread(post_views, store, run, views)
         await asyncio.to_thread(self._post_request, store, request)

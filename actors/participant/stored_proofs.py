@@ -1,4 +1,8 @@
-"""Proven decisions in a sealed store. Trustees take no part in a run, and participants forget its early views."""
+"""Proven decisions in a sealed store. Trustees take no part in a run, and participants forget its early views.
+
+The roster of an open run has every machine that has ever come. So its decisions are stored as heads, with the change of
+the roster since the decision that began their view. A reader has that one, since it follows all views anyway.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ from itertools import count
 import msgpack
 
 from actors.steps.consensus.proof import ProvenDecision
+from actors.steps.consensus.thinning import thinned
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.fields import Budget, converter_for
 from actors.unpacking import unpack_untrusted
@@ -22,7 +27,21 @@ from checkpoint.storage.store import Store
 MAX_DECISION_BYTES = 16 << 20
 MAX_ENTRIES = 1 << 20
 PROOF = "proof-"
+HEADS_LEVEL = 13
+"""From this level on, an open run stores heads."""
 _CONVERTER = converter_for(ProvenDecision)
+
+
+def as_stored(proven: ProvenDecision, changes: Iterable[ProvenDecision]) -> ProvenDecision:
+    """Return the head of an open run's decision if one of these changes has begun its view, and else the decision."""
+    decision = proven.decision
+    if not decision.reserved or decision.travels_whole():
+        return proven
+    for change in changes:
+        base = change.decision
+        if base.view_number == proven.proof.view_number and base.level >= HEADS_LEVEL:
+            return replace(proven, decision=thinned(decision, decision.roster.change_from(base.roster), details=False))
+    return proven
 
 
 def packed(proven: ProvenDecision, *, details: bool = False) -> bytes:
@@ -31,14 +50,15 @@ def packed(proven: ProvenDecision, *, details: bool = False) -> bytes:
     return zlib.compress(msgpack.packb(_CONVERTER.pack(short, Budget(MAX_ENTRIES))))
 
 
-def unpacked(data: bytes) -> ProvenDecision:
-    """Read what `packed` has returned. Raises MalformedError."""
+def unpacked(data: bytes, *, allows_head: bool = False) -> ProvenDecision:
+    """Read what `packed` has returned. Raises MalformedError, also for a head unless the caller can complete one."""
     try:
         plain = unpack_untrusted(zlib.decompressobj().decompress(data, MAX_DECISION_BYTES), strict_map_key=False)
         proven: ProvenDecision = _CONVERTER.unpack(plain, Budget(MAX_ENTRIES))
     except (ValueError, TypeError, zlib.error, msgpack.exceptions.UnpackException, WireError):
         raise MalformedError("it has no decision") from None
-    if proven.decision.thin is not None:  # it has the signatures of the whole one, but would lead to an empty view
+    # A head has the signatures of the whole decision, but would lead to an empty view.
+    if proven.decision.thin is not None and not allows_head:
         raise MalformedError("its decision lacks the members")
     return proven
 
@@ -62,10 +82,10 @@ class StoredProof:
         return mailbox.document("proof", signed | {"decision": packed(self.proven).hex()})
 
     @classmethod
-    def parse(cls, data: bytes) -> StoredProof:
+    def parse(cls, data: bytes, *, allows_head: bool = False) -> StoredProof:
         """Read a file without checking signatures. Raises MalformedError."""
         fields = mailbox.open_document("proof", data)
-        proven = unpacked(mailbox.binary(fields, "decision"))
+        proven = unpacked(mailbox.binary(fields, "decision"), allows_head=allows_head)
         return cls(proven, fields.text("signer", 256), mailbox.binary(fields, "signature"))
 
 
@@ -79,9 +99,13 @@ def view_prefix(number: int) -> str:
     return f"view-{number:010d}-"
 
 
-def post_views(store: Store, run: str, changes: Iterable[ProvenDecision]) -> None:
-    """Add changes of view to a store that lacks them. Raises StoreError."""
-    files = ((view_prefix(one.proof.view_number), StoredProof(one).to_bytes()) for one in changes)
+def post_views(
+    store: Store, run: str, changes: Iterable[ProvenDecision], earlier: Iterable[ProvenDecision] = ()
+) -> None:
+    """Add changes of view to a store that lacks them. They may build on the `earlier` ones. Raises StoreError."""
+    changes = tuple(changes)
+    known = (*earlier, *changes)
+    files = ((view_prefix(one.proof.view_number), StoredProof(as_stored(one, known)).to_bytes()) for one in changes)
     mailbox.post(store, mailbox.run_folder(run), files)
 
 

@@ -29,7 +29,7 @@ from checkpoint.storage.store import FileInfo, Store
 from orchestrator.trustee.dealer import DEALER, keys_for_dealer
 from orchestrator.trustee.key_folder import KeyFolder, TrusteeError
 from orchestrator.trustee.rules import Policy, Refusal, admission_refusal, granted_layers, run_refusal
-from orchestrator.trustee.stored_runs import UNPROVEN, StoredRuns
+from orchestrator.trustee.stored_runs import UNPROVEN, StoredRuns, proving_run
 from sharding.plan.layer_shares import LayerShares
 from sharding.plan.partition import is_within
 
@@ -237,13 +237,13 @@ class Trustee:
         """Return None for a run that is not this trustee's matter. Raises ValueError."""
         policy = self._policy
         terms = self._terms_of(manifest)
-        proven = unpacked(request.decision)
+        proven = unpacked(request.decision, allows_head=True)
         runs = [run for run in self._runs.named(request.run) if policy.config_hash in ("", run.genesis.config_hash)]
-        if (run := next((run for run in runs if run.proves(proven)), None)) is None:
+        if (proving := proving_run(runs, proven)) is None:
             why = "the store lacks the proof that a quorum of the run has signed the decision"
             return None if policy.config_hash and not runs else Refusal(why)
+        run, decision = proving
         settings = run.checkpoint
-        decision = proven.decision
         if refused := run_refusal(policy, terms, settings, run.model):
             return refused
         assert manifest.seal is not None

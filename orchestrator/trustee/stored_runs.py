@@ -6,16 +6,19 @@ a person's key ─signs─> the run's authority ─signs─> its first members �
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import replace
 from functools import cached_property, lru_cache
 
 from pydantic import TypeAdapter
 
 from actors.participant.stored_proofs import PROOF, StoredProof, manifest_text, view_prefix
 from actors.serving.config import PublishedCheckpoint, ServeConfig
-from actors.steps.consensus.decision import Decision, NamedManifest
+from actors.steps.consensus.decision import NO_ROSTER, Decision, NamedManifest
 from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision, Signatures
+from actors.steps.consensus.roster import UNREADABLE
+from actors.steps.consensus.thinning import RosterUnknownError, restored, roster_for
 from actors.steps.consensus.timeline import timeline_of
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog, newest_good
 from checkpoint.config import CheckpointConfig
@@ -36,6 +39,8 @@ GENESIS = "genesis-"
 UNPROVEN = "is named by no decision of its run and signed by no member, or the folder trust/ is missing beside it"
 SMALL_PROOF_BYTES = 16 << 10
 """Proofs up to this size stay in memory, since a club's trustees follow the same ones for each request."""
+KEPT_VIEW_INTERVAL = 256
+"""The rosters of all views of an open run do not fit into memory. Those between the kept ones are read again."""
 _CHECKPOINT = TypeAdapter(CheckpointConfig)
 _MODEL = TypeAdapter(ModelConfig)
 _LAYOUT = TypeAdapter(LayoutConfig)
@@ -69,7 +74,8 @@ class StoredRun:
             raise MalformedError("its owner has not signed it")
         self._proofs = DecisionProofs(genesis.run_id, signatures, self._has_removed, genesis.config_hash)
         self._store = store
-        self._views = [genesis.view]
+        self._views = {0: (genesis.view, NO_ROSTER)}
+        """Number -> a proven view, and the roster with which it began."""
 
     def _has_removed(self, message: RemoveVoters) -> bool:
         text = removal_text(self.genesis.run_id, message.view_number, message.voters)
@@ -92,23 +98,41 @@ class StoredRun:
 
     def proves(self, proven: ProvenDecision) -> bool:
         """Whether a quorum of a view that follows from the first one has signed a decision. Raises StoreError."""
+        return self.proven_decision(proven) is not None
+
+    def proven_decision(self, proven: ProvenDecision) -> Decision | None:
+        """Return the whole decision, also given its head, if the run `proves` it; else None. Raises StoreError."""
         number = proven.proof.view_number
-        if number >= len(self._views):
+        if number > 0 and number not in self._views:
             self._follow(number)
-        return 0 <= number < len(self._views) and not DecisionChain(self._proofs, self._views[number]).follow(proven)
+        if number not in self._views:
+            return None
+        view, base = self._views[number]
+        decision = proven.decision
+        if decision.thin is not None:
+            try:
+                decision = restored(decision, roster_for(decision, {base.digest: base}.get))
+            except (RosterUnknownError, *UNREADABLE):  # anybody may have put it there
+                return None
+        is_wrong = DecisionChain(self._proofs, view).follow(replace(proven, decision=decision))
+        return None if is_wrong else decision
 
     def _follow(self, last: int) -> None:
         folder = mailbox.run_folder(self.genesis.run_id)
         paths = dict[str, list[str]]()
         for path in mailbox.listed(self._store, folder):
             paths.setdefault(path[: len(f"{folder}/{view_prefix(0)}")], []).append(path)
-        for number in range(len(self._views) - 1, last):
+        first = max(number for number in self._views if number < last)
+        for number in range(first, last):
             files = (mailbox.read(self._store, path) for path in paths.get(f"{folder}/{view_prefix(number)}", ()))
-            changes = (one.proven for one in _parsed(files) if one.proven.proof.view_number == number)
-            change = next((one for one in changes if one.decision.view_number == number + 1 and self.proves(one)), None)
+            ending = (one.proven for one in _parsed(files) if one.proven.proof.view_number == number)
+            changes = (self.proven_decision(proven) for proven in ending if proven.decision.view_number == number + 1)
+            change = next(filter(None, changes), None)
             if change is None:
                 return
-            self._views.append(change.decision.view)
+            self._views[number + 1] = (change.view, change.roster)
+            if change.reserved and number % KEPT_VIEW_INTERVAL:
+                del self._views[number]
 
 
 _parse_small_proof = lru_cache(maxsize=1024)(StoredProof.parse)
@@ -117,7 +141,16 @@ _parse_small_proof = lru_cache(maxsize=1024)(StoredProof.parse)
 def _parsed(files: Iterator[bytes]) -> Iterator[StoredProof]:
     for data in files:
         with contextlib.suppress(MalformedError):  # anybody may have put it there
-            yield _parse_small_proof(data) if len(data) <= SMALL_PROOF_BYTES else StoredProof.parse(data)
+            parse = _parse_small_proof if len(data) <= SMALL_PROOF_BYTES else StoredProof.parse
+            yield parse(data, allows_head=True)
+
+
+def proving_run(runs: Iterable[StoredRun], proven: ProvenDecision) -> tuple[StoredRun, Decision] | None:
+    """Return the first of the runs that proves a decision or its head, and the whole decision. Raises StoreError."""
+    for run in runs:
+        if (decision := run.proven_decision(proven)) is not None:
+            return run, decision
+    return None
 
 
 class StoredRuns:
@@ -155,21 +188,20 @@ class StoredRuns:
         found = None
         runs = [run for run in self.named(manifest.run) if run.checkpoint.owner == manifest.seal.owner]
         for proof in _parsed(mailbox.contents(self.store, id.folder, PROOF)):
-            decision = proof.proven.decision
-            if (run := next((run for run in runs if run.proves(proof.proven)), None)) is None:
+            if (proving := proving_run(runs, proof.proven)) is None:
                 continue
+            run, decision = proving
             named = {
                 one for timeline, commit, one in decision.manifests if (timeline, commit) == (id.timeline, id.commit)
             }
             if named - {own}:
                 raise DamagedError(id.manifest, f"is not the manifest that decision {decision.slot} of its run names")
-            if named or (found is None and self._has_signed(run, proof, manifest)):
+            if named or (found is None and self._has_signed(run, proof, decision, manifest)):
                 found = run, decision
         return found
 
-    def _has_signed(self, run: StoredRun, proof: StoredProof, manifest: Manifest) -> bool:
+    def _has_signed(self, run: StoredRun, proof: StoredProof, decision: Decision, manifest: Manifest) -> bool:
         """Whether the signer was a member when the commit existed. One that has left cannot sign later ones."""
-        decision = proof.proven.decision
         id = manifest.id
         timeline = timeline_of(decision.rollbacks, id.commit, run.checkpoint.first_timeline)
         if decision.view.member(proof.signer) is None or decision.step < id.commit or timeline != id.timeline:

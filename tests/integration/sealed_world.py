@@ -63,6 +63,7 @@ class Training:
     ) -> RuntimeWorld:
         """Begin a run with new keys; it resumes if there is a checkpoint. `changes`: of its checkpoint settings."""
         number, self._runs, liars = self._runs, self._runs + 1, changes.pop("liars", 0)
+        reserved = changes.pop("reserved", [])
         trustees, owner = [str(one.key.public) for one in self.keys], str(self.owner.key.public)
         settings = CheckpointConfig(self.url, 2, first_timeline=number, trustees=trustees, owner=owner, training="t")
         if number:
@@ -72,6 +73,7 @@ class Training:
         run = spec(len(layout), min(layout), replace(settings, **changes), validate_every=0, **(train or {}))
         run = replace(run, run_id=f"run-{number}", model=MODEL, layout=replace(run.layout, max_model_share=share))
         run = replace(run, consensus=replace(run.consensus, liars=liars))
+        run = replace(run, layout=replace(run.layout, reserved_stages=reserved))
         shared = {name: asdict(getattr(run, name)) for name in ("model", "layout", "checkpoint")}
         world = RuntimeWorld(number, layout, replace(run, config_hash=settings_hash(shared)), trace=Trace())
         self._secrets.update(world._secrets)

@@ -9,7 +9,8 @@ from pathlib import Path
 import fsspec
 import pytest
 
-from actors.participant.stored_proofs import packed, unpacked
+from actors.participant.stored_proofs import PROOF, StoredProof, packed, unpacked
+from actors.steps.consensus.decision import Decision
 from checkpoint.catalog import newest_good
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
@@ -57,6 +58,25 @@ def test_two_of_three_trustees_resume_a_run_on_its_layout_and_on_another_one(tra
     assert [words[1] for words in given] == list("00112233")
     percents = [int(words[4].rstrip("%")) for words in given]
     assert sum(percents) == pytest.approx(200, abs=4), "each trustee gives each layer once; the lines round"
+
+
+def test_an_open_run_rolls_back_and_resumes_with_proofs_that_are_only_heads(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(Decision, "travels_whole", lambda decision, few=0: len(decision.roster) <= few)
+    training = Training(tmp_path, str(tmp_path / "store"))
+    train = {"steps": 8, "on_stage_lost": "rollback", "local_snapshot_interval": 0}
+    with training.world([1, 1, 1], train=train, reserved=[-1]) as world:
+        training.serve(world, 0, 1)
+        committed(world, 5)
+        world.crash(world.named("s0r0"), machine=True)
+        world.restart(world.named("s0r0"), memory=False)
+        world.settle(600)
+    requests = map(KeyRequest.parse, mailbox.contents(training.store, mailbox.REQUESTS))
+    assert any(unpacked(request.decision, allows_head=True).decision.thin for request in requests)
+    proofs = mailbox.contents(training.store, newest_good(training.store)[0].id.folder, PROOF)
+    assert {StoredProof.parse(data, allows_head=True).proven.decision.members for data in proofs} == {()}
+    with training.world([1, 1], train={"steps": 10}, reserved=[-1], first_timeline=2) as world:
+        training.serve(world, 0, 1)
+        assert_resumed(world, 8)
 
 
 def test_a_resume_fails_and_says_why_unless_enough_trustees_agree_to_its_terms(trained: Training) -> None:

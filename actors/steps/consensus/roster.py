@@ -186,11 +186,13 @@ class Roster:
 
     def change_from(self, base: Roster) -> RosterChange:
         """Return what leads from another roster to this one."""
-        if self._change is None or self._change.base != base.digest:
+        change = self._change  # read once, since a thread that stores proofs may ask with another base
+        if change is None or change.base != base.digest:
             pairs = zip(base._columns.values(), self._columns.values(), strict=True)
             edits = {new.name: new.edit_from(old) for old, new in pairs if old.digest != new.digest}
-            self._change = RosterChange(base.digest, edits)
-        return self._change
+            change = RosterChange(base.digest, edits)
+            self._change = change
+        return change
 
     def exchanged(self, base: Roster, name: str) -> tuple[list[Any], list[Any]]:
         """Return the items of a tuple that only another roster has, and those that only this one has."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from dataclasses import replace
 from pathlib import Path
 
@@ -71,6 +72,12 @@ class OpenRun:
         votes = {peer: proofs.sign(self._view, 0, self.newest) for peer, proofs in self._proofs.items()}
         self._ledger.add(ProvenDecision(self.newest, self._proofs[self.peers["first"]].prove(self._view, 0, votes)))
         self._view = self.newest.view
+
+    def admit(self, count: int, **changes) -> None:
+        """Add machines to the roster that never compute, each of an account of its own."""
+        rng = random.Random(self.newest.slot)
+        new = {f"{rng.randbytes(8).hex()}/{rng.randbytes(16).hex()}": rng.randbytes(32).hex() for _ in range(count)}
+        self.decide(tickets=self.newest.tickets | new, **changes)
 
     def train(self, steps: int) -> None:
         counted = {name: [index] for index, name in enumerate(["first", *self._machines])} | {"last": [0, 1, 2, 3]}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import random
 from dataclasses import replace
 
 import pytest
@@ -25,12 +24,6 @@ def small_segments(monkeypatch):
     monkeypatch.setattr(writer, "ROSTER_BYTES", writer.ROSTER_BYTES // SCALE)
 
 
-def admit(run, count):
-    rng = random.Random(run.newest.slot)
-    new = {f"{rng.randbytes(8).hex()}/{rng.randbytes(16).hex()}": rng.randbytes(32).hex() for _ in range(count)}
-    run.decide(tickets=run.newest.tickets | new)
-
-
 def recorded_bytes(run):
     return sum(path.stat().st_size for path in run.page.glob("records/*"))
 
@@ -39,11 +32,11 @@ def test_a_roster_larger_than_a_segment_costs_a_decision_no_more_also_across_res
     added = []
     for machines in (1, 400):
         with contextlib.closing(OpenRun(tmp_path / str(machines))) as run:
-            admit(run, machines)
+            run.admit(machines)
             run.publish()
             before = recorded_bytes(run)
             for _ in range(4):
-                admit(run, 1)
+                run.admit(1)
                 run.train(6)
                 run.publish()
             added.append(recorded_bytes(run) - before)
@@ -54,9 +47,9 @@ def test_a_roster_larger_than_a_segment_costs_a_decision_no_more_also_across_res
 
 def test_a_rollback_finds_its_rosters_from_the_last_whole_one(run, monkeypatch):
     monkeypatch.setattr(writer, "SEGMENT_BYTES", 3000)
-    admit(run, 40)
+    run.admit(40)
     for _ in range(20):
-        admit(run, 1)
+        run.admit(1)
         run.train(1)
     run.publish()
     run.roll_back(17)
