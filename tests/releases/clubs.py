@@ -13,10 +13,12 @@ MOMENTS = ("training", "finished")
 """Of the club of release 4eb6c0e."""
 TWO_VERSIONS = "two-versions"
 """The club of release e267680."""
+WITH_LOG = "with-log"
+"""The club of release 1b89c488."""
 
 
 def unpack_club(moment: str, to: Path) -> dict[str, Path]:
-    """Unpack the club of one of the `MOMENTS`, or `TWO_VERSIONS`. Return each person's HOME and working folder."""
+    """Unpack one of the clubs that are named above. Return each person's HOME and working folder."""
     to.mkdir(parents=True, exist_ok=True)
     (archive,) = FOLDER.glob(f"*/club-{moment}.tar.xz")
     subprocess.run(["tar", "--no-same-owner", "-xJf", archive, "-C", to], check=True)
