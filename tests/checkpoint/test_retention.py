@@ -13,6 +13,8 @@ from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.format.names import CheckpointId
 from checkpoint.retention import RetentionPolicy, clean_up, outdated
 from checkpoint.storage.store import Store
+from orchestrator.config.loading import load
+from orchestrator.installation.run_configs import RUN_CONFIGS
 from tests.checkpoint.support.small_checkpoint import assert_newest_is_whole, listed, save, write
 
 GOOD, BAD, OPEN = CheckpointState.GOOD, CheckpointState.DAMAGED, CheckpointState.UNFINISHED
@@ -97,3 +99,14 @@ def test_a_clean_up_reads_no_more_checkpoints_when_many_are_kept_for_ever(tmp_pa
     assert clean_up(store, RetentionPolicy(keep_last=1, keep_every_n=2), 0.0).removed == (CheckpointId(0, 3),)
     assert sorted(read) == [3, 8, 10, 11]
     assert [one.id.commit for one in catalog(store)] == [11, 10, 8, 6, 4, 2]
+
+
+def test_the_shipped_open_run_keeps_checkpoints_that_are_days_and_weeks_old() -> None:
+    rules = load(str(RUN_CONFIGS / "open_8b.yaml")).checkpoint
+    policy = RetentionPolicy(rules.keep_last, rules.keep_every_n, rules.keep_hours * 3600)
+    step_s = 60
+    commits = range(rules.interval, 60_000, rules.interval)
+    gone = outdated([listed(commit, created=commit * step_s) for commit in commits], policy, commits[-1] * step_s)
+    days = [(commits[-1] - commit) * step_s / 86400 for commit in commits if CheckpointId(0, commit) not in gone]
+    assert all(any(abs(age - wanted) < 1 for age in days) for wanted in range(28))
+    assert len(days) <= 30
