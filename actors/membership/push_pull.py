@@ -6,12 +6,15 @@
     A <-- MissingStatements ------------------- B
 
 memberlist sends its whole state each time.
+
+A digest also has an entry for each of up to 256 buckets of revocations, with a hash in place of the incarnation. A
+release without buckets takes them for unknown members and requests them, so it gets the revocations all the same.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from actors.membership.state.context import MembershipContext
 from actors.membership.state.messages import (
@@ -23,7 +26,7 @@ from actors.membership.state.messages import (
     RecordRequest,
     Sync,
 )
-from actors.membership.state.table import MAX_MEMBERS
+from actors.membership.state.table import BUCKET_PREFIX, MAX_MEMBERS
 from actors.run_events.membership import ViewDiverged
 
 _ENTRY = struct.Struct(">8sQB")
@@ -33,8 +36,10 @@ _DEPARTED = 1
 _DIVERGED_AFTER = 3
 """Push-pulls with a member that a difference must survive before it is reported."""
 _MAX_REQUESTED = 4096
+_ENOUGH_REVOCATIONS = 1000
+"""No further bucket is sent after this many. Their signatures take time to check, and later push-pulls go on."""
 
-assert MAX_MEMBERS * _ENTRY.size < MAX_MESSAGE_BYTES
+assert (MAX_MEMBERS + 256) * _ENTRY.size < MAX_MESSAGE_BYTES
 
 
 class PushPull:
@@ -111,7 +116,6 @@ class PushPull:
         context = self._context
         if message.view_hash != context.table.view_hash:
             context.send(peer, Digest(context.table.view_hash, self._entries()))
-            self._send_revocations(peer)
         elif not message.is_reply:
             context.send(peer, Sync(context.table.view_hash, True))
 
@@ -120,7 +124,14 @@ class PushPull:
         ours = {bytes.fromhex(known[:16]): known for known in self._context.table.records}
         requested: list[bytes] = []
         newer_here: list[str] = []
+        differing = {bucket_id: bucket.digest for bucket_id, bucket in self._context.table.buckets.items()}
         for short_id, incarnation, departed in _ENTRY.iter_unpack(message.entries):
+            if short_id.startswith(BUCKET_PREFIX):
+                if differing.get(short_id) == incarnation:
+                    del differing[short_id]
+                else:
+                    requested.append(short_id)
+                continue
             known = ours.pop(short_id, None)
             if known is None:
                 requested.append(short_id)
@@ -132,7 +143,7 @@ class PushPull:
             elif our_version < their_version:
                 requested.append(short_id)
         newer_here.extend(ours.values())
-        self._send_revocations(peer)
+        self._send_revocations(peer, differing)
         self._send_statements(peer, newer_here)
         for first in range(0, len(requested), _MAX_REQUESTED):
             self._context.send(peer, RecordRequest(b"".join(requested[first : first + _MAX_REQUESTED])))
@@ -140,6 +151,7 @@ class PushPull:
     def on_record_request(self, peer: str, message: RecordRequest) -> None:
         """Send the statements that the peer asks for."""
         ids = {message.ids[at : at + 8] for at in range(0, len(message.ids), 8)}
+        self._send_revocations(peer, ids)
         records = self._context.table.records
         self._send_statements(peer, [known for known in records if bytes.fromhex(known[:16]) in ids])
 
@@ -152,10 +164,18 @@ class PushPull:
 
     def _entries(self) -> bytes:
         pack = _ENTRY.pack
-        return b"".join([pack(bytes.fromhex(peer[:16]), *self._version(peer)) for peer in self._context.table.records])
+        table = self._context.table
+        buckets = [pack(bucket_id, bucket.digest, _LIVE) for bucket_id, bucket in table.buckets.items()]
+        members = [pack(bytes.fromhex(peer[:16]), *self._version(peer)) for peer in table.records]
+        return b"".join(buckets + members)
 
-    def _send_revocations(self, peer: str) -> None:
-        for batch in _batches(self._context.table.revoked.values()):
+    def _send_revocations(self, peer: str, bucket_ids: Container[bytes]) -> None:
+        """Both sides begin with the same buckets, so each exchange makes some of them equal."""
+        wires: list[bytes] = []
+        for bucket_id, bucket in sorted(self._context.table.buckets.items()):
+            if bucket_id in bucket_ids and len(wires) < _ENOUGH_REVOCATIONS:
+                wires += bucket.wires
+        for batch in _batches(wires):
             self._context.send(peer, MissingStatements(batch))
 
     def _send_statements(self, peer: str, subjects: list[str]) -> None:

@@ -15,8 +15,14 @@ from actors.membership.state.messages import Gossip
 from actors.membership.state.statements import MemberRecord, Revocation
 from actors.run_events.membership import InvitationRevoked, RevocationRefused
 
-MAX_REVOCATIONS = 1000
-"""The maximum number of revocations; further ones are refused. Each takes about 100 bytes in every member."""
+MAX_REVOCATIONS = 200_000
+"""The maximum number of revocations; further ones are refused. Each takes about 250 bytes in every member.
+
+It is enough to ban every machine that an open run can remember, under its own name and under its person's.
+"""
+MAX_ANNOUNCED = 1000
+"""Later ones are broadcast and reported only if they remove a member, and otherwise spread by push-pull. Or each
+newcomer would repeat the bans of months to everybody, in the messages that failure detection needs."""
 TOO_MANY = "too-many-revocations"
 """The reason under which revocations beyond the maximum are counted."""
 MAX_CANDIDATES = 4
@@ -56,12 +62,15 @@ class Revocations:
                 context.report(RevocationRefused(name, MAX_REVOCATIONS))
         else:
             context.table.revoke(name, statement.wire)
-            context.broadcasts.add(_subject(name), statement.wire)
-            context.report(InvitationRevoked(name))
-            for peer in [peer for peer in context.table.live if name in _revoked_by(context.table.records[peer])]:
+            removed = [peer for peer in context.table.live if name in _revoked_by(context.table.records[peer])]
+            is_own = name in _revoked_by(context.table.local)
+            if removed or is_own or len(context.table.revoked) <= MAX_ANNOUNCED:
+                context.broadcasts.add(_subject(name), statement.wire)
+                context.report(InvitationRevoked(name))
+            for peer in removed:
                 context.send(peer, Gossip((statement.wire,)))
                 self._detector.expel(peer)
-            if name in _revoked_by(context.table.local):
+            if is_own:
                 context.changed(context.local_id, MemberChange.REVOKED)
 
     def refuses(self, record: MemberRecord) -> str:

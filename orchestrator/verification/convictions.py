@@ -51,9 +51,8 @@ class Convictions:
             and (wrong := convictions_error(self._proofs, before, decision, recorded=True))
         ):
             return f"decision {decision.slot} is signed, but {wrong}"
-        self.found = [
-            one if one.peer_id in decision.convicted else replace(one, forfeits_from=None) for one in self.found
-        ]
+        standing = set(decision.convicted)
+        self.found = [one if one.peer_id in standing else replace(one, forfeits_from=None) for one in self.found]
         for peer in decision.newly_convicted(before) if before is not None else decision.convicted:
             member = before.view.member(peer) if before is not None else None
             why = grounds(decision.evidence[0]) if is_next else "this site has not seen the evidence"

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from actors.membership.state.statements import FailureStatement, MemberRecord
 
 MAX_MEMBERS = 20_000
 """Records kept; further members are refused."""
+BUCKET_PREFIX = b"revoked"
+"""With one more byte, it is the id of a `RevocationBucket`, as long as that of a member in a digest."""
 _MASK = (1 << 64) - 1
 
 
@@ -22,6 +24,14 @@ class DepartedMember:
     """The member returns only with a higher one."""
     statement: FailureStatement | None
     """The statement that it is dead; None if it left by itself."""
+
+
+@dataclass(slots=True)
+class RevocationBucket:
+    """The revocations whose names' hashes begin with the same byte. Push-pull compares and sends them together."""
+
+    digest: int = 0
+    wires: list[bytes] = field(default_factory=list)
 
 
 class MemberTable:
@@ -38,6 +48,8 @@ class MemberTable:
         """Sum of the digests of all records in the view and of all revocations, so that their order does not matter."""
         self.revoked: dict[str, bytes] = {}
         """Name of a participant whose invitation the run's owner has revoked -> the signed statement."""
+        self.buckets: dict[bytes, RevocationBucket] = {}
+        """The same statements, by the id of their bucket."""
 
     def load(self, records: Iterable[MemberRecord]) -> None:
         """Start with these members in the view."""
@@ -84,6 +96,10 @@ class MemberTable:
     def revoke(self, name: str, wire: bytes) -> None:
         """Remember that an invitation is revoked."""
         self.revoked[name] = wire
+        name_hash = hashlib.blake2b(name.encode(), digest_size=9).digest()
+        bucket = self.buckets.setdefault(BUCKET_PREFIX + name_hash[:1], RevocationBucket())
+        bucket.digest ^= int.from_bytes(name_hash[1:], "big")
+        bucket.wires.append(wire)
         self._add_to_hash(int.from_bytes(hashlib.blake2b(wire, digest_size=8).digest(), "big"))
 
     def forget(self, peer: str) -> None:

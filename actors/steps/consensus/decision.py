@@ -183,11 +183,16 @@ class Decision:
 
     def newly_convicted(self, before: Decision) -> list[str]:
         """Return those who are convicted now, and were not at an earlier decision."""
-        return [peer for peer in self.convicted if peer not in before.convicted]
+        return [peer for peer in self.convicted if peer not in before._convicted]
 
     def is_barred(self, peer: str) -> bool:
         """Whether a participant is removed for a lie or for wrong work."""
-        return peer in self.liars_removed or peer in self.convicted
+        return peer in self.liars_removed or peer in self._convicted
+
+    @cached_property
+    def _convicted(self) -> frozenset[str]:
+        """An open run convicts thousands over the months, and callers ask about each of them."""
+        return frozenset(self.convicted)
 
     def is_plausible(self, stages: int) -> bool:
         """Whether this can be a decision of a run with this many stages."""

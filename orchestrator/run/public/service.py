@@ -46,6 +46,8 @@ TICKET_DAYS = 30
 SAVE_S = 5.0
 JOINING_S = 3600.0
 """A machine that does not compute after this long no longer keeps the queue waiting."""
+REVOCATIONS_PER_LOOK = 500
+"""A resume repeats the revocations of months, and a participant answers no probe while it checks their signatures."""
 CONVICTED = "convicted"
 """Marks a ban that a pardon lifts."""
 
@@ -161,8 +163,9 @@ class DoorService:
             return []
         # A conviction removes one machine. The others of its account stay until they need a door again.
         expelled = {account for account, remark in self._bans.items() if not remark.endswith(CONVICTED)}
-        revoked |= {one.name for one in status.contributors if one.account in expelled}
-        return [revocation(status.run_id, name, self._owner.sign) for name in sorted(revoked - set(status.revoked))]
+        machines = {one.name for one in status.contributors if one.account in expelled}
+        due = sorted((revoked | machines) - set(status.revoked), key=lambda name: (name not in machines, name))
+        return [revocation(status.run_id, name, self._owner.sign) for name in due[:REVOCATIONS_PER_LOOK]]
 
     def _note_bans(self, status: MeshStatus, revoked: set[str]) -> None:
         """Ban the accounts of convicted machines and of revoked names, and lift the ban after a pardon."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from actors.membership.revocations import MAX_CANDIDATES
-from actors.membership.state.events import Revoke, Update
-from actors.membership.state.messages import Gossip, Sync
+from actors.membership.revocations import MAX_ANNOUNCED, MAX_CANDIDATES
+from actors.membership.state.events import Received, Revoke, Update
+from actors.membership.state.messages import DIGEST_ENTRY_BYTES, Digest, Gossip, MissingStatements, RecordRequest, Sync
 from actors.membership.state.statements import revocation
 from actors.run_events.membership import InvitationRevoked, RevocationRefused
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
@@ -61,8 +61,6 @@ def test_who_comes_with_a_revoked_invitation_is_told() -> None:
 
 
 def _sync(small: SmallMesh, number: int) -> object:
-    from actors.membership.state.events import Received
-
     return Received(small.peer(number), Sync(0, False, (small.cores[number].record.wire,)))
 
 
@@ -100,3 +98,33 @@ def test_a_revocation_beyond_the_limit_is_reported(monkeypatch) -> None:
     assert [event for _, event in small.events if isinstance(event, RevocationRefused)] == [
         RevocationRefused("second", 1)
     ]
+
+
+def statements_in(messages) -> list[bytes]:
+    return [wire for message in messages if isinstance(message, MissingStatements) for wire in message.updates]
+
+
+def test_thousands_of_revocations_spread_and_a_further_one_costs_only_its_bucket() -> None:
+    small = mesh(3)
+    for number in range(3000):
+        small.give(number % 2, revoke(small, f"banned{number}"))
+    small.run(60.0)
+    assert [len(core.revoked) for core in small.cores] == [3000] * 3
+    assert sum(isinstance(event, InvitationRevoked) for _, event in small.events) == 3 * MAX_ANNOUNCED
+    small.give(0, revoke(small, "late"))
+    digest = small.give(1, _sync(small, 0))[0]
+    sent = statements_in(small.give(0, Received(small.peer(1), digest)))
+    assert small.cores[0].revoked["late"] in sent
+    assert len(sent) < 30
+    small.give(0, revoke(small, "n2"))
+    small.run(2.0, delivers=lambda message: not isinstance(message, MissingStatements))
+    assert "n2" in small.cores[1].revoked, "one that removes a member is still broadcast"
+
+
+def test_a_release_without_buckets_gets_the_revocations_on_either_side_of_a_push_pull() -> None:
+    small = mesh(2)
+    small.give(0, revoke(small, "somebody"))
+    digest = small.give(0, _sync(small, 1))[0]
+    ids = b"".join(digest.entries[at : at + 8] for at in range(0, len(digest.entries), DIGEST_ENTRY_BYTES))
+    for message in (RecordRequest(ids), Digest(0, b"")):
+        assert small.cores[0].revoked["somebody"] in statements_in(small.give(0, Received(small.peer(1), message)))

@@ -345,3 +345,13 @@ def test_an_account_keeps_its_name_and_moves_to_another_machine_as_one_file(tmp_
     for name in ("<b>", "Ada Lovelace", "-x", "x" * 33):
         with pytest.raises(ConfigError, match="--name"):
             own_account(name)
+
+
+def test_a_resume_repeats_many_bans_in_portions_and_the_door_knows_all_at_once(config, tmp_path):
+    names = [f"Spam{number:04}" for number in range(1200)]
+    with opened(config) as service:
+        service.look(status_of(revoked=tuple(names)))
+    with opened(config, ["another"]) as service:
+        assert client_of(tmp_path, names[-1]).ask("ticket").final
+        portions = [len(service.look(status_of(revoked=tuple(names[:known])))) for known in (0, 500, 1000, 1200)]
+    assert portions == [500, 500, 200, 0]
