@@ -225,6 +225,10 @@ class AveragingConfig:
     growth: Annotated[float, Interval(ge=0, le=1_000)] = 0.0625
     """Keeps rounds short while the loss falls fast: a round has at most one step, and this part of the steps before
     it. 0: rounds have the full interval from the first step."""
+    flowing: bool = False
+    """Rounds never wait for a contributor: inner steps overlap, late work is dropped, and parts of the average are
+    clipped. It applies to open runs with an interval above 1 that reserve their last stage, without `consensus.liars`
+    or preference pairs. All other runs count each microbatch exactly once."""
 
     @property
     def has_local_steps(self) -> bool:

@@ -211,6 +211,12 @@ class RoundEngine(Protocol):
     def inner_step(self, step: int) -> float | None:
         """Update this replica's weights with what it has counted since the last inner step."""
 
+    def forget_moments(self) -> None:
+        """Let the inner optimizer begin anew."""
+
+    def drop_activations(self, step: int) -> None:
+        """Free the stashes of the microbatches up to this step."""
+
     def export_round(self, step: int, length: int, out: Array | None = None) -> Array:
         """Return this rank's part of the weights' change in the round, times this replica's share of it; a copy."""
 
@@ -331,9 +337,13 @@ class Shard:
                     if self._spec.averaging.has_local_steps:  # the moments are forgotten
                         self._saver.detach()
                     engine.discard()
+                    if operation.forgets_moments:
+                        cast("RoundEngine", engine).forget_moments()
                 case effects.InnerStep(step):
                     self._saver.detach()  # a checkpoint has the moments; other states have nothing that changes
                     cast("RoundEngine", engine).inner_step(step)
+                    if operation.drops_rest:
+                        cast("RoundEngine", engine).drop_activations(step)
                 case effects.ExportGradient(step, number):
                     size = self._steering.at(step).train.num_microbatches if self._is_local(step) else 0
                     counted = frozenset((of - step) * size + index for of, index in engine.counted)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from actors.steps.averaging.flow_round import FlowingRound
 from actors.steps.averaging.replica_round import ReplicaRound
 from actors.steps.checks.parts import checking_parts
 from actors.steps.consensus.acceptor_state import AcceptorState
@@ -29,6 +30,7 @@ from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.durability.holding_record import HoldingRecord
 from actors.steps.durability.local_snapshots import LocalSnapshots
 from actors.steps.durability.pause_snapshots import PauseSnapshots
+from actors.steps.flow.worker import FlowWorker
 from actors.steps.forwarding.forwarder import Forwarder
 from actors.steps.leadership.leader import Leader
 from actors.steps.leadership.leader_election import LeaderElection
@@ -117,14 +119,14 @@ class StepProtocol:
         self._kept_vote: object = None
         self._kept_view: object = None
 
-        self._worker = worker = StageWorker(context)
+        self._worker = worker = (FlowWorker if setup.has_flowing_rounds else StageWorker)(context)
         self._quorum = quorum = Quorum(context)
         weights = WeightFetcher(context)
         saver = CheckpointSaver(context)
         provider = StateProvider(context)
         fetcher = StateFetcher(context, weights)
         origin = MicrobatchOrigin(context)
-        averaging = ReplicaRound(context, provider.forget_last)
+        averaging = (FlowingRound if setup.has_flowing_rounds else ReplicaRound)(context, provider.forget_last)
         self._leader = leader = Leader(context, saver)
         election = LeaderElection(context, leader, quorum)
         report = SelfReport(context, worker, lambda: averaging.progress)
@@ -150,6 +152,7 @@ class StepProtocol:
             EmptyStages(context),
             Upgrades(context, leader),
             SettingChanges(context, leader),
+            leader.flow,
             *pauses,
             *copies,
         )

@@ -274,11 +274,11 @@ class StageEngine(FormerMembers):
         microbatch = self._work.in_flight.pop(key)
         after = self._codecs.after.using(self.spec.codec_steps.coding(key[0]))
         self._passes.bring_back(microbatch)
-        if not microbatch.y.requires_grad:  # an inner step has changed the weights since its forward pass
-            microbatch = replace(microbatch, y=self._passes.output(microbatch, keep=True))
         with self.stopwatch.during(Activity.CODEC):
             g_BTD = after.decode_gradient(gradient, microbatch.y, microbatch.sent, microbatch.known)
         self._passes.arriving(g_BTD, after.backward, True)
+        if not microbatch.y.requires_grad:  # an inner step has changed the weights since its forward pass
+            microbatch = replace(microbatch, y=self._passes.output(microbatch, keep=True))
         return self._differentiate(key, microbatch, g_BTD, gradient, count=count)
 
     def loss(self, key: Key, x: Array | Arrays, labels_BT: Array, weight: float, *, count: bool = True) -> LossResult:
@@ -419,6 +419,10 @@ class StageEngine(FormerMembers):
             self._named.forget_moments()
         self._clear()
 
+    def forget_moments(self) -> None:
+        """Let the inner optimizer begin anew, as that of a newcomer does. A collective call."""
+        self._named.forget_moments()
+
     def _clear(self) -> None:
         self._work.clear()
         self._weights.clear()
@@ -450,6 +454,10 @@ class StageEngine(FormerMembers):
             self._accumulator.clear(self._parameters)  # the sums of the codecs are those of the whole round
         self._work.stepped += fresh
         return norm
+
+    def drop_activations(self, step: int) -> None:
+        """Free what is kept of the microbatches up to this step, whose gradients will not come any more."""
+        self._work.in_flight = {key: kept for key, kept in self._work.in_flight.items() if key[0] > step}
 
     def export_round(self, step: int, length: int, out: Array | None = None) -> Array:
         """Return what takes the place of `export_gradient` in the round of `length` steps that `step` begins.

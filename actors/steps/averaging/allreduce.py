@@ -52,13 +52,15 @@ class SliceOut:
 
 
 @dataclass(frozen=True)
-class _Role:
+class ChunkRole:
     """What one replica does with a chunk."""
 
     parent: str
     """The replica that gets this one's values or sum, and returns the result; empty for the owner."""
     terms: tuple[str, ...]
     """The replicas whose parts it adds, in this order, itself among them; none if it only sends its own."""
+    listeners: tuple[str, ...] = ()
+    """Further replicas that get the result from this one."""
 
 
 class AllReduce:
@@ -147,12 +149,16 @@ class AllReduce:
                 continue
             own = self._values[self._format.span(chunk)]
             role = self._role(chunk)
-            if self._swaps or not role.terms:
+            if self._sends(chunk, role):
                 own = self._format.encode(chunk, own, self._key)
                 out.append(SliceOut(role.parent or self._group[1 - self._place], AllReducePhase.SCATTER, chunk, own))
             if role.terms:
                 out += self._add(chunk, role, self._me, own)
         return out
+
+    def _sends(self, chunk: int, role: ChunkRole) -> bool:
+        """Whether this replica sends its own values of a chunk."""
+        return self._swaps or not role.terms
 
     def receive(self, sender: str, phase: AllReducePhase, chunk: int, values: Chunk) -> list[SliceOut]:
         """Take a slice from another replica; return the slices that follow from it. A slice that does not fit changes
@@ -255,23 +261,23 @@ class AllReduce:
         """Return the replica that makes the final sum of a chunk."""
         return owner_of(chunk, self._group, self._weights, self._grid)
 
-    def _role(self, chunk: int) -> _Role:
+    def _role(self, chunk: int) -> ChunkRole:
         group = self._group
         grid = self._grid
         if grid is None:
             owner = self.owner(chunk)
-            return _Role("", group) if self._swaps or owner == self._me else _Role(owner, ())
+            return ChunkRole("", group) if self._swaps or owner == self._me else ChunkRole(owner, ())
         parent = grid.parent(self._place, chunk)
         children = grid.children(self._place, chunk)
         terms = tuple(group[place] for place in sorted([self._place, *children])) if children else ()
-        return _Role(group[parent[1]] if parent else "", terms)
+        return ChunkRole(group[parent[1]] if parent else "", terms)
 
     def _phase_from(self, sender: str, chunk: int) -> AllReducePhase:
         """Return the phase of a replica's slice on its way to the owner."""
         parent = self._grid.parent(self._group.index(sender), chunk) if self._grid else None
         return AllReducePhase.PARTIAL if parent and parent[0] else AllReducePhase.SCATTER
 
-    def _add(self, chunk: int, role: _Role, sender: str, values: Chunk) -> list[SliceOut]:
+    def _add(self, chunk: int, role: ChunkRole, sender: str, values: Chunk) -> list[SliceOut]:
         parts = self._parts.setdefault(chunk, {})
         parts.setdefault(sender, values)
         if len(parts) < len(role.terms):
@@ -289,10 +295,11 @@ class AllReduce:
         self.spoilt_by = max(others, key=lambda peer: _largest(self._format.values(chunk, parts[peer])))
         return []
 
-    def _returned(self, chunk: int, role: _Role) -> list[SliceOut]:
+    def _returned(self, chunk: int, role: ChunkRole) -> list[SliceOut]:
         """Return the result of a chunk for those whose parts this replica has added."""
         result = self._result(chunk)
-        return [SliceOut(peer, AllReducePhase.GATHER, chunk, result) for peer in role.terms if peer != self._me]
+        receivers = (*role.terms, *role.listeners)
+        return [SliceOut(peer, AllReducePhase.GATHER, chunk, result) for peer in receivers if peer != self._me]
 
     def _sum(self, chunk: int, peers: Sequence[str], parts: dict[str, Chunk]) -> Chunk:
         """Return the sum of these replicas' parts of a chunk, as it travels."""

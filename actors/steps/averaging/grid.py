@@ -12,7 +12,7 @@ leaves those with slow uplinks over.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from itertools import accumulate
@@ -88,8 +88,16 @@ def grid_of(context: StepContext, replicas: int) -> Grid | None:
     return grid_for(replicas, setup.averaging_links or (int(LINK_SHARE * setup.max_links) if context.is_large else 0))
 
 
-def seated(context: StepContext, group: Sequence[str], weights: tuple[int, ...]) -> tuple[tuple[str, ...], Grid | None]:
+def seated(
+    context: StepContext, group: Sequence[str], weights: tuple[int, ...], listeners: Collection[str] = ()
+) -> tuple[tuple[str, ...], Grid | None]:
     """Return the replicas of a round in the order of their places, and their grid if they need one."""
+    if listeners:  # they are left over in any grid, and make none necessary
+        senders = {peer: weight for peer, weight in zip(group, weights, strict=True) if peer not in listeners}
+        places, grid = seated(context, list(senders), tuple(senders.values()))
+        if grid is None:
+            return tuple(group), None
+        return (*places, *sorted(listeners)), replace(grid, replicas=len(group))
     grid = grid_of(context, len(group))
     if grid is None or context.decision.level < SEATING_LEVEL:
         return tuple(group), grid

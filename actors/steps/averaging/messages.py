@@ -51,3 +51,13 @@ class GradientSlice(StepMessage):
     """The signed statement about a sum, which comes with that sum in a signed round."""
     part: PartSize | None = field(default=None, metadata=ADDED)
     """The size of the sender's part, in a run that checks work."""
+
+
+@dataclass(frozen=True)
+class SlicesLate(StepMessage):
+    """To the leader of a flowing round: these replicas are far behind the others. With none, they have caught up."""
+
+    step_id: int
+    attempt: tuple[int, int, int]
+    """Slot, ballot and number of the order that began the attempt."""
+    late: tuple[str, ...]

@@ -244,7 +244,7 @@ class ReplicaRound(Part):
         has_all = self._has_all_replicas(group)
         if has_all and all(member.peer_id in group for member in context.view.replicas(context.me.stage)):
             self._none_behind()
-        alone = has_all and len(group) == 1 and not order.signed and not self._final
+        alone = has_all and len(group) == 1 and not order.signed and not self._final and order.flow is None
         context.out.append(ExportGradient(context.step, self._exports, alone=alone, length=order.length))
 
     def _has_all_replicas(self, group: Sequence[str]) -> bool:
@@ -271,30 +271,7 @@ class ReplicaRound(Part):
             self._remember(CompletedAverage(order.step, average_digest([name]), values.sum_of_squares, values, (), 1))
             self._kept = True
             return
-        group = order.groups[context.me.stage]
-        self._cut_for = self._cut_for if self._final else len(group)
-        format_ = format_of_step(context.setup, context.me.stage, order.step, len(values), self._cut_for)
-        self._judged = None
-        group, grid = seated(context, group, order.weights_of(context.me.stage))
-        if self.sizes is not None and not context.setup.codec_steps.prepares(order.step):
-            self._judged = self.sizes, format_
-            work = order.work.get(context.me.peer_id, ())
-            own = PartSize(len(work), math.sqrt(squares), steps_of(work, context.setup.num_microbatches), order.length)
-            total = order.length * context.setup.num_microbatches
-            self.sizes.begin(group, own, order.work, total, on_grid=grid is not None, resumes=bool(self._final))
-        self._reduce = AllReduce(
-            group,
-            context.me.peer_id,
-            values,
-            in_place=values.flags.writeable,
-            format_=format_,
-            key=order.step,
-            weights=order.weights_of(context.me.stage),
-            signed=order.signed,
-            grid=grid,
-            final=self._final,
-            resumable=self._attempt is not None,
-        )
+        self._reduce = self._all_reduce(order, values, squares)
         self._final = ()
         text = f"step {context.step}: averaging of stage {context.me.stage} got stuck at {context.me.name}"
         times = BACKLOG_TIMEOUTS if self._follows_attempt else 1.0
@@ -310,6 +287,33 @@ class ReplicaRound(Part):
             else:
                 self._take(*one)
         self._sum_more()
+
+    def _all_reduce(self, order: StartAveraging, values: Float32, squares: float) -> AllReduce:
+        context = self._context
+        group = order.groups[context.me.stage]
+        self._cut_for = self._cut_for if self._final else len(group)
+        format_ = format_of_step(context.setup, context.me.stage, order.step, len(values), self._cut_for)
+        self._judged = None
+        group, grid = seated(context, group, order.weights_of(context.me.stage))
+        if self.sizes is not None and not context.setup.codec_steps.prepares(order.step):
+            self._judged = self.sizes, format_
+            work = order.work.get(context.me.peer_id, ())
+            own = PartSize(len(work), math.sqrt(squares), steps_of(work, context.setup.num_microbatches), order.length)
+            total = order.length * context.setup.num_microbatches
+            self.sizes.begin(group, own, order.work, total, on_grid=grid is not None, resumes=bool(self._final))
+        return AllReduce(
+            group,
+            context.me.peer_id,
+            values,
+            in_place=values.flags.writeable,
+            format_=format_,
+            key=order.step,
+            weights=order.weights_of(context.me.stage),
+            signed=order.signed,
+            grid=grid,
+            final=self._final,
+            resumable=self._attempt is not None,
+        )
 
     def resumed(self, event: Resumed) -> None:
         """Other events were handled: continue."""
@@ -460,14 +464,25 @@ class ReplicaRound(Part):
             if not context.setup.admits(out.to, context.me.stage):  # all updates together are the trained weights
                 context.ignore("a slice for a replica that the trustees have not admitted")
                 continue
-            message = GradientSlice(context.step_id, *self._number, out.phase, out.chunk)
-            if self._judged is not None:
-                message = replace(message, part=self._judged[0].own)
+            message = self._declaring(GradientSlice(context.step_id, *self._number, out.phase, out.chunk))
             if self._signs and out.phase is AllReducePhase.GATHER and (result := self._reduce.result(out.chunk)):
                 if out.chunk not in self._sums:  # else it is passed on with its owner's signature
                     self._sums[out.chunk] = context.proofs.sign_sum(_order(message), out.chunk, result)
                 message = replace(message, signed=self._sums[out.chunk])
             context.send(out.to, message, (out.values,))
+
+    def _declaring(self, message: GradientSlice) -> GradientSlice:
+        """Return a slice with the size of this replica's part, if that is checked."""
+        return message if self._judged is None else replace(message, part=self._judged[0].own)
+
+    def _accepts(self, reduce: AllReduce, order: StartAveraging) -> bool:
+        """Whether a complete average may be committed. If not, the round ends, and the leader is told."""
+        if self._judged is None:
+            return True
+        if self._refuses(self._judged[0].refused(reduce.sum_of_squares)):
+            return False
+        self._judged[0].accept(reduce.digest, reduce.sum_of_squares)
+        return True
 
     def _complete(self) -> None:
         reduce = self._reduce
@@ -479,10 +494,8 @@ class ReplicaRound(Part):
         if reduce is None or order is None or not reduce.complete:
             return
         self._context.timeouts.done(self._context.now, ("reduce",))
-        if self._judged is not None:
-            if self._refuses(self._judged[0].refused(reduce.sum_of_squares)):
-                return
-            self._judged[0].accept(reduce.digest, reduce.sum_of_squares)
+        if not self._accepts(reduce, order):
+            return
         digest = reduce.digest
         sums = tuple(self._sums[chunk] for chunk in sorted(self._sums))
         found = (digest, reduce.sum_of_squares, reduce.average, reduce.hashes)

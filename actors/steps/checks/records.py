@@ -180,6 +180,11 @@ class Records(Part):
         """Return the record of a microbatch that was taken, and is not done."""
         return self._open[index]
 
+    def drop(self, index: int) -> None:
+        """No gradient will come for a microbatch, so its record may make room for others."""
+        if index in self._open:
+            self._close(index)
+
     def _close(self, index: int) -> None:
         record = self._open.pop(index)
         if (before := self._done.pop((index, record.route.plan), None)) is not None:

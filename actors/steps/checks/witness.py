@@ -113,6 +113,7 @@ class Witness(Part, PassWatch):
         self._first_slot = -1
         """The slot in which the work on this step has begun."""
         self._held: Callable[[], None] | None = None
+        self._checks_end_by = 0.0
 
     def decided(self, change: DecisionChange) -> None:
         """End the checks of work that is over, and watch newcomers."""
@@ -170,10 +171,21 @@ class Witness(Part, PassWatch):
         if not self._record(message, payload):
             return False
         is_answer = isinstance(message, Backward) or (message.purpose is Purpose.TRAIN and message.stage > 0)
-        if is_answer and message.route.plan == self._opening and message.signed[0].inner_steps:
+        is_first = message.route.plan == self._opening
+        if self._context.flows:  # nobody takes an inner step before its passes of the first step
+            is_first = message.index < self._context.setup.num_microbatches
+        if is_answer and is_first and message.signed[0].inner_steps:
             self._disputes.report(message.signed[0].peer, (self._context.me.peer_id,), in_round=True)
             return False
         return True
+
+    def dropped(self, index: int) -> None:
+        """Its record is no longer needed here."""
+        self._records.drop(index)
+
+    def drained(self) -> None:
+        """Open checks have the time of the average, and at least a moment. Their twins may be strangers."""
+        self._checks_end_by = self._context.now + self._context.setup.heartbeat_s
 
     def _record(self, message: Forward | Backward, payload: Payload) -> bool:
         if isinstance(message, Backward):
@@ -378,7 +390,8 @@ class Witness(Part, PassWatch):
         if not (self._checks or context.evidence):
             self._release()
         elif not context.timeouts.is_running(("held",)):
-            context.timeouts.after(context.now, ("held",), context.setup.min_timeout_s, "")
+            seconds = max(0.0, self._checks_end_by - context.now) if context.flows else context.setup.min_timeout_s
+            context.timeouts.after(context.now, ("held",), seconds, "")
 
     @on_timer("held")
     def held_too_long(self, timer: str, text: str) -> None:

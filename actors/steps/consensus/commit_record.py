@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from typing import Any
 
+from actors.steps.consensus.round_trace import RoundTrace
 from actors.steps.schema.bitmap import from_bitmap
 from actors.steps.schema.message import ADDED
 from actors.steps.schema.packed_work import PackedWork
@@ -163,6 +164,10 @@ class LocalSteps:
     """Participant name -> bitmap of the microbatches that it counted, numbered through the round."""
     packed: PackedWork | None = field(default=None, metadata=ADDED)
     """The packed work that takes the place of `counted` in a long round."""
+    flows: bool = field(default=False, metadata=ADDED)
+    """Whether the round has flowed, so that a stage has counted each microbatch at most once."""
+    trace: RoundTrace | None = field(default=None, metadata=ADDED)
+    """What it takes to compute a flowing round again; None if the leader does not know all of it."""
 
 
 @dataclass(frozen=True)
@@ -225,6 +230,8 @@ class CommitRecord:
     """The margins that belong to `validation_loss`."""
     set_losses: tuple[float, ...] = field(default=(), metadata=ADDED)
     """With `train.objective=teach`, the three losses whose mean is `validation_loss`; see `SCORED_SETS`."""
+    dropped_tokens: int = field(default=0, metadata=ADDED)
+    """The planned tokens that a flowing round has not counted. Like `tokens`, it is the mean over the stages."""
 
     @property
     def work(self) -> dict[str, tuple[int, ...]]:
@@ -263,6 +270,7 @@ class CommitRecord:
                 grad_norm=None,
                 lr=local.rates[place],
                 tokens=part(self.tokens, place),
+                dropped_tokens=part(self.tokens + self.dropped_tokens, place) - part(self.tokens, place),
                 seconds=self.seconds / length,
                 work_seconds=self.work_seconds / length,
                 validation_loss=self.validation_loss if place == 0 else None,

@@ -8,6 +8,7 @@ from functools import cached_property
 from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.flow_orders import FlowAverage
 from actors.steps.consensus.planned_route import PlanNumber, RouteTable, SlowLink
 from actors.steps.schema.bitmap import from_bitmap
 from actors.steps.schema.message import ADDED, SlotMessage
@@ -111,6 +112,8 @@ class StartAveraging(SlotMessage):
     validated: tuple[float, ...] = field(default=(), metadata=ADDED)
     """The losses of the round's validation, if no plan has had them. Averaging moves the replicas' weights, so the next
     leader could not validate again."""
+    flow: FlowAverage | None = field(default=None, metadata=ADDED)
+    """What it also needs in a flowing round, whose stages need not have counted every microbatch."""
 
     @property
     def has_local_steps(self) -> bool:
@@ -171,6 +174,8 @@ class ReadyToCommit(SlotMessage):
     """The margins of the counted microbatches, on the last stage of a preference-tuning run."""
     packed: PackedWork | None = field(default=None, metadata=ADDED)
     """The packed work that takes the place of `counted` in a long round."""
+    sketches: tuple[tuple[float, ...], ...] = field(default=(), metadata=ADDED)
+    """From a founder in a flowing round: the sketches of the codecs' sums; see `averaging/codec_sketch.py`."""
 
     @property
     def all_counted(self) -> tuple[int, ...]:

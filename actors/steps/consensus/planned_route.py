@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from actors.steps.consensus.committed_view import Route
+from actors.steps.consensus.flow_orders import FlowState
 from actors.steps.schema.message import ADDED
 
 ORIGIN = 3
@@ -65,6 +66,8 @@ class RouteTable:
     """A training microbatch that tells the plan's step, if these are only a member's rows, or those of repeats."""
     validates: bool = field(default=False, metadata=ADDED)
     """If these are only a member's rows: whether the whole plan has validation microbatches."""
+    flow: FlowState | None = field(default=None, metadata=ADDED)
+    """How far a flowing round has got. Its rows may be of two steps."""
 
 
 def has_holders(row: tuple[int, ...], stages: int) -> bool:

@@ -187,9 +187,11 @@ class DecisionProofs:
         """Whether a peer has signed a receipt for this work."""
         return self._signatures.verify(peer, self._receipt(slot, counted), signature)
 
-    def signers(self, slot: int, work: Work, stages: Mapping[str, int], receipts: Mapping[str, bytes]) -> set[str]:
+    def signers(
+        self, slot: int, work: Work, stages: Mapping[str, int], receipts: Mapping[str, bytes], *, flows: bool = False
+    ) -> set[str]:
         """Return the peers whose receipt agrees with a step's work. `stages`: of all who took part."""
-        expected = expected_work(work, stages, receipts)
+        expected = expected_work(work, stages, receipts, flows=flows)
         return {peer for peer, seen in expected.items() if self.is_receipt(slot, seen, peer, receipts[peer])}
 
     def _receipt(self, slot: int, counted: Work) -> bytes:

@@ -94,11 +94,16 @@ class InnerStep:
 
     step: int
     """Whose learning rate it has."""
+    drops_rest: bool = False
+    """Whether the microbatches up to this step that still wait for their gradients are given up."""
 
 
 @dataclass(frozen=True)
 class Discard:
     """Discard the gradients, inner steps and stashed activations since the last commit."""
+
+    forgets_moments: bool = False
+    """Whether the inner optimizer forgets its moments even if it has taken no step since."""
 
 
 @dataclass(frozen=True)

@@ -20,6 +20,8 @@ class DecisionChange:
     decision: Decision
     stage_changed: bool = False
     """Whether it gives this participant another stage."""
+    flows: bool = False
+    """Whether the round after it flows. A conviction then costs only the work of the convicted member."""
 
     @property
     def rolled_back(self) -> bool:
@@ -41,7 +43,7 @@ class DecisionChange:
     def restarts_step(self) -> bool:
         """Whether the step under way begins anew: after a conviction, or with other settings."""
         is_steered = self.decision.changes != self.before.changes and not (self.rolled_back or self.next_step)
-        return self.convicts or is_steered
+        return (self.convicts and not self.flows) or is_steered
 
     @property
     def ends_work(self) -> bool:
@@ -78,6 +80,9 @@ class Hooks:
 
     def slot_begun(self) -> None:
         """All parts know the newest decision: do what the next slot needs."""
+
+    def plan_adopted(self) -> None:
+        """`context.plan` has the leader's newest plan."""
 
     def shards_built(self) -> None:
         """New shards are there. They may not hold the newest commit yet."""

@@ -47,6 +47,13 @@ class StepSections(Sections):
     consensus: ConsensusConfig = field(default_factory=ConsensusConfig)
     checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
 
+    @cached_property
+    def has_flowing_rounds(self) -> bool:
+        """Whether `averaging.flowing` applies. It rests on the leader's word, and on losses that founders compute."""
+        is_wanted = self.averaging.flowing and self.averaging.has_local_steps
+        is_trusted = self.layout.stages - 1 in self.layout.reserved and not self.consensus.liars
+        return is_wanted and is_trusted and not self.train.has_pairs
+
 
 @accepts_aliases(
     "stages steps num_microbatches tokens_per_microbatch max_in_flight validate_every validation_microbatches "
@@ -158,6 +165,11 @@ class StepSetup(StepSections):
     def longest_round(self) -> int:
         """The largest interval that the run has had."""
         return self.steering.longest_round if self.steering else self.averaging.interval
+
+    @property
+    def grace_s(self) -> float:
+        """The least time by which a contributor may be behind the others when a flowing round ends."""
+        return self.min_timeout_s / 4
 
     @property
     def members_return(self) -> bool:

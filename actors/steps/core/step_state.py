@@ -15,6 +15,7 @@ from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision, Equivocation, SignedProposal, UnusableCheckpoint
 from actors.steps.consensus.details import KeptDetails
 from actors.steps.consensus.evidence import Evidence
+from actors.steps.consensus.flow_orders import FLOWING_LEVEL, FlowState
 from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.membership_messages import Abort
@@ -35,6 +36,7 @@ from actors.steps.core.setup import StepSetup
 from actors.steps.core.shard_jobs import Payload, Purpose
 from actors.steps.core.spikes import LossHistory
 from actors.steps.core.timers import AdaptiveTimeouts
+from actors.steps.schema.bitmap import has_bit
 from actors.steps.schema.packed_work import PACKING_LEVEL
 from checkpoint.format.best_step import BestStep
 
@@ -166,6 +168,8 @@ class FollowedPlan:
     validates: bool = False
     reported: ReadyToCommit | None = None
     """The last one that this participant has sent."""
+    flow: FlowState | None = field(default=None, kw_only=True)
+    """How far a flowing round has got; None before its first plan, and in any other step."""
 
     @property
     def first_index(self) -> int | None:
@@ -320,6 +324,18 @@ class StepContext:
         """
         is_able = self.decision.level >= RESUMING_LEVEL and not self.view.tolerated and not self.setup.train.has_pairs
         return self.is_large and is_able and self.step >= 0 and self.is_local(self.step)
+
+    @property
+    def flows(self) -> bool:
+        """Whether the step under way begins a flowing round, in which late or lost work is dropped."""
+        setup = self.setup
+        if not setup.has_flowing_rounds or not setup.trains or setup.hosted:
+            return False
+        return self.decision.level >= FLOWING_LEVEL and self.step >= 0 and self.is_local(self.step)
+
+    def is_among(self, members: bytes) -> bool:
+        """Whether a bitmap of the view's members has this participant."""
+        return has_bit(members, self.view.route_indices((self.me.peer_id,))[0])
 
     @property
     def step(self) -> int:
@@ -524,6 +540,7 @@ class StepContext:
         plan.validated = table.validated[:validations] if self.setup.averaging.has_local_steps else ()
         plan.first = table.first if table.first < most else -1
         plan.validates = table.validates
+        plan.flow = table.flow if self.flows else None
         stages = self.setup.stages
         for purpose, rows in ((Purpose.VALIDATE, table.validate), (Purpose.TRAIN, table.train)):
             count = most if purpose is Purpose.TRAIN else validations
@@ -548,6 +565,8 @@ class StepContext:
         """Return what this participant reports of the newest plan."""
         plan = self.plan
         me = self.me.peer_id
+        if plan.flow is not None:  # a new leader believes only founders, and only voters have all routes
+            return replace(self.route_table(plan.routes if self.paxos.is_voter else {}), flow=plan.flow)
         if not self.cuts_orders:
             return self.route_table(plan.routes)
         own = {key: route for key, route in plan.routes.items() if me == route.origin or me in route.replicas}

@@ -111,6 +111,12 @@ class AveragePhase(Phase):
             context.timeouts.restart(context.now, ("prepared",))
         if not averaging.add(sender, message):
             return self.name
+        return self._conclude()
+
+    def _conclude(self) -> LeaderPhase:
+        """Propose the commit if the reports agree; else average again."""
+        context = self._context
+        averaging = self._slot.averaging
         context.timeouts.done(context.now, ("prepared",), 3)
         planner = self._slot.planner
         outcome = averaging.outcome(

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 
 from actors.steps.consensus.committed_view import CommittedView, Voter
+from actors.steps.consensus.flow_orders import FlowAverage
 from actors.steps.consensus.leader_messages import PackedRows, Plan, StartAveraging
 from actors.steps.consensus.planned_route import ORIGIN, RouteTable, has_holders
 from actors.steps.schema.bitmap import from_bitmap, is_below, to_bitmap
@@ -87,7 +88,9 @@ def workers_of(view: CommittedView, plan: Plan) -> frozenset[str]:
     return view.peers.difference(view.route(from_bitmap(plan.idle))) if is_valid else view.peers
 
 
-def cut_averaging(view: CommittedView, order: StartAveraging) -> Callable[[Voter], StartAveraging]:
+def cut_averaging(
+    view: CommittedView, order: StartAveraging, contributors: Collection[str] = ()
+) -> Callable[[Voter], StartAveraging]:
     """Return what gives each member the group of its stage, and its own microbatches."""
     absent = {}
     for stage, group in order.groups.items():
@@ -108,9 +111,17 @@ def cut_averaging(view: CommittedView, order: StartAveraging) -> Callable[[Voter
             packed=whole and PackedWork.of({peer: order.work.get(peer, ())}, [[peer]], whole.steps, whole.microbatches),
             weights={stage: weights} if (weights := order.weights_of(stage)) else None,
             attempts={stage: attempt} if (attempt := order.attempt_of(stage)) else None,
+            flow=order.flow and _cut_flow(order.flow, stage, is_founder=peer not in contributors),
         )
 
     return part
+
+
+def _cut_flow(flow: FlowAverage, stage: int, *, is_founder: bool) -> FlowAverage:
+    """A receipt is about the neighbouring stages; that of the last stage about all."""
+    is_last = stage == max(flow.parts)
+    gaps = {other: gap for other, gap in flow.gaps.items() if is_last or abs(other - stage) == 1}
+    return FlowAverage({stage: flow.parts[stage]}, gaps, flow.sketch_seed if is_founder else 0)
 
 
 def with_group(view: CommittedView, stage: int, order: StartAveraging) -> StartAveraging:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import enum
 from typing import ClassVar
 
+from actors.steps.averaging.messages import SlicesLate
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, ReportUpdate
 from actors.steps.consensus.messages import Promise
+from actors.steps.flow.messages import PassLog
 from actors.steps.leadership.led_slot import LedSlot
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 
@@ -74,6 +76,18 @@ class Phase:
 
     def microbatch_late(self, message: MicrobatchLate) -> LeaderPhase:
         """A microbatch did not come back from a participant in time."""
+        return self.name
+
+    def microbatch_returned(self, sender: str, message: MicrobatchDone) -> LeaderPhase:
+        """A member says that a microbatch of a flowing round is done."""
+        return self.name
+
+    def work_logged(self, sender: str, log: PassLog) -> LeaderPhase:
+        """A member's log of a flowing round is in the ledger."""
+        return self.name
+
+    def slices_late(self, sender: str, message: SlicesLate) -> LeaderPhase:
+        """A replica says who is behind in the average of a flowing round."""
         return self.name
 
     def ready_to_commit(self, sender: str, message: ReadyToCommit) -> LeaderPhase:

@@ -15,9 +15,12 @@ from actors.steps.consensus.leader_messages import Heartbeat, Plan, StartAveragi
 from actors.steps.consensus.messages import Accept, Decided, Prepare
 from actors.steps.core.effects import EVERYONE, Send
 from actors.steps.core.step_state import StepContext
+from actors.steps.flow.memory import FlowMemory
 from actors.steps.leadership.cut_orders import cut_averaging, cut_plan
 from actors.steps.planning.averaging_rounds import AveragingRounds
 from actors.steps.planning.disruptions import Disruptions
+from actors.steps.planning.flow_averages import FlowAverages
+from actors.steps.planning.flow_planner import FlowPlanner
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.planning.planner import Planner
 from actors.steps.schema.signed_sum import SignedSum
@@ -72,7 +75,9 @@ class LeaderBroadcast:
         self._spread_at = context.now
         if context.cuts_orders and isinstance(order, Plan | StartAveraging):
             self._part = (
-                cut_plan(context.view, order) if isinstance(order, Plan) else cut_averaging(context.view, order)
+                cut_plan(context.view, order)
+                if isinstance(order, Plan)
+                else cut_averaging(context.view, order, context.decision.contributors)
             )
             for member in context.view.members:
                 if member.peer_id in context.peers.reachable:
@@ -81,9 +86,11 @@ class LeaderBroadcast:
             context.send_members(order)
 
     def _send_to(self, member: Voter) -> None:
-        """Send a member its part of the last order. The leader keeps the whole."""
-        is_own = member.peer_id == self._context.me.peer_id
-        self._context.send(member.peer_id, self.order if self._part is None or is_own else self._part(member))
+        """Send a member its part of the last order. The leader keeps the whole, and voters a flowing round's plan."""
+        is_whole = member.peer_id == self._context.me.peer_id
+        if isinstance(self.order, Plan) and self.order.routes.flow is not None:
+            is_whole = self._context.view.has_vote(member.peer_id)
+        self._context.send(member.peer_id, self.order if self._part is None or is_whole else self._part(member))
 
     def _is_for_voters(self, order: object) -> bool:
         paxos = self._context.paxos
@@ -202,14 +209,18 @@ class LedSlot:
     Args:
         context: shared state.
         admission_queue: who asks for a vote, for a stage, or to leave.
+        flow: what this participant knows of flowing rounds from earlier slots.
     """
 
-    def __init__(self, context: StepContext, admission_queue: AdmissionQueue) -> None:
+    def __init__(self, context: StepContext, admission_queue: AdmissionQueue, flow: FlowMemory | None = None) -> None:
         self.context = context
         self.admission_queue = admission_queue
         self.member_reports = MemberReports(context)
         self.planner = Planner(context, self.member_reports)
         self.averaging = AveragingRounds(context, self.member_reports)
+        if flow is not None and context.flows:
+            self.planner = FlowPlanner(context, self.member_reports, flow)
+            self.averaging = FlowAverages(context, self.member_reports, flow)
         self.broadcast = LeaderBroadcast(context)
         self.lost_stage = (ReturningStages if context.setup.members_return else LostStageWatch)(context)
         self.paused: Pause | None = None
@@ -257,7 +268,9 @@ class LedSlot:
         """Whether work on this step would be lost with a member. Nobody waits for the end of a hosted run's pause."""
         if self.paused is not None and self.context.setup.members_return:
             return False
-        return self.planner.planned or bool(self.member_reports.counted.ever_counted)
+        return (
+            self.planner.planned or self.context.plan.flow is not None or bool(self.member_reports.counted.ever_counted)
+        )
 
     def exclude(self, peer: str, why: str) -> None:
         """Leave a member out of this step; what it counted is computed again by others."""

@@ -141,7 +141,7 @@ class DecisionLog(Part):
             self._finish()
             return
         stage = decision.assignments.get(context.me.peer_id, (context.me.stage,))[-1]
-        change = DecisionChange(known, view, decision, stage != context.me.stage)
+        change = DecisionChange(known, view, decision, stage != context.me.stage, context.flows)
         if change.rolled_back:
             self._note_rollback(decision)
         context.me = replace(context.me, stage=stage)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from actors.steps.averaging.codec_sketch import sketches_of
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.averaging.replica_round import ReplicaRound
 from actors.steps.consensus.commit_record import StepProfile, Traffic
@@ -18,6 +19,7 @@ from actors.steps.consensus.leader_messages import (
 )
 from actors.steps.consensus.messages import BallotRejected
 from actors.steps.consensus.room import COUNTED
+from actors.steps.core.arrays import KeptGradient
 from actors.steps.core.events import GradientExported, Resumed
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message
@@ -90,6 +92,7 @@ class PlanFollower(Part):
             plan.validated = ()
             plan.first = -1
             plan.validates = False
+            plan.flow = None
             expected = () if change.rolled_back else self._context.without_idle_spares(change.decision.holders)
             plan.workers = frozenset(expected)
         if change.restarts_step:  # what is still on its way belongs to earlier plans
@@ -161,7 +164,9 @@ class PlanFollower(Part):
         context.plan.workers = workers_of(context.view, plan)
         context.plan.interrupted = (context.plan.interrupted - context.peers.reachable) & context.plan.workers
         context.adopt_plan(context.plan.last_order, routes_of(plan, context.setup.stages))
-        if plan.drops_averages:
+        context.everyone.plan_adopted()
+        flow = context.plan.flow
+        if plan.drops_averages or (flow is not None and not flow.is_over):
             self._averaging.abandon()
         if plan.opens_round:
             self._worker.watch.round_opened(context.plan.last_order)
@@ -171,7 +176,11 @@ class PlanFollower(Part):
         if context.me.peer_id in plan.reset:
             self._worker.reset()
             self._self_report.send()
-        elif self._misjudged() or not context.plan.workers >= self._group:
+        elif (
+            self._misjudged()
+            or not context.plan.workers >= self._group
+            or (flow and context.is_among(flow.wants_report))
+        ):
             self._group = frozenset()
             self._self_report.send()
         self._election.planned()
@@ -180,13 +189,15 @@ class PlanFollower(Part):
 
     def _average(self, order: StartAveraging) -> None:
         context = self._context
+        if order.flow is not None:
+            self._worker.keep_only(order.work.get(context.me.peer_id, ()))
         if context.step >= context.last_step:
             self.send_prepared(order, "", 0.0)
         elif set(order.work.get(context.me.peer_id, ())) != set(self._worker.counted):
             self._self_report.send()
         else:
             self._worker.pause()
-            self._group = frozenset(order.groups[context.me.stage] if order.attempts else ())
+            self._group = frozenset(order.groups[context.me.stage] if order.attempts and not order.flow else ())
             self._averaging.begin(order)
             self.report_average()
 
@@ -242,13 +253,20 @@ class PlanFollower(Part):
 
             self._worker.watch.after_checks(report)
 
+    def _sketches(self, order: StartAveraging, digest: str) -> tuple[tuple[float, ...], ...]:
+        context = self._context
+        done = self._averaging.known(digest)
+        if order.flow is None or not order.flow.sketch_seed or done is None or isinstance(done.average, KeptGradient):
+            return ()
+        return sketches_of(done.average, context.setup.gradient_layouts, context.me.stage, order.flow.sketch_seed)
+
     def send_prepared(
         self, order: StartAveraging, digest: str, sum_of_squares: float, sums: tuple[SignedSum, ...] = ()
     ) -> None:
         """Tell the leader that the average is here and can be applied."""
         context = self._context
         worker = self._worker
-        seen = worker.seen_work() if digest else None
+        seen = worker.credited_work(order) if digest else None
         signed = None
         if digest and context.view.tolerated:
             group = order.groups[context.me.stage]
@@ -276,6 +294,7 @@ class PlanFollower(Part):
             passes=worker.passes,
             tally=worker.tally,
             snapshots=context.rollback_candidates if order.signed else (),
+            sketches=self._sketches(order, digest),
         )
         if digest and context.packs_work((COUNTED * len(report.counted)).weight):
             packed = PackedWork.of({"": report.counted}, [[""]], order.length, context.setup.num_microbatches)

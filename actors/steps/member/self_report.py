@@ -80,7 +80,7 @@ class SelfReport(Part):
         report = MemberReport(
             context.me.generation,
             context.held.commit if context.held.applying is None else context.held.applying.commit,
-            dict(self._worker.counted) if context.ready else {},
+            dict(self._worker.counted) if context.ready and not context.flows else {},
             self._worker.tokens_per_s,
             context.held.data_ok,
             context.setup.config_hash,

@@ -25,6 +25,12 @@ class PassWatch:
         """A pass of the microbatch that came with `message` is computed. Return what travels with its result."""
         return ()
 
+    def dropped(self, index: int) -> None:
+        """A microbatch of a flowing round is given up here."""
+
+    def drained(self) -> None:
+        """The last pass of a flowing round is computed."""
+
     def after_checks(self, report: Callable[[], None]) -> None:
         """Call `report` when the step may be committed."""
         report()

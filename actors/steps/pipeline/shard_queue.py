@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
+from collections.abc import Callable
 from itertools import count
 
 from actors.steps.core.effects import Compute, InnerStep
@@ -30,6 +31,8 @@ class ShardQueue:
         """Jobs with lower numbers were discarded."""
         self.paused = False
         """While averaging, no microbatch may be counted."""
+        self.given: Callable[[Job], None] = lambda job: None
+        """Called with each job just before the shards get it."""
 
     def add(self, kind: JobKind, index: int, purpose: Purpose, payload: Payload, *, counts: bool = True) -> int:
         """Queue a job for a microbatch that is numbered through the round; return the job's number."""
@@ -70,6 +73,7 @@ class ShardQueue:
             f"(stage {context.me.stage}) did not finish its {job.kind}"
         )
         context.timeouts.start(context.now, ("shard", job.number), "shard", text, MAX_RUNNING)
+        self.given(job)
         context.out.append(Compute(job))
 
     def pause(self) -> None:
@@ -80,7 +84,7 @@ class ShardQueue:
     def inner_step(self, step: int) -> None:
         """Let the shards take an inner step, after all that they have been given and what is left of that."""
         self._finish_weights()
-        self._context.out.append(InnerStep(step))
+        self._context.out.append(InnerStep(step, drops_rest=self._context.flows))
 
     def _finish_weights(self) -> None:
         while self._weights:
@@ -103,6 +107,10 @@ class ShardQueue:
         """Forget a job if it is still waiting."""
         self._waiting = [waiting for waiting in self._waiting if waiting[1] != number]
         heapq.heapify(self._waiting)
+
+    def unstash(self, step: int, index: int) -> None:
+        """A microbatch was dropped, so it no longer counts among those in flight."""
+        self._stashed.discard((step, index))
 
     def discard(self) -> None:
         """Forget waiting jobs. Running ones end, but their results do not count."""

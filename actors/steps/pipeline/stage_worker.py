@@ -20,11 +20,12 @@ from __future__ import annotations
 
 import math
 import zlib
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 from actors.run_events.planning import MicrobatchOverdue
 from actors.steps.consensus.committed_view import Route
-from actors.steps.consensus.leader_messages import SpeedChanged
+from actors.steps.consensus.leader_messages import SpeedChanged, StartAveraging
 from actors.steps.consensus.planned_route import PlanNumber
 from actors.steps.consensus.receipts import Work, seen_work
 from actors.steps.core.effects import Discard
@@ -165,6 +166,11 @@ class StageWorker(Part):
         """Discard everything that was counted, also in the shards. The leader plans it again."""
         self._drop()
         self._context.out.append(Discard())
+
+    def keep_only(self, work: Collection[int]) -> None:
+        """Discard everything unless it is just this work, since a part of it cannot be taken out."""
+        if self.counted.keys() != set(work):
+            self.reset()
 
     def shards_lost(self) -> None:
         """The shards are gone, with all that they computed."""
@@ -333,10 +339,13 @@ class StageWorker(Part):
             self._end_step()
 
     def _end_step(self) -> None:
+        if self._inner_steps.take():
+            self._queue.inner_step(self._context.step + self._inner_steps.place)
+        self._tell_speed()
+
+    def _tell_speed(self) -> None:
         context = self._context
         speed = self.tokens_per_s
-        if self._inner_steps.take():
-            self._queue.inner_step(context.step + self._inner_steps.place)
         if not self._told_speed / SPEED_CHANGE <= speed <= self._told_speed * SPEED_CHANGE:
             self._told_speed = speed
             context.send(context.leader.peer_id, SpeedChanged(context.paxos.slot, speed))
@@ -427,6 +436,10 @@ class StageWorker(Part):
             return None
         me = self._context.me
         return seen_work(me.peer_id, me.stage, {index: self._passed[index] for index in self.counted})
+
+    def credited_work(self, order: StartAveraging) -> Work | None:
+        """Return the same, as far as an order to average gives credit for it."""
+        return self.seen_work()
 
     def measure(self) -> float:
         """Return the measured tokens/s, and let older measurements fade."""

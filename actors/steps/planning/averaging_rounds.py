@@ -6,9 +6,8 @@ import math
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 
-from actors.steps.averaging.grid import SEATING_LEVEL, grid_of, seated
+from actors.steps.averaging.grid import SEATING_LEVEL, Grid, grid_of, seated
 from actors.steps.averaging.ownership import grid_weights, weights_for
 from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.decision import Decision
@@ -59,7 +58,8 @@ class AveragingOutcome:
     """Whether the others must discard their gradients, too, since those that are left out may have spoilt them."""
 
 
-def _is_too_large(decision: Decision) -> bool:
+def is_too_large(decision: Decision) -> bool:
+    """Whether a proposal would not fit a message."""
     return decision.weight > MAX_BYTES - FIXED.weight
 
 
@@ -260,14 +260,20 @@ class AveragingRounds:
             tally = sum((reports[peer].tally for peer in order.groups[context.last_stage]), NO_TALLY)
             record = replace(record, tally=tally, validation_tally=held_out)
         record = round_record(context, record, losses, order.packed) if is_local else record
-        decision = step_decision(context, order, reports, record, closing=closing)
-        if self.can_resume and member_reports.attempts.is_mixed:  # both sides of a boundary need the same sums
-            decision = replace(decision, codec_learns=False)
+        decision = self._completed(step_decision(context, order, reports, record, closing=closing))
         # `RoundProgress.is_full` ends a round at half of its room, so only repeats of most of it get here.
-        if order.packed is not None and len(order.packed.data) > PACKED_WORK.nbytes and _is_too_large(decision):
+        if order.packed is not None and len(order.packed.data) > PACKED_WORK.nbytes and is_too_large(decision):
             error = "so much of the round was repeated that its record does not fit a message; lower averaging.interval"
             return AveragingOutcome(error=error, fatal=True)
         return AveragingOutcome(decision)
+
+    def _completed(self, decision: Decision) -> Decision:
+        """Return the commit with what only the attempts can tell: both sides of a boundary need the same sums."""
+        is_mixed = self.can_resume and self._member_reports.attempts.is_mixed
+        return replace(decision, codec_learns=False) if is_mixed else decision
+
+    def _seated(self, group: Sequence[str], weights: tuple[int, ...]) -> tuple[tuple[str, ...], Grid | None]:
+        return seated(self._context, group, weights)
 
     def _unsigned(self, order: StartAveraging) -> list[str]:
         found = []
@@ -283,7 +289,7 @@ class AveragingRounds:
     def _mismatch(self, order: StartAveraging, error: str, *, diverged: bool) -> AveragingOutcome:
         """Repeat the round: at once without replicas that are provably wrong, in the end without the minority."""
         self._wrong += 1
-        left_out = disproved(self._context.proofs, order, self.reports, seated=partial(seated, self._context))
+        left_out = disproved(self._context.proofs, order, self.reports, seated=self._seated)
         if left_out or self._wrong <= MAX_MISMATCHES:
             return AveragingOutcome(error=error, diverged=diverged, contradicting=left_out)
         left_out = contradicting(self._context, order, self.reports)

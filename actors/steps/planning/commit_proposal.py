@@ -89,7 +89,9 @@ def _receipts(context: StepContext, order: StartAveraging, prepared: Mapping[str
     """
     given = {peer: report.receipt for peer, report in prepared.items() if 0 < len(report.receipt) <= MAX_TEXT}
     stages = {member.peer_id: member.stage for member in context.view.members}
-    signers = given.keys() if context.is_large else context.proofs.signers(order.slot, order.work, stages, given)
+    signers = set(given)
+    if not context.is_large:
+        signers = context.proofs.signers(order.slot, order.work, stages, given, flows=order.flow is not None)
     return {number: given[peer] for number, peer in enumerate(stages) if peer in signers}
 
 
@@ -124,6 +126,8 @@ def disagreement(
         if not all(same_squares(report.sum_of_squares, reports[0].sum_of_squares) for report in reports):
             return f"the replicas of stage {stage} ({names}) have different norms"
         counts = Counter(index for report in reports for index in report.all_counted)
+        if order.flow is not None:
+            expected = {index: 1 for peer in group for index in order.work[peer]}
         if counts != expected:
             odd = sorted(index for index in {*counts, *expected} if counts[index] != expected.get(index, 0))
             times = ", ".join(f"{index} {counts[index]} times" for index in odd[:4])

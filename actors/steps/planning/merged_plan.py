@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.planned_route import has_holders
+from actors.steps.core.founders import founders_among
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 
@@ -21,10 +22,13 @@ def merge_plans(context: StepContext, reports: Mapping[str, MemberReport]) -> se
     """
     ours = (context.paxos.slot, context.paxos.promised)
     earlier = {peer: one for peer, one in reports.items() if one.last_plan[:2] < ours}  # else no plan could replace it
+    if context.flows:  # of equal plans the first is taken, and only voters have whole ones
+        believed = sorted(founders_among(context, earlier), key=lambda peer: not context.view.has_vote(peer))
+        earlier = {peer: earlier[peer] for peer in believed if earlier[peer].routes.flow is not None}
     newest = max(earlier.values(), key=lambda report: report.last_plan, default=None)
     if newest is None:
         return set()
-    if not context.cuts_orders:
+    if context.flows or not context.cuts_orders:
         context.adopt_plan(newest.last_plan, newest.routes)
         return set()
     rows: dict[Purpose, dict[int, tuple[int, ...]]] = {Purpose.TRAIN: {}, Purpose.VALIDATE: {}}

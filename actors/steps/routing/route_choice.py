@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import zlib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 
 from actors.steps.consensus.committed_view import Route
+from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.routing.connected_workers import Unreachable, connected, find_route
 
 
@@ -43,6 +44,12 @@ class RouteChoice:
         """Count a route that is in use."""
         self._assigned.update(replicas)
         self._originated[origin] += 1
+
+    def add_queued(self, routes: Iterable[PlannedRoute]) -> None:
+        """Count the work that earlier plans have given, also to members that get no more."""
+        for route in routes:
+            self._assigned.update(route.replicas)
+            self._originated[route.origin] += 1
 
     def choose(self, index: int, holders: Route) -> tuple[str, Route]:
         """Return origin and replicas for a microbatch. `holders`: the replica of each stage that has it, or "".

@@ -32,3 +32,8 @@ def from_marks(bitmap: bytes) -> bytes:
 def is_below(bitmap: bytes, end: int) -> bool:
     """Whether all indices are below `end`, and no byte is to spare."""
     return len(bitmap) <= (end + 7) // 8 and int.from_bytes(bitmap, "little").bit_length() <= end
+
+
+def has_bit(bitmap: bytes, index: int) -> bool:
+    """Whether a bitmap has an index."""
+    return 0 <= index < 8 * len(bitmap) and bool(bitmap[index >> 3] >> (index & 7) & 1)

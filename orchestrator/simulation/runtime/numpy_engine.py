@@ -233,6 +233,14 @@ class NumpyEngine:
         self._open = 0
         return norm
 
+    def forget_moments(self) -> None:
+        """Let the inner optimizer begin anew."""
+        self._momenta = {name: np.zeros_like(momentum) for name, momentum in self._momenta.items()}
+
+    def drop_activations(self, step: int) -> None:
+        """Free the stashes of the microbatches up to this step."""
+        self._stash = {key: stashed for key, stashed in self._stash.items() if key[0] > step}
+
     def moved(self) -> Values:
         """The weights with which the round began, less those of this replica."""
         return {name: self._start[name] - self._values[name] for name in self._names}

@@ -1,0 +1,43 @@
+"""Run events of flowing rounds: work that is dropped, and members that get none."""
+
+from __future__ import annotations
+
+from actors.run_events.base import RunEvent, Severity, event
+
+
+@event("late")
+class MicrobatchesDropped(RunEvent):
+    """Microbatches have missed their deadline, and are not computed again."""
+
+    step: int
+    microbatches: int
+    participants: tuple[str, ...]
+    """Those who seem to have held them up."""
+    template = "step {step} drops {microbatches} of its microbatches, which are late at {participants}"
+
+
+@event("left-out", Severity.WARNING)
+class WorkLeftOut(RunEvent):
+    """A member's work of a round does not count. The leader and that member both report it."""
+
+    step: int
+    participant: str
+    reason: str
+    template = "the round from step {step} goes on without {participant}: {reason}"
+
+
+@event("work-resumed", Severity.INFO)
+class WorkResumed(RunEvent):
+    """A suspension is over."""
+
+    step: int
+    participant: str
+    template = "{participant} gets work again from step {step} on"
+
+
+@event("round-reopened", Severity.WARNING)
+class RoundReopened(RunEvent):
+    """Nothing of a round can be committed."""
+
+    step: int
+    template = "the round from step {step} begins again, because the last stage has none of its work"

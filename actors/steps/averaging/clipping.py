@@ -1,0 +1,162 @@
+"""No part of a flowing round's average weighs more than a typical one.
+
+The replica that adds a chunk clips what it has received, so it need not believe any size that a sender declares.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass
+from statistics import fmean, median_low
+from typing import Any
+
+import numpy as np
+
+from actors.steps.averaging.allreduce import AllReduce, ChunkRole
+from actors.steps.core.arrays import Chunk, Float32
+
+SUBSTANTIAL = 0.25
+"""Parts with less than this share of the mean work are clipped, but do not set the median. A replica that has come at
+the end of a round has hardly moved."""
+
+
+@dataclass(frozen=True)
+class CountedParts:
+    """The parts of an average in which microbatches may be missing."""
+
+    counts: Mapping[str, int]
+    """Replica -> its microbatches. One without any only listens."""
+    planned: int
+    """The microbatches of the whole round, by which each replica has divided its own."""
+    parameters: int
+    """The length of the vector without the codecs' sums, which are neither clipped nor scaled."""
+
+    @property
+    def scale(self) -> float:
+        """The factor that turns the sum of the parts into a mean over what was counted."""
+        return self.planned / sum(self.counts.values())
+
+
+def typical_size(norms: Sequence[float], counts: Sequence[int]) -> float:
+    """Return the median norm for each microbatch. Of two middle ones it is the smaller, which may be the honest one."""
+    least = SUBSTANTIAL * fmean(counts)
+    sizes = [norm / count for norm, count in zip(norms, counts, strict=True) if count >= least and math.isfinite(norm)]
+    return median_low(sizes or [0.0])
+
+
+def clipped_sum(parts: Sequence[Float32], counts: Sequence[int], parameters: int) -> Float32:
+    """Return the sum of some replicas' values of one chunk. A part that is not finite adds nothing.
+
+    Args:
+        parts: the values of each replica.
+        counts: the microbatches of each replica, above 0.
+        parameters: how many of the first values are clipped.
+    """
+    norms = [_norm(part[:parameters]) if np.isfinite(part[parameters:]).all() else math.inf for part in parts]
+    typical = typical_size(norms, counts)
+    total = np.zeros(len(parts[0]), np.float32)
+    for part, norm, count in zip(parts, norms, counts, strict=True):
+        if math.isfinite(norm):
+            factor = typical * count / norm if norm > typical * count else 1.0
+            total[:parameters] += part[:parameters] * np.float32(factor)
+            total[parameters:] += part[parameters:]
+    return total
+
+
+def _norm(values: Float32) -> float:
+    wide = values.astype(np.float64)
+    return math.sqrt(np.dot(wide, wide))
+
+
+class ClippedAllReduce(AllReduce):
+    """An all-reduce of the parts that have arrived, in which the other replicas listen. It also tells who is behind.
+
+    Args:
+        counted: the parts. Listeners must own no chunks.
+        probes: whether this replica sends its first window although it only listens.
+    """
+
+    def __init__(self, *given: Any, counted: CountedParts, probes: bool = False, **named: Any) -> None:
+        super().__init__(*given, **named)
+        self._counted = counted
+        self._probes = probes
+        self._swaps = False  # the result would be both parts as they were sent
+        self._roles: dict[str, ChunkRole] = {}
+
+    def _role(self, chunk: int) -> ChunkRole:
+        owner = self.owner(chunk)
+        if owner not in self._roles:
+            role = super()._role(chunk)
+            terms = tuple(peer for peer in role.terms if self._counted.counts[peer])
+            self._roles[owner] = ChunkRole(role.parent, terms, tuple(peer for peer in role.terms if peer not in terms))
+        return self._roles[owner]
+
+    def _sends(self, chunk: int, role: ChunkRole) -> bool:
+        if self._counted.counts[self._me]:
+            return not role.terms
+        return self._probes and self.is_in_first_window(chunk)
+
+    def _sum(self, chunk: int, peers: Sequence[str], parts: dict[str, Chunk]) -> Chunk:
+        """In a grid, sums of several parts are smaller than single ones. So each level is clipped on its own."""
+        parameters = max(0, self._counted.parameters - self._format.span(chunk).start)
+        total = parts[self._me]
+        count = self._counted.counts[self._me]
+        for level in self._levels(chunk):
+            counts = [count, *(self._count_through(peer, chunk) for peer in level)]
+            values = [total, *(self._format.values(chunk, parts[peer]) for peer in level)]
+            total = clipped_sum(values, counts, parameters)
+            count = sum(counts)
+        if not self._role(chunk).parent:
+            total[:parameters] *= np.float32(self._counted.scale)
+        return self._format.encode(chunk, total, self._key)
+
+    def _levels(self, chunk: int) -> list[list[str]]:
+        """Return the other replicas whose slices this one adds, for each level."""
+        others = [peer for peer in self._role(chunk).terms if peer != self._me]
+        if self._grid is None:
+            return [others]
+        levels = {self._group[place]: level for place, level in self._grid.children(self._place, chunk).items()}
+        return [[peer for peer in others if levels[peer] == level] for level in sorted({*levels.values()})]
+
+    def _count_through(self, peer: str, chunk: int) -> int:
+        """Return the microbatches in what a replica passes on."""
+        below = self._grid.children(self._group.index(peer), chunk) if self._grid else {}
+        return self._counted.counts[peer] + sum(self._count_through(self._group[place], chunk) for place in below)
+
+    def is_in_first_window(self, chunk: int) -> bool:
+        """Whether replicas send a chunk without waiting for any sum."""
+        return chunk < self.resumed_at + self._window
+
+    @property
+    def open_sums(self) -> Set[int]:
+        """The chunks of which this replica has some parts, but not all."""
+        return self._parts.keys()
+
+    def stragglers(self, chunk: int) -> list[str]:
+        """Return the replicas whose own values of a chunk are missing, if at least half have sent theirs."""
+        if chunk not in self._parts:
+            return []
+        others = self._levels(chunk)[0]
+        missing = [peer for peer in others if peer not in self._parts[chunk]]
+        return missing if 2 * len(missing) <= len(others) + 1 else []
+
+    def awaited_sums(self) -> list[int]:
+        """Return the begun chunks whose sum has to come straight from its owner. In a grid, none does for certain."""
+        begun = range(self.final_count, 0 if self._grid else self.begun)
+        return [chunk for chunk in begun if chunk not in self._digests and self._role(chunk).parent]
+
+    def _awaited(self) -> dict[int, set[str]]:
+        """Missing parts come first also without a grid, since one of them holds up the sums of all owners."""
+        if self._grid is not None:
+            return super()._awaited()
+        parts = {peer for chunk, here in self._parts.items() for peer in self._levels(chunk)[0] if peer not in here}
+        return {0: parts} if parts else {1: set(map(self.owner, self.awaited_sums()))}
+
+    def squares_by_owner(self) -> dict[str, float]:
+        """Return owner -> the sum of the squares of its chunks that begin with parameters."""
+        found: dict[str, float] = {}
+        for chunk, squares in self._squares.items():
+            if self._format.span(chunk).start < self._counted.parameters:
+                found[self.owner(chunk)] = found.get(self.owner(chunk), 0.0) + squares
+        return found

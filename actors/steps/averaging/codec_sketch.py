@@ -1,0 +1,52 @@
+"""Whether both sides of each boundary have the same sums for their codec. Pure functions.
+
+A codec whose two sides learn from different sums decodes wrongly from then on. In a flowing round they differ if one
+side has dropped what the other has counted, or if a stranger has changed them. So founders compare random projections.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from itertools import pairwise
+
+import numpy as np
+
+from actors.steps.core.arrays import Float32
+from sharding.codecs.gradient_layout import GradientLayout
+
+PROJECTIONS = 8
+TOLERANCE = 1e-5
+"""Stages add the same terms in another order. One microbatch of 4,000 changes the sums by 25 times as much."""
+
+Sketch = tuple[float, ...]
+
+
+def sketches_of(average: Float32, layouts: Sequence[GradientLayout], stage: int, seed: int) -> tuple[Sketch, ...]:
+    """Return the sketches of the sums for the boundaries before and after a stage; none if it has no sums."""
+    if not layouts or not layouts[stage].sums or layouts[stage].length != len(average):
+        return ()
+    before = 0
+    for layout in layouts[:stage]:
+        before = layout.sums - before
+    sums = average[layouts[stage].parameters :]
+    return _sketch(sums[:before], seed), _sketch(sums[before:], seed)
+
+
+def _sketch(sums: Float32, seed: int) -> Sketch:
+    if not sums.any():  # as in most rounds
+        return ()
+    signs = np.random.default_rng(seed).integers(0, 1 << PROJECTIONS, len(sums), np.uint8)
+    by_signs = np.bincount(signs, sums, 1 << PROJECTIONS)
+    patterns = np.arange(1 << PROJECTIONS)
+    return tuple(float(by_signs @ (1 - 2 * (patterns >> bit & 1))) for bit in range(PROJECTIONS))
+
+
+def boundaries_agree(stages: Sequence[Sequence[Sketch]]) -> bool:
+    """Whether the codecs may learn, by the sketches of each stage."""
+    for earlier, later in pairwise(stages):
+        sent = earlier[-1] if earlier else ()
+        received = later[0] if later else ()
+        if len(sent) != len(received) or not math.dist(sent, received) <= TOLERANCE * math.hypot(*sent):
+            return False
+    return True

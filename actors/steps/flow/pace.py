@@ -1,0 +1,72 @@
+"""How long a microbatch may take, by the pace of the many, and who is to blame for late ones. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Collection, Iterable, Sequence
+from statistics import median
+
+from actors.steps.core.setup import StepSetup
+from actors.steps.core.timers import FIRST, MAX_DOUBLINGS
+
+SAMPLES = 1024
+"""The newest microbatches whose times give the pace, if two steps have that many."""
+# A microbatch is dropped after this many times the median time. Lower factors drop work that was merely queued, and
+# higher ones leave cards idle.
+LATE = 3.0
+LATE_WHILE_IDLE = 1.5
+
+
+class Pace:
+    """The times from the release of a microbatch to its return."""
+
+    def __init__(self) -> None:
+        self._seconds: deque[float] = deque()
+        self._misses = 0
+        """Deadlines in a row by which nothing has returned. Everybody may have become slower."""
+
+    def returned(self, seconds: float, setup: StepSetup) -> None:
+        """A microbatch has returned after this time."""
+        self._misses = 0
+        self._seconds.append(seconds)
+        while len(self._seconds) > min(SAMPLES, 2 * setup.num_microbatches):
+            self._seconds.popleft()
+
+    def missed(self) -> None:
+        """Microbatches were dropped at their deadline."""
+        self._misses += 1
+
+    def patience_s(self, setup: StepSetup, *, is_idle: bool, are_many: bool) -> float:
+        """Return the time that a microbatch has.
+
+        Args:
+            setup: the run's settings.
+            is_idle: whether the pipeline runs empty while it waits.
+            are_many: whether most of its step is missing, too, so that the pace itself is in doubt.
+        """
+        if not self._seconds:
+            seconds = FIRST * setup.min_timeout_s
+        elif are_many:
+            seconds = max(LATE * median(self._seconds), setup.grace_s)
+        else:
+            seconds = max((LATE_WHILE_IDLE if is_idle else LATE) * median(self._seconds), setup.heartbeat_s)
+        return seconds * 2.0 ** min(max(0, self._misses - 1), MAX_DOUBLINGS)
+
+
+def culprits(
+    late: Iterable[Sequence[str]], timely: Iterable[Sequence[str]], contributors: Collection[str]
+) -> dict[str, float]:
+    """Return few members that explain all late routes -> the share of their routes that were timely.
+
+    Only routes count, so nobody can blame a neighbour by a message. Of two equal suspects, a contributor is taken.
+    """
+    left = [set(route) for route in late]
+    delivered = Counter(peer for route in timely for peer in set(route))
+    found = {}
+    while left:
+        held = Counter(peer for route in left for peer in route)
+        ranks = [(count / (count + delivered[peer] + 1), peer in contributors, peer) for peer, count in held.items()]
+        worst = max(ranks)[-1]
+        found[worst] = delivered[worst] / (delivered[worst] + held[worst])
+        left = [route for route in left if worst not in route]
+    return found

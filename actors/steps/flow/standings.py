@@ -1,0 +1,133 @@
+"""What a leader remembers about members from round to round: who gets less work, and who gets none for a while."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from statistics import median_low
+
+from actors.steps.core.step_state import StepContext
+
+SHARPEST_CUT = 0.1
+LEAST_TRUST = 0.02
+RECOVERY = 1.5
+"""A late member's share of the work falls with the share that it has delivered, and grows by this in each later step."""
+MAX_SILENT_STEPS = 3
+MAX_LEAD = 4.0
+"""A contributor is believed to be at most this many times as fast as the median of its stage."""
+MAX_ROUNDS_OUT = 64
+FORGIVEN_AFTER = 16
+"""Rounds of work after which earlier suspensions no longer lengthen the next one."""
+RECOVERED_UPLINK = 0.5
+"""The share of its stage's median uplink with which a member gets work again."""
+
+
+class Cause(Enum):
+    """Why a member is suspended. The value is what it is told."""
+
+    SILENT = "its microbatches do not come back"
+    UPLINK = "it has missed the deadline of the average, and gets work again when its uplink has recovered"
+    LOSSES = "its microbatches have clearly higher losses than those of its peers"
+    WRONG = "what it has sent does not fit the round"
+
+
+FIRST_ROUNDS_OUT = {Cause.LOSSES: 16}
+"""Whole rounds without work after a first suspension, if more than one. Each further one doubles them."""
+
+
+@dataclass
+class _Suspension:
+    cause: Cause
+    rounds: int
+    until: int
+    """The first round in which the member may work again."""
+    is_lifted: bool = False
+
+
+class Standings:
+    """Nothing here is decided or stored. A new leader begins without it, which costs one more deadline for each."""
+
+    def __init__(self, context: StepContext) -> None:
+        self._context = context
+        self._round = 0
+        self._trust: dict[str, float] = {}
+        """Member -> the share of its speed that plans count on, if that is below 1."""
+        self._blamed: set[str] = set()
+        """Those who were late in the step under way."""
+        self._silent: dict[str, int] = {}
+        """Member -> the steps in a row in which it has delivered nothing."""
+        self._suspensions: dict[str, _Suspension] = {}
+
+    def speeds(self, replicas: Sequence[str]) -> dict[str, float]:
+        """Return the tokens/s by which the replicas of one stage get their work."""
+        context = self._context
+        measured = [context.speeds.of(peer) for peer in replicas if context.speeds.measured(peer)]
+        usual = median_low(measured or [1.0])
+        found = {}
+        for peer in replicas:
+            speed = context.speeds.of(peer) if context.speeds.measured(peer) else usual
+            if peer in context.decision.contributors:
+                speed = min(speed, MAX_LEAD * usual)
+            found[peer] = speed * self._trust.get(peer, 1.0)
+        return found
+
+    def blame(self, delivered: Mapping[str, float]) -> list[str]:
+        """Give late members less work, by the share that each has delivered. Return those that deliver nothing."""
+        for peer in delivered.keys() - self._blamed:
+            self._trust[peer] = max(LEAST_TRUST, self._trust.get(peer, 1.0) * max(SHARPEST_CUT, delivered[peer]))
+            self._silent[peer] = self._silent.get(peer, 0) + 1
+        self._blamed.update(delivered)
+        return [peer for peer in delivered if self._silent.get(peer, 0) >= MAX_SILENT_STEPS]
+
+    def delivered(self, route: Collection[str]) -> None:
+        """A microbatch has come back on this route."""
+        for peer in self._silent.keys() & route:
+            del self._silent[peer]
+
+    def end_step(self) -> None:
+        """Try more work with those who were not late."""
+        for peer in self._trust.keys() - self._blamed:
+            self._trust[peer] *= RECOVERY
+            if self._trust[peer] >= 1:
+                del self._trust[peer]
+        self._blamed.clear()
+
+    def suspend(self, peer: str, cause: Cause) -> int:
+        """Give a member no work for the rest of this round. Return for how many further ones at least."""
+        rounds = FIRST_ROUNDS_OUT.get(cause, 1)
+        if (earlier := self._suspensions.get(peer)) is not None:
+            rounds = max(rounds, min(MAX_ROUNDS_OUT, 2 * earlier.rounds) if earlier.is_lifted else earlier.rounds)
+        self._suspensions[peer] = _Suspension(cause, rounds, self._round + 1 + rounds)
+        return rounds
+
+    def cause(self, peer: str) -> Cause | None:
+        """Return why a member is suspended; None if it is not."""
+        suspension = self._suspensions.get(peer)
+        return None if suspension is None or suspension.is_lifted else suspension.cause
+
+    def end_round(self) -> list[str]:
+        """Return the members that get work again."""
+        self._round += 1
+        members = self._context.view.peers
+        self._silent = {peer: steps for peer, steps in self._silent.items() if peer in members}
+        lifted = []
+        for peer, suspension in list(self._suspensions.items()):
+            if self._round < suspension.until:
+                continue
+            if suspension.is_lifted or peer not in members:
+                if self._round >= suspension.until + FORGIVEN_AFTER:
+                    del self._suspensions[peer]
+            elif suspension.cause is not Cause.UPLINK or self._has_uplink(peer):
+                suspension.is_lifted = True
+                suspension.until = self._round
+                lifted.append(peer)
+        return lifted
+
+    def _has_uplink(self, peer: str) -> bool:
+        """Whether it has measured enough. One that only says so misses the next deadline, and waits twice as long."""
+        context = self._context
+        replicas = context.view.replicas(context.decision.assignments[peer][-1])
+        others = [other.peer_id for other in replicas if other.peer_id not in (peer, *context.decision.spares)]
+        own, *rates = context.speeds.uplinks([peer, *others])
+        return not rates or own >= RECOVERED_UPLINK * median_low(rates)

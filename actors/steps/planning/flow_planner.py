@@ -1,0 +1,341 @@
+"""The leader's plans in a flowing round: which microbatches are released next, and which are given up.
+
+Each training microbatch gets one route, shortly before it is needed, through the replicas with the shortest queues. So
+work goes where work comes back from. Microbatches of at most two steps are under way.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from dataclasses import replace
+from functools import cached_property, partial
+from itertools import pairwise
+
+from actors.run_events.flow import MicrobatchesDropped
+from actors.steps.consensus.flow_orders import FlowState
+from actors.steps.consensus.leader_messages import Plan
+from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
+from actors.steps.core.shard_jobs import Purpose
+from actors.steps.core.step_state import StepContext
+from actors.steps.flow.memory import Flight, FlowMemory
+from actors.steps.flow.pace import culprits
+from actors.steps.flow.standings import Cause
+from actors.steps.pipeline.messages import MicrobatchDone
+from actors.steps.planning.member_reports import MemberReports
+from actors.steps.planning.planner import Key, Planner
+from actors.steps.planning.round_progress import FULL, SURELY_FITS
+from actors.steps.routing.connected_workers import connected, find_route
+from actors.steps.routing.lanes import LaneChoice
+from actors.steps.routing.route_choice import RouteChoice
+from actors.steps.schema.bitmap import to_bitmap
+from actors.steps.schema.packed_work import added_bytes
+
+QUEUED = 2
+"""Origins are given this many times what they may have in flight, so that they never wait for a plan."""
+REFILL = 0.25
+"""The share of that which is released at once. Smaller batches follow speeds sooner, and need more plans."""
+IDLE = 0.35
+"""With less than this share under way, cards begin to wait."""
+
+
+class FlowPlanner(Planner):
+    """Plans one slot of a flowing round. What outlasts the slot is in `memory`.
+
+    `review` has to be called after each change of the workers, before anything is planned.
+    """
+
+    def __init__(self, context: StepContext, member_reports: MemberReports, memory: FlowMemory) -> None:
+        super().__init__(context, member_reports)
+        self.memory = memory
+        self._origins: list[str] = []
+        self._can_work = False
+        self._lacks_logs = False
+
+    # Who works
+
+    def review(self) -> None:
+        """Continue the round of the newest plan with the present workers, and drop what cannot come back."""
+        context = self._context
+        reports = self._member_reports
+        if context.plan.flow is not None and self.memory.led.last_plan < context.plan.last_plan:
+            self._succeed(context.plan.flow)
+        led = self.memory.led
+        self._validated = led.validated
+        self.round.losses = led.losses
+        self.round.begun = max(1, -(-led.released // context.setup.num_microbatches))
+        able = [peer for peer in reports.workers() if peer not in self.memory.ledger.out]
+        unreachable = reports.unreachable
+        self._active = [self._preferred(stage) for stage in reports.by_stage(able)]
+        if not find_route(self._active, unreachable):
+            self._active = reports.by_stage(able)
+        readers = [peer for peer in able if reports.reports[peer].data_ok]
+        self._origins = [peer for peer in self._active[0] if peer in readers] or self._preferred(readers)
+        self._can_work = bool(self._origins and find_route(self._active, unreachable))
+        present = set(able)
+        is_cut = any(unreachable.values())
+        for key, flight in list(led.flights.items()):
+            hops = (flight.route.origin, *flight.route.replicas)
+            is_lost = not (present.issuperset(hops) and reports.reports[hops[0]].data_ok)
+            if is_lost or (is_cut and not all(connected(*link, unreachable) for link in pairwise(hops))):
+                del led.flights[key]
+                self.planned = False
+
+    def _succeed(self, flow: FlowState) -> None:
+        """Take over from another leader."""
+        context = self._context
+        self.memory.plan_adopted()
+        led = self.memory.led
+        led.last_plan = context.plan.last_plan
+        led.released = flow.released
+        led.flights = {key: Flight(context.plan.routes[key], context.now) for key in sorted(context.plan.routes)}
+        led.validated = dict(enumerate(context.plan.validated))
+        led.losses = list(context.plan.losses)
+        led.ended_steps = len(led.losses)
+        led.drained_at = context.now if flow.is_over else None
+        for average in led.averages.values():
+            average.is_broken = True
+        self._lacks_logs = True
+
+    def _preferred(self, peers: list[str]) -> list[str]:
+        """Return those who should work. Holders are the last resort, but for those who are suspended for bad work."""
+        spares = self._context.decision.spares
+
+        def rank(peer: str) -> int:
+            cause = self.memory.standings.cause(peer)
+            if cause is None:
+                return 2 if peer in spares else 0
+            return 3 if peer in self._context.decision.contributors else 1
+
+        best = min(map(rank, peers), default=0)
+        return [peer for peer in peers if rank(peer) == best]
+
+    # How far the round is
+
+    @property
+    def _front(self) -> int:
+        """The place of the earliest step that is not over."""
+        led = self.memory.led
+        oldest = next((index for purpose, index in led.flights if purpose is Purpose.TRAIN), led.released)
+        return oldest // self._context.setup.num_microbatches
+
+    @cached_property
+    def _length(self) -> int:
+        return self.round.length
+
+    @cached_property
+    def _record_room(self) -> float:
+        context = self._context
+        return FULL * context.shape.room_for_work(member.name for member in context.view.members)
+
+    @property
+    def _end(self) -> int:
+        """The number of microbatches with which the round ends."""
+        context = self._context
+        led = self.memory.led
+        if led.drained_at is not None or not self._can_work:
+            return led.released
+        ends_early = context.peers.stopping or led.record_bytes > self._record_room
+        return (self.round.begun if ends_early else self._length) * context.setup.num_microbatches
+
+    @property
+    def _limit(self) -> int:
+        """The number of microbatches that may be released by now. Inner steps wait for a validation."""
+        steps = 1 if self._unvalidated() else self._front + 2
+        return min(self._end, steps * self._context.setup.num_microbatches)
+
+    def _unvalidated(self) -> list[int]:
+        """Once the second step has begun, replicas no longer have the common weights that a validation needs."""
+        led = self.memory.led
+        if not self._can_work or led.drained_at is not None or led.released > self._context.setup.num_microbatches:
+            return []
+        return [index for index in range(self._validation_count) if index not in self._validated]
+
+    @property
+    def validated(self) -> list[float]:
+        """The losses of the validation; none if the round had to end before it was complete."""
+        return super().validated if len(self._validated) == self._validation_count else []
+
+    @cached_property
+    def _most_rows(self) -> int:
+        context = self._context
+        size = context.setup.num_microbatches
+        doubled = replace(context.shape, microbatches=2 * size, interval=1)
+        return 2 * size if doubled.can_begin(len(context.view.members)) else size
+
+    @property
+    def _window(self) -> int:
+        return min(self._most_rows, QUEUED * self._context.setup.max_in_flight * len(self._origins))
+
+    def _due(self) -> list[Key]:
+        """Return the microbatches to release now."""
+        led = self.memory.led
+        keys = [(Purpose.VALIDATE, index) for index in self._unvalidated()]
+        keys = [key for key in keys if key not in led.flights]
+        room = self._window - len(led.flights)
+        allowed = self._limit - led.released
+        if not self.planned or room >= min(allowed, REFILL * self._window):
+            keys += [(Purpose.TRAIN, index) for index in range(led.released, led.released + min(room, allowed))]
+        return keys
+
+    @property
+    def needs_plan(self) -> bool:
+        """Whether members have to hear of new or dropped microbatches."""
+        return not self.planned or bool(self._due())
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether nothing is under way, and nothing more will be."""
+        led = self.memory.led
+        return not led.flights and led.released >= self._end and not self._unvalidated()
+
+    def drain(self) -> None:
+        """End the round's work. What its last step has not released counts as dropped."""
+        led = self.memory.led
+        led.drained_at = self._context.now
+        led.released = self.round.begun * self._context.setup.num_microbatches
+        self.planned = False
+
+    # What comes back
+
+    def returned(self, sender: str, message: MicrobatchDone) -> None:
+        """An origin has its microbatch back, or the last stage has validated one."""
+        flights = self.memory.led.flights
+        key = (message.purpose, message.index)
+        if key not in flights or flights[key].route != message.route:
+            return
+        if message.purpose is Purpose.TRAIN:
+            flights[key].has_returned = True
+            self.land([message.index])
+        elif sender == message.route.replicas[-1]:
+            del flights[key]
+            self._validated = self.memory.led.validated
+            self._validated[message.index] = message.loss
+            self._report_check()
+            self.planned &= bool(self._unvalidated())
+
+    def land(self, indices: Collection[int]) -> None:
+        """Note which of these microbatches are done. An origin's word alone would let it draw all work to itself."""
+        context = self._context
+        memory = self.memory
+        for index in indices:
+            flight = memory.led.flights.get((Purpose.TRAIN, index))
+            if flight is not None and flight.has_returned and index in memory.ledger.losses:
+                del memory.led.flights[Purpose.TRAIN, index]
+                memory.led.done.add(index)
+                memory.pace.returned(context.now - flight.released_at, context.setup)
+                memory.standings.delivered((flight.route.origin, *flight.route.replicas))
+
+    def drop_late(self) -> None:
+        """Give up the microbatches that have missed their deadline, and give less work to who has held them up."""
+        context = self._context
+        memory = self.memory
+        led = memory.led
+        late = self._late_keys()
+        if not late:
+            return
+        step = context.step + self._front
+        routes = [led.flights.pop(key).route for key in late]
+        since = min(index for _, index in late)
+        timely = [memory.ledger.routes.get(index, ()) for index in range(since, led.released) if index in led.done]
+        blamed = culprits(((route.origin, *route.replicas) for route in routes), timely, context.decision.contributors)
+        context.notify(MicrobatchesDropped(step, len(late), tuple(map(context.name, blamed))))
+        memory.pace.missed()
+        for peer in memory.standings.blame(blamed):
+            if peer in context.decision.contributors:
+                memory.suspend(peer, Cause.SILENT)
+        if any(purpose is Purpose.VALIDATE for purpose, _ in late):  # no step ends until it is done
+            memory.standings.end_step()
+        self.planned = False
+        self.review()
+
+    def _late_keys(self) -> list[Key]:
+        context = self._context
+        setup = context.setup
+        led = self.memory.led
+        first = self._front * setup.num_microbatches
+        step = range(first, min(led.released, first + setup.num_microbatches))
+        are_many = 2 * sum((Purpose.TRAIN, index) in led.flights for index in step) > len(step)
+        is_idle = led.released >= self._limit and len(led.flights) <= math.ceil(IDLE * self._window)
+        patience_s = self.memory.pace.patience_s(setup, is_idle=is_idle, are_many=are_many)
+        late = []
+        for key, flight in led.flights.items():
+            age = context.now - flight.released_at
+            if age <= patience_s:
+                break
+            # Founders are worth a wait: a hiccup of the lab's machines should drop nothing.
+            hops = (flight.route.origin, *flight.route.replicas)
+            if age > setup.min_timeout_s or not context.decision.contributors.isdisjoint(hops):
+                late.append(key)
+        return late
+
+    def _end_steps(self) -> None:
+        """Note what follows from the steps that are over."""
+        context = self._context
+        memory = self.memory
+        led = memory.led
+        front = self._front
+        led.losses += memory.ledger.step_losses(range(len(led.losses), front))
+        for place in range(led.ended_steps, front):
+            memory.standings.end_step()
+            if context.setup.stages * context.most_microbatches > SURELY_FITS:
+                led.record_bytes += self._packed_bytes(place)
+        led.ended_steps = max(led.ended_steps, front)
+
+    def _packed_bytes(self, place: int) -> int:
+        setup = self._context.setup
+        size = setup.num_microbatches
+        numbers = {peer: number for stage in self._active for number, peer in enumerate(stage, 1)}
+        indices = range(max(0, place - 1) * size, (place + 1) * size)
+        routes = (self.memory.ledger.routes.get(index, ("",) * setup.stages) for index in indices)
+        rows = [[numbers.get(peer, 0) for peer in route] for route in routes]
+        return added_bytes([rows[start : start + size] for start in range(0, len(rows), size)])
+
+    # Plans
+
+    def next_plan(self, number: int, wants_log: Collection[str] = (), wants_report: Collection[str] = ()) -> Plan:
+        """Release what is due, and return the order with all microbatches that are under way."""
+        context = self._context
+        memory = self.memory
+        place = (context.paxos.slot, context.paxos.promised, number)
+        opens = memory.led.last_plan == (0, 0, 0)
+        if opens:
+            memory.open(place)
+            self.review()
+        led = memory.led
+        self._end_steps()
+        self._release(place, self._due())
+        led.last_plan = place
+        workers = self._member_reports.workers()
+        asked = (workers if self._lacks_logs else wants_log, wants_report)
+        bitmaps = (to_bitmap(context.view.route_indices(tuple(peers))) for peers in asked)
+        self._lacks_logs = False
+        self.planned = True
+        table = replace(
+            context.route_table({key: flight.route for key, flight in led.flights.items()}),
+            losses=tuple(led.losses),
+            validated=tuple(self._losses()) if len(self._validated) == self._validation_count else (),
+            first=min(self._front, self.round.begun - 1) * context.setup.num_microbatches,
+            validates=bool(self._unvalidated()),
+            flow=FlowState(memory.ledger.opening, led.released, led.drained_at is not None, *bitmaps),
+        )
+        return Plan(*place, context.step, table, tuple(workers), (), opens_round=opens)
+
+    def _release(self, place: PlanNumber, keys: list[Key]) -> None:
+        context = self._context
+        reports = self._member_reports
+        led = self.memory.led
+        if not keys:
+            return
+        context.speeds.learn({peer: report.tokens_per_s for peer, report in reports.reports.items()})
+        speeds: dict[str, float] = {}
+        for peers in (self._origins, *self._active):
+            speeds |= self.memory.standings.speeds(peers)
+        choose = partial(LaneChoice, microbatches=context.setup.num_microbatches) if context.is_large else RouteChoice
+        choice = choose(self._active, self._origins, speeds, reports.unreachable, {})
+        choice.add_queued(flight.route for flight in led.flights.values())
+        nobody = ("",) * context.setup.stages
+        for purpose, index in keys:
+            led.flights[purpose, index] = Flight(PlannedRoute(place, *choice.choose(index, nobody)), context.now)
+            led.released += purpose is Purpose.TRAIN
+        self.round.begun = max(1, -(-led.released // context.setup.num_microbatches))
