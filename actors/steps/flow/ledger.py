@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from statistics import fmean
 
 from actors.steps.consensus.committed_view import Route, Voter
+from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
@@ -89,6 +90,11 @@ class RoundLedger:
         if log.member.stage == self._context.last_stage:
             losses = zip(message.counted, message.losses, strict=False)
             self.losses.update((index, loss) for index, loss in losses if math.isfinite(loss))
+
+    def add_report(self, peer: str, report: MemberReport) -> None:
+        """A member that has logged passes and has no parameters now has lost them."""
+        if peer in self.logs and self.logs[peer].total and report.commit < 0:
+            self.out.add(peer)
 
     def remove_departed(self) -> None:
         """Those who have lost their seats stay out, even if they are admitted again."""

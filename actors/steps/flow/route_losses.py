@@ -96,7 +96,7 @@ class _Table:
         return any(self._shared(worst, peer) > INSEPARABLE for peer in rivals)
 
     def _score(self, peer: str, used_N: NDArray[np.bool_]) -> float:
-        """Return the standard errors by which a replica's excess over its peers in the same steps is beyond the margin."""
+        """Return by how many standard errors a replica's excess over its peers is beyond the margin."""
         own_S, own_mean_S, own_squares = self._by_step(used_N & self._passes[peer])
         others_S, others_mean_S, others_squares = self._by_step(used_N & ~self._passes[peer])
         weight_S = own_S * others_S / np.maximum(1, own_S + others_S)

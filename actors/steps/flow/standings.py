@@ -12,7 +12,7 @@ from actors.steps.core.step_state import StepContext
 SHARPEST_CUT = 0.1
 LEAST_TRUST = 0.02
 RECOVERY = 1.5
-"""A late member's share of the work falls with the share that it has delivered, and grows by this in each later step."""
+"""A late member's share of the work falls with the share that it has delivered, and grows by this in each step."""
 MAX_SILENT_STEPS = 3
 MAX_LEAD = 4.0
 """A contributor is believed to be at most this many times as fast as the median of its stage."""

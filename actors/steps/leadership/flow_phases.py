@@ -1,4 +1,4 @@
-"""The leader's phases of work and of averaging in a flowing round. Neither waits for a contributor beyond a deadline."""
+"""The leader's phases of work and averaging in a flowing round. Neither waits for a contributor beyond a deadline."""
 
 from __future__ import annotations
 

@@ -253,6 +253,7 @@ class Leader(Part):
             if context.setup.members_return and context.peers.generations.pop(sender, -1) > generation:
                 self.admission_queue.forget(sender)  # see `CopiedVote`
                 context.everyone.vote_resumed()
+            self.flow.ledger.add_report(sender, message.report)
             if message.averaging:
                 self._phase.averaging_advances(sender, message)
             self._continue(self._phase.report(sender, message.report))

@@ -301,6 +301,7 @@ class FlowPlanner(Planner):
         opens = memory.led.last_plan == (0, 0, 0)
         if opens:
             memory.open(place)
+            memory.led.last_plan = place
             self.review()
         led = memory.led
         self._end_steps()

@@ -16,6 +16,7 @@ from functools import cached_property
 import numpy as np
 import numpy.typing as npt
 
+from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.timeline import Returns, timeline_of
 from orchestrator.simulation.steps.passes import Passes
 from sharding.codecs.gradient_layout import GradientLayout
@@ -144,3 +145,42 @@ class ExactModel:
             step = len(totals) - 1
             totals.append(totals[-1] + sum(gradient(step, stage, index) for index in range(self._microbatches)))
         return totals[commit].copy()
+
+
+class FlowingModel(ExactModel):
+    """Knows the parameters of a run whose rounds flow, from the work that their records credit.
+
+    Args:
+        microbatches: number of them in a step.
+        has_sums: whether the run has `LAYOUT`. Otherwise all elements are clipped, and only equal bits are checked.
+    """
+
+    def __init__(self, microbatches: int, *, has_sums: bool) -> None:
+        super().__init__(microbatches)
+        self._has_sums = has_sums
+        self._records: dict[tuple[int, int], CommitRecord] = {}
+        """(Timeline, commit) -> the record of the round that leads to it."""
+
+    def decided(self, record: CommitRecord, rollbacks: Returns) -> None:
+        """Take a round's record, unless an average may have resumed: it then has some chunks of a lost part."""
+        trace = record.local_steps.trace if record.local_steps else None
+        if self._has_sums and trace is not None and not any(chunks.first_chunk for chunks in trace.averages):
+            self._records[timeline_of(rollbacks, record.commit), record.commit] = record
+
+    def matches(self, stage: int, commit: int, parameters: Vector, rollbacks: Returns = ()) -> bool:
+        """Whether all replicas hold these bits, and the last round has added just its credited microbatches."""
+        timeline = timeline_of(rollbacks, commit)
+        if (stage, timeline, commit) in self._bits:
+            return self._bits[stage, timeline, commit] == parameters.tobytes()
+        self._bits[stage, timeline, commit] = parameters.tobytes()
+        record = self._records.get((timeline, commit))
+        before = record and self._bits.get((stage, timeline_of(rollbacks, record.step), record.step))
+        if record is None or not before:
+            return True
+        wanted = np.frombuffer(before, np.float32).copy()
+        for name, indices in record.work.items():
+            if record.stages[name] == stage:
+                for place, index in (divmod(index, self._microbatches) for index in indices):
+                    wanted += gradient(record.step + place, stage, index)
+        wanted[NOISE] = parameters[NOISE]
+        return np.array_equal(parameters, wanted)

@@ -2,6 +2,7 @@
 
 Agreement: a slot has one decision and a step one record; a promise or a vote is on disk before it is sent.
 Work: each stage counts each microbatch of a step exactly once, with the parameters of the commit before the step.
+In a flowing round it does so at most once, and the parameters have just the work that the record credits.
 Parameters: only decided steps are applied, and after each commit all replicas of a stage hold the same bits, which are
 those of a failure-free run.
 Rounds: a replica takes at most n inner steps for a round's n-th step, and a validation meets none.
@@ -21,11 +22,12 @@ from dataclasses import replace
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.details import summary
+from actors.steps.consensus.flow_orders import FLOWING_LEVEL
 from actors.steps.consensus.messages import Accepted, Endorsed, Promise
 from actors.steps.consensus.timeline import Returns, timeline_of
 from actors.steps.core.setup import LostStagePolicy, StepSetup
 from actors.steps.protocol import StepProtocol
-from orchestrator.simulation.steps.exact_model import Engine, ExactModel, parameters_of, stage_of
+from orchestrator.simulation.steps.exact_model import Engine, ExactModel, FlowingModel, parameters_of, stage_of
 from orchestrator.simulation.steps.stores import CheckpointStore, Disks
 from orchestrator.simulation.trace import Violation
 from orchestrator.simulation.world import DOWN, Condition, Node
@@ -141,7 +143,8 @@ class Invariants:
         for stage in range(self._setup.stages):
             names = [name for name, hashed in record.hashes.items() if stage_of(hashed) == stage]
             counted = sorted(index for name in names for index in record.counted.get(name, []))
-            if counted != list(range(self._setup.num_microbatches)):
+            flows = isinstance(self.model, FlowingModel)
+            if counted != (sorted(set(counted)) if flows else list(range(self._setup.num_microbatches))):
                 raise self._violation(f"step {record.step}: stage {stage} counted {counted}")
             hashes = {record.hashes[name] for name in names}
             if len(hashes) != 1 or not self.model.matches(
@@ -197,6 +200,11 @@ class Invariants:
 
     def check_roster(self, node: Node[StepProtocol], decision: Decision) -> None:
         """All take a decision with the same members, assignments and tickets."""
+        setup = node.core.context.setup
+        if setup.has_flowing_rounds and decision.level >= FLOWING_LEVEL and decision.details is not None:
+            if not isinstance(self.model, FlowingModel):
+                self.model = FlowingModel(setup.num_microbatches, has_sums=bool(setup.gradient_layouts))
+            self.model.decided(decision.details.record, decision.rollbacks)
         roster = decision.roster.digest
         if node.name != self._liar and self._rosters.setdefault(decision.slot, roster) != roster:
             raise self._violation(f"{node.name} takes decision {decision.slot} with other assignments than others")

@@ -25,6 +25,8 @@ class PeerOracle:
         self._generations = generations
         self._seen: dict[tuple[str, str], tuple[str, int]] = {}
         """(Observer, peer) -> what the observer heard last, and about which process."""
+        self.suspicion_s = (4.0, 7.0)
+        """The time to notice a loss that no refused connection shows, so that the mesh has to suspect the peer."""
         self.tickets: dict[str, str] = {}
         """Peer -> the ticket with which it has come."""
         self.groups: dict[str, str] = {}
@@ -52,7 +54,7 @@ class PeerOracle:
                     continue
                 delay = rng.uniform(0.1, 1.5)
                 if truth != "up" and peer.condition is not Condition.CRASHED:
-                    delay = rng.uniform(4.0, 7.0)  # no refused connection shows it: the mesh has to suspect the peer
+                    delay = rng.uniform(*self.suspicion_s)
                 world.kernel.after(0.0 if at_once else delay, self._observe, observer, observer.generation, peer)
 
     def repeat(self, observer: Node[StepProtocol]) -> None:

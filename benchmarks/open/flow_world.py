@@ -1,0 +1,209 @@
+"""Flowing rounds of the step protocol alone, with the exact model and seeded faults.
+
+    python -m benchmarks.open.flow_world [--seeds N] [--first K]
+
+Beside the invariants of every `StepWorld`, nothing is computed twice, no gradient is more than one inner step old, and
+a record's trace names the weights that each pass has really met.
+"""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.round_trace import RoundTrace, Timing
+from actors.steps.core import effects
+from actors.steps.core.setup import ConsensusConfig, LostStagePolicy, StepSetup
+from actors.steps.core.shard_jobs import Job, JobKind, Purpose
+from actors.steps.leadership.leader_phase import LeaderPhase
+from actors.steps.protocol import StepProtocol
+from orchestrator.simulation.faults import WorldFault
+from orchestrator.simulation.network import Quality
+from orchestrator.simulation.seeds import parser, run_seeds
+from orchestrator.simulation.steps.seeds import play, random_faults
+from orchestrator.simulation.steps.world import StepWorld, few_for
+from orchestrator.simulation.trace import Trace
+from orchestrator.simulation.world import Condition, Node
+from sharding.config import AveragingConfig, LayoutConfig
+from sharding.train_config import ScheduleName
+
+Member = Node[StepProtocol]
+FAULTS_S = 40.0
+
+
+class OpenStepWorld(StepWorld):
+    """Founders begin a run that reserves its last stage, and `contribute` adds a stranger.
+
+    Args:
+        founders: the founders with cards of each stage.
+        holders: as `layout.holders`.
+        changes: further arguments of `StepWorld`.
+    """
+
+    def __init__(self, seed: int, founders: Sequence[int], holders: int = 2, **changes: Any) -> None:
+        self.contributors: list[Member] = []
+        self.rounds: list[tuple[float, Decision]] = []
+        """The commits of rounds, each with its time."""
+        layout = LayoutConfig(
+            len(founders), reserved_stages=[-1], max_model_share=1.0, rebalance=False, holders=holders
+        )
+        changes = {"averaging": AveragingConfig(4, growth=0, flowing=True), "steps": 10**6} | changes
+        super().__init__(seed, founders, layout_config=layout, **changes)
+
+    def _setup_of(self, name: str) -> StepSetup:
+        return replace(self.setup, ticket=f"{name}/1", checkpoint_interval=0) if name[0] == "c" else self.setup
+
+    def contribute(self, count: int = 1) -> None:
+        """Let strangers with new keys come."""
+        for _ in range(count):
+            node = self.arrive(f"c{len(self.contributors)}")
+            self.peers.tickets[node.peer] = f"{node.name}/1"
+            self.contributors.append(node)
+        self.peers.review()
+
+    def contributors_of(self, stage: int) -> list[Member]:
+        """Return those of a stage that run."""
+        return [node for node in self.contributors if node.core.stage == stage and node.condition is Condition.UP]
+
+    @property
+    def leader(self) -> Member:
+        """The member that leads, or that should by the newest decision."""
+        newest = max(self.up(), key=lambda node: (node.core.context.paxos.slot, node.core.context.paxos.promised))
+        return self.nodes[newest.core.context.leader.peer_id]
+
+    @property
+    def is_averaging(self) -> bool:
+        """Whether the leader waits for averages."""
+        return self.leader.core.leader_phase is LeaderPhase.AVERAGE
+
+    def fault(self, kind: str, node: Member, seconds: float = 0.0, value: float = 0.0) -> None:
+        """Let a fault happen now."""
+        self.begin(WorldFault(self.now, kind, (node.name,), seconds, value))
+
+    def until(self, condition: Callable[[], object], seconds: float = 3600.0) -> None:
+        """Run until a condition holds. Raises Violation if it does not within this time."""
+        end = self.now + seconds
+        while not condition():
+            if self.now >= end or self.failures:
+                raise self.violation(f"the run does not get on: {self.failures or self.said[-5:]}")
+            self.run(self.setup.heartbeat_s / 16)
+
+    def next_round(self, seconds: float = 3600.0) -> CommitRecord:
+        """Run until another round is committed, and return its record."""
+        before = len(self.rounds)
+        self.until(lambda: len(self.rounds) > before, seconds)
+        record = self.rounds[before][1].record
+        assert record is not None
+        return record
+
+    def perform(self, node: Member, effect: Any) -> None:
+        """Note each round's commit."""
+        if type(effect) is effects.DecisionTaken:
+            decision = effect.proven.decision
+            is_new = not self.rounds or decision.slot > self.rounds[-1][1].slot
+            if is_new and decision.details is not None and not decision.finished:
+                self.rounds.append((self.now, decision))
+                self._round_committed(decision.details.record)
+        super().perform(node, effect)
+
+    def _round_committed(self, record: CommitRecord) -> None:
+        """Subclasses check the record."""
+
+
+class FlowWorld(OpenStepWorld):
+    """It also compares each round's trace with what the shards were told."""
+
+    def __init__(self, *given: Any, **named: Any) -> None:
+        self._passes: dict[tuple[str, int, int, bool], tuple[object, int]] = {}
+        """(Member, step, microbatch, whether it is the backward pass) -> its round, and the inner step before it."""
+        self._stepped: dict[object, list[int]] = {}
+        """A process in a round -> its inner steps."""
+        self.traces: Counter[bool] = Counter()
+        """Whether a round has a trace -> how many."""
+        super().__init__(*given, **named)
+
+    def perform(self, node: Member, effect: Any) -> None:
+        """Note with which weights each pass is computed."""
+        flow = node.core.context.plan.flow
+        life = (node.name, node.generation, flow and flow.opening)
+        match effect:
+            case effects.InnerStep(step):
+                self._stepped.setdefault(life, []).append(step)
+            case effects.Compute(job) if job.purpose is Purpose.TRAIN and job.kind is not JobKind.WEIGHTS:
+                self._note_pass(node, life, job)
+        super().perform(node, effect)
+
+    def _note_pass(self, node: Member, life: object, job: Job) -> None:
+        stepped = self._stepped.get(life, [])
+        key = (node.name, job.step, job.index, job.kind is JobKind.BACKWARD)
+        if key in self._passes and self._passes[key][0] == life:
+            raise self.violation(f"{node.name} computes microbatch {job.index} of step {job.step} twice")
+        self._passes[key] = (life, max(stepped, default=-2))
+        if sum(step > self._passes[node.name, job.step, job.index, False][1] for step in stepped) > 1:
+            raise self.violation(f"{node.name} counts a gradient that is more than one inner step old")
+
+    def _round_committed(self, record: CommitRecord) -> None:
+        assert record.local_steps is not None
+        trace = record.local_steps.trace
+        self.traces[trace is not None] += 1
+        if trace is not None:
+            self._check_trace(record, trace)
+
+    def _check_trace(self, record: CommitRecord, trace: RoundTrace) -> None:
+        timings = trace.timing_table()
+        for name, indices in (*record.work.items(), *trace.uncredited.work.items()):
+            stage = self.leader.core.context.decision.assignments[self.named(name).peer][-1]
+            for index in indices:
+                timing = Timing(int(timings[stage, index]))
+                place, column = divmod(index, self.setup.num_microbatches)
+                step = record.step + place
+                claims = {False: Timing.FORWARD_EARLY in timing}
+                if Timing.BACKWARD in timing and stage < self.setup.stages - 1:
+                    claims[True] = Timing.BACKWARD_EARLY in timing
+                for is_backward, is_early in claims.items():
+                    life, met = self._passes[name, step, column, is_backward]
+                    if met != max((s for s in self._stepped.get(life, ()) if s < step - is_early), default=-2):
+                        raise self.violation(f"the trace of step {step} names other weights of {name} than it had")
+
+
+def one(seed: int) -> Counter[str]:
+    """Run the world of a seed. Returns what was reached. Raises Violation."""
+    rng = random.Random(f"flow {seed}")
+    founders = rng.choice([(1, 1), (2, 2), (1, 1, 2), (1, 1, 1), (2, 1, 3)])
+    interval = rng.choice([2, 4, 6])
+    world = FlowWorld(
+        seed,
+        founders,
+        rng.choice([0, 2, 2]),
+        quality=Quality(rng.choice([0.005, 0.02, 0.1]), rng.choice([0.0, 0.02, 0.1])),
+        trace=Trace(),
+        compute_s=rng.choice([0.1, 0.3, 0.8]),
+        averaging=AveragingConfig(interval, rng.choice([32, 4]), growth=rng.choice([0.0, 1.0]), flowing=True),
+        steps=24,
+        num_microbatches=rng.choice([1, 2, 6, 12]),
+        max_in_flight=rng.choice([1, 3, 8]),
+        validate_every=rng.choice([0, 2, 2 * interval + 1]),
+        checkpoint_interval=rng.choice([0, 2 * interval]),
+        snapshot_interval=1,
+        on_stage_lost=LostStagePolicy.WAIT,
+        consensus=ConsensusConfig(check_share=rng.choice([0.0, 0.1])),
+        schedule=rng.choice(list(ScheduleName)),
+        few=few_for(seed),
+        max_links=rng.choice([64, 64, 12]),
+    )
+    world.until(lambda: all(node.core.started for node in world.up()))
+    world.contribute(rng.choice([0, 1, 4, 10]))
+    faults = random_faults(rng, [node.name for node in world.nodes.values()], FAULTS_S, rng.choice([2, 4, 8]))
+    reached = play(world, faults, FAULTS_S)
+    reached["a round had no trace"] = bool(world.traces[False])
+    return +reached
+
+
+if __name__ == "__main__":
+    sys.exit(run_seeds(one, parser(__doc__, 300).parse_args()))
