@@ -76,7 +76,7 @@ class Liar:
         for lie in self._begun[::-1]:
             if lie is Lie.MICROBATCH and not context.plan.routes:  # it needs the step's plan
                 continue
-            if lie in CHEATS:
+            if lie in CHEATS or lie is Lie.NAN:
                 if context.ready:  # else it would have no shards, or no weights that could become stale
                     self._begun.remove(lie)
                     told.append(Cheat(lie))

@@ -9,6 +9,7 @@
     one-way stage-0/1 20s at step 4 forward          drops all messages that it sends; it still receives
     kill driver at step 3
     lie stage-1/0 norm at step 5                     it reports a norm that is no number; `Lie` has all lies
+    lie stage-1/0 nan at step 5                      its device computes one NaN, in one pass
 
 Phases are those of the participant that the fault happens to: `forward` and `backward` when its shards begin such work,
 `averaging` when its gradient is exported, `prepared` between its report and the decision, `decided` between the
@@ -80,6 +81,8 @@ class Lie(StrEnum):
     """It sends the same activations and gradients for every microbatch."""
     HUNDREDFOLD = "hundredfold"
     """Its part of the average is a hundred times too large."""
+    NAN = "nan"
+    """One value of its next pass is NaN, as on a flaky card. The participant itself stays honest."""
 
 
 CHEATS = (Lie.ZEROS, Lie.NOISE, Lie.FLIP, Lie.STALE, Lie.REPLAY, Lie.HUNDREDFOLD)

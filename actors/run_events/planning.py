@@ -34,6 +34,38 @@ class CountedTwice(RunEvent):
     template = "step {step}: {participant} discards its gradients, as another replica holds some of them"
 
 
+@event("not-finite", Severity.WARNING)
+class MemberGlitched(RunEvent):
+    """A member has computed a NaN or an infinite value, which has not left its machine."""
+
+    step: int
+    participant: str
+    template = "step {step}: {participant} has computed a value that is not finite, and discards its uncommitted work"
+
+
+@event("not-finite", Severity.WARNING)
+class InputRefused(RunEvent):
+    """A member says that a neighbour has sent it a NaN or an infinite value."""
+
+    step: int
+    participant: str
+    receiver: str
+    template = "step {step}: {receiver} drops a microbatch, because {participant} has sent a value that is not finite"
+
+
+@event("suspended", Severity.WARNING)
+class MemberSuspended(RunEvent):
+    """A member is left out for some time, after which it works again by itself."""
+
+    step: int
+    participant: str
+    commits: int
+    template = (
+        "step {step}: the values of {participant} are repeatedly not finite, so it gets no work for {commits} commits "
+        "unless the run needs it. Check its hardware"
+    )
+
+
 @event("rerouted")
 class MicrobatchesRepeated(RunEvent):
     """Microbatches whose gradient was lost at some stage are computed again."""

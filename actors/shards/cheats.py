@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import numpy as np
 
@@ -50,3 +51,36 @@ class Cheater:
         """Change this replica's part of the average in place."""
         if self._lie is Lie.HUNDREDFOLD:
             part *= FACTOR
+
+
+class Glitch:
+    """`Lie.NAN`: one value of the next activation, gradient or loss is NaN, as on a flaky card."""
+
+    def __init__(self, engine: TwinEngine) -> None:
+        self._engine = engine
+        self.is_due = False
+
+    def strikes(self) -> bool:
+        """Return whether the glitch is due, which it then is no more."""
+        was_due = self.is_due
+        self.is_due = False
+        return was_due
+
+    @contextmanager
+    def during_pass(self) -> Iterator[None]:
+        """Spoil what leaves the stage in this pass, if the glitch is due."""
+        if not self.is_due:
+            yield
+            return
+        before = self._engine.distort
+        self._engine.distort = self._distort
+        try:
+            yield
+        finally:
+            self._engine.distort = before
+
+    def _distort(self, values: Array, is_gradient: bool) -> Array:
+        self.is_due = False
+        spoilt = values.copy()
+        spoilt.flat[-1] = np.nan
+        return spoilt

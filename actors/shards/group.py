@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from actors.serving.config import PublishedCheckpoint
 from actors.shards.operations import Answer, Operation
-from actors.steps.core.shard_jobs import Job
+from actors.steps.core.shard_jobs import Job, NotFinite
 from checkpoint.format.slices import TensorSlice
 from sharding.devices import Device
 from sharding.generation.batch import Batch, Computed
@@ -59,6 +59,7 @@ class JobResult:
     """See `Computed`, also for the next fields."""
     turn: float = -1.0
     tally: PairTally = NO_TALLY
+    not_finite: NotFinite | None = None
 
 
 @dataclass(frozen=True)

@@ -31,7 +31,7 @@ from actors.shards.shared_vectors import SharedVectors
 from actors.steps.core.arrays import Float32, KeptGradient
 from actors.steps.core.effects import ApplyUpdate, ExportGradient, HashParameters
 from actors.steps.core.events import GradientExported
-from actors.steps.core.shard_jobs import Job
+from actors.steps.core.shard_jobs import Job, NotFinite
 from checkpoint.compat.moved import deprecated
 from sharding.generation.batch import Batch, Computed
 from sharding.plan.pairs import NO_TALLY
@@ -143,6 +143,9 @@ class RayShardGroup:
         answers: list[JobResult] = await self._answers(calls)
         results = answers[:: self._tensor_parallel]
         times = max((answer.times for answer in answers), key=lambda times: times.total)
+        for place in (NotFinite.RESULT, NotFinite.INPUT):  # one rank's bad result spoils the work of all
+            if any(answer.not_finite is place for answer in answers):
+                return JobResult((), 0.0, results[0].seconds, times, not_finite=place)
         if self._data_parallel == 1 or not tensors:
             return dataclasses.replace(results[0], times=times)
         tensors = tuple(np.concatenate(parts) for parts in zip(*(result.tensors for result in results), strict=True))

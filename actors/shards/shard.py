@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -18,7 +19,7 @@ from actors.interface.fault_schedule import Lie
 from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.limits.store_uploads import upload_meter
-from actors.shards.cheats import Cheater
+from actors.shards.cheats import Cheater, Glitch
 from actors.shards.operations import Answer, Operation, SnapshotFailed, StateWritten
 from actors.shards.recompute import TwinEngine, recompute
 from actors.shards.storage.part_saver import PartSaver, describe, finalize_parts, load_checkpoint
@@ -27,10 +28,11 @@ from actors.steps.averaging.replica_round import MAX_AVERAGES
 from actors.steps.core import effects, events
 from actors.steps.core.arrays import CHUNK, Float32, KeptGradient
 from actors.steps.core.effects import ExportGradient
-from actors.steps.core.shard_jobs import COUNTED, Job, JobKind, Purpose
+from actors.steps.core.shard_jobs import COUNTED, Job, JobKind, NotFinite, Purpose
 from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.errors import CheckpointError, DivergedError, StoreError
 from checkpoint.format.names import ascii_name
+from sharding.finite import FiniteGuard, InputNotFiniteError, are_finite
 from sharding.plan.pairs import NO_TALLY, REFERENCE_LOSS, PairTally
 from sharding.plan.partition import trained_parameters
 from sharding.plan.steering import Steering
@@ -260,6 +262,12 @@ class Shard:
         if self._checks:
             self._twin.measures = True
         self._cheater: Cheater | None = None
+        self._glitch = Glitch(self._twin)
+        self._guard: FiniteGuard = getattr(engine, "guard", FiniteGuard())
+        self._has_bad_step = False
+        """Whether an inner step since the last commit has met a gradient that is not finite."""
+        self.not_finite: NotFinite | None = None
+        """What this rank has found in the last job; see `Computed`."""
 
     @property
     def received(self) -> tuple[float, float]:
@@ -272,14 +280,32 @@ class Shard:
         In forward direction, the labels follow the inputs (see `split_labels`) and are passed on to the last stage.
         All tensor parallel ranks compute the same result; only the first of them returns its tensors.
         """
-        with self._lock:
-            if job.kind in COUNTED and job.counts:
-                self._kept.before_counting((job.step, job.index))
-            with self._cheater.during_pass() if self._cheater else nullcontext():
-                found, loss = (self._compute_pairs if self._spec.train.has_pairs else self._compute)(job, tensors)
-            if job.kind is JobKind.WEIGHTS or (job.kind in COUNTED and not self._weights_apart):
-                self._engine.finish_weight_gradients((job.step, job.index))
-        return (() if self._rank % self._spec.local.tensor_parallel else found), loss
+        with self._lock, self._guard.during_pass(is_on=job.tests_values):
+            self.not_finite = None
+            try:
+                found, loss = self._run(job, tensors)
+            except InputNotFiniteError:
+                self.not_finite = NotFinite.INPUT
+                found = ()
+                loss = 0.0
+            self._guard.test_result(lambda: math.isfinite(loss) and are_finite(found) and not self._has_bad_step)
+            if self._guard.has_bad_result:
+                self.not_finite = NotFinite.RESULT
+        return (() if self.not_finite or self._rank % self._spec.local.tensor_parallel else found), loss
+
+    def _run(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
+        # An engine with a guard tests what it decodes. Scores, and the messages of simpler engines, are not encoded.
+        if not hasattr(self._engine, "guard") or self._spec.codec_steps.scores(job.step):
+            self._guard.test_input(lambda: are_finite(tensors))
+        if job.kind in COUNTED and job.counts:
+            self._kept.before_counting((job.step, job.index))
+        with self._cheater.during_pass() if self._cheater else nullcontext(), self._glitch.during_pass():
+            found, loss = (self._compute_pairs if self._spec.train.has_pairs else self._compute)(job, tensors)
+        if job.kind is JobKind.WEIGHTS or (job.kind in COUNTED and not self._weights_apart):
+            self._engine.finish_weight_gradients((job.step, job.index))
+        if job.kind in (JobKind.LOSS, JobKind.EVALUATE) and self._glitch.strikes():
+            loss = math.nan
+        return found, loss
 
     def _compute_pairs(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
         """Compute a job of a preference tuning. Each pair has the same weight, however many tokens it has."""
@@ -337,11 +363,13 @@ class Shard:
                     if self._spec.averaging.has_local_steps:  # the moments are forgotten
                         self._saver.detach()
                     engine.discard()
+                    self._has_bad_step = False
                     if operation.forgets_moments:
                         cast("RoundEngine", engine).forget_moments()
                 case effects.InnerStep(step):
                     self._saver.detach()  # a checkpoint has the moments; other states have nothing that changes
-                    cast("RoundEngine", engine).inner_step(step)
+                    norm = cast("RoundEngine", engine).inner_step(step)
+                    self._has_bad_step |= not math.isfinite(norm or 0.0)
                     if operation.drops_rest:
                         cast("RoundEngine", engine).drop_activations(step)
                 case effects.ExportGradient(step, number):
@@ -355,6 +383,8 @@ class Shard:
                     return recompute(self._twin, spec, self._rank, operation)
                 case effects.Steer(changes):
                     self._steering = engine.steering = self._steering.after(changes)
+                case effects.Cheat(Lie.NAN):
+                    self._glitch.is_due = True
                 case effects.Cheat(lie):
                     self._cheater = Cheater(self._twin, Lie(lie))
                 case effects.ExportState() | effects.SaveSnapshot():
@@ -390,10 +420,12 @@ class Shard:
         return (export or engine.export_gradient)(out)
 
     def _squares(self, part: Array) -> float:
-        """Return the sum of the squares of an exported part as it leaves, in a run that checks work."""
+        """Return the sum of the squares of an exported part as it leaves; see `GradientExported.squares`."""
         if self._cheater is not None:
             self._cheater.exported(part)
-        return _sum_of_squares(part) if self._checks else 0.0
+        if self._checks:
+            return _sum_of_squares(part)
+        return 0.0 if are_finite([part]) else math.nan
 
     def _apply(self, update: effects.ApplyUpdate) -> None:
         average = self._kept.take(update.average)
@@ -414,6 +446,7 @@ class Shard:
         self._kept.detach()
         self._saver.detach()
         self._states.detach()
+        self._has_bad_step = False
 
     def finish(self, operation: Operation) -> Answer:
         """Write what `execute` has begun. The engine is free for other operations meanwhile."""

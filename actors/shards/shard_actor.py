@@ -165,7 +165,8 @@ class ShardActor:
         with self._stopwatch.during(ACTIVITIES[job.kind]):  # by now, it has waited for the GPU
             self._pace(job, began + self._stopwatch.seconds[Activity.CODEC] - codec_s)
         size, turn = self._shard.received
-        return JobResult(out, loss, time.perf_counter() - began, self._times(), size, turn, self._shard.tally)
+        seconds = time.perf_counter() - began
+        return JobResult(out, loss, seconds, self._times(), size, turn, self._shard.tally, self._shard.not_finite)
 
     def generate(self, batch: Batch) -> Computed:
         """Compute a batch of generation."""

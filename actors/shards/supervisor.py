@@ -339,6 +339,7 @@ class ShardSupervisor:
                         size=result.size,
                         turn=result.turn,
                         tally=result.tally,
+                        not_finite=result.not_finite,
                     )
                 )
 

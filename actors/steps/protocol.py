@@ -42,6 +42,7 @@ from actors.steps.member.copied_vote import CopiedVote
 from actors.steps.member.decision_log import DecisionLog
 from actors.steps.member.departure import Departure
 from actors.steps.member.details_transfer import DetailsTransfer, is_about_details
+from actors.steps.member.glitches import Glitches
 from actors.steps.member.going_away import GoingAway
 from actors.steps.member.joiner_check import JoinerCheck
 from actors.steps.member.plan_follower import PlanFollower
@@ -151,6 +152,7 @@ class StepProtocol:
             HoldingRecord(context),
             EmptyStages(context),
             Upgrades(context, leader),
+            Glitches(context, averaging, report, leader),
             SettingChanges(context, leader),
             leader.flow,
             *pauses,

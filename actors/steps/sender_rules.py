@@ -212,6 +212,8 @@ RULES: dict[type[Message], Rule | None] = {
     pipeline.PipelineDone: _pipeline_done,
     pipeline.MicrobatchDone: _microbatch_done,
     pipeline.MicrobatchLate: _microbatch_late,
+    pipeline.Glitched: None,
+    pipeline.NotFiniteReceived: None,
     flow.PassLog: _pass_log,
     flow.LeftOut: _in_flowing_run,
     GradientSlice: None,

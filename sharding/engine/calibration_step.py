@@ -27,7 +27,7 @@ class CalibrationStep:
         """Return the encoded gradient of the input. `g` is that of the output, which came as `gradient`."""
         sent: Arrays = ()
         if microbatch.x.requires_grad:
-            g_BTD = self._passes.input_gradient(microbatch.y * g, microbatch.x)
+            g_BTD = self._passes.tested(self._passes.input_gradient(microbatch.y * g, microbatch.x))
             with self._passes.stopwatch.during(Activity.CODEC):
                 sent = self._codecs.before.using(Coding.CALIBRATION).backward.encode(g_BTD)
         if count:

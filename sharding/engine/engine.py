@@ -219,8 +219,19 @@ class StageEngine(FormerMembers):
         dropout = AdapterDropout(stage, spec.model.lora_dropout, spec.seed, self.device)
         rows = proportional_ranges(spec.train.microbatch_size, (1.0,) * local.data_parallel)[ranks.data_rank]
         self._passes = StagePasses(
-            stage, spec.stage, self._codecs, self._weights, self.device, self.stopwatch, dropout, preference, rows.start
+            stage,
+            spec.stage,
+            self._codecs,
+            self._weights,
+            self.device,
+            self.stopwatch,
+            dropout,
+            preference,
+            rows.start,
+            local.world_size,
         )
+        self.guard = self._passes.guard
+        """Tests the inputs and results of passes, while its caller turns it on."""
         self._work = StepWork()
         local_steps = spec.averaging.has_local_steps
         self._common = CommonState(self._named, shapes, self._accumulator.parts, self.device) if local_steps else None
@@ -259,7 +270,8 @@ class StageEngine(FormerMembers):
         given = self._passes.receive(x, labels_BT, coding, PassId(*key, trains=keep))
         y_BTD = self._passes.output(given, keep=keep)
         with self.stopwatch.during(Activity.CODEC):
-            sent = self._codecs.after.using(coding).forward.encode(self._passes.leaving(y_BTD, False), given.known)
+            leaving_BTD = self._passes.tested(self._passes.leaving(y_BTD, False))
+            sent = self._codecs.after.using(coding).forward.encode(leaving_BTD, given.known)
         if keep:
             microbatch = Microbatch(given.x, y_BTD, given.known, given.message, sent, given.context, given.id)
             self._work.in_flight[key] = self._passes.put_aside(microbatch)
@@ -276,6 +288,7 @@ class StageEngine(FormerMembers):
         self._passes.bring_back(microbatch)
         with self.stopwatch.during(Activity.CODEC):
             g_BTD = after.decode_gradient(gradient, microbatch.y, microbatch.sent, microbatch.known)
+        self._passes.test_input(g_BTD)
         self._passes.arriving(g_BTD, after.backward, True)
         if not microbatch.y.requires_grad:  # an inner step has changed the weights since its forward pass
             microbatch = replace(microbatch, y=self._passes.output(microbatch, keep=True))
@@ -316,7 +329,7 @@ class StageEngine(FormerMembers):
         sent: Arrays = ()
         if inputs:
             with self.stopwatch.during(Activity.CODEC):
-                g_BTD = self._passes.leaving(gradients[0], True)
+                g_BTD = self._passes.tested(self._passes.leaving(gradients[0], True))
                 sent = self._codecs.before.encode_gradient(g_BTD, microbatch.received, microbatch.known)
         if count:
             for name, one in zip(self._others, gradients[len(inputs) :], strict=True):
@@ -437,6 +450,7 @@ class StageEngine(FormerMembers):
         """Update this replica's weights with the mean gradient of what it has counted since its last inner step.
 
         Returns the norm of that gradient before clipping; None if it has counted nothing. A collective call.
+        If the norm is not finite, no rank changes anything, and the gradient stays until `discard`.
         """
         spec = self.spec
         fresh = len(self._work.counted) - self._work.stepped
@@ -449,6 +463,8 @@ class StageEngine(FormerMembers):
             flat = self._accumulator.export()
             scale = self.steering.at(step).train.num_microbatches / fresh
             norm = self._accumulator.norm(flat) * scale
+            if not math.isfinite(norm):
+                return norm
             self._named.set_step_count(spec.codec_steps.updates_before(step))
             self._update(flat, scale * stage_clip_factor(norm, spec.optimizer.max_grad_norm, spec.stage.stages), step)
             self._accumulator.clear(self._parameters)  # the sums of the codecs are those of the whole round
@@ -466,13 +482,15 @@ class StageEngine(FormerMembers):
         but in no inner step yet gets one first. More work and another export may follow. A collective call.
         """
         assert self._common is not None
-        self.inner_step(step + length - 1)
+        norm = self.inner_step(step + length - 1)
         flat = host_tensor(self.gradient_length, out)
         sums = self._accumulator.export()
         for here, _ in map(self._accumulator.parts.common, self._codecs.slices):
             copy_values(flat[here], sums[here])
         microbatches = self.steering.at(step).train.num_microbatches * length
         self._common.write_difference(flat, len(self._work.counted) / microbatches)
+        if not math.isfinite(norm or 0.0):  # the weights lack counted work, so they must not pass for a part
+            flat.fill_(math.nan)
         array: Array = flat.numpy()
         return array
 

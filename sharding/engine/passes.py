@@ -10,12 +10,14 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from sharding.codecs.base import Array, Arrays, Codec, Known
 from sharding.codecs.shared_memory import share_memory
 from sharding.engine.host_stash import HostStash
 from sharding.engine.stage_codecs import StageCodecs
+from sharding.finite import FiniteGuard
 from sharding.measurement.stopwatch import Activity, Stopwatch
 from sharding.model.dropout import AdapterDropout
 from sharding.model.interface import NO_CONTEXT, PassContext, StageModule
@@ -69,6 +71,7 @@ class StagePasses:
         dropout: AdapterDropout,
         preference: PreferenceLoss | None,
         first_row: int,
+        world_size: int = 1,
     ) -> None:
         self._module = module
         self._stage = stage
@@ -81,6 +84,7 @@ class StagePasses:
         self._preference = preference
         self.first_row = first_row
         self._stash = HostStash(module, device)
+        self.guard = FiniteGuard(self._on_all_ranks if world_size > 1 else bool)
         self.arriving: Callable[[Tensor, Codec | None, bool], None] = lambda x, codec, is_gradient: None
         """A function that is shown each tensor that arrives, with the codec that has decoded it. Token ids have
         none."""
@@ -99,8 +103,23 @@ class StagePasses:
         else:
             with self.stopwatch.during(Activity.CODEC):
                 x_in = codec.decode(message, self.device, known).requires_grad_(True)
+            self.test_input(x_in)
         self.arriving(x_in, codec, False)
         return StageInput(x_in, message, known, PassContext.of(labels_BT, self.device), id)
+
+    def test_input(self, x_BTD: Tensor) -> None:
+        """Test a decoded activation or gradient; see `FiniteGuard`. A collective call."""
+        self.guard.test_input(partial(_has_finite_norm, x_BTD))
+
+    def tested(self, x_BTD: Tensor) -> Tensor:
+        """Test and return a result. That comes before the codec, which may drop the channel or round the value."""
+        self.guard.test_result(partial(_has_finite_norm, x_BTD))
+        return x_BTD
+
+    def _on_all_ranks(self, holds: bool) -> bool:
+        failures = torch.tensor(float(not holds), device=self.device)
+        dist.all_reduce(failures)
+        return not failures.item()
 
     def output(self, given: StageInput | Microbatch, *, keep: bool) -> Tensor:
         """Return the activation for the next stage. With `keep`, a backward pass can follow."""
@@ -145,3 +164,8 @@ class StagePasses:
 
     def _tokens(self, tokens_BT: Array) -> Tensor:
         return share_memory(tokens_BT).to(self.device, torch.int64)
+
+
+def _has_finite_norm(x: Tensor) -> bool:
+    """The norm takes one reduction, and also finds values so large that a codec or the next layer would overflow."""
+    return bool(torch.linalg.vector_norm(x.detach(), dtype=torch.float32).isfinite())

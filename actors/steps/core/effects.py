@@ -58,6 +58,8 @@ class Recompute:
     """With a little noise, as another machine's rounding adds."""
     given_digest: bytes = b""
     """The hash that token ids from the corpus must have, if any. Else the results are no numbers."""
+    skips_not_finite: bool = False
+    """Whether a claimed result that is not finite is left unjudged, because its receiver has refused it."""
 
 
 @dataclass(frozen=True)
@@ -65,7 +67,7 @@ class Cheat:
     """Fault injection: the shards do wrong work from now on."""
 
     lie: str
-    """One of `fault_schedule.CHEATS`."""
+    """One of `fault_schedule.CHEATS`, or `Lie.NAN`, which spoils only one pass."""
 
 
 @dataclass(frozen=True)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Any
 
 from actors.steps.core.arrays import Float32, KeptGradient
-from actors.steps.core.shard_jobs import ChunkSource, Job, Tensors, TokensOf
+from actors.steps.core.shard_jobs import ChunkSource, Job, NotFinite, Tensors, TokensOf
 from sharding.plan.pairs import NO_TALLY, PairTally
 
 
@@ -112,6 +113,8 @@ class Computed:
     """1 less the cosine between that activation's mean over its tokens and those before it; negative likewise."""
     tally: PairTally = NO_TALLY
     """The margins of the microbatch, on the last stage of a preference-tuning run."""
+    not_finite: NotFinite | None = None
+    """Where a value was not finite, if any. Tensors and loss must not be used then."""
 
 
 @dataclass(frozen=True)
@@ -136,7 +139,12 @@ class GradientExported:
     counted: frozenset[int]
     """Microbatches whose gradient is in it, as the shards know them."""
     squares: float = 0.0
-    """Sum of the squares of the values, in a run that checks work."""
+    """Sum of the squares of the values, in a run that checks work. In any run, it is finite only if they all are."""
+
+    @property
+    def is_finite(self) -> bool:
+        """Whether all values are finite."""
+        return math.isfinite(self.values.sum_of_squares if isinstance(self.values, KeptGradient) else self.squares)
 
 
 @dataclass(frozen=True)

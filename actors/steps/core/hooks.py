@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.decision import Decision
-from actors.steps.core.shard_jobs import TokensOf
+from actors.steps.core.shard_jobs import Purpose, TokensOf
 
 
 @dataclass(frozen=True)
@@ -98,6 +98,12 @@ class Hooks:
 
     def parameters_missing(self) -> None:
         """The shards lack the parameters that the step needs, and no decided update leads to them."""
+
+    def glitched(self) -> None:
+        """The shards have computed a value that is not finite, and their work since the last commit is discarded."""
+
+    def input_refused(self, sender: str, purpose: Purpose, index: int) -> None:
+        """A neighbour has sent a value that is not finite, and its microbatch is dropped here."""
 
     def corpus_changed(self) -> None:
         """The corpus's store has failed here, or works again."""

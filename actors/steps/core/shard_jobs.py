@@ -69,6 +69,15 @@ COUNTED = (JobKind.LOSS, JobKind.BACKWARD)
 """After these jobs, a shard has the gradient of a microbatch, or what it needs to compute it."""
 
 
+class NotFinite(StrEnum):
+    """Where a job has met a NaN or an infinite value."""
+
+    INPUT = "input"
+    """In what a neighbour has sent. The job has added nothing to what the shards hold."""
+    RESULT = "result"
+    """In what the shards have computed, in this job or an inner step before it. Their work has to be discarded."""
+
+
 @dataclass(frozen=True)
 class Job:
     """One computation of this participant's shards."""
@@ -82,6 +91,8 @@ class Job:
     """A number that differs from that of all other jobs of this participant."""
     counts: bool = True
     """False if another replica of the stage has counted the microbatch, so that it only passes through."""
+    tests_values: bool = False
+    """Whether the shards test that its input and its result are finite; see `Computed.not_finite`."""
 
 
 def tokens_sent(forward: Tensors) -> int:

@@ -46,6 +46,8 @@ MAX_GONE = 256
 """Participants that are remembered after they have gone. What decisions say about them stays: see `room.py`."""
 RESUMING_LEVEL = 12
 """The level of the protocol from which large rounds outlast losses."""
+FINITE_LEVEL = 13
+"""The level from which a value that is not finite stops where it arises."""
 MAX_REASON = 2000
 """Characters of the reason for the end of a run that others are told."""
 
@@ -291,6 +293,10 @@ class StepContext:
     """The owner's change of settings that no decision has yet. Written by `SettingChanges`."""
     losses: LossHistory = field(default_factory=LossHistory, kw_only=True)
     """The losses of the newest steps. Written by `SettingChanges`."""
+    suspended: set[str] = field(default_factory=set, kw_only=True)
+    """Members that are excluded from the round under way, unless it needs them. Written by `Glitches`."""
+    unreliable: set[str] = field(default_factory=set, kw_only=True)
+    """Members whose values were lately not finite, so that no stage is left to them alone. Written by `Glitches`."""
     history: History = field(default=lambda slot: ())
     is_owners: Callable[[bytes, bytes], bool] = field(default=lambda body, signature: False)
     """Returns whether the run's owner has made a signature."""
@@ -314,6 +320,11 @@ class StepContext:
     def cuts_orders(self) -> bool:
         """Whether each member gets only its part of an order."""
         return bool(self.view.committee) or self.is_large
+
+    @property
+    def tests_values(self) -> bool:
+        """Whether members hold back values that are not finite. Earlier levels have no message to report that."""
+        return self.decision.level >= FINITE_LEVEL
 
     @property
     def outlasts_losses(self) -> bool:
@@ -677,6 +688,15 @@ class StepContext:
         if self.is_large:
             return [EVERYONE, *sorted(reachable - members if self.view.has_vote(self.me.peer_id) else ())]
         return sorted(reachable | members) if len(reachable) <= self.setup.max_links or members else []
+
+    def fail_diverged(self, error: str) -> None:
+        """End a run that has no finite gradient. In its first step, the checkpoint that it began with is the cause."""
+        setup = self.setup
+        if setup.resumed_timeline >= 0 and self.step == setup.first_commit:
+            reason = f"the parameters of the checkpoint of commit {self.step} have diverged: no gradient is finite"
+            self.fail(reason, damaged_checkpoint=(setup.resumed_timeline, self.step))
+        else:
+            self.fail(f"step {self.step} was not committed: {error}")
 
     def fail(
         self,

@@ -8,6 +8,7 @@ from actors.run_events.planning import AveragingRestarted, ParametersDisputed
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, ReportUpdate
 from actors.steps.core.setup import LostStagePolicy
+from actors.steps.core.shard_jobs import Purpose
 from actors.steps.leadership.leader_phase import LeaderPhase, Phase
 from actors.steps.leadership.led_slot import LedSlot, PauseReason
 from actors.steps.planning.averaging_rounds import AveragingOutcome
@@ -82,6 +83,17 @@ class AveragePhase(Phase):
             return self.consider()
         self._slot.exclude_unreachable()
         return self._break_off(f"{self._context.names(lost)} cannot be reached")
+
+    def work_dropped(self, peer: str, key: tuple[Purpose, int] | None) -> LeaderPhase:
+        """Break off if a member of the round has no part any more, or is excluded."""
+        members = self._slot.averaging.members
+        reports = self._slot.member_reports
+        if key is None and peer in members:
+            reports.attempts.forget(peer)
+            reports.counted.forget(peer)
+        elif members.isdisjoint(reports.excluded):
+            return self.name
+        return self._break_off(f"the values of {self._context.name(peer)} are not finite")
 
     def averaging_advances(self, sender: str, message: ReportUpdate) -> None:
         """A large stage on a slow link gets the time that it needs."""
@@ -173,12 +185,9 @@ class AveragePhase(Phase):
         return self._break_off(f"{self._context.name(sender)} cannot take part")
 
     def _fail(self, outcome: AveragingOutcome) -> None:
-        """End the run. If its first step has no finite gradient, the checkpoint that it began with is the cause."""
         context = self._context
-        setup = self._context.setup
-        if outcome.diverged and setup.resumed_timeline >= 0 and context.step == setup.first_commit:
-            reason = f"the parameters of the checkpoint of commit {context.step} have diverged: no gradient is finite"
-            context.fail(reason, damaged_checkpoint=(setup.resumed_timeline, context.step))
+        if outcome.diverged:
+            context.fail_diverged(outcome.error)
         else:
             context.fail(f"step {context.step} was not committed: {outcome.error}")
 

@@ -11,6 +11,7 @@ After any loss the way back is the same: plan again from what members report.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 
 from actors.run_events.leadership import LeaderChanged, LeaderSteppedDown
 from actors.steps.averaging.messages import SlicesLate
@@ -27,6 +28,7 @@ from actors.steps.consensus.messages import Decided, Endorsed, Promise
 from actors.steps.consensus.proof import ProvenDecision, Vote
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message, on_timer
+from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.flow.memory import FlowMemory
@@ -295,6 +297,17 @@ class Leader(Part):
     def slices_late(self, sender: str, message: SlicesLate) -> None:
         """A replica says who is behind in its average."""
         self._continue(self._phase.slices_late(sender, message))
+
+    def exclude(self, peers: Iterable[str], why: str) -> None:
+        """Leave members out of the step, if this participant leads it. `work_dropped` has to follow."""
+        for peer in peers:
+            if self.phase is not LeaderPhase.IDLE and peer not in self._slot.member_reports.excluded:
+                self._slot.exclude(peer, why)
+                self._slot.planner.planned = False
+
+    def work_dropped(self, peer: str, key: tuple[Purpose, int] | None = None) -> None:
+        """A member's values were not finite. That has cost the microbatch `key`, or with None all its work."""
+        self._continue(self._phase.work_dropped(peer, key))
 
     @on_message(ReadyToCommit)
     def ready_to_commit(self, sender: str, message: ReadyToCommit) -> None:

@@ -9,6 +9,7 @@ from actors.steps.averaging.messages import SlicesLate
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, ReportUpdate
 from actors.steps.consensus.messages import Promise
+from actors.steps.core.shard_jobs import Purpose
 from actors.steps.flow.messages import PassLog
 from actors.steps.leadership.led_slot import LedSlot
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
@@ -88,6 +89,11 @@ class Phase:
 
     def slices_late(self, sender: str, message: SlicesLate) -> LeaderPhase:
         """A replica says who is behind in the average of a flowing round."""
+        return self.name
+
+    def work_dropped(self, peer: str, key: tuple[Purpose, int] | None) -> LeaderPhase:
+        """A member's values were not finite. That has cost the microbatch `key`, or with None all its work."""
+        self._context.plan.interrupted.add(peer)  # the next plan begins its microbatches again
         return self.name
 
     def ready_to_commit(self, sender: str, message: ReadyToCommit) -> LeaderPhase:

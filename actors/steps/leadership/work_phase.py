@@ -6,6 +6,7 @@ from actors.run_events.planning import MembersReadmitted, NoMicrobatchDone
 from actors.steps.consensus.decision import Decision, MemberReport
 from actors.steps.consensus.messages import Promise
 from actors.steps.core.best_rules import beats_kept
+from actors.steps.core.shard_jobs import Purpose
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.durability.last_save import LAST_SAVE_TIMEOUTS as LAST_SAVE_TIMEOUTS  # a release had it here
 from actors.steps.durability.last_save import last_save_s
@@ -300,6 +301,11 @@ class WorkPhase(Phase):
         """Choose another route for it."""
         self._slot.planner.late(message)
         return self._after_exclusions()
+
+    def work_dropped(self, peer: str, key: tuple[Purpose, int] | None) -> LeaderPhase:
+        """Plan it again, without waiting for a timeout."""
+        self._slot.planner.dropped(peer, key, self._slot.broadcast.number + 1)
+        return self.consider_soon()
 
     def timeout(self, timer: str, text: str) -> LeaderPhase:
         """When no microbatch comes through, other origins drive what is left. A straggler is avoided earlier."""

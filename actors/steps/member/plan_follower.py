@@ -207,6 +207,10 @@ class PlanFollower(Part):
         order = self._averaging.order
         if order is None or event.step != self._context.step or not self._averaging.awaits(event.number):
             return
+        if self._context.tests_values and not event.is_finite:
+            self._worker.reset()
+            self._context.everyone.glitched()
+            return
         if event.counted != set(order.work.get(self._context.me.peer_id, ())):
             self._averaging.stop()
             if not self._is_current(order):  # an attempt has outlasted it, and more may have been counted since

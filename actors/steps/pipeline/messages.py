@@ -88,3 +88,24 @@ class MicrobatchLate(StepMessage):
     route: PlannedRoute
     peer: str
     """Peer id of that participant."""
+
+
+@dataclass(frozen=True)
+class Glitched(StepMessage):
+    """To the voters: the sender has computed a value that is not finite, and has discarded its work of the round."""
+
+    step_id: int
+    number: int
+    """A number that tells this report from the sender's others, so that it counts once."""
+
+
+@dataclass(frozen=True)
+class NotFiniteReceived(StepMessage):
+    """To the voters: the sender has dropped a microbatch, because what `peer` has sent of it is not finite."""
+
+    step_id: int
+    number: int
+    """See `Glitched`."""
+    peer: str
+    purpose: Purpose
+    index: int

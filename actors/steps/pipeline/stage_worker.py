@@ -32,7 +32,16 @@ from actors.steps.core.effects import Discard
 from actors.steps.core.events import Computed
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
-from actors.steps.core.shard_jobs import COUNTED, JobKind, Payload, Purpose, Tensors, answers_tokens, tokens_sent
+from actors.steps.core.shard_jobs import (
+    COUNTED,
+    JobKind,
+    NotFinite,
+    Payload,
+    Purpose,
+    Tensors,
+    answers_tokens,
+    tokens_sent,
+)
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.timers import Backoff
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, MicrobatchLate, PipelineDone
@@ -260,6 +269,9 @@ class StageWorker(Part):
             context.ignore("a gradient that its sender has not signed")
             return
         context.timeouts.done(context.now, ("hop", *key), self._depth())
+        if context.tests_values and not math.isfinite(message.loss):
+            self._refuse(entry.message, JobKind.BACKWARD)
+            return
         entry.loss = message.loss
         self._compute(entry, JobKind.BACKWARD, tensors)
 
@@ -276,6 +288,14 @@ class StageWorker(Part):
         entry = self._entries.get((job.purpose, index))
         loss = self._losses.pop(job.number, event.loss)
         plan = self._plans.pop(job.number, None)
+        if event.not_finite is not None:
+            if event.not_finite is NotFinite.RESULT and self._queue.counts(job.number):
+                self.reset()
+                self._context.everyone.glitched()
+            elif entry is not None and entry.job == job.number:
+                self._refuse(entry.message, job.kind)
+            self._queue.start()
+            return
         new = job.kind in COUNTED and job.counts and self._queue.counts(job.number) and self._count(index, loss)
         if new and event.tally.pairs:
             self.tally += event.tally
@@ -293,6 +313,12 @@ class StageWorker(Part):
             self._inner_steps.was_exported |= self.paused  # the export that follows moves the weights
             self._end_step_if_done()
         self._queue.start()
+
+    def _refuse(self, message: Forward, kind: JobKind) -> None:
+        """Drop the microbatch that came with `message`, because the input of this pass is not finite."""
+        sender = message.route.replicas[message.stage + (1 if kind is JobKind.BACKWARD else -1)]
+        self._forget((message.purpose, message.index))
+        self._context.everyone.input_refused(sender, message.purpose, message.index)
 
     def _compute(self, entry: _Entry, kind: JobKind, payload: Payload) -> None:
         message = entry.message

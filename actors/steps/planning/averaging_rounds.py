@@ -298,7 +298,7 @@ class AveragingRounds:
             left_out = dict.fromkeys(infinite, "it alone reports a gradient that is not finite")
         contributors = self._context.decision.contributors & self._context.view.peers
         is_open = bool(self._context.decision.contributors)
-        if diverged and is_open and not self._was_spoilt:
+        if diverged and is_open and not (self._was_spoilt or self._context.tests_values):
             self._was_spoilt = True  # one that has sent values that are not finite may be in any stage, or gone
             reasons = dict.fromkeys(sorted(contributors), "the founders repeat the round alone")
             return AveragingOutcome(error=error, diverged=True, contradicting=reasons, spoilt=True)

@@ -226,6 +226,13 @@ class FlowPlanner(Planner):
                 memory.pace.returned(context.now - flight.released_at, context.setup)
                 memory.standings.delivered((flight.route.origin, *flight.route.replicas))
 
+    def dropped(self, peer: str, key: Key | None, number: int) -> None:
+        """Give up a microbatch that a worker has spoilt. That a worker has lost all its work is in its own log."""
+        flights = self.memory.led.flights
+        if key is not None and key in flights and peer in flights[key].route.replicas:
+            del flights[key]
+            self.planned = False
+
     def drop_late(self) -> None:
         """Give up the microbatches that have missed their deadline, and give less work to who has held them up."""
         context = self._context

@@ -29,8 +29,8 @@ class MemberReports:
         """Workers that were told to discard what they counted -> number of that order."""
         self.resets = 0
         """How often a worker was told so in this slot."""
-        self.excluded: set[str] = set()
-        """Excluded from this step, as they stalled averaging or hold wrong parameters."""
+        self.excluded: set[str] = context.suspended & context.view.peers
+        """Excluded from this step, as they are suspended, stalled averaging or hold wrong parameters."""
         self._excluded_last = ""
         self.disconnected: set[str] = set()
         """Excluded as long as they cannot reach others that they need."""

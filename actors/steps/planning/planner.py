@@ -289,6 +289,24 @@ class Planner:
             self._overdue.add((message.purpose, message.index))
             self.planned = False
 
+    def dropped(self, peer: str, key: Key | None, number: int) -> None:
+        """Let order `number` repeat a microbatch that a worker has spoilt, or with None all its work.
+
+        The worker then discards once more. Otherwise, microbatches that are still on their way back would be credited
+        to it, and those on their way to it might be counted twice.
+        """
+        reports = self._member_reports
+        if key is not None:
+            route = self._context.plan.routes.get(key)
+            if route is not None and peer in route.replicas:
+                self._overdue.add(key)
+                self.planned = False
+        elif reports.is_worker(peer):
+            reports.resetting[peer] = number
+            reports.counted.forget(peer)
+            reports.attempts.forget(peer)
+            self.planned = False
+
     def reset_double_counts(self, number: int) -> None:
         """If replicas have counted the same microbatch, order `number` tells all but one to discard their gradients."""
         context = self._context

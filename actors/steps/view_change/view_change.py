@@ -253,6 +253,10 @@ class _Draft:
             move = due_move(self._context, self._member_reports.active_workers())
         if move is None or not self._has_room(newcomer=""):  # each move is remembered, and none is needed
             return
+        replicas = self._context.view.replicas(self.members[move.peer].stage)
+        staying = founders_among(self._context, (one.peer_id for one in replicas if one.peer_id != move.peer))
+        if staying and self._context.unreliable.issuperset(staying):
+            return
         del self.members[move.peer]
         self.assignments[move.peer] = (*self.assignments[move.peer], move.target)
         self.events.append(ReplicaMoved(self._context.named(move.peer), move.target, move.before, move.after))

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from actors.faults.trigger import Trigger, phases_of, step_of
-from actors.interface.fault_schedule import Fault, StepPhase
+from actors.interface.fault_schedule import Fault, Lie, StepPhase
 from actors.steps.core import effects
 from orchestrator.simulation.faults import Place, ScheduledFaults, WorldFault
 from orchestrator.simulation.network import Quality
@@ -47,6 +47,9 @@ def begin(world: RuntimeWorld, fault: WorldFault) -> None:
         case "slow":
             if who[0].up and who[0].shards is not None:
                 who[0].inside(who[0].shards.slow_down, fault.value, fault.seconds)
+        case "lie" if fault.lie is Lie.NAN:
+            if who[0].up and who[0].runtime is not None:
+                who[0].inside(who[0].runtime.shards.execute, effects.Cheat(Lie.NAN))
         case "leave":
             if who[0].up and who[0].runtime is not None:
                 who[0].inside(who[0].runtime.leave, "enough")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -227,6 +228,8 @@ class NumpyEngine:
             return None
         gradient = self._accumulated * np.float32(self.steering.at(step).train.num_microbatches / self._open)
         norm = float(np.linalg.norm(gradient))
+        if not math.isfinite(norm):
+            return norm
         factor = stage_clip_factor(norm, spec.optimizer.max_grad_norm, spec.layout.stages)
         self._update(gradient * factor, step)
         self._accumulated = np.zeros_like(gradient)
@@ -247,8 +250,10 @@ class NumpyEngine:
 
     def export_round(self, step: int, length: int, out: Array | None = None) -> Array:
         """How far this replica has moved, times its share of the round's microbatches."""
-        self.inner_step(step + length - 1)
+        norm = self.inner_step(step + length - 1)
         share = len(self.counted) / (self.steering.at(step).train.num_microbatches * length)
+        if not math.isfinite(norm or 0.0):
+            share = math.nan
         return np.multiply(flatten(self.moved(), self._names), np.float32(share), out=out)
 
     def apply_round(self, average: Array, step: int, length: int, learn: bool = True) -> None:

@@ -180,7 +180,12 @@ class NumpyShardGroup:
             else:
                 self._times = replace(times, backward=times.backward + busy)
             return JobResult(
-                *self._shard.compute(job, tensors), busy, self._times, *self._shard.received, self._shard.tally
+                *self._shard.compute(job, tensors),
+                busy,
+                self._times,
+                *self._shard.received,
+                self._shard.tally,
+                self._shard.not_finite,
             )
 
         return self._do(seconds, compute)

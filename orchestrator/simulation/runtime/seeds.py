@@ -20,7 +20,7 @@ from orchestrator.simulation.runtime.faults import begin
 from orchestrator.simulation.runtime.numpy_model import CountingTokens, Reference, base_spec, reference
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.simulation.seeds import TOTAL, parser, run_seeds
-from orchestrator.simulation.steps.seeds import names_of
+from orchestrator.simulation.steps.seeds import names_of, random_glitches
 from orchestrator.simulation.trace import Trace
 from sharding.config import AveragingConfig
 
@@ -53,7 +53,9 @@ def _reference(stages: int, steps: int, microbatches: int) -> Reference:
 def plan(seed: int) -> list[WorldFault]:
     """The faults of a seed."""
     rng = random.Random(f"faults {seed}")
-    return random_faults(rng, layout_of(seed))
+    layout = layout_of(seed)
+    faults = random_faults(rng, layout) + random_glitches(seed, names_of(layout), FAULTS_S)
+    return sorted(faults, key=lambda fault: fault.at)
 
 
 def layout_of(seed: int) -> tuple[int, ...]:

@@ -75,6 +75,8 @@ class Engine:
     inner_steps: int = 0
     kept: dict[int, Vector] = field(default_factory=dict)
     """Gradients of the step that have stayed here, by the number of their `KeptGradient`."""
+    glitches: int = 0
+    """Fault injection: this many of the next passes have a NaN."""
 
     @cached_property
     def passes(self) -> Passes:

@@ -8,7 +8,7 @@ from typing import Any
 
 from actors.faults.lies import Liar
 from actors.faults.trigger import Trigger, phases_of, step_of
-from actors.interface.fault_schedule import Fault, StepPhase
+from actors.interface.fault_schedule import Fault, Lie, StepPhase
 from actors.steps.core import events
 from actors.steps.leadership.leader_phase import LeaderPhase
 from actors.steps.protocol import StepProtocol
@@ -74,6 +74,8 @@ class FaultInjector:
             case "slow":
                 self._shards.engines[nodes[0].peer].speed = fault.value
                 kernel.after(fault.seconds, self._normal_speed, nodes[0].peer)
+            case "lie" if fault.lie is Lie.NAN:
+                self._shards.engines[nodes[0].peer].glitches += 1
             case "lie" if fault.lie is not None:
                 self.liars.setdefault(nodes[0].name, Liar()).begin(fault.lie)
             case "kill-shard":

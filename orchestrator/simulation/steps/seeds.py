@@ -18,8 +18,9 @@ from functools import partial
 from typing import Any
 
 from actors.interface.fault_schedule import Fault as Scheduled
-from actors.interface.fault_schedule import parse_all
+from actors.interface.fault_schedule import Lie, parse_all
 from actors.steps.core.setup import ConsensusConfig, LostStagePolicy, ScheduleName
+from actors.steps.core.step_state import FINITE_LEVEL
 from actors.steps.protocol import StepProtocol
 from orchestrator.simulation.faults import EFFECTS_BEFORE_DEATH, WorldFault
 from orchestrator.simulation.network import Quality
@@ -89,6 +90,13 @@ def random_fault(rng: random.Random, kind: str, names: list[str], seconds: float
     return WorldFault(at, kind, who, length, value)
 
 
+def random_glitches(seed: int, names: list[str], seconds: float) -> list[WorldFault]:
+    """Up to two NaNs within `seconds`, which are too few to end a run. They change no other fault of the seed."""
+    rng = random.Random(f"glitches {seed}")
+    times = [rng.uniform(MAX_BUILD_S, seconds) for _ in range(rng.choice([0, 0, 0, 0, 1, 2]))]
+    return [WorldFault(at, "lie", (rng.choice(names),), 0.0, lie=Lie.NAN) for at in times]
+
+
 def stage_dies(rng: random.Random, names: list[str], seconds: float) -> list[WorldFault]:
     """All holders of a stage die at nearly the same time within `seconds`, and come back one after the other."""
     at = rng.uniform(2.0, seconds)
@@ -123,6 +131,8 @@ def build(
     faults = random_faults(rng, names, FAULTS_S, rng.choice([2, 4, 4, 8]))
     if disk.random() < 0.3:
         faults += stage_dies(disk, [name for name in names if name.startswith(f"s{disk.randrange(len(layout))}")], 25.0)
+    if world.setup.newest_level >= FINITE_LEVEL:
+        faults += random_glitches(seed, names, FAULTS_S)
     return world, sorted(faults, key=lambda fault: fault.at)
 
 

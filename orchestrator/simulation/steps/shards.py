@@ -7,16 +7,18 @@ from collections.abc import Callable, Collection
 
 import numpy as np
 
+from actors.interface.fault_schedule import Lie
 from actors.shards.recompute import cost_of
 from actors.steps.core import effects, events
 from actors.steps.core.arrays import KeptGradient, digest
-from actors.steps.core.shard_jobs import Job, JobKind, Purpose
+from actors.steps.core.shard_jobs import Job, JobKind, NotFinite, Payload, Purpose
 from actors.steps.protocol import StepProtocol
 from actors.steps.state_transfer.chunks import ChunksInMemory
-from orchestrator.simulation.steps.exact_model import LENGTH, Engine, parameter_hash
+from orchestrator.simulation.steps.exact_model import LENGTH, NOISE, Engine, parameter_hash
 from orchestrator.simulation.steps.invariants import Invariants
 from orchestrator.simulation.steps.stores import Disks
 from orchestrator.simulation.world import DOWN, Condition, Node, World
+from sharding.finite import are_finite
 
 MAX_BUILD_S = 2.0
 """Building a stage takes up to this long."""
@@ -153,6 +155,8 @@ class Shards:
             case effects.Recompute():
                 job = Job(JobKind.FORWARD, effect.step, effect.index, Purpose.TRAIN, ())
                 self.submit(node, cost_of(effect) * self.job_seconds(job), lambda: engine.passes.recompute(effect))
+            case effects.Cheat(Lie.NAN):
+                engine.glitches += 1
             case effects.Cheat(lie):
                 self.submit(node, 0.0, lambda: engine.passes.cheat(lie))
             case effects.ExportGradient():
@@ -181,6 +185,18 @@ class Shards:
         before = (job.step - first) * node.core.context.setup.num_microbatches
 
         def work() -> events.Event:
+            if job.tests_values and not _is_finite(job.payload):
+                return events.Computed(job, (), 0.0, seconds * speed, not_finite=NotFinite.INPUT)
+            result = compute()
+            is_finite = not engine.glitches and _is_finite(result.tensors)
+            if engine.glitches:
+                engine.glitches -= 1
+                engine.accumulated[NOISE] = np.nan  # so a member that fails to discard its work is noticed
+            if job.tests_values and not is_finite:
+                return events.Computed(job, (), 0.0, seconds * speed, not_finite=NotFinite.RESULT)
+            return result
+
+        def compute() -> events.Computed:
             if job.kind in (JobKind.LOSS, JobKind.BACKWARD) and job.counts and before + job.index not in engine.counted:
                 self._invariants.check_commit(node, engine, first, "counts a microbatch with")
                 engine.count(job.step, stage, job.index, self._world.kernel.rng, before)
@@ -233,6 +249,10 @@ class Shards:
         engine.fetched.clear()
         self._invariants.check_parameters(node, engine, effect.commit)
         return events.StateLoaded(effect.commit, parameter_hash(node.core.stage, engine.parameters))
+
+
+def _is_finite(payload: Payload) -> bool:
+    return not isinstance(payload, tuple) or are_finite(part for part in payload if isinstance(part, np.ndarray))
 
 
 def _gradient(engine: Engine, request: effects.ExportGradient) -> events.Event:

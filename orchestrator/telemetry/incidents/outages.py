@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from actors.interface.fault_schedule import CHEATS, FaultKind, FaultTarget, parse
+from actors.interface.fault_schedule import CHEATS, FaultKind, FaultTarget, Lie, parse
 from actors.run_events.base import RunEvent, Severity
 from actors.run_events.driver import ParticipantAnswers, ParticipantKilled, ParticipantLost
 from actors.run_events.faults import FaultInjected
@@ -83,6 +83,8 @@ class Outages:
             case FaultInjected(participant=name, fault=fault) if name and parse(fault).what is FaultKind.LIE:
                 lie = parse(fault).lie
                 does = f"does wrong work from now on: {lie}" if lie in CHEATS else f"lies about its {lie}"
+                if lie is Lie.NAN:
+                    does = "computes one NaN"
                 text = f"{name} {does} (fault schedule)"
                 self._history.add(Notice(at, Severity.WARNING, name, at, is_settled=True, text=text))
             case FaultInjected(participant=name) if name:

@@ -25,6 +25,7 @@ NOTICED = {
     Lie.VOUCH: "a message of s1r0 (stage 1) is ignored (StateAttestation): it vouches for itself",
     Lie.PROPOSAL: "a proposal of s1r2 (stage 1) is refused: it ends the run before its last step",
     Lie.BALLOT: "s1r2 (stage 1) is removed for good: as the leader, it has proposed different decisions to others",
+    Lie.NAN: "s1r0 (stage 1) has computed a value that is not finite",
     Lie.SILENCE: "s1r0 (stage 1) for 2 s, and go around it",
 }
 

@@ -1,0 +1,252 @@
+"""What follows when a value is not finite: who is told, who is suspended, and when the run has diverged.
+
+A *glitch* is such a value in a member's own work. The member discards that work, and gets a *strike*. A member that
+receives such a value drops only the microbatch, and the strike goes to the sender.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from itertools import count
+
+from actors.run_events.planning import InputRefused, MemberGlitched, MemberSuspended
+from actors.steps.averaging.replica_round import ReplicaRound
+from actors.steps.consensus.committed_view import Voter
+from actors.steps.core.founders import counts_against, founders_among, is_contributor
+from actors.steps.core.hooks import DecisionChange
+from actors.steps.core.part import Part, on_message
+from actors.steps.core.shard_jobs import Purpose
+from actors.steps.core.step_state import StepContext
+from actors.steps.leadership.leader import Leader
+from actors.steps.member.self_report import SelfReport
+from actors.steps.pipeline.messages import Glitched, NotFiniteReceived
+
+# This many strikes within this many rounds suspend a member. Without local steps, a round is one step.
+MAX_STRIKES = 3
+REMEMBERED_ROUNDS = 20
+
+# The rounds of a first suspension. Each relapse doubles them, so a broken card soon costs next to nothing.
+FIRST_SUSPENSION = 4
+LONGEST_SUSPENSION = 1024
+
+MAX_TRIES = 30
+"""The strikes in one round after which a member is given up that the round keeps needing, as for its corpus."""
+MAX_ACCUSED = 2
+"""The neighbours that a member can accuse in one round, unless it is a founder that accuses contributors."""
+
+
+@dataclass
+class _Record:
+    """The recent strikes of one member."""
+
+    rounds: list[int] = field(default_factory=list)
+    """The rounds of the newest strikes that count beyond their round."""
+    last_strike: int = 0
+    """The round of the newest strike of any kind."""
+    returns_in: int = 0
+    """The first round after its suspension."""
+    next_suspension: int = FIRST_SUSPENSION
+
+
+def _lacks_work(change: DecisionChange, stage: int) -> bool:
+    """Whether a commit has nothing of a stage. A flowing round is committed even if all its replicas have glitched."""
+    record = change.decision.record
+    if record is None or record.local_steps is None or change.decision.details is None:
+        return False
+    work = record.work
+    return not any(work.get(member.name) for member in change.view_before.replicas(stage))
+
+
+class Glitches(Part):
+    """Reports this member's glitches, and counts everybody's strikes. Writes `context.suspended` and `unreliable`.
+
+    Each voter counts for itself, so a new leader knows the strikes, and no decision records them. A suspended member is
+    excluded from each round that can do without it. It keeps its vote and follows the commits, so it needs neither a
+    pardon nor an admission to work again.
+
+    Args:
+        context: shared state.
+        averaging: must not go on with work that is discarded.
+        self_report: tells the leader what is left.
+        leader: plans the lost work again, if this participant leads.
+    """
+
+    def __init__(self, context: StepContext, averaging: ReplicaRound, self_report: SelfReport, leader: Leader) -> None:
+        super().__init__(context)
+        self._averaging = averaging
+        self._self_report = self_report
+        self._leader = leader
+        self._numbers = count()
+        self._round = 0
+        self._records: dict[str, _Record] = {}
+        self._strikes: dict[str, set[tuple[str, int]]] = {}
+        """Member -> its strikes in this round, each as the sender and the number of the message."""
+        self._failures: dict[int, Counter[str]] = {}
+        """Stage -> the glitches of each founder since work of that stage was last committed."""
+        self._tested_stage: int | None = None
+        """The stage whose founders have to show whether they also fail without the contributors."""
+
+    def decided(self, change: DecisionChange) -> None:
+        """Let strikes and suspensions expire."""
+        context = self._context
+        if change.next_step or change.rolled_back:
+            self._round += 1
+            self._strikes.clear()
+            self._failures = {stage: found for stage, found in self._failures.items() if _lacks_work(change, stage)}
+            if self._tested_stage is not None and not _lacks_work(change, self._tested_stage):
+                self._tested_stage = None
+            self._records = {
+                peer: record
+                for peer, record in self._records.items()
+                if self._round < max(record.returns_in, record.last_strike) + REMEMBERED_ROUNDS
+            }
+            context.unreliable = set(self._records)
+            context.suspended = {peer for peer, record in self._records.items() if self._round < record.returns_in}
+        if self._tested_stage is not None:
+            context.suspended |= context.decision.contributors & context.view.peers
+
+    # What happens here
+
+    def glitched(self) -> None:
+        """Tell the voters. The report follows the message, so that the leader plans only once."""
+        self._averaging.abandon()
+        self._tell(Glitched(self._context.step_id, next(self._numbers)))
+        self._self_report.send()
+
+    def input_refused(self, sender: str, purpose: Purpose, index: int) -> None:
+        """Tell the voters, and the sender, whose user should know why it gets no more work."""
+        self._tell(NotFiniteReceived(self._context.step_id, next(self._numbers), sender, purpose, index), sender)
+
+    def _tell(self, message: Glitched | NotFiniteReceived, *others: str) -> None:
+        context = self._context
+        peers = {context.me.peer_id, *others, *(voter.peer_id for voter in context.view.voting)}
+        for peer in sorted(peers & context.peers.reachable):
+            context.send(peer, message)
+
+    # What members report
+
+    @on_message(Glitched)
+    def glitch_reported(self, sender: str, message: Glitched) -> None:
+        """A member has discarded its work."""
+        context = self._context
+        member = context.view.member(sender)
+        if member is None or not self._add_strike(sender, sender, message.number):
+            return
+        if self._tells_user(sender):
+            context.notify(MemberGlitched(context.step, context.named(sender)))
+        if not is_contributor(context, sender):
+            self._failures.setdefault(member.stage, Counter())[sender] += 1
+        self._remember(sender)
+        self._judge(member)
+        if not context.failed:
+            self._leader.work_dropped(sender)
+
+    @on_message(NotFiniteReceived)
+    def refusal_reported(self, sender: str, message: NotFiniteReceived) -> None:
+        """A member has dropped a microbatch. Nothing proves why, so most accusations count only in this round."""
+        context = self._context
+        accused = context.view.member(message.peer)
+        if accused is None or not self._may_accuse(sender, accused):
+            context.ignore("an accusation that does not count")
+            return
+        if not self._add_strike(message.peer, sender, message.number):
+            return
+        if self._tells_user(message.peer):
+            context.notify(InputRefused(context.step, context.named(message.peer), context.name(sender)))
+        if self._outranks(sender, message.peer):
+            self._remember(message.peer)
+        self._judge(accused)
+        if not context.failed:
+            self._leader.work_dropped(message.peer, (message.purpose, message.index))
+
+    def _tells_user(self, culprit: str) -> bool:
+        return self._context.me.peer_id in (culprit, self._context.leader.peer_id)
+
+    def _outranks(self, witness: str, accused: str) -> bool:
+        return is_contributor(self._context, accused) and not is_contributor(self._context, witness)
+
+    def _may_accuse(self, witness: str, accused: Voter) -> bool:
+        """A liar, or a card that decodes nothing correctly, must not have a whole stage excluded."""
+        context = self._context
+        member = context.view.member(witness)
+        if member is None or abs(member.stage - accused.stage) != 1:
+            return False
+        if self._outranks(witness, accused.peer_id):
+            return True
+        others = [peer for peer in self._strikes.keys() - {witness, accused.peer_id} if self._count(peer, witness)]
+        most = 1 if context.view.tolerated else MAX_ACCUSED
+        return counts_against(context, witness, accused.peer_id) and len(others) < most
+
+    # Strikes
+
+    def _count(self, peer: str, witness: str) -> int:
+        """Return how many of a member's strikes in this round a witness has reported."""
+        return sum(sender == witness for sender, _ in self._strikes.get(peer, ()))
+
+    def _add_strike(self, peer: str, witness: str, number: int) -> bool:
+        """Return False for a repeated message, and for a flood. Timeouts then repeat what was lost."""
+        strikes = self._strikes.setdefault(peer, set())
+        if (witness, number) in strikes or self._count(peer, witness) >= MAX_TRIES:
+            return False
+        strikes.add((witness, number))
+        self._records.setdefault(peer, _Record()).last_strike = self._round
+        self._context.unreliable.add(peer)
+        return True
+
+    def _remember(self, peer: str) -> None:
+        """Keep a strike beyond this round, and suspend the member if it has too many."""
+        context = self._context
+        record = self._records[peer]
+        recent = [past for past in record.rounds if self._round < past + REMEMBERED_ROUNDS]
+        record.rounds = [*recent, self._round][-MAX_STRIKES:]
+        if len(record.rounds) < MAX_STRIKES or self._round < record.returns_in:
+            return
+        if self._tells_user(peer):
+            context.notify(MemberSuspended(context.step, context.named(peer), record.next_suspension))
+        record.returns_in = self._round + record.next_suspension
+        record.next_suspension = min(2 * record.next_suspension, LONGEST_SUSPENSION)
+        context.suspended.add(peer)
+
+    def _judge(self, member: Voter) -> None:
+        """Leave a member out after its last strike. End the run if no founder can compute its stage."""
+        context = self._context
+        if len(self._strikes[member.peer_id]) >= MAX_STRIKES:
+            context.suspended.add(member.peer_id)
+        if member.peer_id in context.suspended:
+            self._leader.exclude([member.peer_id], "its values are repeatedly not finite")
+        failing = self._failing_founders(member)
+        if not failing:
+            return
+        contributors = context.decision.contributors
+        if contributors and self._tested_stage is None:
+            # A contributor's values can be finite, and yet so large that they overflow at a founder.
+            self._tested_stage = member.stage
+            self._failures.clear()
+            self._strikes.clear()
+            present = contributors & context.view.peers
+            context.suspended |= present
+            self._leader.exclude(sorted(present), "the founders test whether the run has diverged")
+        elif context.leader.peer_id == context.me.peer_id:
+            self._fail(member.stage, failing)
+
+    def _failing_founders(self, member: Voter) -> list[str]:
+        """Return the founders of a member's stage that fail again and again; none while another could take over."""
+        context = self._context
+        if is_contributor(context, member.peer_id):
+            return []
+        replicas = {replica.peer_id for replica in context.view.replicas(member.stage)}
+        founders = founders_among(context, replicas & context.peers.reachable)
+        failures = self._failures.get(member.stage, Counter())
+        if all(failures[peer] >= MAX_STRIKES for peer in founders):
+            return founders
+        is_needed = member.peer_id in context.plan.workers
+        is_given_up = len(self._strikes[member.peer_id]) >= MAX_TRIES and is_needed
+        return [member.peer_id] if is_given_up and not context.view.tolerated else []
+
+    def _fail(self, stage: int, peers: list[str]) -> None:
+        context = self._context
+        context.fail_diverged(
+            f"the values of stage {stage} are repeatedly not finite at {context.names(peers)}; "
+            "lower optimizer.lr if the loss has risen, and otherwise check the hardware"
+        )

@@ -1,0 +1,61 @@
+"""Testing the passes of a stage for NaN and infinite values. It needs no torch, so simulated engines use it too."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+CHUNK = 1 << 18
+"""The elements that are tested at once, so that a whole gradient needs no mask of its size."""
+
+
+class InputNotFiniteError(ArithmeticError):
+    """A pass was not begun, because a neighbour's activation or gradient is not finite. All ranks raise it."""
+
+
+def are_finite(arrays: Iterable[npt.NDArray[Any]]) -> bool:
+    """Whether all floating-point values in these arrays are finite."""
+    vectors = (array.reshape(-1) for array in arrays if array.dtype.kind == "f")
+    return all(np.isfinite(flat[at : at + CHUNK]).all() for flat in vectors for at in range(0, len(flat), CHUNK))
+
+
+class FiniteGuard:
+    """What one rank has found in a pass.
+
+    A bad input ends the pass before anything is accumulated, so the ranks have to agree on it. A bad result is only
+    noted, and the pass goes on: the other ranks wait for this one in their collective calls.
+
+    Args:
+        on_all_ranks: returns whether its argument is true on every rank. A collective call.
+    """
+
+    def __init__(self, on_all_ranks: Callable[[bool], bool] = bool) -> None:
+        self._on_all_ranks = on_all_ranks
+        self.is_on = False
+        """Whether the pass under way is tested."""
+        self.has_bad_result = False
+        """Whether this rank has computed something that is not finite in its last pass."""
+
+    @contextmanager
+    def during_pass(self, *, is_on: bool = True) -> Iterator[None]:
+        """Test one pass."""
+        self.is_on = is_on
+        self.has_bad_result = False
+        try:
+            yield
+        finally:
+            self.is_on = False
+
+    def test_input(self, is_finite: Callable[[], bool]) -> None:
+        """Raise InputNotFiniteError unless the input is finite on every rank. A collective call."""
+        if self.is_on and not self._on_all_ranks(is_finite()):
+            raise InputNotFiniteError
+
+    def test_result(self, is_finite: Callable[[], bool]) -> None:
+        """Note a result that is not finite."""
+        if self.is_on and not is_finite():
+            self.has_bad_result = True
