@@ -21,7 +21,7 @@ class LocalOverride:
     """Values for one participant or one stage that replace the common ones: dissimilar machines can serve one stage."""
 
     who: str = ""
-    """A participant's name, `stage-2`, or `stage-2/1` (the second replica of stage 2)."""
+    """A participant's name, `stage-2`, `stage-2/1` (the second replica of stage 2), or `holders`."""
     data_parallel: Ranks | None = None
     """Data parallel ranks."""
     tensor_parallel: Ranks | None = None

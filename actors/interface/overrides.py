@@ -24,7 +24,7 @@ def holder_settings(section: Section, name: str, stage: int, replica: int) -> Se
     The common `local` and that of its stage describe machines with GPUs. What they say of devices is left out, and only
     entries for `holders` or for this participant change that.
     """
-    own = {HOLDERS, name, f"stage-{stage}/{replica}"}
+    own: set[str] = {HOLDERS, name, f"stage-{stage}/{replica}"}
     common = apply_overrides(section, {*own, f"stage-{stage}"})
     if isinstance(section, LocalConfig):
         plain = LocalConfig(

@@ -120,6 +120,11 @@ class ParticipantSpec(ParticipantSections):
         return sorted((peer_id, name, stage) for (peer_id, stage), (name, _, _) in pairs)
 
     @property
+    def is_holder(self) -> bool:
+        """Whether it keeps the state of an open stage without computing it; see `layout.holders`."""
+        return self.spare and self.stage.assigned and self.layout.holders_of(self.stage.index) > 0
+
+    @property
     def actor_name(self) -> str:
         """Name in the Ray dashboard."""
         place = f"stage-{self.stage.index}" if self.stage.assigned else "joins"

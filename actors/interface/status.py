@@ -65,6 +65,8 @@ class ParticipantStatus:
     """Names of the members that suspect it."""
     devices: str = ""
     """What its shards compute on, and with which type; empty until they are built."""
+    is_holder: bool = False
+    """Whether it is a founder that keeps the state of an open stage without computing it."""
 
 
 @dataclass(frozen=True)

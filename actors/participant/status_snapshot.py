@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import islice
 from typing import Protocol
 
@@ -28,6 +29,7 @@ from actors.steps.consensus.commit_record import CommitRecord, StepProfile, add_
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT
 from actors.steps.consensus.holdings import group_of, holdings_of, largest_share
+from actors.steps.core.founders import is_holder
 from actors.steps.core.level_rules import member_levels
 from actors.steps.core.stage_assignment import without_stand_in
 from actors.steps.core.steering_rules import why_not_steerable
@@ -91,7 +93,7 @@ def describe_run(
         commit=max(0, protocol.commit) if protocol else 0,
         observer=spec.name,
         failure=runtime.failure,
-        participants=_members(runtime, core),
+        participants=_members(runtime, core, protocol),
         links=links,
         events=_newest_events(runtime.log),
         refused={**runtime.transport.refused, **core.refused},
@@ -220,12 +222,20 @@ def _names(core: Membership, peers: set[str]) -> tuple[str, ...]:
     return tuple(sorted(core.records[peer].name for peer in peers if peer in core.records))
 
 
-def _members(runtime: DescribedRuntime, core: Membership) -> tuple[ParticipantStatus, ...]:
+def _members(
+    runtime: DescribedRuntime, core: Membership, protocol: StepProtocol | None
+) -> tuple[ParticipantStatus, ...]:
     known = [record for record in core.records.values() if 0 <= record.stage < runtime.spec.layout.stages]
     known.sort(key=lambda record: (record.stage, record.name, record.peer_id))
     layout = runtime.spec.layout
     stages = partition(runtime.spec.model, layout.stages, layout.layers_per_stage)
-    return tuple(_describe(runtime, core, record, stages[record.stage]) for record in known)
+    members = []
+    for record in known:
+        member = _describe(runtime, core, record, stages[record.stage])
+        if layout.has_holders and protocol is not None and is_holder(protocol.context, record.peer_id):
+            member = replace(member, is_holder=True)
+        members.append(member)
+    return tuple(members)
 
 
 def _describe(runtime: DescribedRuntime, core: Membership, record: MemberRecord, stage: StageSpec) -> ParticipantStatus:

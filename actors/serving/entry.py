@@ -254,7 +254,7 @@ class Entry:
     def _route(self, answer: Answer, version: int) -> tuple[str, ...]:
         load = Counter(peer for one in self._by_number.values() if one.attempt for peer in one.attempt.opened.route)
         stages = self._replicas.with_version(version, answer.refusals)
-        avoided = answer.suspects | self._replicas.unresponsive
+        avoided = answer.suspects | self._replicas.unresponsive | self._context.situation.holders
         fastest = fastest_route(stages, load, avoided)
         for prefix in self._cached(answer, version) if fastest else ():
             hops = [{one: stage[one]} if one in stage else {} for one, stage in zip(prefix.route, stages, strict=True)]

@@ -31,6 +31,8 @@ class Situation:
     level: int = FIRST_LEVEL
     others: tuple[int, ...] = ()
     """The versions of `ServingSetup.others` that its shards have loaded."""
+    holders: frozenset[str] = frozenset()
+    """The holders of an open run, which routes pass only if there is no other way."""
 
 
 @dataclass(frozen=True)

@@ -13,6 +13,7 @@ from actors.interface.spec import ParticipantSections, ParticipantSpec, step_set
 from actors.serving.cache_room import MAX_PARKED_STATES
 from actors.serving.messages import MAX_VERSIONS
 from actors.steps.pipeline.schedules import schedule_of
+from actors.steps.state_transfer.provider import kept_averages
 from sharding.devices import BF16_CAPABILITY
 from sharding.generation.batch import cache_bytes_per_token
 from sharding.generation.memory import serving_memory
@@ -20,8 +21,12 @@ from sharding.local_config import LocalConfig
 from sharding.measurement.amd import amd_cards
 from sharding.measurement.nvidia import Card, find_driver
 from sharding.plan.memory import Duties, MemoryEstimate, Microbatches, estimate_memory
-from sharding.plan.partition import StageSpec
+from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.sections import Sections
+
+HOLDER_IN_FLIGHT = 4
+"""The microbatches whose activations a holder is expected to keep. If it has to compute, its CPU is the slowest part of
+the pipeline, so gradients return before it has done many more forward passes."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +69,20 @@ class Shortage:
 
 def participant_memory(spec: ParticipantSpec) -> MemoryEstimate:
     """Return what each shard of a participant needs."""
-    return member_memory(spec, spec.stage, on_gpu=spec.needs.gpus > 0)
+    estimate = holder_memory if spec.is_holder else member_memory
+    return estimate(spec, spec.stage, on_gpu=spec.needs.gpus > 0)
+
+
+def holder_memory(run: ParticipantSections, stage: StageSpec, *, on_gpu: bool = False) -> MemoryEstimate:
+    """Return the same for a holder, which may have to compute its stage, and keeps the newest averages."""
+    layout = dataclasses.replace(run.layout, replicas=max(2, run.layout.holders))
+    in_flight = min(HOLDER_IN_FLIGHT, schedule_of(run.train).in_flight(layout.stages))
+    train = dataclasses.replace(run.train, local_snapshot_interval=1, max_in_flight=in_flight)
+    estimate = member_memory(dataclasses.replace(run, layout=layout, train=train), stage, on_gpu=on_gpu)
+    average = math.ceil(trained_parameters(run.model, stage) * run.averaging.bits / 8)
+    kept = kept_averages(average) * average // run.local.world_size
+    machine = dataclasses.replace(estimate.machine, averaging=estimate.machine.averaging + kept)
+    return MemoryEstimate(machine, estimate.gpu)
 
 
 def member_memory(run: ParticipantSections, stage: StageSpec, *, on_gpu: bool) -> MemoryEstimate:

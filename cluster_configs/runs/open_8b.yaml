@@ -8,7 +8,8 @@ model:
   vocab_size: 128256
 layout:
   stages: 8
-  replicas: 5  # the founders. As contributors come, all but one of each stage move to the reserved one
+  replicas: 5  # the founders with a GPU. As contributors come, they move to the reserved stage
+  holders: 2  # founders without a GPU, which keep the state of each open stage
   reserved_stages: [-1]  # no stranger gets it. Two founding sites need one each, such as [0, -1]
 public:
   min_up_mbps: 10
@@ -16,6 +17,7 @@ public:
 local:
   dtype: auto
   activation_checkpointing: true
+  overrides: [{who: holders, threads: 8}]  # they compute a pass again when contributors disagree
 codec:
   name: transform
   ratio: 64
@@ -34,7 +36,7 @@ train:
   microbatch_size: 1
   seq_len: 4096
   validate_every: 1024
-  local_snapshot_interval: 256
+  local_snapshot_interval: 256  # for contributors; founders write one in every round
   on_stage_lost: rollback
   max_spike_rollbacks: 10
 optimizer:  # many replicas lose less with Muon, and with a short memory of its momentum
@@ -49,7 +51,7 @@ checkpoint:
   # url: s3://bucket/folder
   # resume: ${checkpoint.url}
   keep_model: true  # without invitations, in outputs/models/
-  interval: 256  # each replica uploads its part of about 20 GB a stage
+  interval: 256  # founders upload about 20 GB a stage
   # Damage may be noticed late, and the newest three cover half a day. Together these take about 5 TB:
   keep_every_n: 1536  # about one a day, if a round of 16 steps takes 16 minutes
   keep_hours: 672  # for four weeks

@@ -1,12 +1,13 @@
 # The small twin of open_8b.yaml, for one machine: several replicas of each stage, local steps with Muon, averages of
 # 4 bits, the same codec, checks and sealed checkpoints. Try what a lost home costs:
-#   tessera simulate --config open_small.yaml 'faults=[kill stage-1/2 at step 16]'
+#   tessera simulate --config open_small.yaml 'faults=[kill stage-1/1 at step 16]'
 model:
   preset: tiny-1.5m
   num_layers: 4
 layout:
   stages: 2
-  replicas: 3
+  replicas: 2
+  holders: 2  # they keep the state of the first stage without computing it
   max_model_share: 0.6
   reserved_stages: [-1]  # while it runs, `tessera ticket --public` lets others contribute to the first stage
 codec:

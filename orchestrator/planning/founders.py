@@ -6,11 +6,15 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
+from actors.interface.overrides import holder_settings
+from actors.interface.spec import ParticipantSections
+from actors.shards.memory_fit import holder_memory
 from actors.transport.emulation.shaping import OVERHEAD
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.layouts.placement import stages_of
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.telemetry.format.text import count, flops, layers, size
+from sharding.plan.partition import StageSpec
 
 
 @dataclass(frozen=True)
@@ -35,10 +39,15 @@ class Founders:
 
     reserved: list[ReservedStage]
     open_stages: int
-    """Each of them needs one founder."""
+    """Each of them needs one founder that computes, unless it has holders."""
     machines: int
+    """The number of machines that compute, once contributors carry the open stages."""
     replicas: int
     """The `layout.replicas` that starts at least this many machines."""
+    holders: int = 0
+    """The number of holders of all open stages together. They need no GPU."""
+    holder_memory_gib: float = 0.0
+    """The main memory of the largest holder."""
 
 
 def founders_of(plan: RunPlan) -> Founders | None:
@@ -64,8 +73,29 @@ def founders_of(plan: RunPlan) -> Founders | None:
             )
         )
     open_stages = len(stages) - len(reserved)
-    machines = open_stages + sum(one.machines for one in found)
-    return Founders(found, open_stages, machines, math.ceil(machines / len(stages)))
+    holders = open_stages * plan.config.layout.holders
+    machines = sum(one.machines for one in found)
+    memory = 0
+    if holders:
+        memory = max(_holder_bytes(plan, stage) for stage in stages if stage.index not in reserved)
+    else:
+        machines += open_stages
+    return Founders(found, open_stages, machines, math.ceil(machines / len(stages)), holders, memory / 2**30)
+
+
+def _holder_bytes(plan: RunPlan, stage: StageSpec) -> int:
+    """Return the memory that a stage's holder checks at its start."""
+    config = plan.chosen
+    local = holder_settings(config.local, "", stage.index, -1)
+    sections = ParticipantSections.taken_from(
+        config,
+        model=plan.costs.model,
+        local=local,
+        layout=replace(config.layout, stages=stage.stages),
+        train=plan.best.layout.applied_to(config.train),
+        checkpoint=replace(config.checkpoint, url=config.checkpoint.url or "store"),  # it is often named after the plan
+    )
+    return holder_memory(ParticipantSections(**sections), stage).machine.total * local.world_size
 
 
 def founder_notes(plan: RunPlan) -> Iterator[str]:
@@ -80,7 +110,14 @@ def founder_notes(plan: RunPlan) -> Iterator[str]:
             "and more for their averages."
         )
     started = founders.replicas * plan.best.layout.stages
+    needed = f"Each other stage needs one founder, so the founders need {founders.machines:,} machines."
+    if founders.holders:
+        needed = (
+            f"The other stages need holders, {founders.holders:,} in all, each with up to "
+            f"{size(founders.holder_memory_gib * 2**30)} of main memory and no GPU. Beside them, the founders need "
+            f"{founders.machines:,} machines."
+        )
     yield (
-        f"Each other stage needs one founder, so the founders need {founders.machines:,} machines. "
+        f"{needed} "
         f"layout.replicas={founders.replicas} starts {started:,}, which move to reserved stages as contributors come."
     )

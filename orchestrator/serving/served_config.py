@@ -84,6 +84,8 @@ def served_config(
         layer.setdefault("layout", {})["replicas"] = 1
     config = load(path, [*overrides, *NO_TRAINING, *NO_DATA], layers=[verbatim(layer)])
     config = dataclasses.replace(config, serve=with_codec(config.serve, trained_with))
+    if config.site.starts_all:  # a training run's config may have holders, for which there is nothing to do here
+        config = dataclasses.replace(config, layout=dataclasses.replace(config.layout, holders=0))
     if run and config.run_id == run and not config.site.starts_all:  # its votes and its report would be used
         raise ConfigError(
             f"This invitation is that of the training. Repeat its `tessera invite` with run_id={run}-serve and another "

@@ -49,7 +49,7 @@ def test_a_stranger_types_one_line_and_stays_through_changes_and_a_resume(tmp_pa
 
 
 def test_the_twin_loses_a_home_between_two_rounds_equals_the_reference_and_is_verified(cluster):
-    kill = "faults=[kill stage-1/1 at step 16]"
+    kill = "faults=[kill stage-1/1 600s at step 16]"  # with its snapshot, it could be back within the round
     code, output = cluster.run("simulate", *EXACT, kill, "--config", TWIN, run_id="twin")
     assert code == 0, output
 
@@ -61,4 +61,5 @@ def test_the_twin_loses_a_home_between_two_rounds_equals_the_reference_and_is_ve
     run_local_steps(config, rounds, OpenTokens(config.data, config.train)(), steps.append, threads=1)
     losses = [step["loss"] for step in cluster.report("twin")["steps"]]
     assert losses == pytest.approx([step.loss for step in steps[:-1]], rel=1e-5)
+    assert [one["stage"] for one in cluster.report("twin")["participants"] if one["holder"]] == [0, 0]
     assert main(["verify", folder]) == 0

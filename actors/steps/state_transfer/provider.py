@@ -40,6 +40,11 @@ IDLE_FLOORS = 6.0
 """Shortest timeouts without a request after which the state is dropped."""
 
 
+def kept_averages(nbytes: int) -> int:
+    """Return how many averages of this size a provider keeps."""
+    return min(MAX_AVERAGES, max(2, MAX_AVERAGE_BYTES // nbytes))
+
+
 def may_receive(context: StepContext, peer: str) -> bool:
     """Whether the committed log gives this stage to a peer. If not, the peer is told."""
     stage = context.me.stage
@@ -240,8 +245,7 @@ class StateProvider(Part):
             codec_learns=last.codec_learns,
         )
         self._averages[last.commit] = _Kept(average, offer)
-        most = min(MAX_AVERAGES, max(2, MAX_AVERAGE_BYTES // nbytes))
-        while len(self._averages) > most:
+        while len(self._averages) > kept_averages(nbytes):
             del self._averages[next(iter(self._averages))]
 
     @on_message(ChunkRequest)

@@ -276,7 +276,8 @@ class LayoutForecasts:
             check(run)
         except ConfigError:
             return False
-        return run_shape(run).can_begin(sum(map(len, layout.groups)) + layout.stages * places.spares)
+        standing_by = sum(places.spares + places.holders_of(stage) for stage in range(layout.stages))
+        return run_shape(run).can_begin(sum(map(len, layout.groups)) + standing_by)
 
     def least_seconds(self, placement: Placement) -> float:
         """Return a bound below any `estimate` of a placement: its slowest stage, and an average over the best links."""

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 import ray
 from ray._private.state import available_resources_per_node  # a developer API; Ray has no other source of these figures
@@ -27,6 +28,7 @@ class Machine:
     gpus: float
     free_cpus: float
     free_gpus: float
+    node_id: str = field(default="", compare=False)
 
     def room_for(self, needs: ShardNeeds) -> int:
         """Return how many participants with these needs fit into what is free."""
@@ -50,8 +52,11 @@ def machines() -> list[Machine]:
             host = node["NodeManagerHostname"]
             total = node["Resources"]
             left = free.get(node["NodeID"], {})
-            figures = [source.get(kind, 0.0) for source in (total, left) for kind in ("CPU", "GPU")]
-            found.append(Machine(address if host == address else f"{host}, {address}", *figures))
+            cpus, gpus, free_cpus, free_gpus = (
+                source.get(kind, 0.0) for source in (total, left) for kind in ("CPU", "GPU")
+            )
+            name = address if host == address else f"{host}, {address}"
+            found.append(Machine(name, cpus, gpus, free_cpus, free_gpus, node["NodeID"]))
     return found
 
 
@@ -67,13 +72,53 @@ def describe(machines: Sequence[Machine]) -> str:
     return f"{text} and {len(ranked) - MAX_LISTED} other machines" if len(ranked) > MAX_LISTED else text
 
 
+def spread_holders(
+    holders: Sequence[tuple[int, ShardNeeds]], available: Sequence[Machine], placed: Sequence[tuple[str, ShardNeeds]]
+) -> list[str]:
+    """Return the id of each holder's node; empty for one that has no room, so that Ray may start a node for it.
+
+    Ray would pack them, since they reserve little. But each takes much memory, and those of a stage must not fail
+    together. So each gets a machine without another holder of its stage, and with few participants for its size.
+
+    Args:
+        holders: the stage and the needs of each.
+        available: the machines of the cluster. Ray may not have subtracted what `placed` has reserved yet.
+        placed: the node and the needs of each other participant.
+    """
+    participants = Counter(node_id for node_id, _ in placed)
+    left = {}
+    for machine in available:
+        reserved = sum(needs.shards * needs.cpus for node_id, needs in placed if node_id == machine.node_id)
+        left[machine.node_id] = replace(machine, free_cpus=min(machine.free_cpus, machine.cpus - reserved))
+    of_stage = Counter[tuple[str, int]]()
+    chosen = []
+    for stage, needs in holders:
+        ranks = {
+            node_id: (of_stage[node_id, stage], (participants[node_id] + 1) / machine.cpus)
+            for node_id, machine in left.items()
+            if machine.room_for(needs) > 0
+        }
+        best = min(ranks, key=ranks.__getitem__, default="")
+        chosen.append(best)
+        if best:
+            of_stage[best, stage] += 1
+            participants[best] += 1
+            left[best] = replace(left[best], free_cpus=left[best].free_cpus - needs.shards * needs.cpus)
+    return chosen
+
+
 class NoRoomError(ConfigError):
     """The cluster has no room for all participants; the message says what they need, and what the machines have."""
 
 
 @contextlib.contextmanager
 def reserved_nodes(
-    needs: Sequence[ShardNeeds], timeout_s: float, show_phase: Callable[[str], None], *, here: bool = False
+    needs: Sequence[ShardNeeds],
+    timeout_s: float,
+    show_phase: Callable[[str], None],
+    *,
+    here: bool = False,
+    holders: Mapping[int, int] | None = None,
 ) -> Iterator[list[str]]:
     """Reserve room for participants until the block ends; yield the id of each one's node.
 
@@ -85,17 +130,30 @@ def reserved_nodes(
         timeout_s: how long to wait for room.
         show_phase: displays what is being waited for.
         here: take the node of this process, which has the participants' files and their port.
+        holders: the place of each holder in `needs` -> its stage. They are placed last, by `spread_holders`.
 
     Raises NoRoomError.
     """
     node = {f"node:{ray.util.get_node_ip_address()}": 0.001} if here and len(machines()) > 1 else {}
-    groups = [placement_group([bundle | node for bundle in one.bundles()], "STRICT_PACK") for one in needs]
+    holders = holders or {}
+    groups = {
+        place: placement_group([bundle | node for bundle in one.bundles()], "STRICT_PACK")
+        for place, one in enumerate(needs)
+        if place not in holders
+    }
     try:
-        _wait(groups, needs, timeout_s, show_phase)
-        yield [_node(group) for group in groups]
+        _wait(list(groups.values()), [needs[place] for place in groups], timeout_s, show_phase)
+        if holders:
+            placed = [(_node(group), needs[place]) for place, group in groups.items()]
+            chosen = spread_holders([(stage, needs[place]) for place, stage in holders.items()], machines(), placed)
+            for place, node_id in zip(holders, chosen, strict=True):
+                selector = [{"ray.io/node-id": node_id}] * needs[place].shards if node_id else None
+                groups[place] = placement_group(needs[place].bundles(), "STRICT_PACK", bundle_label_selector=selector)
+            _wait(list(groups.values()), [needs[place] for place in groups], timeout_s, show_phase)
+        yield [_node(groups[place]) for place in range(len(needs))]
     finally:
         with contextlib.suppress(ray.exceptions.RayError):
-            for group in groups:
+            for group in groups.values():
                 remove_placement_group(group)
 
 

@@ -127,7 +127,9 @@ def launch(
     before = held_before(config, tell)
     specs = [dataclasses.replace(_with_faults(config, report, spec), held_before=before) for spec in specs]
     needs = [spec.needs for spec in specs]
-    with reserved_nodes(needs, config.ray.placement_timeout_s, show_phase, here=config.mesh.hosted) as nodes:
+    holders = {place: spec.stage.index for place, spec in enumerate(specs) if spec.is_holder}
+    timeout_s = config.ray.placement_timeout_s
+    with reserved_nodes(needs, timeout_s, show_phase, here=config.mesh.hosted, holders=holders) as nodes:
         started.extend(
             LaunchedParticipant(spec, _create_actor(spec, node)) for spec, node in zip(specs, nodes, strict=True)
         )

@@ -38,13 +38,13 @@ def room(config: RunConfig, status: MeshStatus, stuck: Set[str] = frozenset()) -
     members = {one.name for one in (*status.votes, *status.non_voters)}
     speeds: list[list[float]] = [[] for _ in range(config.layout.stages)]
     for one in status.participants:
-        if one.name in members:
+        if one.name in members and not one.is_holder:
             speeds[one.stage].append(one.tokens_per_s)
     reserved = config.layout.reserved
     opened = [replicas for stage, replicas in enumerate(speeds) if stage not in reserved]
     here = present(status) - stuck
     coming = len(here - members)
-    fed = sum(max(1, len(replicas) // SOURCES) for replicas in opened) - coming
+    fed = sum(max(1, (len(replicas) + config.layout.holders) // SOURCES) for replicas in opened) - coming
     if config.public.max_contributors:
         used = config.public.max_contributors - len(here)
     else:

@@ -143,6 +143,9 @@ def _node(member: Mapping[str, Any], place: tuple[float, float], speed: Mapping[
     held = f"{count(member['parameters'])} parameters, {share(member['share'])} of the model"
     second = f"{count(rate)} tokens/s" if state == "active" and rate else state
     lines = [name, f"stage {member['stage']}, {state}", held, f"{count(rate)} tokens/s"]
+    if member.get("holder"):
+        second = "holder" if state == "active" else f"holder, {state}"
+        lines[-1] = "holder: it computes only if nobody else of its stage can"
     lines += [member["devices"]] if member.get("devices") else []
     return tag(
         "g",

@@ -119,6 +119,7 @@ class ParticipantTimeline:
             "head": status.head,
             "state": status.state,
             "devices": status.devices,
+            "holder": status.is_holder,
             "tokens_per_s": status.tokens_per_s,
             "first_seen": self.segments[0].start,
             "last_seen": self.segments[-1].end,

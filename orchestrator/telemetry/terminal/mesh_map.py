@@ -207,7 +207,7 @@ def _participants(status: MeshStatus) -> Table:
                 layer_bar(member, total),
                 what.replace("embedding", "emb").replace("layers ", "").replace("layer ", ""),
                 share(member.share),
-                count(member.tokens_per_s),
+                "holder" if member.is_holder else count(member.tokens_per_s),
                 Text(state, colour),
             )
     return table
@@ -325,7 +325,9 @@ def _events(status: MeshStatus) -> list[Text]:
 def _named(member: ParticipantStatus, *, speed: bool, hosted: bool) -> Text:
     state, mark, colour = look_of(member.state, hosted=hosted)
     text = Text(f"{mark} ", colour).append(shorten(member.name, 20), "default")
-    if speed and member.state == "active" and member.tokens_per_s > 0:
+    if member.is_holder:
+        text.append(" holder", "dim")
+    elif speed and member.state == "active" and member.tokens_per_s > 0:
         return text.append(f" {count(member.tokens_per_s)}/s", "dim")
     return text if member.state == "active" else text.append(f" {state}", colour)
 

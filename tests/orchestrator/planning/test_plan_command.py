@@ -8,12 +8,14 @@ from typing import Any
 
 import pytest
 
+from actors.shards.memory_fit import participant_memory
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.planning.layouts.forecasts import LayoutForecasts
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.limits import LimitKind, SpeedLimit, speed_limit
 from orchestrator.planning.run_plan import configured_run, setting_changes
+from orchestrator.run.participants.specs import initial_specs
 from sharding.plan.partition import partition
 
 SMALL = [
@@ -133,3 +135,17 @@ def test_the_plan_of_an_open_run_starts_only_the_founders(tmp_path: Path, capsys
     needed = reserved["machines"] + best["stages"] - 1
     assert layout.stages * (layout.replicas - 1) < needed <= layout.stages * layout.replicas
     assert any(f"the founders need {needed} machines" in note for note in found["notes"])
+
+
+def test_the_plan_counts_holders_with_the_memory_that_train_checks(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    people = tmp_path / "people.yaml"
+    people.write_text("- {name: home, count: 12, tokens_per_s: 100, up_mbps: 100}\n")
+    given = ["layout.reserved_stages=[-1]", "layout.holders=2", "model.vocab_size=512", f"checkpoint.url={tmp_path}"]
+    found = json.loads(plan(capsys, *given, "--participants", str(people), "--json"))
+    founders = found["founders"]
+    assert founders["machines"] == founders["reserved"][0]["machines"]
+    specs = initial_specs(load(None, [*SMALL, *given, *found["settings"].split()]))
+    needed = [participant_memory(spec).machine.total / 2**30 for spec in specs if spec.is_holder]
+    assert (founders["holders"], founders["holder_memory_gib"]) == (len(needed), max(needed))

@@ -11,7 +11,7 @@ import pytest
 from actors.interface.spec import ParticipantSpec, step_setup
 from actors.shards.memory_fit import FreeMemory, participant_memory, shortage, stage_capacity
 from orchestrator.config.loading import load
-from orchestrator.run.cluster.machines import Machine, room_for
+from orchestrator.run.cluster.machines import Machine, room_for, spread_holders
 from orchestrator.run.cluster.memory_check import GIB, TooLittleMemoryError, check_memory
 from orchestrator.run.cluster.shard_resources import choose_resources
 from orchestrator.run.participants.specs import initial_specs
@@ -92,7 +92,10 @@ MACHINES = {
 @pytest.mark.parametrize("path", sorted(RUNS.glob("*.yaml")), ids=lambda path: path.stem)
 def test_each_run_config_fits_its_machines(path: Path) -> None:
     machines = {
-        str(number): (Machine(str(number), cpus, gpus, cpus, gpus), FreeMemory(memory * GIB, (gpu * GIB,) * int(gpus)))
+        str(number): (
+            Machine(str(number), cpus, gpus, cpus, gpus, str(number)),
+            FreeMemory(memory * GIB, (gpu * GIB,) * int(gpus)),
+        )
         for number, (cpus, gpus, memory, gpu) in enumerate(MACHINES[path.stem])
     }
     config = load(loadable(path), ["run_id=fits"])
@@ -101,6 +104,8 @@ def test_each_run_config_fits_its_machines(path: Path) -> None:
         config, config.layout.stages * config.layout.replicas, [machine for machine, _ in machines.values()]
     )
     group = sorted(initial_specs(config), key=lambda one: (-one.needs.gpus * one.needs.shards, one.needs.gpus))
+    holders = [spec for spec in group if spec.is_holder]
+    group = [spec for spec in group if not spec.is_holder]
     free, places = {name: machine for name, (machine, _) in machines.items()}, []
     for spec in group:
         name = next(name for name, machine in free.items() if room_for([machine], spec.needs))
@@ -108,7 +113,9 @@ def test_each_run_config_fits_its_machines(path: Path) -> None:
         one = free[name]
         free[name] = dataclasses.replace(one, free_cpus=one.free_cpus - used[0], free_gpus=one.free_gpus - used[1])
         places.append(name)
-    check_memory(group, places, {name: memory for name, (_, memory) in machines.items()})
+    placed = [(name, spec.needs) for name, spec in zip(places, group, strict=True)]
+    places += spread_holders([(spec.stage.index, spec.needs) for spec in holders], list(free.values()), placed)
+    check_memory([*group, *holders], places, {name: memory for name, (_, memory) in machines.items()})
 
 
 def test_auto_means_fp32_on_cards_without_bf16() -> None:
