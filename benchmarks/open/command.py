@@ -1,11 +1,11 @@
-"""scripts/bench open [--only predicted|messages|virtual|journey ...] [--json PATH]"""
+"""scripts/bench open [--only predicted|messages|virtual|rough|journey ...] [--json PATH]"""
 
 from __future__ import annotations
 
 import argparse
 import sys
 
-from benchmarks.open import journey, predicted, virtual_homes
+from benchmarks.open import journey, predicted, rough, virtual_homes
 from benchmarks.open.long_round import LongRound
 
 ROUNDS = {"": (300, 8, 2048, 128), "_1000_members": (1000, 8, 2048, 32)}
@@ -30,6 +30,7 @@ PARTS = {
     "predicted": predicted.figures,
     "messages": _messages,
     "virtual": virtual_homes.figures,
+    "rough": rough.figures,
     "journey": journey.figures,
 }
 

@@ -26,7 +26,7 @@ from actors.steps.protocol import StepProtocol
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.seeds import parser, run_seeds
-from orchestrator.simulation.steps.seeds import play, random_faults
+from orchestrator.simulation.steps.seeds import play, random_faults, random_glitches
 from orchestrator.simulation.steps.world import StepWorld, few_for
 from orchestrator.simulation.trace import Trace
 from orchestrator.simulation.world import Condition, Node
@@ -34,7 +34,7 @@ from sharding.config import AveragingConfig, LayoutConfig
 from sharding.train_config import ScheduleName
 
 Member = Node[StepProtocol]
-FAULTS_S = 40.0
+FAULTS_S = 30.0
 
 
 class OpenStepWorld(StepWorld):
@@ -133,14 +133,14 @@ class FlowWorld(OpenStepWorld):
         flow = node.core.context.plan.flow
         life = (node.name, node.generation, flow and flow.opening)
         match effect:
-            case effects.InnerStep(step):
-                self._stepped.setdefault(life, []).append(step)
+            case effects.InnerStep(step) if life in self._stepped:  # else the same event has opened the round anew
+                self._stepped[life].append(step)
             case effects.Compute(job) if job.purpose is Purpose.TRAIN and job.kind is not JobKind.WEIGHTS:
                 self._note_pass(node, life, job)
         super().perform(node, effect)
 
     def _note_pass(self, node: Member, life: object, job: Job) -> None:
-        stepped = self._stepped.get(life, [])
+        stepped = self._stepped.setdefault(life, [])
         key = (node.name, job.step, job.index, job.kind is JobKind.BACKWARD)
         if key in self._passes and self._passes[key][0] == life:
             raise self.violation(f"{node.name} computes microbatch {job.index} of step {job.step} twice")
@@ -183,10 +183,10 @@ def one(seed: int) -> Counter[str]:
         rng.choice([0, 2, 2]),
         quality=Quality(rng.choice([0.005, 0.02, 0.1]), rng.choice([0.0, 0.02, 0.1])),
         trace=Trace(),
-        compute_s=rng.choice([0.1, 0.3, 0.8]),
+        compute_s=rng.choice([0.1, 0.3]),
         averaging=AveragingConfig(interval, rng.choice([32, 4]), growth=rng.choice([0.0, 1.0]), flowing=True),
-        steps=24,
-        num_microbatches=rng.choice([1, 2, 6, 12]),
+        steps=18,
+        num_microbatches=rng.choice([1, 2, 6, 9]),
         max_in_flight=rng.choice([1, 3, 8]),
         validate_every=rng.choice([0, 2, 2 * interval + 1]),
         checkpoint_interval=rng.choice([0, 2 * interval]),
@@ -199,7 +199,8 @@ def one(seed: int) -> Counter[str]:
     )
     world.until(lambda: all(node.core.started for node in world.up()))
     world.contribute(rng.choice([0, 1, 4, 10]))
-    faults = random_faults(rng, [node.name for node in world.nodes.values()], FAULTS_S, rng.choice([2, 4, 8]))
+    names = [node.name for node in world.nodes.values()]
+    faults = random_faults(rng, names, FAULTS_S, rng.choice([2, 4, 8])) + random_glitches(seed, names, FAULTS_S)
     reached = play(world, faults, FAULTS_S)
     reached["a round had no trace"] = bool(world.traces[False])
     return +reached

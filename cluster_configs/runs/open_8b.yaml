@@ -23,6 +23,7 @@ codec:
   ratio: 64
 averaging:  # a longer interval gives more tokens a second, and learns less from each
   interval: 16
+  flowing: true  # nobody waits for a contributor: late work is dropped
   bits: 4
   outer_lr: 1.0
   outer_momentum: 0.7

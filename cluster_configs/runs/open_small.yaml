@@ -15,6 +15,7 @@ codec:
   ratio: 16
 averaging:
   interval: 8
+  flowing: true  # nobody waits for a contributor: late work is dropped
   bits: 4
   outer_lr: 1.0
   outer_momentum: 0.7

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from actors.steps.core.round_bounds import RARE_ROUNDS, equal_length
+from actors.steps.core.setup import StepSections
 from orchestrator.config.run_config import RunConfig
 
 MIN_LENGTH = 0.9
@@ -18,6 +19,11 @@ def round_notes(config: RunConfig) -> list[str]:
     notes = []
     if interval == 1:
         return []
+    if config.averaging.flowing and not StepSections(**StepSections.taken_from(config)).has_flowing_rounds:
+        notes.append(
+            "averaging.flowing has no effect, so rounds wait for their slowest member: it needs the last stage in "
+            "layout.reserved_stages, consensus.liars=0, and no preference pairs."
+        )
     ends = {"train.validate_every": every} if every >= RARE_ROUNDS * interval else {}
     if config.checkpoint.url or config.checkpoint.keep_model:
         ends["checkpoint.interval"] = config.checkpoint.interval

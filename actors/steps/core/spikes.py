@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Sequence
 from itertools import pairwise
@@ -30,14 +31,21 @@ class LossHistory:
         """Drop the losses of this step and all later ones."""
         self._losses = {one: loss for one, loss in self._losses.items() if one < step}
 
+    def add_round(self, step: int, losses: Sequence[float]) -> None:
+        """Take the losses of a committed round. A spike that has begun at its end must not become the usual loss."""
+        highest = (1 + RISE) * statistics.median_high(losses)
+        for single, loss in enumerate(losses, step):
+            self.add(single, min(loss, highest))
+
     def spike(self, losses: Sequence[float]) -> tuple[float, float] | None:
-        """Return the first of the next steps' losses that is a spike, and the usual loss; None if there is none."""
+        """Return the median of the next round's losses and the usual loss, if that is a spike; else None.
+
+        A few bad steps of one replica do little to the round's average, and are not worth a rollback.
+        """
         known = [loss for _, loss in sorted(self._losses.items())]
-        for loss in losses:
-            if len(known) >= FEWEST:
-                usual = statistics.median(known[-FEWEST:])
-                change = statistics.median(abs(after - before) for before, after in pairwise(known))
-                if not loss <= usual + max(RISE * usual, CHANGES * change):
-                    return loss, usual
-            known = [*known, loss][-KEPT:]
-        return None
+        if len(known) < FEWEST or not losses:
+            return None
+        loss = sorted(losses, key=lambda loss: (math.isnan(loss), loss))[len(losses) // 2]
+        usual = statistics.median(known[-FEWEST:])
+        change = statistics.median(abs(after - before) for before, after in pairwise(known))
+        return None if loss <= usual + max(RISE * usual, CHANGES * change) else (loss, usual)

@@ -42,8 +42,7 @@ class SettingChanges(Part):
             context.losses.forget_from(decision.step)
         elif (record := decision.record) is not None and record.loss is not None:
             losses = record.local_steps.losses if record.local_steps else [record.loss]
-            for step, loss in enumerate(losses, record.step):
-                context.losses.add(step, loss)
+            context.losses.add_round(record.step, losses)
         if context.change_order is not None and not is_valid(context, context.change_order):
             context.change_order = None
         if decision.changes == change.before.changes or (steering := context.setup.steering) is None:

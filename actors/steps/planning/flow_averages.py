@@ -187,7 +187,7 @@ class FlowAverages(AveragingRounds):
                 self._memory.suspend(peer, Cause.UPLINK)
             if blamed:  # a part may be withheld from one owner, whose sums are late then
                 self.count_stall({other for peer in blamed for other in self._lone_accused(running, peer)} - {*blamed})
-            elif context.now >= running.accused_at + context.setup.grace_s:
+            elif context.now >= running.accused_at + context.setup.min_timeout_s:
                 blamed = self._most_likely(running)
                 self.count_stall(blamed)
             running.is_broken |= bool(blamed)
@@ -200,7 +200,8 @@ class FlowAverages(AveragingRounds):
         grid = grid_of(context, len(running.senders))
         owners = grid.sides[0] if grid else sum(map(bool, running.weights.values()))
         votes = Counter(peer for missing in running.accusations.values() for peer in missing)
-        found = {peer for peer, count in votes.items() if count >= max(2, owners // 2)}
+        enough = min(max(2, owners // 2), len(running.senders) - 1)
+        found = {peer for peer, count in votes.items() if count >= enough}
         for founder in founders_among(context, running.accusations):
             found |= self._lone_accused(running, founder)
         return sorted(found & context.decision.contributors)

@@ -7,6 +7,7 @@ work goes where work comes back from. Microbatches of at most two steps are unde
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Collection
 from dataclasses import replace
 from functools import cached_property, partial
@@ -243,7 +244,7 @@ class FlowPlanner(Planner):
             return
         step = context.step + self._front
         routes = [led.flights.pop(key).route for key in late]
-        since = min(index for _, index in late)
+        since = min(index for _, index in late) - context.setup.num_microbatches // 2
         timely = [memory.ledger.routes.get(index, ()) for index in range(since, led.released) if index in led.done]
         blamed = culprits(((route.origin, *route.replicas) for route in routes), timely, context.decision.contributors)
         context.notify(MicrobatchesDropped(step, len(late), tuple(map(context.name, blamed))))
@@ -339,6 +340,8 @@ class FlowPlanner(Planner):
         speeds: dict[str, float] = {}
         for peers in (self._origins, *self._active):
             speeds |= self.memory.standings.speeds(peers)
+        if context.is_large:
+            speeds |= self._by_queues(speeds, len(keys))
         choose = partial(LaneChoice, microbatches=context.setup.num_microbatches) if context.is_large else RouteChoice
         choice = choose(self._active, self._origins, speeds, reports.unreachable, {})
         choice.add_queued(flight.route for flight in led.flights.values())
@@ -347,3 +350,15 @@ class FlowPlanner(Planner):
             led.flights[purpose, index] = Flight(PlannedRoute(place, *choice.choose(index, nobody)), context.now)
             led.released += purpose is Purpose.TRAIN
         self.round.begun = max(1, -(-led.released // context.setup.num_microbatches))
+
+    def _by_queues(self, speeds: dict[str, float], batch: int) -> dict[str, float]:
+        """Return lower speeds for replicas with long queues. Lanes get equal work, so a slow one has to get wider."""
+        flights = self.memory.led.flights
+        queued = Counter(peer for flight in flights.values() for peer in flight.route.replicas)
+        found = {}
+        for replicas in self._active:
+            total = sum(speeds[peer] for peer in replicas)
+            for peer in replicas:
+                share = speeds[peer] / total
+                found[peer] = speeds[peer] * (share * (len(flights) + batch) + 1) / (queued[peer] + share * batch + 1)
+        return found
