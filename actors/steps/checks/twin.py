@@ -13,7 +13,7 @@ from actors.steps.checks.verdict import differs, distance, is_signed, signed
 from actors.steps.consensus.evidence import SignedAnswer, TwinFinding
 from actors.steps.core.effects import ReadTokens, Recompute
 from actors.steps.core.events import Recomputed
-from actors.steps.core.founders import HOLDER_TIMEOUTS, is_holder
+from actors.steps.core.founders import HOLDER_TIMEOUTS, is_holder, is_kept_free
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import Payload, Purpose, Tensors, TokensOf
@@ -105,6 +105,7 @@ class Twin(Part):
         tasks = list(self._tasks.values())
         kept = sum(array.nbytes for one in tasks for kind in one.payloads for array in one.tensors(kind))
         is_busy = kept > MAX_BYTES or sum(one.order.witness == order.witness for one in tasks) >= MAX_OPEN
+        is_busy |= is_kept_free(context, context.me.peer_id, context.me.stage)
         task = self._tasks[key] = _Task(order)
         others = [peer for peer in order.neighbours if peer != order.witness]
         if order.stage == 0:  # its origin may be the witness, or the member itself

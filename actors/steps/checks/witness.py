@@ -25,7 +25,7 @@ from actors.steps.checks.verdict import accusers_needed, differs, is_finding, is
 from actors.steps.consensus.evidence import Evidence, SignedAnswer, TwinFinding
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.core.events import Computed
-from actors.steps.core.founders import HOLDER_TIMEOUTS, holders_of
+from actors.steps.core.founders import HOLDER_TIMEOUTS, holders_of, is_kept_free
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.shard_jobs import JobKind, Payload, Purpose
@@ -272,6 +272,7 @@ class Witness(Part, PassWatch):
         holders = holders_of(context, check.stage)
         if not check.disagreeing:  # a CPU has time only for disputes
             left_out.update(holders)
+        left_out.update(peer for peer in holders if is_kept_free(context, peer, check.stage))
         able = [one.peer_id for one in context.view.replicas(check.stage) if one.peer_id in peers.reachable]
 
         contributors = context.decision.contributors

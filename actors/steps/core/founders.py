@@ -59,6 +59,12 @@ def holders_of(context: StepContext, stage: int) -> list[str]:
     return [member.peer_id for member in context.view.replicas(stage) if is_holder(context, member.peer_id)]
 
 
+def is_kept_free(context: StepContext, peer: str, stage: int) -> bool:
+    """Whether a holder leaves disputes to the others, so that no commit has to wait for a pass on a CPU."""
+    here = [holder for holder in holders_of(context, stage) if holder in context.peers.reachable]
+    return len(here) > 1 and peer == here[0]
+
+
 def is_trusted_source(context: StepContext, peer: str) -> bool:
     """Whether a participant's word about its stage's state counts. In a run with holders, only a founder's does."""
     return not (context.setup.layout.has_holders and is_contributor(context, peer))

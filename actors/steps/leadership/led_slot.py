@@ -303,7 +303,19 @@ class LedSlot:
         context = self.context
         if self._commits_first():
             return False
-        change = next_view(context, self.admission_queue, self.member_reports, idle=not averaging, spent=self.is_spent)
+        without_work: set[str] = set()
+        if isinstance(self.planner, FlowPlanner) and not self.is_spent:
+            without_work = set(
+                filter(self.planner.memory.standings.cause, context.view.peers & context.decision.contributors)
+            )
+        change = next_view(
+            context,
+            self.admission_queue,
+            self.member_reports,
+            idle=not averaging,
+            spent=self.is_spent,
+            without_work=without_work,
+        )
         for peer, denial in change.denied.items():
             self.admission_queue.deny(peer, denial)
         if change.decision is None:

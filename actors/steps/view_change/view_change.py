@@ -246,9 +246,10 @@ class _Draft:
             self.assignments[peer] = (*self.assignments[peer], stage)
             self.events.append(ReplicaStandsIn(self._context.named(peer), stage))
 
-    def move(self, *, spent: bool = False) -> None:
-        """Move a replica to a stage that needs it more, if that is worth it. `spent`: as for `next_view`."""
-        move = founder_move(self._context, self._member_reports.workers(), spent=spent)
+    def move(self, *, spent: bool = False, without_work: Collection[str] = ()) -> None:
+        """Move a replica to a stage that needs it more, if that is worth it. See `next_view`."""
+        ready = [peer for peer in self._member_reports.workers() if peer not in without_work]
+        move = founder_move(self._context, ready, spent=spent)
         if move is None and not spent:
             move = due_move(self._context, self._member_reports.active_workers())
         if move is None or not self._has_room(newcomer=""):  # each move is remembered, and none is needed
@@ -263,7 +264,13 @@ class _Draft:
 
 
 def next_view(
-    context: StepContext, waiting: AdmissionQueue, member_reports: MemberReports, *, idle: bool, spent: bool = False
+    context: StepContext,
+    waiting: AdmissionQueue,
+    member_reports: MemberReports,
+    *,
+    idle: bool,
+    spent: bool = False,
+    without_work: Collection[str] = (),
 ) -> ViewChange:
     """Return the change of view or of assignments that is due.
 
@@ -277,6 +284,7 @@ def next_view(
         member_reports: what members hold.
         idle: whether nothing is averaged.
         spent: whether any member may have counted something in this step.
+        without_work: contributors that get no microbatches for now, and so do not carry their stage.
     """
     view = context.view
     decision = context.decision
@@ -294,7 +302,10 @@ def next_view(
         draft.release()
         if draft.view == view.members and (draft.tickets, draft.shares.groups) == (decision.tickets, decision.groups):
             # Moves count on decided shares.
-            (draft.succeed if waiting.leaving else draft.move)()
+            if waiting.leaving:
+                draft.succeed()
+            else:
+                draft.move(without_work=without_work)
     elif (
         idle
         and context.setup.layout.has_holders

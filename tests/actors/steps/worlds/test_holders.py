@@ -12,6 +12,7 @@ from actors.steps.checks.messages import CheckRequest
 from actors.steps.consensus.decision import Decision
 from actors.steps.core import effects
 from actors.steps.core.setup import ConsensusConfig, LostStagePolicy, StepSetup
+from actors.steps.pipeline.messages import Forward
 from actors.steps.state_transfer.messages import ChunkRequest, StateChunk, StateOffer, StateRequest, TransferKind
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.steps.world import StepWorld
@@ -53,8 +54,8 @@ class HeldRun(StepWorld):
     def names(self, stage: int) -> set[str]:
         return {member.name for member in self.decision.view.replicas(stage)}
 
-    def until(self, condition: Callable[[], object]) -> None:
-        end = self.now + 400
+    def until(self, condition: Callable[[], object], seconds: float = 400) -> None:
+        end = self.now + seconds
         while not condition():
             assert self.now < end, self.said[-8:]
             self.run(0.5)
@@ -174,7 +175,8 @@ def test_holders_compute_when_nobody_else_can() -> None:
 
 
 def test_a_holder_decides_a_dispute_between_contributors_in_the_time_that_a_cpu_needs() -> None:
-    run = HeldRun(2, consensus=ConsensusConfig(check_share=0.5), liar="c0")
+    rounds = AveragingConfig(16, growth=0, flowing=True)  # a verdict has to come within its round
+    run = HeldRun(2, consensus=ConsensusConfig(check_share=0.5), liar="c0", averaging=rounds, compute_s=2.0)
     run.kill("s0r0")
     run.rounds(2)
 
@@ -185,8 +187,10 @@ def test_a_holder_decides_a_dispute_between_contributors_in_the_time_that_a_cpu_
 
     run.instead = slowly
     run.perform(run.named("c0"), effects.Cheat("flip"))
+    run.rounds(1)  # only a first step convicts, and this one has begun
     run.until(lambda: run.decision.convicted)
     assert run.decision.convicted == (run.named("c0").peer,)
+    assert len(HOLDERS & run.who(effects.Recompute)) == 1
     assert not run.who(effects.RestartShards)
 
 
@@ -198,3 +202,11 @@ def test_a_member_that_has_missed_some_averages_fetches_no_state() -> None:
     run.until(lambda: not run.takes_part("c0"))
     run.until(lambda: run.takes_part("c0"))
     assert {request.part for _, request in run.sent(ChunkRequest, "c0")} == {TransferKind.AVERAGE}
+
+
+def test_gpus_come_back_to_a_stage_whose_contributors_get_no_work() -> None:
+    run = HeldRun(5, gpus=2, rebalance=True, averaging=AveragingConfig(2, growth=0, flowing=True))
+    run.until(lambda: len(run.names(1)) == 4)
+    contributors = run.names(0) - HOLDERS
+    run.instead = lambda name, one: [] if name[0] == "c" and isinstance(getattr(one, "message", 0), Forward) else [one]
+    run.until(lambda: run.names(0) > contributors | HOLDERS, 2000)
