@@ -24,7 +24,7 @@ from actors.shards.ray_group import RayShardGroup
 from actors.shards.shard import Shard
 from actors.shards.shard_actor import ShardActor
 from actors.steps.core import effects, events
-from actors.steps.core.shard_jobs import Job, JobKind, Purpose
+from actors.steps.core.shard_jobs import Job, JobKind, NotFinite, Purpose
 from checkpoint.config import CheckpointConfig
 from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
 from orchestrator.simulation.runtime.world import base_spec
@@ -279,6 +279,19 @@ def test_an_operation_of_a_dead_shard_names_it(group: Any) -> None:
         handles[1].dead = True
         with pytest.raises(ShardLostError, match=r"lost shard 1 of ann \(stage 1\): its process died"):
             await shards.submit(effects.Discard())
+        shards.close()
+
+    asyncio.run(scene())
+
+
+def test_nothing_leaves_if_one_rank_has_a_nan(group: Any) -> None:
+    async def scene() -> None:
+        shards, handles = group(tensor_parallel=2)
+        await shards.build()
+        await handles[-1].execute.remote(effects.Cheat("nan"))
+        job = Job(JobKind.LOSS, 0, 0, Purpose.TRAIN, (), tests_values=True)
+        result = await shards.run(job, (np.ones((4, 3, 4), np.float32), np.ones((4, 3), np.int32)))
+        assert (result.tensors, result.not_finite) == ((), NotFinite.RESULT)
         shards.close()
 
     asyncio.run(scene())

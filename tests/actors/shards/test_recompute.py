@@ -96,3 +96,11 @@ def test_the_projections_of_data_parallel_ranks_add_up_and_show_other_labels() -
     one_label = replace(honest, sent=(*honest.sent[:-1], labels_BT))
     claims = [recompute(twin._twin, spec, rank, one_label).claimed for rank in (0, 1)]
     assert all(np.isnan(one[0]).any() and not one[1].any() for one in claims), "no rank has a backward pass alone"
+
+
+def test_a_twin_has_no_finding_about_a_nan() -> None:
+    shards = [shard_of(stage) for stage in range(3)]
+    request = passed(shards)[1]
+    found = shards[1].execute(replace(request, returned=(request.returned[0] * np.nan,), skips_not_finite=True))
+    assert distances(found)[0] < 1e-4, "the activation is still checked"
+    assert np.isnan(found.own[1]).any()

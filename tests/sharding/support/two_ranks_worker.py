@@ -12,12 +12,13 @@ from typing import Any
 
 import numpy as np
 
-from sharding.config import OptimizerConfig
+from sharding.config import CodecConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import whole_stage
 from tests.effort import by_effort
 from tests.sharding.support.engines import TINY
+from tests.sharding.support.glitches import check_glitches
 from tests.sharding.support.moves import Place, read, receive, write
 from tests.sharding.support.pairs import SPLIT, loss_errors
 from tests.sharding.support.pipeline import STEPS, Pipeline, optimizer, reference
@@ -76,11 +77,13 @@ def main(rank: int, world_size: int, meeting: str, folder: Path) -> None:
     out["one to two"] = [read(*pair, "bf16", "adamw", place, folder / "one-bf16") for pair in CROSSED]
     out["received"] = [receive(zero, place, folder / "donated") for zero in MOVED]
     out["pairs"] = loss_errors(place, zero_stage=3)
+    check_glitches(CodecConfig(), place, zero_stage=3)
     out["local steps"] = [
         local_steps(Replicas(inner("adamw"), place=place, zero_stage=3)),
         local_steps(Replicas(inner("muon"), place=place, data_parallel=1, tensor_parallel=2)),
     ]
     out["pairs"] += loss_errors(place, **SPLIT)  # DeepSpeed remembers tensor parallelism, so it comes last
+    check_glitches(CodecConfig(), place, data_parallel=1, tensor_parallel=2)
     end_rank(out)
 
 
