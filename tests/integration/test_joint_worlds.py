@@ -58,7 +58,7 @@ def test_rare_worlds(seed: int) -> None:
 def test_the_first_seeds_have_every_kind_of_fault() -> None:
     """Checks the plans of seeds without running them."""
     met = {fault.kind for seed in range(60) for fault in seeds.plan(seed)}
-    assert met == {*seeds.KINDS, "lose-disk", "leave", "join"}
+    assert met == {*seeds.KINDS, "lose-disk", "leave", "join", "lie"}
 
 
 def test_a_run_that_loses_a_majority_for_good_is_recognised() -> None:
