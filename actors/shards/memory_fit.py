@@ -12,7 +12,7 @@ from actors.interface.serving_setup import max_context
 from actors.interface.spec import ParticipantSections, ParticipantSpec, step_setup
 from actors.serving.cache_room import MAX_PARKED_STATES
 from actors.serving.messages import MAX_VERSIONS
-from actors.steps.pipeline.schedules import schedule_of
+from actors.steps.pipeline.schedules import HOLDER_IN_FLIGHT, schedule_of
 from actors.steps.state_transfer.provider import kept_averages
 from sharding.devices import BF16_CAPABILITY
 from sharding.generation.batch import cache_bytes_per_token
@@ -23,10 +23,6 @@ from sharding.measurement.nvidia import Card, find_driver
 from sharding.plan.memory import Duties, MemoryEstimate, Microbatches, estimate_memory
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.sections import Sections
-
-HOLDER_IN_FLIGHT = 4
-"""The microbatches whose activations a holder is expected to keep. If it has to compute, its CPU is the slowest part of
-the pipeline, so gradients return before it has done many more forward passes."""
 
 
 @dataclass(frozen=True)

@@ -53,7 +53,8 @@ class OpenStepWorld(StepWorld):
         layout = LayoutConfig(
             len(founders), reserved_stages=[-1], max_model_share=1.0, rebalance=False, holders=holders
         )
-        changes = {"averaging": AveragingConfig(4, growth=0, flowing=True), "steps": 10**6} | changes
+        changes.setdefault("averaging", AveragingConfig(4, growth=0, flowing=True))
+        changes.setdefault("steps", 10**6)
         super().__init__(seed, founders, layout_config=layout, **changes)
 
     def _setup_of(self, name: str) -> StepSetup:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from dataclasses import dataclass, field
 
@@ -66,6 +67,8 @@ class LedRound:
     ended_steps: int = 0
     record_bytes: int = 0
     """About what the routes of these steps take in the record."""
+    holders_since: float = math.inf
+    """Since when some stage has had only its holders to compute it."""
     drained_at: float | None = None
     is_settled: bool = False
     """Whether it is fixed whose work counts. From then on, members can only drop out."""

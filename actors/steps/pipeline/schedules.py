@@ -15,6 +15,8 @@ from actors.steps.core.shard_jobs import JobKind
 NO_LIMIT: Final = 1 << 30
 MAX_RUNNING: Final = 2
 """Jobs that the shards have at a time: one runs and one waits, so that they never idle for a round trip."""
+HOLDER_IN_FLIGHT: Final = 4
+"""The microbatches for whose activations a holder has memory, if it has to compute."""
 
 
 @dataclass(frozen=True)

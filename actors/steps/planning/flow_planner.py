@@ -17,12 +17,14 @@ from actors.run_events.flow import MicrobatchesDropped
 from actors.steps.consensus.flow_orders import FlowState
 from actors.steps.consensus.leader_messages import Plan
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
+from actors.steps.core.founders import is_holder
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.flow.memory import Flight, FlowMemory
 from actors.steps.flow.pace import culprits
 from actors.steps.flow.standings import Cause
 from actors.steps.pipeline.messages import MicrobatchDone
+from actors.steps.pipeline.schedules import HOLDER_IN_FLIGHT
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.planning.planner import Key, Planner
 from actors.steps.planning.round_progress import FULL, SURELY_FITS
@@ -38,6 +40,9 @@ REFILL = 0.25
 """The share of that which is released at once. Smaller batches follow speeds sooner, and need more plans."""
 IDLE = 0.35
 """With less than this share under way, cards begin to wait."""
+HOLDER_TIMEOUTS = 3
+"""A round ends when holders have computed for this many minimum timeouts. Their processors could need days for the rest
+of it, and only between rounds can one of the lab's cards take their place."""
 
 
 class FlowPlanner(Planner):
@@ -52,6 +57,10 @@ class FlowPlanner(Planner):
         self._origins: list[str] = []
         self._can_work = False
         self._lacks_logs = False
+        self._computing_holders = 0
+        """The holders of a stage that has nobody else; 0 if each stage has cards."""
+        self._most_wait = False
+        """Whether most cards of a stage wait for the next round, as after an outage of the lab's link."""
 
     # Who works
 
@@ -73,6 +82,7 @@ class FlowPlanner(Planner):
         readers = [peer for peer in able if reports.reports[peer].data_ok]
         self._origins = [peer for peer in self._active[0] if peer in readers] or self._preferred(readers)
         self._can_work = bool(self._origins and find_route(self._active, unreachable))
+        self._review_cards()
         present = set(able)
         is_cut = any(unreachable.values())
         for key, flight in list(led.flights.items()):
@@ -81,6 +91,18 @@ class FlowPlanner(Planner):
             if is_lost or (is_cut and not all(connected(*link, unreachable) for link in pairwise(hops))):
                 del led.flights[key]
                 self.planned = False
+
+    def _review_cards(self) -> None:
+        context = self._context
+        memory = self.memory
+        reports = self._member_reports
+        cards = [sum(not is_holder(context, peer) for peer in replicas) for replicas in self._active]
+        holders = [len(replicas) for replicas, count in zip(self._active, cards, strict=True) if not count]
+        self._computing_holders = min(holders, default=0)
+        memory.led.holders_since = min(memory.led.holders_since, context.now) if holders else math.inf
+        returned = filter(reports.is_worker, memory.ledger.out.difference(context.decision.spares))
+        waiting = Counter(reports.stage_of(peer) for peer in returned if memory.standings.cause(peer) is None)
+        self._most_wait = any(waiting[stage] > count for stage, count in enumerate(cards))
 
     def _succeed(self, flow: FlowState) -> None:
         """Take over from another leader."""
@@ -134,7 +156,8 @@ class FlowPlanner(Planner):
         """The number of microbatches with which the round ends."""
         context = self._context
         led = self.memory.led
-        if led.drained_at is not None or not self._can_work:
+        lacks_cards = self._most_wait or context.now > led.holders_since + HOLDER_TIMEOUTS * context.setup.min_timeout_s
+        if led.drained_at is not None or not self._can_work or lacks_cards:
             return led.released
         ends_early = context.peers.stopping or led.record_bytes > self._record_room
         return (self.round.begun if ends_early else self._length) * context.setup.num_microbatches
@@ -166,7 +189,8 @@ class FlowPlanner(Planner):
 
     @property
     def _window(self) -> int:
-        return min(self._most_rows, QUEUED * self._context.setup.max_in_flight * len(self._origins))
+        window = min(self._most_rows, QUEUED * self._context.setup.max_in_flight * len(self._origins))
+        return min(window, HOLDER_IN_FLIGHT * self._computing_holders or window)
 
     def _due(self) -> list[Key]:
         """Return the microbatches to release now."""

@@ -16,13 +16,25 @@ def history(losses):
 
 
 @pytest.mark.parametrize("loss", [4.0, math.inf, math.nan])
-def test_a_jump_is_a_spike_also_in_the_middle_of_a_round(loss):
-    assert history([2.0, 2.02] * 6).spike([2.0, loss, 2.0])[1] == pytest.approx(2.0, abs=0.03)
+def test_a_jump_of_a_rounds_median_is_a_spike_and_one_bad_step_is_not(loss):
+    known = history([2.0, 2.02] * 6)
+    assert known.spike([loss])[1] == known.spike([loss, 2.0, loss])[1] == pytest.approx(2.0, abs=0.03)
+    assert known.spike([2.0, loss, 2.0]) is None
+
+
+def test_a_spike_that_begins_at_the_end_of_a_round_is_found_in_the_next():
+    known = LossHistory()
+    known.add_round(0, [2.0] * 9 + [9.0] * 7)
+    assert known.spike([9.0] * 16)[0] == 9.0
 
 
 def test_noisy_losses_and_the_first_ones_are_no_spikes():
     rng = random.Random(0)
-    assert LossHistory().spike([2 + 4 * 0.97**step + rng.gauss(0, 0.1) for step in range(2000)]) is None
+    known = LossHistory()
+    for step in range(2000):
+        loss = 2 + 4 * 0.97**step + rng.gauss(0, 0.1)
+        assert known.spike([loss]) is None
+        known.add(step, loss)
     assert history([2.0] * 3).spike([9.0]) is None
 
 

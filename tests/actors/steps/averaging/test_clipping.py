@@ -1,0 +1,56 @@
+"""The average of a flowing round: clipped parts, listeners, and the sketches of the codecs' sums."""
+
+from __future__ import annotations
+
+from collections import deque
+
+import numpy as np
+import pytest
+
+from actors.steps.averaging.clipping import ClippedAllReduce, CountedParts, clipped_sum
+from actors.steps.averaging.codec_sketch import boundaries_agree, sketches_of
+from actors.steps.averaging.grid import Grid
+from sharding.codecs.gradient_layout import GradientLayout
+
+
+@pytest.mark.parametrize(
+    ("parts", "counts", "total"),
+    [
+        ([[1, 5], [1, 5], [-60, 5]], [1, 1, 1], [1, 15]),
+        ([[2, 0], [4, 0], [6, 0]], [2, 4, 6], [12, 0]),
+        ([[1, 0], [100, 0]], [1, 1], [2, 0]),
+        ([[32, 0], [0.125, 0]], [32, 1], [32.125, 0]),
+        ([[1, 1], [np.nan, 1], [1, np.inf]], [1, 1, 1], [1, 1]),
+    ],
+    ids=["reversed", "by microbatches", "two", "a latecomer sets no size", "not finite"],
+)
+def test_parameters_are_clipped_to_the_median_and_the_codecs_sums_are_not(parts, counts, total):
+    assert clipped_sum(list(np.float32(parts)), counts, 1).tolist() == total
+
+
+@pytest.mark.parametrize("grid", [None, Grid(11, (3, 3))])
+def test_all_get_the_mean_of_what_was_counted_and_listeners_send_nothing(grid):
+    counts = {f"r{place}": 2 * (place < 9) for place in range(11)}
+    moved = np.linspace(1, 2, 44, dtype=np.float32)
+    vectors = {peer: moved * count / 20 for peer, count in counts.items()}
+    vectors["r4"] *= 100
+    vectors["r10"] += 7
+    settings = {"counted": CountedParts(counts, 20, 44), "weights": tuple(counts.values()), "grid": grid}
+    rounds = {peer: ClippedAllReduce(list(counts), peer, vectors[peer], **settings) for peer in counts}
+    waiting = deque((peer, out) for peer in counts for out in rounds[peer].start())
+    while waiting:
+        sender, out = waiting.popleft()
+        assert counts[sender]
+        waiting.extend((out.to, more) for more in rounds[out.to].receive(sender, out.phase, out.chunk, out.values))
+    assert len({reduce.digest for reduce in rounds.values()}) == 1
+    np.testing.assert_allclose(rounds["r10"].average, moved, rtol=1e-5)
+
+
+@pytest.mark.parametrize(("factor", "agrees"), [(1 + 2e-7, True), (1 - 1 / 4000, False), (0, False), (np.nan, False)])
+def test_codecs_learn_only_from_sums_that_both_sides_have(factor, agrees):
+    first, second = np.split(np.random.default_rng(0).normal(size=80).astype(np.float32) * 2.0**-80, [30])
+    sums = [first, np.concatenate([first, second]), second * np.float32(factor)]
+    layouts = [GradientLayout(((1, 3),), len(values)) for values in sums]
+    averages = [np.concatenate([np.full(3, stage, np.float32), values]) for stage, values in enumerate(sums)]
+    sketches = [sketches_of(average, layouts, stage, 7) for stage, average in enumerate(averages)]
+    assert boundaries_agree(sketches) == agrees
