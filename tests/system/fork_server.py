@@ -16,6 +16,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -116,6 +117,8 @@ def main() -> None:
     os.environ["WANDB_ERROR_REPORTING"] = "false"  # as a run sets it before it imports wandb
     preload(MODULES)
     preload_shard()
+    for finalizer in list(weakref.finalize._registry):  # otherwise each fork unregisters torch's operators at its end
+        finalizer.atexit = False
     sys.stdout.flush()
     os.write(1, b"\n" + READY)
     if (request := serve(socket.socket(fileno=int(sys.argv[1])))) is not None:
