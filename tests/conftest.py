@@ -14,6 +14,7 @@ from hypothesis import settings
 from orchestrator.run.local.local_cluster import use_loopback, use_token
 from tests.durations import Recorder, file_of, recorded
 from tests.effort import SERIES, VARIABLE, by_effort, is_selected, series_of
+from tests.spare_files import SPARE_FILES, Claims, place_of
 
 pytest_plugins = ["tests.checkpoint.support.store_urls", "tests.checkpoint.support.seaweed"]
 TOOLS = re.compile("netlab:|chromium|firefox|promtool|seaweed|strace|miniupnpd", re.IGNORECASE)
@@ -41,6 +42,7 @@ def pytest_ignore_collect(collection_path: Path) -> bool | None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--series", choices=SERIES, help="run only the tests of one series of scripts/test --rest")
+    parser.addoption("--claims", type=Path, help="a new folder, through which two series share the spare files")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -54,18 +56,25 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if "system" in markers[item] and not item.path.is_relative_to(Path(__file__).parent / "system"):
             raise pytest.UsageError(f"No series would run {item.nodeid}. System tests belong in tests/system/.")
 
+    takes_spare_files = config.getoption("claims") is not None
+
     def runs(item: pytest.Item) -> bool:
         in_series = config.getoption("series") in (None, series_of(markers[item], item.fixturenames))
-        return in_series and is_selected(effort, item.nodeid, markers[item])
+        is_spare = takes_spare_files and file_of(item.nodeid) in SPARE_FILES
+        return (in_series or is_spare) and is_selected(effort, item.nodeid, markers[item])
 
     config.hook.pytest_deselected(items=[one for one in items if not runs(one)])
     items[:] = filter(runs, items)
+    if takes_spare_files:
+        items.sort(key=lambda item: place_of(item.nodeid))
     if hasattr(config, "workerinput"):  # alone, the order of the folders keeps the shared cluster from starting twice
         seconds = recorded(effort)
         items.sort(key=lambda item: -seconds.get(file_of(item.nodeid), 0))
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("claims") is not None:
+        config.pluginmanager.register(Claims(config.getoption("claims")))
     if os.environ.get("TESSERA_RECORD") and not hasattr(config, "workerinput"):
         config.pluginmanager.register(Recorder(os.environ.get(VARIABLE, "usual")))
 
