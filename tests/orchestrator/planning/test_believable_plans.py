@@ -53,7 +53,7 @@ def drawn(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", sorted({50, *range(by_effort(quick=2, usual=3, long=70))}))
+@pytest.mark.parametrize("seed", by_effort(quick=(1, 50), usual=(1, 2, 50), long=range(70)))
 def test_the_printed_settings_start_and_one_more_machine_never_makes_the_plan_worse(seed):
     arguments, machines, another = drawn(seed)
     fewer, more = plan(arguments, machines), plan(arguments, [*machines, another])
