@@ -23,7 +23,6 @@ from actors.serving.requests import RouteEnded
 from actors.shards.supervisor import ShardSupervisor
 from actors.steps.consensus.timeline import step_id
 from actors.steps.core import effects, events
-from actors.steps.core.founders import is_holder
 from actors.steps.core.step_state import StepContext
 from sharding.generation.batch import Computed
 
@@ -144,7 +143,7 @@ class ServingDriver:
             context.finished or self._parts.log.ended_at is not None,
             context.decision.level,
             tuple(one.version for one in others if one.is_loaded),
-            frozenset(peer for peer in context.decision.spares if is_holder(context, peer)),
+            frozenset(peer for peer in context.decision.spares if context.is_holder(peer)),
         )
         if published is not None:
             loaded = published.version if published.is_loaded else -1

@@ -29,7 +29,6 @@ from actors.steps.consensus.commit_record import CommitRecord, StepProfile, add_
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT
 from actors.steps.consensus.holdings import group_of, holdings_of, largest_share
-from actors.steps.core.founders import is_holder
 from actors.steps.core.level_rules import member_levels
 from actors.steps.core.stage_assignment import without_stand_in
 from actors.steps.core.steering_rules import why_not_steerable
@@ -232,7 +231,7 @@ def _members(
     members = []
     for record in known:
         member = _describe(runtime, core, record, stages[record.stage])
-        if layout.has_holders and protocol is not None and is_holder(protocol.context, record.peer_id):
+        if layout.has_holders and protocol is not None and protocol.context.is_holder(record.peer_id):
             member = replace(member, is_holder=True)
         members.append(member)
     return tuple(members)

@@ -13,7 +13,7 @@ from actors.steps.checks.verdict import differs, distance, is_signed, signed
 from actors.steps.consensus.evidence import SignedAnswer, TwinFinding
 from actors.steps.core.effects import ReadTokens, Recompute
 from actors.steps.core.events import Recomputed
-from actors.steps.core.founders import HOLDER_TIMEOUTS, is_holder, is_kept_free
+from actors.steps.core.founders import HOLDER_TIMEOUTS, is_kept_free
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import Payload, Purpose, Tensors, TokensOf
@@ -164,7 +164,7 @@ class Twin(Part):
             return
         task.is_overdue = True
         seconds = context.timeouts.timeout("hop", 2)
-        if is_holder(context, context.me.peer_id):
+        if context.is_holder(context.me.peer_id):
             seconds += HOLDER_TIMEOUTS * context.setup.min_timeout_s
         context.timeouts.after(context.now, ("twin", key), seconds, "")
         self._compute_if_complete(task)
@@ -184,7 +184,7 @@ class Twin(Part):
         if len(task.answers) < forward + backward or not all(self._fits(task, *one) for one in task.answers.items()):
             self._answer(task, other_inputs=True)
             return
-        if is_holder(context, context.me.peer_id) and any(other.request for other in self._tasks.values()):
+        if context.is_holder(context.me.peer_id) and any(other.request for other in self._tasks.values()):
             self._answer(task)  # a queue of passes on a CPU would keep it from applying the next average
             return
         common = not any(one.inner_steps for one in task.answers.values())

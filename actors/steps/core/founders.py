@@ -45,18 +45,9 @@ def founders_among(context: StepContext, peers: Iterable[str]) -> list[str]:
     return [peer for peer in peers if not is_contributor(context, peer)]
 
 
-def is_holder(context: StepContext, peer: str) -> bool:
-    """Whether a participant is a founder that keeps the state of an open stage without computing it."""
-    decision = context.decision
-    if not context.setup.layout.has_holders or peer not in decision.spares or peer in decision.contributors:
-        return False
-    stages = decision.assignments.get(peer, ())
-    return bool(stages) and stages[-1] not in decision.reserved
-
-
 def holders_of(context: StepContext, stage: int) -> list[str]:
     """Return the members that are holders of a stage, also those that cannot be reached."""
-    return [member.peer_id for member in context.view.replicas(stage) if is_holder(context, member.peer_id)]
+    return [member.peer_id for member in context.view.replicas(stage) if context.is_holder(member.peer_id)]
 
 
 def is_kept_free(context: StepContext, peer: str, stage: int) -> bool:

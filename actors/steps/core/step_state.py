@@ -28,7 +28,6 @@ from actors.steps.consensus.room import RunShape
 from actors.steps.consensus.timeline import step_id, timeline_of
 from actors.steps.core.arrays import Chunk, Float32, KeptGradient
 from actors.steps.core.effects import EVERYONE, Effect, Failed, Notify, Send
-from actors.steps.core.founders import is_holder
 from actors.steps.core.hooks import Hooks
 from actors.steps.core.measured_speeds import MeasuredSpeeds
 from actors.steps.core.round_bounds import has_local_steps
@@ -417,7 +416,7 @@ class StepContext:
     @property
     def snapshot_to_replay(self) -> int | None:
         """The earlier commit that a holder's new shards load, so that it has to fetch only the averages since then."""
-        if not self.held.is_fresh or not is_holder(self, self.me.peer_id):
+        if not self.held.is_fresh or not self.is_holder(self.me.peer_id):
             return None
         return max(
             (commit for commit in self.rollback_candidates if self.held.commit < commit <= self.step), default=None
@@ -523,6 +522,14 @@ class StepContext:
         first = zlib.crc32(self.me.peer_id.encode()) + turn * count
         return [peers[place % len(peers)] for place in range(first, first + min(count, len(peers)))]
 
+    def is_holder(self, peer: str) -> bool:
+        """Whether a participant is a founder that keeps the state of an open stage without computing it."""
+        decision = self.decision
+        if not self.setup.layout.has_holders or peer not in decision.spares or peer in decision.contributors:
+            return False
+        stages = decision.assignments.get(peer, ())
+        return bool(stages) and stages[-1] not in decision.reserved
+
     def without_idle_spares(self, peers: Iterable[str]) -> list[str]:
         """Return those of the given members that should work: spares only if no other replica serves their stage."""
         able = list(peers)
@@ -532,7 +539,7 @@ class StepContext:
         stages = {peer: member.stage for peer in able if (member := self.view.member(peer)) is not None}
         served = {stage for peer, stage in stages.items() if peer not in spares}
         needed = [peer for peer in able if peer not in spares or stages.get(peer) not in served]
-        holders = {peer for peer in spares.intersection(needed) if is_holder(self, peer)}
+        holders = {peer for peer in spares.intersection(needed) if self.is_holder(peer)}
         computed = {stages.get(peer) for peer in needed if peer not in holders}  # any other spare may have a GPU
         return [peer for peer in needed if peer not in holders or stages.get(peer) not in computed]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from actors.steps.core.founders import is_contributor, is_holder
+from actors.steps.core.founders import is_contributor
 from actors.steps.core.step_state import StepContext
 
 
@@ -43,8 +43,8 @@ def writers(context: StepContext, holders: Iterable[str]) -> dict[str, int]:
     guests = set(context.decision.tickets.values())
     members = map(context.view.member, sorted(set(holders) - context.decision.contributors))
     stages = {member.peer_id: member.stage for member in members if member is not None}
-    with_holder = {stage for peer, stage in stages.items() if is_holder(context, peer)}
-    stages = {peer: stage for peer, stage in stages.items() if stage not in with_holder or is_holder(context, peer)}
+    with_holder = {stage for peer, stage in stages.items() if context.is_holder(peer)}
+    stages = {peer: stage for peer, stage in stages.items() if stage not in with_holder or context.is_holder(peer)}
     hosted = {stage for peer, stage in stages.items() if peer not in guests}
     return {peer: stage for peer, stage in stages.items() if peer not in guests or stage not in hosted}
 

@@ -6,7 +6,7 @@ from actors.run_events.parameters import CheckpointNotLoaded, SnapshotRestored
 from actors.steps.consensus.decision import UnusableCheckpoint
 from actors.steps.core.effects import DeleteSnapshot, FetchCheckpoint, LoadSnapshot, SaveSnapshot
 from actors.steps.core.events import CheckpointUnusable, KeysNotGiven, SnapshotsListed, StateRestored
-from actors.steps.core.founders import is_contributor, is_holder
+from actors.steps.core.founders import is_contributor
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_timer
 from actors.steps.core.round_bounds import is_due
@@ -85,7 +85,7 @@ class LocalSnapshots(Part):
         me = context.me.peer_id
         if not context.setup.layout.has_holders or is_contributor(context, me):
             return every
-        return 1 if every or is_holder(context, me) else 0
+        return 1 if every or context.is_holder(me) else 0
 
     def parameters_missing(self) -> None:
         """Restore them, if the shards can take them now."""

@@ -7,7 +7,7 @@ from actors.steps.averaging.replica_round import ReplicaRound
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.timeline import Returns, timeline_of
 from actors.steps.core import effects, events
-from actors.steps.core.founders import HOLDER_TIMEOUTS, is_holder, is_trusted_source
+from actors.steps.core.founders import HOLDER_TIMEOUTS, is_trusted_source
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.step_state import PendingUpdate, StepContext
@@ -107,7 +107,7 @@ class StageState(Part):
         context = self._context
         text = str(rest[-1])
         extended = f"the shards of {context.me.name} did not answer in the time that a CPU gets"
-        if timer != "fetch" and text != extended and is_holder(context, context.me.peer_id):
+        if timer != "fetch" and text != extended and context.is_holder(context.me.peer_id):
             seconds = HOLDER_TIMEOUTS * context.setup.min_timeout_s  # a disputed pass may be ahead in their queue
             context.timeouts.after(context.now, (timer, *rest[:-1]), seconds, extended)
             return

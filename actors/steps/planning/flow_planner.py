@@ -17,7 +17,6 @@ from actors.run_events.flow import MicrobatchesDropped
 from actors.steps.consensus.flow_orders import FlowState
 from actors.steps.consensus.leader_messages import Plan
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
-from actors.steps.core.founders import is_holder
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.flow.memory import Flight, FlowMemory
@@ -96,7 +95,7 @@ class FlowPlanner(Planner):
         context = self._context
         memory = self.memory
         reports = self._member_reports
-        cards = [sum(not is_holder(context, peer) for peer in replicas) for replicas in self._active]
+        cards = [sum(not context.is_holder(peer) for peer in replicas) for replicas in self._active]
         holders = [len(replicas) for replicas, count in zip(self._active, cards, strict=True) if not count]
         self._computing_holders = min(holders, default=0)
         memory.led.holders_since = min(memory.led.holders_since, context.now) if holders else math.inf

@@ -14,7 +14,7 @@ from actors.steps.averaging.formats import AverageFormat, format_of_step
 from actors.steps.core.arrays import average_digest, chunk_size
 from actors.steps.core.effects import ApplyUpdate, DeleteSnapshot, LoadState, StoreChunk
 from actors.steps.core.events import ChunkStored, ShardsReady, StateLoaded, StateNotLoaded
-from actors.steps.core.founders import counts_against, founders_among, is_contributor, is_holder, is_trusted_source
+from actors.steps.core.founders import counts_against, founders_among, is_contributor, is_trusted_source
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import Tensors
@@ -112,7 +112,7 @@ class StateFetcher(Part):
         """Ask all replicas of this stage; in a large mesh a few, and others the next time."""
         context = self._context
         able = self._able()
-        holders = [peer for peer in able if is_holder(context, peer)]
+        holders = [peer for peer in able if context.is_holder(peer)]
         # Only holders keep more than the newest average. All others would export their whole state in vain.
         held = context.held.commit
         has_missed_several = 0 < held < context.step and held + context.setup.rounds.length(held) < context.step
@@ -143,7 +143,7 @@ class StateFetcher(Part):
         context = self._context
         if not context.setup.layout.holders_of(context.me.stage):
             return []
-        founders = sorted(founders_among(context, able), key=lambda peer: not is_holder(context, peer))
+        founders = sorted(founders_among(context, able), key=lambda peer: not context.is_holder(peer))
         return founders[: max(MAX_PROVIDERS, context.setup.layout.holders)]
 
     def _oldest_useful(self) -> int:

@@ -13,7 +13,7 @@ from actors.steps.consensus.membership_messages import RequestDenied
 from actors.steps.core.arrays import KeptGradient, average_digest, chunk_size
 from actors.steps.core.effects import ExportState
 from actors.steps.core.events import StateExported, StateNotExported
-from actors.steps.core.founders import is_contributor, is_holder
+from actors.steps.core.founders import is_contributor
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import ChunkOf, ChunkSource
@@ -113,7 +113,7 @@ class StateProvider(Part):
 
     @property
     def _keeps_averages(self) -> bool:
-        return is_holder(self._context, self._context.me.peer_id)
+        return self._context.is_holder(self._context.me.peer_id)
 
     def peer_up(self, peer: str) -> None:
         """It may have asked for something."""

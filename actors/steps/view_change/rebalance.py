@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from actors.steps.core.founders import founders_among, is_contributor, is_holder, is_last_founder
+from actors.steps.core.founders import founders_among, is_contributor, is_last_founder
 from actors.steps.core.stage_assignment import pending, serving, within_share
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import is_last_with_store
@@ -158,7 +158,7 @@ def founder_move(context: StepContext, ready: Collection[str], *, spent: bool = 
 
 def _is_deserted(context: StepContext, stage: int) -> bool:
     """Whether a stage has no members but holders. One that is only out of reach may be back in a moment."""
-    return all(is_holder(context, member.peer_id) for member in context.view.replicas(stage))
+    return all(context.is_holder(member.peer_id) for member in context.view.replicas(stage))
 
 
 def _stage_speeds(context: StepContext, ready: Collection[str]) -> dict[int, float]:
@@ -219,7 +219,7 @@ def may_serve(context: StepContext, peer: str, stage: int) -> bool:
 
     The last replica of a stage that can write checkpoints stays where it is, and so does a holder.
     """
-    if is_holder(context, peer) or is_last_with_store(context, peer) or is_last_founder(context, peer):
+    if context.is_holder(peer) or is_last_with_store(context, peer) or is_last_founder(context, peer):
         return False
     capacity = context.process.memory if peer == context.me.peer_id else context.peers.capacities.get(peer, 0)
     fits = not capacity or context.setup.needs(stage) <= capacity
