@@ -177,7 +177,7 @@ def forks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 def forking(forks: None) -> dict[str, str]:
     """The variables with which all commands and workers of a club's member are forked.
 
-    Two thirds of a journey's processor time are imports otherwise. test_upgrade.py also starts members without it.
+    Two thirds of a journey's processor time are imports otherwise. test_upgrade.py also starts a member without it.
     """
     kept = {name: os.environ[name] for name in (ADDRESS, "RAY_AUTH_MODE", "RAY_AUTH_TOKEN")}
     return kept | {COMMANDS: "1", "PYTHONPATH": f"{STARTUP}{os.pathsep}{ROOT}"}

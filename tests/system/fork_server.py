@@ -26,6 +26,7 @@ from orchestrator.run.local.fork_server import TITLE_ROOM, listen, preload, serv
 from orchestrator.run.local.forked_workers import CONTROL_MODULES, preload_shard
 from tests.system.startup.without_linux import hide_if_asked
 
+ROOT = Path(__file__).resolve().parents[2]
 ADDRESS = "TESSERA_FORK_SERVER"
 """Environment variable with the path of the socket. Ray's workers are forked if they have it."""
 NO_CARDS = "TESSERA_NO_CARDS"
@@ -44,16 +45,18 @@ READY = b"ready\n"
 
 
 @contextlib.contextmanager
-def fork_server() -> Iterator[str]:
-    """Run a server with this process's environment; yield the path of its socket. Its forks end with it."""
+def fork_server(sources: Path = ROOT) -> Iterator[str]:
+    """Run a server with this process's environment; yield the path of its socket. Its forks end with it.
+
+    sources: the folder from which it imports the product and `tests`.
+    """
     with (
         tempfile.TemporaryDirectory(prefix="tf-", dir="/tmp") as folder,
         listen(path := f"{folder}/socket") as listener,
     ):
         command = [sys.executable, "-m", __name__, str(listener.fileno()), TITLE_ROOM]
-        root = Path(__file__).resolve().parents[2]
         pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        with subprocess.Popen(command, cwd=root, pass_fds=[listener.fileno()], **pipes) as server:
+        with subprocess.Popen(command, cwd=sources, pass_fds=[listener.fileno()], **pipes) as server:
             listener.close()
             assert server.stdout is not None
             # Ray gives up a worker after a minute, and the imports may take longer on a busy machine.

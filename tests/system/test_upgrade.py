@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 
 import pytest
@@ -12,6 +13,8 @@ from benchmarks.testbed.netlab.club import club
 from benchmarks.testbed.netlab.lab import ROOT, unavailable
 from tests.orchestrator.data.chat.models import model_folder
 from tests.sharding.pretrained.models import save_model
+from tests.system.conftest import STARTUP
+from tests.system.fork_server import ADDRESS, fork_server
 
 WHY_NOT = unavailable(nat=True)
 pytestmark = [pytest.mark.system, pytest.mark.skipif(bool(WHY_NOT), reason=f"netlab: {WHY_NOT}")]
@@ -23,6 +26,7 @@ def next_release(tree):
     """Copy the sources, and add a level at which each commit has a further field that voters sign."""
     for package in (*OWN_PACKAGES, "cluster_configs"):
         shutil.copytree(ROOT / package, tree / package)
+    (tree / "tests").symlink_to(ROOT / "tests")  # for its fork server
     for file, before, added in (
         ("transport/wire/levels.py", "def speaks", f"NEWEST_LEVEL = {NEXT}\n"),
         ("steps/consensus/decision.py", "def is_barred", "parent: bytes = field(default=b'', metadata=ADDED)\n    "),
@@ -38,7 +42,10 @@ def test_a_hosted_run_changes_its_release_and_its_level_without_losing_a_step(tm
     newer, source = next_release(tmp_path / "next"), tmp_path / "model"
     save_model(source, "llama 2", num_hidden_layers=6, vocab_size=512, tie_word_embeddings=True)
     model_folder(source)
-    with club(tmp_path, ["Olga", "Ada", "Bo"], up_mbps=20, variables=forking) as friends:  # until `install`
+    with (
+        fork_server(newer) as newer_server,
+        club(tmp_path, ["Olga", "Ada", "Bo"], up_mbps=20, variables=forking) as friends,
+    ):
         olga, ada, bo = friends.friends
         for one in friends.friends:
             shutil.copytree(source, one.folder / "model")
@@ -51,6 +58,8 @@ def test_a_hosted_run_changes_its_release_and_its_level_without_losing_a_step(tm
                 assert "needs a newer release at Bo." in olga.run("upgrade", "club", "--raise", code=2)
             one.shut_down()
             one.install(newer)
+            if one is not bo:  # from now on, he starts every process as users would
+                one._environment |= {ADDRESS: newer_server, "PYTHONPATH": f"{STARTUP}{os.pathsep}{newer}"}
             one.switch_on()
             friends.train_until(len(friends.steps()) + 6)
         assert f"goes on at level {NEXT}" in olga.run("upgrade", "club", "--raise")
