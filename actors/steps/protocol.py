@@ -16,6 +16,7 @@ from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.committee import with_founding_committee
 from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.consensus.proof import DecisionProofs, Signatures
@@ -128,6 +129,7 @@ class StepProtocol:
         fetcher = StateFetcher(context, weights)
         origin = MicrobatchOrigin(context)
         averaging = (FlowingRound if setup.has_flowing_rounds else ReplicaRound)(context, provider.forget_last)
+        self._averaging = averaging
         self._leader = leader = Leader(context, saver)
         election = LeaderElection(context, leader, quorum)
         report = SelfReport(context, worker, lambda: averaging.progress)
@@ -227,6 +229,11 @@ class StepProtocol:
     def leader_phase(self) -> LeaderPhase:
         """What this process does as the leader; `IDLE` while it does not lead."""
         return self._leader.phase
+
+    @property
+    def averaging_order(self) -> StartAveraging | None:
+        """The order by which this participant averages now, if it does."""
+        return self._averaging.order
 
     @property
     def stage(self) -> int:

@@ -11,6 +11,9 @@ are those of `RoundOracle`: they depend on the routes, so no training in one pro
 The oracle sees how far each replica has moved when it exports. For each decided round it takes the outer step, in
 float64, over just the replicas that the record names, each weighted by the microbatches that the record gives it.
 If averages resume, a value may instead be that of an earlier set of exports which had each microbatch once.
+
+In a flowing round, a stage counts each microbatch at most once, and the record says how many are dropped. The applied
+average is the clipped mean of the credited exports. Only the chunks with which it has resumed may have other parts.
 """
 
 from __future__ import annotations
@@ -32,12 +35,20 @@ from actors.steps.consensus.messages import Accepted, Promise
 from actors.steps.consensus.timeline import Returns, timeline_of
 from actors.steps.core import effects
 from actors.steps.protocol import StepProtocol
+from orchestrator.simulation.runtime.clipped_mean import OrderedAverage, Vector
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
-from orchestrator.simulation.runtime.numpy_model import CountingTokens, Reference, Values, held_out, initial_values
+from orchestrator.simulation.runtime.numpy_model import (
+    CountingTokens,
+    Reference,
+    Values,
+    held_out,
+    initial_values,
+    parameter_shapes,
+)
 from orchestrator.simulation.steps.invariants import same_summary
 from orchestrator.simulation.world import Condition
-from sharding.plan.partition import whole_stage
+from sharding.plan.partition import partition, whole_stage
 from sharding.plan.rounds import outer_rule
 from sharding.plan.steering import Change
 
@@ -77,6 +88,12 @@ class RoundOracle:
         """The same -> the averages of those that have had each microbatch once."""
         self._last: tuple[CommitRecord, Returns, tuple[Change, ...], Values] | None = None
         """The arguments of the newest outer step."""
+        self._attempts: dict[tuple[int, int], list[OrderedAverage]] = {}
+        """(Stage, first step of a flowing round) -> the attempts that any replica has begun."""
+        self._parts: dict[tuple[str, int, int], Values] = {}
+        """Like `_moved`, by the number of microbatches."""
+        self._unapplied: set[int] = set()
+        """The stages of which no replica has applied the newest flowing round yet."""
 
     def parameters(self, rollbacks: Returns, commit: int) -> Values | None:
         """Return those of a commit; None if no round ends there."""
@@ -93,6 +110,7 @@ class RoundOracle:
         size = engine.steering.at(engine.commit).train.num_microbatches
         counted = frozenset((step - engine.commit) * size + index for step, index in engine.counted)
         self._moved[engine.spec.name, engine.commit, counted] = moved = _exact(engine.moved())
+        self._parts[engine.spec.name, engine.commit, len(counted)] = moved
         place = engine.stage.index, engine.commit
         self._exports = {one: found for one, found in self._exports.items() if one[1] == engine.commit}
         self._exports.setdefault(place, []).insert(0, (counted, moved))
@@ -121,6 +139,63 @@ class RoundOracle:
         self._outer_step(*self._last)
         return not np.allclose(nearest_N, options_KN[0], rtol=TOLERANCE, atol=0.0)
 
+    def attempted(self, stage: int, step: int, attempt: OrderedAverage) -> None:
+        """A replica begins to average a flowing round."""
+        known = self._attempts.setdefault((stage, step), [])
+        if attempt not in known:
+            known.append(attempt)
+
+    def clipped_average(self, stage: int, step: int, applied: Any) -> bool:
+        """Check the applied average of a flowing round, and take the outer step. Return whether it has resumed."""
+        if self._last is None or self._last[0].step != step or stage not in self._unapplied:
+            return False
+        self._unapplied.remove(stage)
+        record, _, _, average = self._last
+        attempts = self._attempts.pop((stage, step), [])
+        credited = {name: len(work) for name, work in record.work.items() if work and record.stages[name] == stage}
+        if not credited and not any(attempt.first_chunk for attempt in attempts):
+            return False  # the average stays zero
+        found = [
+            (self._nearest(step, last, attempts, cut_for, applied), last.first_chunk)
+            for last in attempts
+            if last.senders == credited or not credited
+            # A new leader does not know how the chunks were cut with which it lets a stage resume.
+            for cut_for in ({attempt.cut_for for attempt in attempts} if last.first_chunk else {last.cut_for})
+        ]
+        if not found:
+            self._broken(f"step {step}: stage {stage} has never averaged the credited parts {credited}")
+            return False
+        wanted, first_chunk = min(found, key=lambda option: _error(applied, option[0]))
+        if not _error(applied, wanted) <= ROUNDED_TOLERANCE.get(self._spec.averaging.bits, TOLERANCE):
+            self._broken(f"step {step}: the average of stage {stage} is not the clipped mean of {credited}")
+        layout = self._spec.layout
+        part = partition(self._spec.model, layout.stages, layout.layers_per_stage)[stage]
+        for name, shape in parameter_shapes(self._spec.model, part).items():
+            values, wanted = np.split(wanted, [math.prod(shape)])
+            average[name] = values.reshape(shape)
+        self._outer_step(*self._last)
+        return first_chunk > 0
+
+    def _nearest(
+        self, step: int, last: OrderedAverage, attempts: list[OrderedAverage], cut_for: int, applied: Any
+    ) -> Vector:
+        """Return the average of the last attempt. Each chunk that it has kept is the nearest one of any attempt."""
+
+        def chunks_of(attempt: OrderedAverage) -> list[Vector]:
+            moved = {name: np.zeros(len(applied)) for name in attempt.senders}
+            for name, count in attempt.senders.items():
+                if values := self._parts.get((name, step, count)):
+                    moved[name] = np.concatenate([value.ravel() for value in values.values()])
+            return attempt.chunks(moved, cut_for)
+
+        chunks = chunks_of(last)
+        size = len(chunks[0])
+        earlier = list(map(chunks_of, attempts)) if last.first_chunk else []
+        for chunk in range(min(last.first_chunk, len(chunks))):
+            errors = [np.abs(applied[chunk * size : (chunk + 1) * size] - other[chunk]).max() for other in earlier]
+            chunks[chunk] = earlier[int(np.argmin(errors))][chunk]
+        return np.concatenate(chunks)
+
     def decided(self, record: CommitRecord, rollbacks: Returns, changes: tuple[Change, ...] = ()) -> None:
         """Take the record of a whole round."""
         settings = self._spec.steering.after(changes).at(record.step)
@@ -130,6 +205,7 @@ class RoundOracle:
             self._commits[timeline_of(rollbacks, record.commit), record.commit] = values, momenta
             return
         average = {name: np.zeros_like(value) for name, value in values.items()}
+        self._unapplied = set(range(self._spec.layout.stages)) if _has_flowed(record) else set()
         for name, indices in record.work.items():
             moved = self._moved.get((name, record.step, frozenset(indices)))
             if moved is None:
@@ -148,6 +224,10 @@ class RoundOracle:
         momenta = {name: momentum * momenta[name] + average[name] for name in values}
         values = {name: values[name] - rate * (average[name] + momentum * momenta[name]) for name in values}
         self._commits[timeline_of(rollbacks, record.commit), record.commit] = values, momenta
+
+
+def _has_flowed(record: CommitRecord | None) -> bool:
+    return record is not None and record.local_steps is not None and record.local_steps.flows
 
 
 def _exact(values: Values) -> Values:
@@ -239,10 +319,15 @@ class RunInvariants:
                     self._broken(f"{self._name(participant)} sends a vote, {slot}/{ballot}, that is not on disk")
             case effects.ApplyUpdate(step, average, clip_factor):
                 self._applies(participant, step, average.tobytes(), clip_factor)
-                if self._rounds is not None and self._may_resume and isinstance(average, np.ndarray):
+                if self._rounds is not None and self._spec.averaging.flowing:
+                    self.mixed_averages += self._rounds.clipped_average(participant.context.me.stage, step, average)
+                elif self._rounds is not None and self._may_resume and isinstance(average, np.ndarray):
                     self.mixed_averages += self._rounds.resumed_average(participant.context.me.stage, step, average)
             case effects.ExportGradient():
                 self._may_resume |= participant.context.outlasts_losses
+                order = participant.averaging_order
+                if self._rounds is not None and order is not None and order.flow is not None:
+                    self._rounds.attempted(participant.stage, order.step, OrderedAverage.of(participant.context, order))
             case effects.Committed(record, omitted_details):
                 self._committed(participant, record, whole=not omitted_details)
             case effects.Notify(event):
@@ -289,6 +374,8 @@ class RunInvariants:
         self.decided_at[slot] = self._now()
         if self._rounds is not None and decision.record is not None and not decision.finished:
             self._rounds.decided(decision.record, decision.rollbacks, decision.changes)
+        if decision.record is not None and _has_flowed(decision.record) and not decision.finished:
+            self._check_dropped(decision.record, decision.changes)
         before = self.decisions.get(slot - 1)
         if slot == 0:
             return
@@ -308,6 +395,15 @@ class RunInvariants:
         if len(voters) < before.view.quorum - own:
             self._broken(f"{name} takes decision {slot} with {len(voters)} votes of {before.view.quorum}")
         self._accepted = {other: found for other, found in self._accepted.items() if other >= slot}
+
+    def _check_dropped(self, record: CommitRecord, changes: tuple[Change, ...]) -> None:
+        """The record of a flowing round says how much was counted, and that the rest was dropped."""
+        train = self._spec.steering.after(changes).at(record.step).train
+        each = train.microbatch_size * train.seq_len
+        counted = sum(map(len, record.work.values())) * each // self._spec.layout.stages
+        planned = (record.commit - record.step) * train.num_microbatches * each
+        if (record.tokens, record.dropped_tokens) != (counted, planned - counted):
+            self._broken(f"step {record.step}: the record does not say that {counted} of {planned} tokens count")
 
     def _applies(self, participant: StepProtocol, step: int, average: bytes, clip_factor: float) -> None:
         """Only decided steps are applied, with the same average everywhere."""
@@ -346,7 +442,8 @@ class RunInvariants:
         for stage in range(self._spec.layout.stages):
             names = [name for name, served in record.stages.items() if served == stage]
             counted = sorted(index for name in names for index in record.counted.get(name, []))
-            if counted != everything:
+            may_drop = self._spec.averaging.flowing and record.round is not None
+            if counted != (sorted(set(everything).intersection(counted)) if may_drop else everything):
                 self._broken(f"step {record.step}: stage {stage} counted {counted}")
             hashes = {record.hashes[name] for name in names if record.hashes.get(name)}
             if len(hashes) != 1:

@@ -74,6 +74,8 @@ class NumpyEngine:
         self.received_size = -1.0
         self.received_turn = -1.0
         self.distort: Callable[[Array, bool], Array] | None = None
+        self.part_factor = 1.0
+        """Fault injection: the replica says that it has moved this many times as far in a round."""
         self.pairs = NumpyPairs(spec, self.copy_weights, lambda key: self.counted.add(key))
         self._frozen = frozen_digest(spec.model, spec.stage)
         self.discard()
@@ -246,7 +248,7 @@ class NumpyEngine:
 
     def moved(self) -> Values:
         """The weights with which the round began, less those of this replica."""
-        return {name: self._start[name] - self._values[name] for name in self._names}
+        return {name: (self._start[name] - self._values[name]) * self.part_factor for name in self._names}
 
     def export_round(self, step: int, length: int, out: Array | None = None) -> Array:
         """How far this replica has moved, times its share of the round's microbatches."""

@@ -4,17 +4,35 @@ from __future__ import annotations
 
 from collections import Counter
 
+import numpy as np
+
+from actors.run_events.flow import WorkLeftOut
+from actors.run_events.leadership import StepPaused
 from actors.steps.averaging.messages import GradientSlice
+from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.holdings import refusal
 from actors.steps.core import effects
-from actors.steps.state_transfer.messages import StateChunk
+from actors.steps.core.shard_jobs import Tensors
+from actors.steps.state_transfer.messages import ChunkRequest, StateChunk
 from checkpoint.format.holdings import Holdings
 from orchestrator.simulation.runtime.home import Home
+from orchestrator.simulation.strangers.forgeries import FORGED_LOSS, FORGED_REASON
 from orchestrator.simulation.strangers.world import OpenWorld
 
-FIGURES = ("reserved_leaks", "contributor_votes", "honest_convictions", "steps_lost_beyond_checkpoint")
+FIGURES = (
+    "reserved_leaks",
+    "contributor_votes",
+    "honest_convictions",
+    "steps_lost_beyond_checkpoint",
+    "not_finite_sent",
+    "states_from_strangers",
+    "forgeries_believed",
+    "pauses",
+)
 """Each counts breaches of one promise."""
+LONGEST_ROUND_S = 120.0
+"""A flowing round may meet several deadlines in turn, but it does not sit out a fault of minutes."""
 
 
 class OpenAudit:
@@ -26,6 +44,9 @@ class OpenAudit:
         self._reserved = world.spec.layout.reserved
         self._slot = 0
         self.figures: Counter[str] = Counter()
+        self._committed_at = 0.0
+        self._is_excused = True
+        """Whether the founders have given a reason to pause since the last commit, as they do at the start."""
         world.watch = self._watch
 
     def _breach(self, figure: str, what: str) -> None:
@@ -35,7 +56,18 @@ class OpenAudit:
     def _watch(self, home: Home, effect: effects.Effect) -> None:
         assert home.participant is not None
         context = home.participant.context
+        if isinstance(effect, effects.Send) and isinstance(effect.payload, tuple):
+            self._check_finite(home, effect.message, effect.payload)
         match effect:
+            case effects.Send(to, ChunkRequest()) if home.peer in self._founders and to not in self._founders:
+                if self._world.holders:
+                    self._breach("states_from_strangers", f"{home.name} fetches from {context.name(to)}")
+            case effects.Notify(WorkLeftOut(reason=reason)) if reason == FORGED_REASON:
+                self._breach("forgeries_believed", f"{home.name} shows its user a stranger's notice")
+            case effects.Notify(StepPaused(reason=reason)):
+                # A process that has just started may take itself for the leader, while the others go on.
+                if context.decision.slot == self._slot and home.since < self._committed_at and not self._may_pause():
+                    self._breach("pauses", f"{home.name} pauses: {reason}")
             case effects.Send(to, GradientSlice() | StateChunk()) if context.me.stage in self._reserved:
                 if to not in self._founders:
                     self._breach("reserved_leaks", f"{home.name} sends a contributor values of its stage")
@@ -45,23 +77,54 @@ class OpenAudit:
                 self._slot = proven.decision.slot
                 self._check(proven.decision)
 
+    def _check_finite(self, home: Home, message: object, tensors: Tensors) -> None:
+        if not all(np.isfinite(values).all() for values in (*tensors, getattr(message, "loss", 0.0))):
+            self._breach("not_finite_sent", f"{home.name} sends such a {type(message).__name__}")
+
+    def _absent_founders(self) -> list[Home]:
+        """Return those that are off, have restarted since the last commit, or are no members."""
+        members = self._world.decision.view.peers
+        return [
+            home
+            for home in self._world.founders
+            if not home.up or home.since > self._committed_at or home.peer not in members
+        ]
+
+    def _lacks_founders(self) -> bool:
+        """Whether more founders are absent than one holder."""
+        absent = self._absent_founders()
+        return len(absent) > 1 or not all(home.spec.is_holder for home in absent)
+
+    def _may_pause(self) -> bool:
+        return not self._world.spec.averaging.flowing or self._is_excused or self._lacks_founders()
+
+    def _check_commit(self, record: CommitRecord) -> None:
+        seconds = self._world.now - self._committed_at
+        if seconds > LONGEST_ROUND_S and not self._may_pause():
+            self._breach("pauses", f"the round from step {record.step} takes {seconds:.0f} s")
+        self._is_excused = self._lacks_founders()
+        self._committed_at = self._world.now
+        # One forged loss among a thousand would still show in their mean.
+        if not all(loss < FORGED_LOSS / 1000 for loss in (record.loss or 0.0, record.validation_loss or 0.0)):
+            self._breach("forgeries_believed", f"step {record.step} has a forged loss")
+
     def _check(self, decision: Decision) -> None:
         if any(voter.peer_id not in self._founders for voter in decision.view.voting):
             self._breach("contributor_votes", f"decision {decision.slot} gives a contributor a vote")
-        if decision.convicted:  # the attacks here compute nothing wrong
+        if not self._world.cheats.issuperset(decision.convicted):
             self._breach("honest_convictions", f"decision {decision.slot} convicts somebody")
         if decision.record is not None and not decision.finished:
+            self._check_commit(decision.record)
             held = {one.stage for one in decision.members if one.peer_id in self._founders & set(decision.holders)}
             if len(held) < self._world.spec.layout.stages:
                 self._breach(
                     "steps_lost_beyond_checkpoint", f"only contributors hold a stage of commit {decision.step}"
                 )
         before = self._world.invariants.decisions.get(decision.slot - 1)
-        if (
-            before is not None
-            and decision.rollbacks != before.rollbacks
-            and decision.step < before.newest_checkpoint[1]
-        ):
+        if before is None or decision.rollbacks == before.rollbacks:
+            return
+        self._is_excused = True  # all stages load their state
+        if decision.step < before.newest_checkpoint[1]:
             self._breach("steps_lost_beyond_checkpoint", f"the run returns to commit {decision.step}")
 
     def finish(self) -> None:

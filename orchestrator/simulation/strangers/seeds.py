@@ -3,7 +3,8 @@
     python -m orchestrator.simulation.strangers.seeds [--seeds N] [--first K] [--jobs J] [--contributors C]
 
 Three fifths of the contributors are one person. Each world draws that person's attacks, the owner's changes, a batch of
-garbage, and restarts of founders. Beside the invariants of every run, `audit` says what must hold.
+garbage, mishaps of single machines, and restarts of founders. Most worlds have flowing rounds and holders.
+Beside the invariants of every run, `audit` says what must hold.
 """
 
 from __future__ import annotations
@@ -22,37 +23,53 @@ from checkpoint.config import CheckpointConfig
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.runtime.faults import begin
+from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.numpy_model import base_spec
 from orchestrator.simulation.runtime.world import SHM
 from orchestrator.simulation.seeds import parser, run_seeds
 from orchestrator.simulation.strangers.audit import OpenAudit
+from orchestrator.simulation.strangers.forgeries import FORGERIES, forge
+from orchestrator.simulation.strangers.mishaps import OF_HOLDERS, OF_HOMES, OF_PARTS, reboot
 from orchestrator.simulation.strangers.sybil import ATTACKS, LEAVING
 from orchestrator.simulation.strangers.world import OpenWorld
 from sharding.config import AveragingConfig
 
 STEPS = 24
+ROUGH_STEPS = 48
+"""A world with mishaps has enough rounds for a member to be suspended, and to work again."""
+KINDS = {(True, 2): 7, (True, 0): 1, (False, 2): 1, (False, 0): 1}
+"""(Whether rounds flow, holders of each open stage) -> how many of ten worlds are of this kind."""
 SETTLE_S = 4000.0
 STEP_S = 1500.0
 """The time in which a world has to reach the step of its next event."""
 
 
-def open_spec(stages: int, replicas: int, store: str, *, interval: int = 1, microbatches: int = 6) -> ParticipantSpec:
+def open_spec(
+    stages: int,
+    replicas: int,
+    store: str,
+    *,
+    interval: int = 1,
+    microbatches: int = 6,
+    flowing: bool = False,
+    holders: int = 0,
+) -> ParticipantSpec:
     """Return an open run that reserves its last stage, as the shipped configs do."""
     spec = base_spec(
         stages,
         replicas,
-        steps=STEPS,
+        steps=ROUGH_STEPS if flowing or holders else STEPS,
         num_microbatches=microbatches,
-        validate_every=0,
+        validate_every=12 if flowing else 0,
         local_snapshot_interval=4,
         on_stage_lost="rollback",
         max_spike_rollbacks=2,
     )
     return replace(
         spec,
-        layout=replace(spec.layout, reserved_stages=[-1], guests_choose_stage=True),
+        layout=replace(spec.layout, reserved_stages=[-1], guests_choose_stage=True, holders=holders),
         optimizer=replace(spec.optimizer, lr=0.1, momentum=0.5),
-        averaging=AveragingConfig(interval, growth=0),
+        averaging=AveragingConfig(interval, growth=0, flowing=flowing),
         consensus=ConsensusConfig(check_share=0.02),
         checkpoint=CheckpointConfig(url=store, interval=6),
     )
@@ -65,7 +82,7 @@ def drawn_change(rng: random.Random, spec: ParticipantSpec) -> dict[str, Any]:
         {"optimizer.lr": rng.choice([0.02, 0.05])},
         {"optimizer.schedule": "wsd", "optimizer.decay_start": "+0", "train.steps": f"+{rng.randint(8, 16)}"},
         {"train.num_microbatches": rng.choice([size // 2, size + 3])},
-        {"train.steps": STEPS + rng.randint(1, 6)},
+        {"train.steps": spec.train.steps + rng.randint(1, 6)},
         {"data.mix": [{"source": "other", "weight": 1, "fingerprint": "other"}]},
     ]
     if spec.averaging.has_local_steps:
@@ -73,16 +90,22 @@ def drawn_change(rng: random.Random, spec: ParticipantSpec) -> dict[str, Any]:
     return rng.choice(changes)
 
 
-def one(seed: int, contributors: int = 10) -> Counter[str]:
-    """Run the world of a seed. Returns what was reached. Raises Violation."""
+def one(seed: int, contributors: int = 10, kind: tuple[bool, int] | None = None) -> Counter[str]:
+    """Run the world of a seed, of a given or drawn one of `KINDS`. Returns what was reached. Raises Violation."""
+    flowing, holders = kind or random.Random(f"kind {seed}").choices(list(KINDS), list(KINDS.values()))[0]
     rng = random.Random(f"open {seed}")
     stages, replicas = rng.choice([(2, 1), (3, 1), (2, 2), (3, 2)] if contributors <= 20 else [(5, 1), (4, 2)])
     size = max(6, contributors // (stages - 1) // 2)
     with tempfile.TemporaryDirectory(dir=SHM if SHM.is_dir() else None) as store:
-        spec = open_spec(stages, replicas, store, interval=rng.choice([1, 3]), microbatches=size)
+        interval = rng.choice([3, 4] if flowing else [1, 3])
+        spec = open_spec(
+            stages, replicas, store, interval=interval, microbatches=size, flowing=flowing, holders=holders
+        )
+        if contributors > 20:  # each step takes seconds of a processor
+            spec = replace(spec, train=replace(spec.train, steps=STEPS))
         samples = size * spec.train.microbatch_size
         first = samples * rng.randint(14, 20)
-        garbage = range(first, first + samples) if rng.random() < 0.3 else range(0)
+        garbage = range(first, first + samples * interval) if rng.random() < 0.3 else range(0)
         quality = Quality(rng.choice([0.005, 0.02, 0.1]), rng.choice([0.0, 0.02]))
         with OpenWorld(seed, spec, quality, 0.4, garbage) as world:
             return _play(world, rng, contributors)
@@ -100,16 +123,26 @@ def _play(world: OpenWorld, rng: random.Random, contributors: int) -> Counter[st
     events += [(rng.randint(12, 18), rng.choice(LEAVING))]
     events += [(rng.randint(1, 18), "steer") for _ in range(rng.randint(0, 3))]
     events += [(rng.randint(2, 20), rng.choice(["restart", "restart-all"])) for _ in range(rng.choice([0, 1, 1, 2]))]
-    for step, what in sorted(events):
+    events = [(step * world.spec.train.steps // STEPS, what) for step, what in events]
+    for step, what in sorted(events + _drawn_mishaps(world, rng)):
         world.until(partial(_has_reached, world, step), STEP_S, f"step {step}")
         world.run(rng.uniform(0.0, 2.0))
         if world.decision.step >= world.invariants.last_step - 2:
             break
         world.reached[what] += 1
+        world.say(world.founders[0], f"the story goes on with {what}")
         if what == "steer":
             world.steer(drawn_change(rng, world.spec))
         elif what in ATTACKS:
             ATTACKS[what](world, homes if what in LEAVING and rng.random() < 0.5 else sybils)
+        elif what in FORGERIES:
+            forge(world, sybils, FORGERIES[what])
+        elif what in OF_HOMES | OF_PARTS:
+            (OF_HOMES | OF_PARTS)[what](world, _victim(world, homes, rng), rng)
+        elif what in OF_HOLDERS:
+            OF_HOLDERS[what](world, _victim(world, world.holders, rng), rng)
+        elif what == "leader_reboots":
+            reboot(world, _victim(world, [world.homes.get(world.decision.leader, world.founders[0])], rng), rng)
         else:
             for home in world.founders if what == "restart-all" else [rng.choice(world.founders)]:
                 kind = rng.choice(["kill", "kill-machine"])
@@ -120,6 +153,28 @@ def _play(world: OpenWorld, rng: random.Random, contributors: int) -> Counter[st
     audit.finish()
     world.check()
     return _reached(world)
+
+
+def _drawn_mishaps(world: OpenWorld, rng: random.Random) -> list[tuple[int, str]]:
+    """Return steps, and what happens at them. A world with neither flowing rounds nor holders has only attacks."""
+    flowing = world.spec.averaging.flowing
+    if not (flowing or world.holders):
+        return []
+    names = [*OF_HOMES, *OF_PARTS, *FORGERIES] if flowing else list(OF_HOMES)
+    drawn = [name for name in (*names, "leader_reboots") if rng.random() < 0.4]
+    if world.holders and rng.random() < 0.7:
+        drawn.append(rng.choice(list(OF_HOLDERS)))
+    return [(rng.randint(6, world.spec.train.steps * 3 // 4), name) for name in drawn]
+
+
+def _victim(world: OpenWorld, homes: list[Home], rng: random.Random) -> Home:
+    """Draw a machine that runs. Averages are too short to be hit by chance, so often wait for its next one."""
+    home = rng.choice([home for home in homes if home.up] or homes)
+    deadline = world.now + rng.choice([0.0, 10.0])
+    while world.now < deadline and home.participant is not None and home.participant.averaging_order is None:
+        world.kernel.run(world.now + 0.02)
+    world.run(rng.uniform(0.0, 3 * world.network.quality.delay_s))
+    return home
 
 
 def _has_reached(world: OpenWorld, step: int) -> bool:
@@ -134,6 +189,11 @@ def _reached(world: OpenWorld) -> Counter[str]:
     reached["settings were changed"] = any(one.signature for one in decision.changes)
     reached["samples were skipped"] = any(one.skipped for one in decision.changes)
     reached["the run returned to a commit"] = bool(decision.rollbacks)
+    reached["flowing rounds"] = world.spec.averaging.flowing
+    reached["holders"] = bool(world.holders)
+    reached["an average has resumed"] = bool(world.invariants.mixed_averages)
+    for kind in ("late", "left-out", "work-resumed", "round-reopened", "not-finite", "suspended"):
+        reached[f"the event {kind}"] = bool(world.invariants.notes[kind])
     return +reached
 
 

@@ -51,6 +51,9 @@ class OpenWorld(RuntimeWorld):
         self.invariants.steered = self._steered
         self.founders = list(self.homes.values())
         self.contributors: list[Home] = []
+        self.holders = [home for home in self.founders if home.spec.is_holder]
+        self.cheats: set[str] = set()
+        """The peers that have sent wrong work, and so may be convicted."""
 
     def _opener(self) -> TokenSourceOpener:
         return self._tokens
@@ -80,6 +83,12 @@ class OpenWorld(RuntimeWorld):
         self.say(home, "arrives")
         self._start(home, self.founder_addresses())
         return home
+
+    def spoil_parts(self, home: Home, factor: float) -> None:
+        """Multiply a machine's parts of all averages, for as long as its shards live."""
+        if home.shards is not None:
+            self.cheats.add(home.peer)
+            home.shards.engine.part_factor = factor
 
     def founder_addresses(self) -> tuple[str, ...]:
         """Return the addresses of the founders that run, as a ticket has them."""

@@ -1,0 +1,94 @@
+"""What happens to single machines of an open run on an ordinary day. Each takes the world, a home and a generator."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from dataclasses import replace
+
+from actors.interface.fault_schedule import Lie
+from orchestrator.simulation.faults import WorldFault
+from orchestrator.simulation.runtime.faults import begin
+from orchestrator.simulation.runtime.home import Home
+from orchestrator.simulation.strangers.world import OpenWorld
+
+Mishap = Callable[[OpenWorld, Home, random.Random], None]
+THIN_BYTES_PER_S = (30.0, 300.0, 3000.0)
+"""The model is so small that only such rates delay it as 1 Mbit/s delays a large one."""
+
+
+def _repeat(world: OpenWorld, fault: WorldFault, times: int, every_s: float) -> None:
+    for number in range(times):
+        world.kernel.after(number * every_s, begin, world, fault)
+
+
+def one_nan(world: OpenWorld, home: Home, rng: random.Random) -> None:
+    """Its card computes one NaN."""
+    begin(world, WorldFault(world.now, "lie", (home.name,), 0.0, lie=Lie.NAN))
+
+
+def repeated_nans(world: OpenWorld, home: Home, rng: random.Random) -> None:
+    """Its card does so for several rounds."""
+    _repeat(world, WorldFault(world.now, "lie", (home.name,), 0.0, lie=Lie.NAN), 20, rng.uniform(1.0, 3.0))
+
+
+def thin_uplink(world: OpenWorld, home: Home, rng: random.Random) -> None:
+    """Its uplink nearly fails, and recovers."""
+
+    def limit(bytes_per_s: float) -> None:
+        for peer in world.homes:
+            world.network.set_pair(home.peer, peer, replace(world.network.quality, up_bytes_per_s=bytes_per_s))
+        world.changed()
+
+    limit(rng.choice(THIN_BYTES_PER_S))
+    world.kernel.after(rng.uniform(10.0, 40.0), limit, 0.0)
+
+
+def sleep(world: OpenWorld, home: Home, rng: random.Random) -> None:
+    """It sleeps, and wakes up with its old work."""
+    world.pause(home, rng.choice([3.0, 10.0, 30.0, 300.0]))
+
+
+def slow_card(world: OpenWorld, home: Home, rng: random.Random) -> None:
+    """Its card becomes ten times slower."""
+    begin(world, WorldFault(world.now, "slow", (home.name,), rng.uniform(20.0, 300.0), 10.0))
+
+
+def flapping_link(world: OpenWorld, home: Home, rng: random.Random) -> None:
+    """Its link is off again and again."""
+    off_s = rng.uniform(2.0, 12.0)
+    _repeat(world, WorldFault(world.now, "partition", (home.name,), off_s), 5, off_s + rng.uniform(3.0, 15.0))
+
+
+def restarts(world: OpenWorld, home: Home, rng: random.Random) -> None:
+    """Its process restarts again and again."""
+    _repeat(world, WorldFault(world.now, "kill", (home.name,), rng.uniform(0.5, 4.0)), 4, rng.uniform(8.0, 20.0))
+
+
+def hundredfold_part(world: OpenWorld, home: Home, rng: random.Random) -> None:
+    """Its parts of the average are a hundred times too large."""
+    world.spoil_parts(home, 100.0)
+
+
+def reversed_part(world: OpenWorld, home: Home, rng: random.Random) -> None:
+    """Its parts of the average point backwards."""
+    world.spoil_parts(home, rng.choice([-1.0, -6.0]))
+
+
+def reboot(world: OpenWorld, home: Home, rng: random.Random) -> None:
+    """Its machine is off for a while."""
+    begin(world, WorldFault(world.now, "kill-machine", (home.name,), rng.choice([3.0, 10.0, 30.0, 180.0])))
+
+
+def switch_off(world: OpenWorld, home: Home, rng: random.Random) -> None:
+    """Its machine is off for good."""
+    begin(world, WorldFault(world.now, "kill-machine", (home.name,), 0.0))
+
+
+OF_HOMES: dict[str, Mishap] = {
+    mishap.__name__: mishap
+    for mishap in (one_nan, repeated_nans, thin_uplink, sleep, slow_card, flapping_link, restarts)
+}
+OF_PARTS: dict[str, Mishap] = {mishap.__name__: mishap for mishap in (hundredfold_part, reversed_part)}
+"""Only flowing rounds promise to withstand these."""
+OF_HOLDERS: dict[str, Mishap] = {"holder_reboots": reboot, "holder_off": switch_off}
