@@ -6,8 +6,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from actors.steps.averaging import clipping
 from actors.steps.checks import verdict
 from actors.steps.core import effects
+from actors.steps.core.shard_jobs import Purpose
+from actors.steps.flow.ledger import RoundLedger
+from actors.steps.flow.messages import PassLog
+from actors.steps.leadership.flow_phases import FlowWorkPhase
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.strangers import seeds, sybil
 from orchestrator.simulation.strangers.audit import OpenAudit
@@ -19,8 +24,8 @@ from tests.effort import by_effort
 pytestmark = pytest.mark.slow
 
 
-def small_world(tmp_path, garbage=range(0), interval=1, **train):
-    spec = seeds.open_spec(2, 1, str(tmp_path), interval=interval)
+def small_world(tmp_path, garbage=range(0), interval=1, *, flowing=False, **train):
+    spec = seeds.open_spec(2, 1, str(tmp_path), interval=interval, flowing=flowing, holders=2 * flowing)
     world = OpenWorld(0, replace(spec, train=replace(spec.train, **train)), Quality(0.02, 0.0), 0.4, garbage)
     world.audit = OpenAudit(world)
     world.until(lambda: 1 in world.invariants.decisions, 120)
@@ -45,7 +50,7 @@ def test_a_drawn_open_run_keeps_its_promises(seed):
 
 
 def test_founders_who_all_restart_before_the_first_checkpoint_return_to_their_snapshots():
-    assert "restart-all" in seeds.one(7_200_114)
+    assert "restart-all" in seeds.one(7_200_114, kind=(False, 0))
 
 
 def test_a_majority_of_contributors_gets_no_vote_no_reserved_stage_and_no_conviction(tmp_path):
@@ -137,3 +142,43 @@ def test_spikes_are_skipped_only_as_often_as_allowed(tmp_path):
         finish(world)
         assert world.decision.changes == (Change(18, skipped=3 * 12),)
         assert world.invariants.steps[18].loss > 2 * world.invariants.steps[17].loss
+
+
+def test_the_oracle_notices_a_part_that_is_not_clipped(tmp_path, monkeypatch):
+    monkeypatch.setattr(clipping, "typical_size", lambda *_: math.inf)
+    with small_world(tmp_path, interval=3, flowing=True) as world, pytest.raises(Violation, match="clipped mean"):
+        world.spoil_parts(joined(world, 2)[0], -1.5)
+        world.run(30)
+
+
+def test_a_validation_loss_that_the_leader_has_missed_is_told_again(tmp_path, monkeypatch):
+    """As in seed 4, where it came during the vote on a newcomer, and all waited for its deadline."""
+    missed = []
+    returned = FlowWorkPhase.microbatch_returned
+
+    def miss_the_first(phase, sender, message):
+        if missed or message.purpose is Purpose.TRAIN or sender != message.route.replicas[-1]:
+            return returned(phase, sender, message)
+        missed.append(world.contribute("c0"))
+        return phase.name
+
+    monkeypatch.setattr(FlowWorkPhase, "microbatch_returned", miss_the_first)
+    with small_world(tmp_path, interval=3, flowing=True) as world:
+        world.until(lambda: 0 in world.invariants.steps, 300)
+        assert missed and world.invariants.steps[0].validation_loss is not None
+        assert not world.invariants.notes["late"]
+
+
+def test_a_contributor_cannot_claim_a_microbatch_that_has_never_reached_the_founder_after_it(tmp_path):
+    with small_world(tmp_path, interval=3, flowing=True) as world:
+        (stranger,) = joined(world, 1)
+        founder = world.named("s1r0")
+        ledger = RoundLedger(founder.participant.context)
+        ledger.routes = dict.fromkeys((0, 1), (stranger.peer, founder.peer))
+        both = PassLog(0, (0, 0, 0), (1, 0), 0, (0, 1), (0, 1), (), 4, 0, is_cold=False, is_closed=True)
+        first = replace(both, forwards=(0,), counted=(0,), total=2)
+        ledger.add_log(stranger.peer, both)
+        ledger.add_log(founder.peer, replace(first, is_closed=False))
+        assert not ledger.false_claimants(2)
+        ledger.add_log(founder.peer, first)
+        assert ledger.false_claimants(2) == [stranger.peer]

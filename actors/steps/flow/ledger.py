@@ -109,13 +109,24 @@ class RoundLedger:
         for peer in sorted(self.logs.keys() - self.out, key=lambda peer: (peer in contributors, peer)):
             log = self.logs[peer]
             stage = log.member.stage
-            is_routed = all(self.routes[index][stage] == peer for index in log.counted if index in self.routes)
+            is_routed = all(self._may_count(log.member, index) for index in log.counted if index in self.routes)
             in_stage = taken.setdefault(stage, set())
             if is_routed and in_stage.isdisjoint(log.counted) and max(log.counted, default=-1) < released:
                 in_stage.update(log.counted)
             else:
                 found.append(peer)
         return found
+
+    def _may_count(self, member: Voter, index: int) -> bool:
+        """Whether a microbatch has passed a member, and no founder after it denies having sent the gradient."""
+        route = self.routes[index]
+        if route[member.stage] != member.peer_id:
+            return False
+        if member.stage == self._context.last_stage:
+            return True
+        after = route[member.stage + 1]
+        is_believed = after not in self._context.decision.contributors and after not in self.out
+        return not (is_believed and self.logs[after].is_complete) or index in self.logs[after].counted
 
     def work_of(self, peer: str) -> tuple[int, ...]:
         """Return the microbatches for which a member gets credit."""

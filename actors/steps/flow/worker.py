@@ -66,6 +66,8 @@ class _Round:
     log: dict[int, _Passes] = field(default_factory=dict)
     """Place -> its passes."""
     unsent: _Passes = field(default_factory=_Passes)
+    validated: dict[int, MicrobatchDone] = field(default_factory=dict)
+    """On the last stage, what the leader was told of each validation microbatch."""
     logged_place: int = -1
     is_closed: bool = False
 
@@ -161,6 +163,9 @@ class FlowWorker(StageWorker):
         }
         super().follow_plan()
         self._close_if_drained(current)
+        for index, done in current.validated.items():  # a leader misses these during a vote, and a new one has none
+            if context.plan.routes.get((Purpose.VALIDATE, index)) == done.route:
+                context.send(context.leader.peer_id, done)
         if context.is_among(flow.wants_log) or (current.is_void and current.awaited):
             for place, passes in current.log.items() or [(0, _Passes())]:
                 context.send(context.leader.peer_id, self._message(current, place, passes))
@@ -260,6 +265,7 @@ class FlowWorker(StageWorker):
                 passes.forwards.append(message.index)
         if self._round is not None and event.job.kind is JobKind.EVALUATE:  # an origin could forge the loss
             done = MicrobatchDone(message.step_id, message.index, message.purpose, loss, message.route)
+            self._round.validated[message.index] = done
             context.send(context.leader.peer_id, done)
         super()._pass_on(message, event, loss)
 
