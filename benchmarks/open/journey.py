@@ -1,7 +1,8 @@
 """A lab under `ray job submit`, and five strangers behind routers with its public line. All are real processes.
 
-One stranger's uplink is too slow, one cheats, and one has to queue until the cheat is removed. The owner then changes
-the mix and begins the decay, and the lab loses power and submits the same job again.
+One stranger's uplink is too slow, one cheats, and one has to queue until the cheat is removed. One gives a NaN, one
+freezes, and a holder is killed. Meanwhile, the owner changes the mix and begins the decay.
+Then the lab loses power and submits the same job again.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import psutil
 
@@ -48,6 +50,18 @@ SETTINGS = (
 """Beside `open_small.yaml`. Paths are in the lab's home."""
 PACE = "limits.compute_share=0.3"
 """The reserved stage sets the pace, so that the run costs little processor time while strangers start."""
+FLAKY = {"RAY_preload_python_modules": "benchmarks.open.flaky_card"}
+"""The variables of a machine whose card fails on request."""
+
+
+def _participant(machine: Friend, name: str) -> psutil.Process:
+    """Return the process of the machine's participant whose name begins like this."""
+    locks = {str(path) for path in machine.folder.resolve().rglob(f"{name}*/lock")}
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.Error):
+            if "MeshActor" in " ".join(process.cmdline()) and any(file.path in locks for file in process.open_files()):
+                return process
+    raise RuntimeError(f"{machine.name} runs no participant {name}.")
 
 
 class Story:
@@ -57,6 +71,8 @@ class Story:
         self.owner = owner
         self.strangers: list[Friend] = []
         self.line = ""
+        self._opened_at = 0.0
+        self._killed = ""
 
     def wait(self, condition: Callable[[], object], what: str) -> None:
         """Raise RuntimeError if it takes too long, or the lab's command ends meanwhile."""
@@ -72,6 +88,7 @@ class Story:
     def open(self) -> None:
         """Print the line once the run trains."""
         self.wait(lambda: self.owner.has_said("step 1/"), "the first step")
+        self._opened_at = time.time()
         self.line = re.findall(r"tessera join (\S+)", self.owner.run("ticket", RUN, "--public"))[0]
 
     def come(self, stranger: Friend, *options: str) -> None:
@@ -87,6 +104,56 @@ class Story:
     def await_refusal(self, stranger: Friend) -> None:
         """Wait until a stranger's command has ended."""
         self.wait(lambda: stranger.process and stranger.process.poll() is not None, f"the refusal of {stranger.name}")
+
+    def _lines(self, file: str) -> list[dict[str, Any]]:
+        return list(map(json.loads, self.owner.said(f"outputs/{RUN}/{file}").split("\n")[:-1]))
+
+    def await_work(self, stranger: Friend) -> None:
+        """Wait until a further step counts work of a stranger."""
+        known = len(self.owner.steps(RUN))
+
+        def has_worked() -> bool:
+            names = (name for step in self.owner.steps(RUN)[known:] for name, work in step["counted"].items() if work)
+            return any(name.startswith(f"door_{stranger.name}-") for name in names)
+
+        self.wait(has_worked, f"work of {stranger.name}")
+
+    def give_nan(self, stranger: Friend) -> None:
+        """Let a `FLAKY` card compute one NaN, and wait until both terminals name its machine."""
+        (stranger.folder / "card-nan").touch()
+        warning = re.compile(rf"door_{stranger.name}-.* has computed a value that is not finite")
+        self.wait(lambda: warning.search(stranger.said()) and warning.search(self.owner.said()), "the NaN")
+
+    @contextlib.contextmanager
+    def frozen(self, stranger: Friend) -> Iterator[None]:
+        """Freeze a `FLAKY` card in a pass, and its participant as soon as the terminal says why it is left out."""
+        known = len(stranger.said())
+        reason = re.compile(rf"goes on without door_{stranger.name}-\S+: \w")
+        (stranger.folder / "card-hangs").touch()
+        self.wait(lambda: reason.search(stranger.said(), known), f"the reason why {stranger.name} is left out")
+        process = _participant(stranger, "door_")
+        process.suspend()
+        try:
+            yield
+        finally:
+            (stranger.folder / "card-hangs").unlink()
+            with contextlib.suppress(psutil.NoSuchProcess):  # its driver replaces one that is silent for long
+                process.resume()
+
+    def kill_holder(self) -> None:
+        """Kill the process of a holder, which Ray then starts again."""
+        decision = self.decisions()[-1]
+        holders = set(decision.spares) - decision.contributors
+        self._killed = next(member.name for member in decision.members if member.peer_id in holders)
+        _participant(self.owner, self._killed).kill()
+
+    def pauses(self) -> list[str]:
+        """Return the pauses since the first round. That a killed holder restarts without a quorum stops nobody."""
+        return [
+            event["detail"]
+            for event in self._lines("events.jsonl")
+            if event["kind"] == "paused" and event["time"] > self._opened_at and event["participant"] != self._killed
+        ]
 
     def steer(self, source: str) -> None:
         """Change the mix, begin the decay, and wait for the checkpoint that has both."""
@@ -175,7 +242,7 @@ def _machines(folder: Path) -> Iterator[tuple[Lab, list[Friend]]]:
         temps = [stack.enter_context(tempfile.TemporaryDirectory(prefix="tm-", dir="/tmp")) for _ in sites]
         owner = Lab(sites[0], folder / "lab", temps[0])
         strangers = [
-            Friend(site, folder / site.name, temp, altered if site.name == "Cheat" else None)
+            Friend(site, folder / site.name, temp, altered if site.name == "Cheat" else FLAKY)
             for site, temp in zip(sites[1:], temps[1:], strict=True)
         ]
         for one in (owner, *strangers):
@@ -205,7 +272,13 @@ def play(folder: Path) -> dict[str, float]:
         story.wait(lambda: di.has_said("in the queue"), "a place in the queue")
         story.await_refusal(cheat)
         story.wait(lambda: story.has_joined(di), "the one who has queued")
-        story.steer(shards)
+        story.give_nan(ada)
+        story.kill_holder()
+        with story.frozen(bo):
+            story.steer(shards)
+        story.await_work(ada)
+        story.await_work(bo)
+        pauses = story.pauses()
         decisions = story.decisions()
         owner.cut_power()
         owner.start_ray(story)
@@ -220,6 +293,7 @@ def play(folder: Path) -> dict[str, float]:
             "admitted": sum(map(story.has_joined, story.strangers)),
             "refused_as_too_slow": sum(one.has_said("it needs an uplink") for one in story.strangers),
             "cheats_removed": int(removed),
+            "pauses": len(pauses),
             "leaderboard_rows": rows,
             "leaderboard_rows_verified": proven,
             "steps_lost_by_steering": steps_lost_by_steering(decisions),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.open.journey import PACE, Story, settings_in, steps_lost_by_steering
+from benchmarks.open.journey import FLAKY, PACE, Story, settings_in, steps_lost_by_steering
 from benchmarks.testbed.loopback_club import loopback_club
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
@@ -23,9 +23,9 @@ EXACT = ["layout.stages=2", "layout.replicas=2", "codec.name=dense", "averaging.
 """Rounding would turn the last bits, in which a mesh and the reference differ, into whole levels."""
 
 
-def test_a_stranger_types_one_line_and_stays_through_changes_and_a_resume(tmp_path, forking):
+def test_a_stranger_types_one_line_and_stays_through_faults_changes_and_a_resume(tmp_path, forking):
     """The short form of `bench open --only journey`, with a lab and two strangers."""
-    with loopback_club({name: tmp_path / name for name in ("lab", "Slow", "Ada")}, forking) as machines:
+    with loopback_club({name: tmp_path / name for name in ("lab", "Slow", "Ada")}, forking | FLAKY) as machines:
         lab, slow, ada = machines.friends
         story = Story(lab)
         lab.command = ["simulate", "--config", TWIN, *settings_in(lab.folder), PACE]
@@ -38,7 +38,14 @@ def test_a_stranger_types_one_line_and_stays_through_changes_and_a_resume(tmp_pa
         assert slow.has_said("it needs an uplink of 5.0 Mbit/s, which is 3.0 Mbit/s more")
         story.wait(lambda: story.has_joined(ada), "the contributor")
         (lab.folder / "more.txt").write_text("A stranger joins the run. " * 4000)
-        story.steer(str(lab.folder / "more.txt"))
+        story.give_nan(ada)
+        story.kill_holder()
+        with story.frozen(ada):
+            story.steer(str(lab.folder / "more.txt"))
+        story.await_work(ada)
+        assert not story.pauses()
+        assert any(step["dropped_tokens"] for step in lab.steps("open"))
+        assert not story.decisions()[-1].convicted
         assert not steps_lost_by_steering(story.decisions())
         lab.cut_power()
         lab.switch_on()
