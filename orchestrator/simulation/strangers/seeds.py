@@ -78,10 +78,10 @@ def open_spec(
 def drawn_change(rng: random.Random, spec: ParticipantSpec) -> dict[str, Any]:
     """Return what the owner sets."""
     size = spec.train.num_microbatches
-    decay = rng.randint(8, 16) + max(0, spec.train.steps - STEPS)
+    longer = max(0, spec.train.steps - STEPS)
     changes: list[dict[str, Any]] = [
         {"optimizer.lr": rng.choice([0.02, 0.05])},
-        {"optimizer.schedule": "wsd", "optimizer.decay_start": "+0", "train.steps": f"+{decay}"},
+        {"optimizer.schedule": "wsd", "optimizer.decay_start": "+0", "train.steps": f"+{rng.randint(8, 16) + longer}"},
         {"train.num_microbatches": rng.choice([size // 2, size + 3])},
         {"train.steps": spec.train.steps + rng.randint(1, 6)},
         {"data.mix": [{"source": "other", "weight": 1, "fingerprint": "other"}]},
