@@ -260,7 +260,7 @@ class IncidentLog:
         """Take a committed step."""
         first, end = record.round or (record.step, record.step + 1)
         if record.step + 1 == end:
-            self._wait(at, StepTime(record.step, record.tokens, record.seconds, end - first))
+            self._wait(at, StepTime(record.step, record.tokens, record.seconds, end - first, record.dropped_tokens))
 
     def _wait(self, at: float, item: Event | StepTime) -> None:
         heapq.heappush(self._waiting, (at, next(self._count), item))
@@ -310,6 +310,8 @@ class IncidentLog:
         """Take an event or a commit whose turn it is."""
         if isinstance(item, StepTime):
             self._history.steps.add(item, at)
+            if item.dropped_tokens:
+                self._history.work_dropped_at = at
             self._settle(at, committed=True)
             return
         self._settle(at)

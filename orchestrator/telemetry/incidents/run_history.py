@@ -30,6 +30,7 @@ class StepTime(NamedTuple):
     seconds: float
     length: int = 1
     """Steps of the round of local steps that it ends. Each has taken that long, and they count as one."""
+    dropped_tokens: int = 0
 
 
 class StepTimes:
@@ -86,6 +87,8 @@ class RunHistory:
         self.partitioned: set[str] = set()
         """Participants that became silent together: this is one incident."""
         self.rolled_back_at = 0.0
+        self.work_dropped_at = 0.0
+        """When a flowing round was last committed without some of its work."""
         self.is_over = False
         """The last step is committed, so everybody leaves."""
 
@@ -110,6 +113,7 @@ class RunHistory:
 
     def effect(self, began: float, ended: float, *, committed: bool = True) -> str:
         """Return what an incident has cost, as the end of a sentence. It may cost more until a step is committed."""
-        parts = [self.steps.delay(began, ended), "nothing lost" if committed and self.rolled_back_at < began else ""]
+        lost_at = max(self.rolled_back_at, self.work_dropped_at)
+        parts = [self.steps.delay(began, ended), "nothing lost" if committed and lost_at < began else ""]
         text = ", ".join(part for part in parts if part)
         return f"; {text}" if text else ""

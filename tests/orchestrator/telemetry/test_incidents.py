@@ -97,6 +97,14 @@ def test_the_delay_of_a_round_of_local_steps_is_that_of_all_its_steps() -> None:
     assert log._history.steps.delay(9.0, 10.0) == "steps 9 to 12 took 8 s longer"
 
 
+def test_nothing_lost_is_not_said_of_a_round_that_has_dropped_work() -> None:
+    log = IncidentLog(0.0)
+    log.add_commit(dataclasses.replace(next(iter(runs.commits(1, []))), dropped_tokens=8), 5.0)
+    log.advance(100.0)
+    assert log._history.effect(3.0, 4.0) == ""
+    assert log._history.effect(6.0, 7.0) == "; nothing lost"
+
+
 def test_a_killed_participant_is_one_line_when_it_is_back() -> None:
     """Its death is reported by all others and by the driver, partly after it has restarted."""
     events = [
