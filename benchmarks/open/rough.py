@@ -5,6 +5,7 @@ Goodput is the tokens that the records count each second, over those of a clean 
 
 from __future__ import annotations
 
+import gc
 import math
 import multiprocessing
 import os
@@ -176,7 +177,7 @@ class RoughDay:
         return median(waits or [math.nan]) / 60
 
 
-def rough_day(stages: int = 12, replicas: int = 25, microbatches: int = 32, rounds: int = 3) -> dict[str, float]:
+def rough_day(stages: int = 12, replicas: int = 25, microbatches: int = 48, rounds: int = 3) -> dict[str, float]:
     """Return the figures of a clean round, and of rough ones after a first in which newcomers begin to queue."""
     world = RoughHomes(stages, replicas, microbatches)
     clean = _next_round(world, "clean")
@@ -199,6 +200,7 @@ def rough_day(stages: int = 12, replicas: int = 25, microbatches: int = 32, roun
 def figures() -> dict[str, float]:
     """Return all figures."""
     began = sum(os.times()[:4])
+    gc.set_threshold(200_000)  # the world has millions of long-lived objects
     with scaled_chunks():
         found = single_faults() | rough_day()
     return found | {"rough_core_minutes": (sum(os.times()[:4]) - began) / 60}

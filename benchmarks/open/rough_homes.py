@@ -25,6 +25,7 @@ import numpy as np
 
 from actors.steps.averaging import allreduce
 from actors.steps.averaging.messages import GradientSlice
+from actors.steps.checks import witness
 from actors.steps.consensus.commit_record import StepProfile
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.core import arrays, effects, events
@@ -66,8 +67,8 @@ STATE_CHUNKS = 650
 
 @contextmanager
 def scaled_chunks() -> Iterator[None]:
-    """Make each element a chunk. A replica then has 58 MB of an average under way, and 28 MB in a real run."""
-    with patch.object(arrays, "CHUNK", 1), patch.object(allreduce, "WINDOW", 8):
+    """Make each element a chunk. A replica then has 29 MB of an average under way, and 28 MB in a real run."""
+    with patch.object(arrays, "CHUNK", 1), patch.object(allreduce, "WINDOW", 4):
         yield
 
 
@@ -112,10 +113,10 @@ class RoughHomes(OpenStepWorld):
         stages: the number of stages.
         replicas: the cards of each stage.
         microbatches: those of one replica in a step.
-        flowing: False for the control, whose rounds are exact.
+        changes: further changes to the setup.
     """
 
-    def __init__(self, stages: int, replicas: int, microbatches: int, seed: int = 1, *, flowing: bool = True) -> None:
+    def __init__(self, stages: int, replicas: int, microbatches: int, seed: int = 1, **changes: Any) -> None:
         self._activation_bytes = STEP_BYTES / microbatches
         self._is_timed = False
         self._uplinks: dict[str, Uplink] = {}
@@ -127,7 +128,9 @@ class RoughHomes(OpenStepWorld):
         """Member -> the factor by which its next part of an average is wrong."""
         self.worked_at: dict[str, float] = {}
         """Member -> when it has first counted a microbatch."""
-        small = {} if stages * replicas > 64 else {"max_links": 16, "averaging_links": 24, "few": 12}
+        changes.setdefault("max_in_flight", 4 * stages)
+        changes.setdefault("averaging", AveragingConfig(INTERVAL, growth=INTERVAL, flowing=True))
+        changes.setdefault("consensus", ConsensusConfig(check_share=0.02))
         super().__init__(
             seed,
             [0] * (stages - 1) + [replicas],
@@ -135,9 +138,6 @@ class RoughHomes(OpenStepWorld):
             make=self._protocol,
             num_microbatches=microbatches * replicas,
             tokens_per_microbatch=4096,
-            max_in_flight=2 * stages,
-            averaging=AveragingConfig(INTERVAL, growth=INTERVAL, flowing=flowing),
-            consensus=ConsensusConfig(check_share=0.02),
             checkpoint_interval=16 * INTERVAL + 1,
             snapshot_interval=16 * INTERVAL,
             on_stage_lost=LostStagePolicy.ROLLBACK,
@@ -146,7 +146,7 @@ class RoughHomes(OpenStepWorld):
             heartbeat_s=4.0,
             smallest_chunk=1,
             gradient_layouts=(),
-            **small,
+            **changes,
         )
         self.peers.suspicion_s = SUSPICION_S
         schedule = schedule_of(self.setup.train)
@@ -157,7 +157,8 @@ class RoughHomes(OpenStepWorld):
         """The first round has a single step, during which the contributors come. Its bytes take no time."""
         self.until(lambda: all(node.core.started for node in self.up()))
         self.contribute(contributors)
-        self.next_round()
+        with patch.object(witness, "WATCHED_STEPS", 0):  # a clean round must not have the extra checks of newcomers
+            self.next_round()
         self._is_timed = True
         for node in self.up():
             self._slow_if_holder(node)

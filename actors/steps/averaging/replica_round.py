@@ -338,7 +338,8 @@ class ReplicaRound(Part):
 
     def slice(self, peer: str, message: GradientSlice, array: Any) -> None:
         """Take a slice from another replica, and begin the chunks for which it makes room."""
-        if self.sizes is not None and message.step_id == self._context.step_id and message.part is not None:
+        is_judged = message.part is not None and self._context.plan.flow is None
+        if self.sizes is not None and is_judged and message.step_id == self._context.step_id:
             self.sizes.heard(peer, message.part)
         waits = self._reduce is not None and not (self._reduce.may_begin or self._early)  # else `resumed` follows
         self._take(peer, message, array)

@@ -259,7 +259,9 @@ class Witness(Part, PassWatch):
             first = min(MAX_FIRST_SHARE, share * (length + 1) / 2)
             share = first if index < setup.num_microbatches else (share * length - first) / max(1, length - 1)
         is_watched = context.place(index)[0] < self._watched.get(peer, 0)
-        is_watched |= peer in context.decision.contributors and self._confirmed[peer] < RECORD_CHECKS
+        # Later steps can confirm nobody. A flowing round watches them by their losses, which costs no uplink.
+        if index < setup.num_microbatches or not context.flows:
+            is_watched |= peer in context.decision.contributors and self._confirmed[peer] < RECORD_CHECKS
         return max(share, WATCHED_SHARE) if is_watched else share
 
     # Checks

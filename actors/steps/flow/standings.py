@@ -14,6 +14,8 @@ LEAST_TRUST = 0.02
 RECOVERY = 1.5
 """A late member's share of the work falls with the share that it has delivered, and grows by this in each step."""
 MAX_SILENT_STEPS = 3
+NOISE = 1.1
+"""Speeds within this factor of the median count as equal. The lengths of the queues even out the rest."""
 MAX_LEAD = 4.0
 """A contributor is believed to be at most this many times as fast as the median of its stage."""
 MAX_ROUNDS_OUT = 64
@@ -67,6 +69,8 @@ class Standings:
         found = {}
         for peer in replicas:
             speed = context.speeds.of(peer) if context.speeds.measured(peer) else usual
+            if usual / NOISE < speed < usual * NOISE:
+                speed = usual
             if peer in context.decision.contributors:
                 speed = min(speed, MAX_LEAD * usual)
             found[peer] = speed * self._trust.get(peer, 1.0)

@@ -23,9 +23,15 @@ from actors.steps.core.part import on_message, on_timer
 from actors.steps.core.shard_jobs import COUNTED, Job, JobKind, Payload, Purpose
 from actors.steps.core.step_state import MAX_REASON, StepContext
 from actors.steps.flow.messages import LeftOut, PassLog
+from actors.steps.flow.speed import SpeedMeter
 from actors.steps.pipeline.messages import Forward, MicrobatchDone
+from actors.steps.pipeline.schedules import SCHEDULES
 from actors.steps.pipeline.stage_worker import Key, StageWorker
 from actors.steps.schema.bitmap import has_bit
+
+# The leader hears of a speed that has changed by the first factor after the step, and by the second at once.
+NOTABLE_CHANGE = 1.03
+SUDDEN_CHANGE = 1.5
 
 
 @dataclass
@@ -92,6 +98,7 @@ class FlowWorker(StageWorker):
         self._is_cold = True
         self._must_forget = False
         """Whether the shards may have moments that no record explains."""
+        self._meter = SpeedMeter(SCHEDULES[context.setup.schedule])
         self._best_speed = 0.0
 
     # Beginning and losing a round
@@ -230,6 +237,9 @@ class FlowWorker(StageWorker):
         if current is None:
             super().computed(event)
             return
+        self._meter.add(event)
+        self._learn_speed()
+        self._tell_speed(SUDDEN_CHANGE)
         self._met = current.running.pop(event.job.number, None)
         if self._met is not None and self._met.place != current.logged_place:
             self._send_log(current, self._met.place)
@@ -303,11 +313,18 @@ class FlowWorker(StageWorker):
         self._fade_speed(has_worked=current.has_gradient)
         current.weights = _Weights(place, current.weights.inner_steps + current.has_gradient)
         current.has_gradient = False
-        self._tell_speed()
+        self._tell_speed(NOTABLE_CHANGE)
+
+    def _learn_speed(self) -> None:
+        if self._round is None:
+            super()._learn_speed()
+        elif self._meter.microbatch_s:
+            self.tokens_per_s = self._context.setup.tokens_per_microbatch / self._meter.microbatch_s
 
     def _fade_speed(self, *, has_worked: bool) -> None:
         """A member may be without work for days, so its assumed speed stops at the best that it has had."""
         self._best_speed = max(self._best_speed, self.tokens_per_s)
+        self._meter.fade()
         super()._fade_speed(has_worked=has_worked)
         if self._round is not None:
             self.tokens_per_s = min(self.tokens_per_s, self._best_speed)

@@ -369,10 +369,10 @@ class StageWorker(Part):
             self._queue.inner_step(self._context.step + self._inner_steps.place)
         self._tell_speed()
 
-    def _tell_speed(self) -> None:
+    def _tell_speed(self, change: float = SPEED_CHANGE) -> None:
         context = self._context
         speed = self.tokens_per_s
-        if not self._told_speed / SPEED_CHANGE <= speed <= self._told_speed * SPEED_CHANGE:
+        if not self._told_speed / change <= speed <= self._told_speed * change:
             self._told_speed = speed
             context.send(context.leader.peer_id, SpeedChanged(context.paxos.slot, speed))
 

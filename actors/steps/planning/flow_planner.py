@@ -363,8 +363,6 @@ class FlowPlanner(Planner):
         speeds: dict[str, float] = {}
         for peers in (self._origins, *self._active):
             speeds |= self.memory.standings.speeds(peers)
-        if context.is_large:
-            speeds |= self._by_queues(speeds, len(keys))
         choose = partial(LaneChoice, microbatches=context.setup.num_microbatches) if context.is_large else RouteChoice
         choice = choose(self._active, self._origins, speeds, reports.unreachable, {})
         choice.add_queued(flight.route for flight in led.flights.values())
@@ -373,15 +371,3 @@ class FlowPlanner(Planner):
             led.flights[purpose, index] = Flight(PlannedRoute(place, *choice.choose(index, nobody)), context.now)
             led.released += purpose is Purpose.TRAIN
         self.round.begun = max(1, -(-led.released // context.setup.num_microbatches))
-
-    def _by_queues(self, speeds: dict[str, float], batch: int) -> dict[str, float]:
-        """Return lower speeds for replicas with long queues. Lanes get equal work, so a slow one has to get wider."""
-        flights = self.memory.led.flights
-        queued = Counter(peer for flight in flights.values() for peer in flight.route.replicas)
-        found = {}
-        for replicas in self._active:
-            total = sum(speeds[peer] for peer in replicas)
-            for peer in replicas:
-                share = speeds[peer] / total
-                found[peer] = speeds[peer] * (share * (len(flights) + batch) + 1) / (queued[peer] + share * batch + 1)
-        return found
