@@ -19,7 +19,7 @@ from orchestrator.ledger.genesis import Genesis
 from orchestrator.ledger.shares_config import SharesConfig
 from orchestrator.public_page.segments import start_id
 from orchestrator.shares.division import stage_costs
-from orchestrator.verification.contributions import microbatch_tokens
+from orchestrator.verification.contributions import credited_tokens
 from orchestrator.verification.convictions import first_forfeited
 
 FOUNDERS = "founders"
@@ -199,7 +199,7 @@ class Standings:
         if record is None or not record.tokens or not decision.has_details:
             return
         work = decision.work
-        tokens = sign * microbatch_tokens(record.tokens, work)
+        tokens = sign * credited_tokens(record, work)
         self.tokens += sign * record.tokens
         for member in decision.members:
             peer = member.peer_id

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.verification.proven_run import ProvenRun
@@ -41,13 +42,22 @@ def microbatch_tokens(tokens: int, work: Mapping[str, tuple[int, ...]]) -> int:
     return tokens // max(1, len({index for indices in work.values() for index in indices}))
 
 
+def credited_tokens(record: CommitRecord, work: Mapping[str, tuple[int, ...]]) -> int:
+    """Return the tokens that each counted microbatch earns, also in a round that has dropped some."""
+    local = record.local_steps
+    if local is None or not local.flows:
+        return microbatch_tokens(record.tokens, work)
+    return (record.tokens + record.dropped_tokens) // (len(local.losses) * local.microbatches)
+
+
 def contributions(
     run: ProvenRun, parameters: Sequence[int], before: int | None = None, *, earned: bool = False
 ) -> list[Contribution]:
     """Return what each key has contributed, the largest first.
 
     A microbatch is confirmed by a participant that has worked on it in a stage beside, as it has received the results.
-    In a run of one stage, it is confirmed if all other replicas have signed for theirs.
+    In a run of one stage, it is confirmed if all other replicas have signed for theirs. In a flowing round, the last
+    stage signs whole routes, so it also confirms a member whose neighbours were lost.
 
     Args:
         run: its decisions.
@@ -64,7 +74,7 @@ def contributions(
             continue
         names = {member.peer_id: member.name for member in decision.members}
         stages = {peer: record.stages[names[peer]] for peer in work}
-        tokens = microbatch_tokens(record.tokens, work)
+        tokens = credited_tokens(record, work)
         confirmed = _confirmed(run, decision, work, stages)
         for peer, indices in work.items():
             if peer in forfeits and record.commit > forfeits[peer]:
@@ -86,7 +96,8 @@ def _confirmed(
     members = decision.members
     slot = decision.slot
     receipts = {members[number].peer_id: one for number, one in decision.receipts.items() if 0 <= number < len(members)}
-    signers = set() if decision.signed_whole else run.proofs.signers(slot, work, stages, receipts)
+    flows = decision.record is not None and decision.record.flows
+    signers = set() if decision.signed_whole else run.proofs.signers(slot, work, stages, receipts, flows=flows)
     others = [peer for peer in work if peer in receipts and peer not in signers]
     of_all = {peer for peer in others if run.proofs.is_receipt(slot, work, peer, receipts[peer])}  # earlier releases
     signers |= of_all
@@ -97,7 +108,9 @@ def _confirmed(
     signed: defaultdict[int, set[int]] = defaultdict(set)
     for peer in signers:
         signed[stages[peer]].update(work[peer])
-    return {
-        peer: {index for index in indices if index in signed[stages[peer] - 1] or index in signed[stages[peer] + 1]}
-        for peer, indices in work.items()
-    }
+    last = max(stages.values())
+    witnessed = {stage: signed[stage - 1] | signed[stage + 1] for stage in range(last + 1)}
+    if flows:
+        for stage in range(last):
+            witnessed[stage] |= signed[last]
+    return {peer: witnessed[stages[peer]].intersection(indices) for peer, indices in work.items()}

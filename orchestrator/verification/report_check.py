@@ -190,6 +190,8 @@ def _values(where: str, shown: Mapping[str, Any], proven: Mapping[str, Any]) -> 
     for key, value in proven.items():
         if shown.get(key) != value:
             yield f"{where}: {key} is {shown.get(key)} in the report, and was {value} in the run."
+    if shown.get("dropped_tokens") and "dropped_tokens" not in proven:  # reports leave a 0 out
+        yield f"{where}: dropped_tokens is {shown['dropped_tokens']} in the report, and was 0 in the run."
 
 
 def _outcome(report: Mapping[str, Any], run: ProvenRun) -> Iterator[str]:

@@ -234,6 +234,11 @@ class CommitRecord:
     """The planned tokens that a flowing round has not counted. Like `tokens`, it is the mean over the stages."""
 
     @property
+    def flows(self) -> bool:
+        """Whether this is the record of a whole flowing round."""
+        return self.local_steps is not None and self.local_steps.flows
+
+    @property
     def work(self) -> dict[str, tuple[int, ...]]:
         """Participant name -> the microbatches that it counted; those of a round are numbered through."""
         if self.local_steps is None:
@@ -290,4 +295,7 @@ class CommitRecord:
 
     def to_dict(self) -> dict[str, Any]:
         """Plain nested dictionaries and lists, for JSON."""
-        return {name: value for name, value in asdict(self).items() if getattr(self, name) not in (NO_TALLY, ())}
+        found = {name: value for name, value in asdict(self).items() if getattr(self, name) not in (NO_TALLY, ())}
+        if not self.dropped_tokens:
+            del found["dropped_tokens"]
+        return found

@@ -169,6 +169,9 @@ def _tokens(report: Mapping[str, Any]) -> Markup:
     steps = report["totals"]["steps"]
     lost = report["totals"].get("steps_lost", 0)
     more = f"; {lost} more lost" if lost else ""
+    dropped = report["totals"].get("dropped_tokens", 0)
+    if dropped:
+        more += f"; {dropped / (dropped + report['totals']['tokens']):.1%} of the planned tokens dropped"
     in_steps = f"in {steps} step{'' if steps == 1 else 's'}{more}"
     return _tile("Trained", count(report["totals"]["tokens"]), "tokens", in_steps)
 

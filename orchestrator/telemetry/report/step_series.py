@@ -255,6 +255,7 @@ def step_entry(record: CommitRecord, at: float) -> dict[str, Any]:
         "clip_factor": record.clip_factor,
         "lr": record.lr,
         "tokens": record.tokens,
+        **({"dropped_tokens": record.dropped_tokens} if record.dropped_tokens else {}),
         "seconds": record.seconds,
         "work_seconds": record.work_seconds,
         "boundary_bytes": sum(record.boundary_bytes.values()),

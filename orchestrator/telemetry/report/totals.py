@@ -31,6 +31,7 @@ class StepFigures(NamedTuple):
     boundary_bytes: dict[str, int]
     microbatches: dict[str, int]
     """Participant -> the number of its microbatches."""
+    dropped_tokens: int = 0
 
     @classmethod
     def of(cls, record: CommitRecord) -> StepFigures:
@@ -46,6 +47,7 @@ class StepFigures(NamedTuple):
             record.control_bytes,
             {str(boundary): sent for boundary, sent in sorted(record.boundary_bytes.items())},
             {name: len(indices) for name, indices in sorted(record.counted.items())},
+            record.dropped_tokens,
         )
 
 
@@ -54,6 +56,7 @@ class StepSums:
 
     def __init__(self) -> None:
         self.steps = self.tokens = self.averaging_bytes = self.control_bytes = 0
+        self.dropped_tokens = 0
         self.seconds = Fraction()
         self.boundary_bytes: Counter[str] = Counter()
         self.microbatches: Counter[str] = Counter()
@@ -69,6 +72,7 @@ class StepSums:
             return
         self.steps += sign
         self.tokens += sign * figures.tokens
+        self.dropped_tokens += sign * figures.dropped_tokens
         self.seconds += sign * Fraction(figures.seconds)
         self.averaging_bytes += sign * figures.averaging_bytes
         self.control_bytes += sign * figures.control_bytes
@@ -83,6 +87,7 @@ class StepSums:
         sums.steps = len(steps)
         sums.seconds = Fraction(_representable(_durations(steps)))
         sums.tokens = sum(step["tokens"] for step in steps)
+        sums.dropped_tokens = sum(step.get("dropped_tokens", 0) for step in steps)
         sums.averaging_bytes = sum(step["averaging_bytes"] for step in steps)
         sums.control_bytes = sum(step["control_bytes"] for step in steps)
         sums.boundary_bytes.update(boundary_totals(steps))
@@ -101,6 +106,7 @@ def totals(
     return {
         "steps": sums.steps,
         "tokens": sums.tokens,
+        **({"dropped_tokens": sums.dropped_tokens} if sums.dropped_tokens else {}),
         "seconds": seconds,
         "tokens_per_s": sums.tokens / seconds if seconds > 0 else None,
         "boundary_bytes": sums.boundary_bytes.total(),

@@ -47,6 +47,7 @@ GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
 }
 COUNTERS: dict[str, tuple[str, tuple[str, ...]]] = {
     "tessera_tokens_total": ("Trained tokens", ()),
+    "tessera_dropped_tokens_total": ("Planned tokens that flowing rounds have dropped", ()),
     "tessera_boundary_bytes_total": ("Bytes over a boundary, both directions", ("boundary",)),
     "tessera_averaging_bytes_total": ("Gradient slices between replicas, bytes", ()),
     "tessera_control_bytes_total": ("All other bytes between participants", ()),
@@ -87,6 +88,7 @@ class RayMetrics:
         self._set("tessera_step_seconds", record.seconds)
         self._set("tessera_tokens_per_second", speed)
         self._add("tessera_tokens_total", record.tokens)
+        self._add("tessera_dropped_tokens_total", record.dropped_tokens)
         self._add("tessera_averaging_bytes_total", record.averaging_bytes)
         self._add("tessera_control_bytes_total", record.control_bytes)
         for boundary, sent in record.boundary_bytes.items():

@@ -172,6 +172,7 @@ def values(record: CommitRecord) -> dict[str, Any]:
         "grad_norm": record.grad_norm,
         "lr": record.lr if record.tokens else None,
         "tokens": record.tokens or None,
+        "dropped_tokens": record.dropped_tokens if record.round is not None else None,
         "tokens_per_s": record.tokens / record.seconds if record.tokens and record.seconds > 0 else None,
         "averaging_bytes": record.averaging_bytes,
         "control_bytes": record.control_bytes,

@@ -50,6 +50,7 @@ class ProgressStats:
         self.pauses_count = True
         """Whether the summary has the time of pauses. In a hosted run they are nights, and say nothing."""
         self._tokens = 0
+        self._dropped_tokens = 0
         self._seconds = 0.0
         self._began = self._ended = 0.0
         """Start of the first step, and end of the last."""
@@ -78,6 +79,7 @@ class ProgressStats:
             self._began = self._ended - record.seconds
         self._count += 1
         self._tokens += record.tokens
+        self._dropped_tokens += record.dropped_tokens
         self._seconds += record.seconds
 
     def go_on(self, report: Report) -> None:
@@ -97,6 +99,7 @@ class ProgressStats:
         self.validation = next((one.validation_loss for one in records[::-1] if one.validation_loss is not None), None)
         self._count = sums.steps
         self._tokens = sums.tokens
+        self._dropped_tokens = sums.dropped_tokens
         self._seconds = sums.duration_s
 
     def add_round(self, losses: Mapping[int, float]) -> list[int]:
@@ -158,6 +161,9 @@ class ProgressStats:
             steps = f"{self.committed_steps}/{self.steps}" if self.steps else f"{self.committed_steps}"
             took = duration(seconds) + " of training" * (not self.pauses_count)
             lines.append(f"{steps} steps, {count(self._tokens)} tokens in {took}, {speed} tokens/s")
+            if self._dropped_tokens:
+                share = self._dropped_tokens / (self._tokens + self._dropped_tokens)
+                lines.append(f"{count(self._dropped_tokens)} more tokens were dropped, {share:.1%} of those planned")
             lines.append(f"loss {loss(self.last.loss)}, validation {loss(self.validation)}{self.margins}")
         if not is_plain and (bottleneck := self._profile.bottleneck) is not None:
             lines.append(bottleneck.sentence)

@@ -12,11 +12,14 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from actors.participant.storage.state_dir import joined_folder
+from actors.steps.consensus.commit_record import LocalSteps
+from actors.steps.schema.bitmap import to_bitmap
 from actors.transport.security.identity import Owner
 from orchestrator.cli.main import main
 from orchestrator.joining.account import own_account
 from orchestrator.public_page.segments import SegmentWriter, read_segment
 from orchestrator.run.public.line import PublicLine
+from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.public_page.open_run import OpenRun
 
 
@@ -126,3 +129,14 @@ def test_a_page_that_claims_more_than_its_records_is_refused(page, capsys, file,
     code, found = verify(capsys, page, "--all")
     assert code == 1
     assert said in found["problems"][0]
+
+
+def test_a_flowing_round_credits_each_counted_microbatch_in_full(run, capsys):
+    stages = {member.name: member.stage for member in run.newest.members}
+    counted = {"door_Ada-0-0001": to_bitmap([0, 5]), "last": to_bitmap(range(6))}
+    local = LocalSteps((2.0, 2.0), (0.1, 0.1), 4, counted, flows=True)
+    record = commit_record(0, commit=2, tokens=400, dropped_tokens=400, stages=stages, local_steps=local)
+    run.decide(step=2, record=record)
+    run.publish()
+    code, found = verify(capsys, run.page, "--all")
+    assert (code, sorted(row["tokens"] for row in found["rows"])) == (0, [200, 600])
