@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import copy
 import math
+import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -15,10 +18,12 @@ from torch.nn.utils import get_total_norm, parameters_to_vector
 
 from actors.interface.token_source import TokenSource
 from actors.steps.averaging.in_process import sum_of_replicas
+from actors.steps.consensus.round_trace import RoundTrace, Timing
 from orchestrator.config.run_config import RunConfig
-from orchestrator.run.reference import ReferenceStep, Steered, train_steps
+from orchestrator.run.flowing_reference import Part, Pass, Seat, clipped_average, in_order, passes_of
+from orchestrator.run.reference import ReferenceStep, ReplayedStep, Sample, Steered, train_steps
 from orchestrator.run.round_routes import RoundRoutes, Route
-from sharding.codecs.base import Known
+from sharding.codecs.base import Arrays, Known
 from sharding.codecs.boundary import build_boundaries
 from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.gradient_layout import gradient_layout
@@ -50,6 +55,12 @@ def run_local_steps(
     torch.set_num_threads(threads)
     learner = ReplicatedModel(config, rounds, steered.steering if steered else None)
     train_steps(learner, config.optimizer, config.train, tokens, on_step, config.codec_steps, steered=steered)
+
+
+def _final_senders(trace: RoundTrace) -> set[Seat]:
+    """Return the replicas whose parts are in the last chunks of the averages, where the codecs' sums are."""
+    newest = {attempt.stage: attempt.names for attempt in trace.averages}
+    return {(stage, name) for stage, names in newest.items() for name in names}
 
 
 class _Replica:
@@ -119,6 +130,21 @@ class _ReplicatedStage:
         return self.replicas[name]
 
 
+@dataclass
+class _Flight:
+    """A microbatch of a flowing round. It keeps no graph, since the weights may change before its backward pass."""
+
+    id: PassId
+    sample: Sample
+    inputs: list[Tensor]
+    """What each stage has received so far."""
+    collects: list[bool]
+    """For each boundary, whether its codecs learn from this microbatch."""
+    sent: list[tuple[Tensor, Arrays]] = field(default_factory=list)
+    """The output of each stage, and its message."""
+    loss: float = math.nan
+
+
 class ReplicatedModel:
     """A `Learner` that takes local steps along given routes.
 
@@ -141,6 +167,8 @@ class ReplicatedModel:
         self._stages = [_ReplicatedStage(module, config.optimizer) for module in modules]
         self._new_dropout = partial(AdapterDropout, rate=model.lora_dropout, seed=config.train.seed)
         self._layouts = [gradient_layout(model, stage) for stage in stages]
+        self._layouts_with_sums = [gradient_layout(model, stage, config.codec) for stage in stages]
+        self._replayed: list[ReplayedStep] = []
         self._crossings = list(map(Crossing, build_boundaries(config.codec, model, len(stages), config.averaging)))
         self._round = next(self._rounds, RoundRoutes(-1, [[("",) * len(stages)]]))
         self._step = 0
@@ -160,17 +188,19 @@ class ReplicatedModel:
         route = self._routes[index or 0] if trains else self._round.routes[0][0]
         x = inputs
         known = Known.of(labels)
-        context = PassContext.of(labels.numpy())
         for stage, name, crossing in zip(self._stages, route, (*self._crossings, None), strict=True):
-            replica = stage.replica(name)
-            id = None if index is None or context.is_distilled else PassId(self._step, index)
-            replica.dropout = replica.dropout or self._new_dropout(replica.stage)
-            x = replica.dropout.run(partial(replica.stage, x, context=context), id, range(len(x)), x.shape[1])
+            x = self._output(stage.replica(name), x, labels, None if index is None else PassId(self._step, index))
             if crossing is not None:
                 crossing.coding = coding
                 crossing.collects = collects_sums(self._averaging, self._step)
                 x = crossing(x, known)
         return x
+
+    def _output(self, replica: _Replica, x: Tensor, labels: Tensor, id: PassId | None) -> Tensor:
+        context = PassContext.of(labels.numpy())
+        replica.dropout = replica.dropout or self._new_dropout(replica.stage)
+        forward = partial(replica.stage, x, context=context)
+        return replica.dropout.run(forward, None if context.is_distilled else id, range(len(x)), x.shape[1])
 
     @property
     def _routes(self) -> Sequence[Route]:
@@ -202,18 +232,118 @@ class ReplicatedModel:
 
     def _end_round(self) -> None:
         routes = [route for step in self._round.routes for route in step]
-        lr, momentum = outer_rule(self._steering.at(self._round.first).averaging, len(self._round.steps))
         for number, stage in enumerate(self._stages):
             counted = sorted(Counter(route[number] for route in routes).items())
             shares = [(stage.start - stage.replica(name).weights()) * (count / len(routes)) for name, count in counted]
             vectors = [share.numpy() for share in shares]
             bits = self._averaging.bits
             total = sum_of_replicas(vectors, bits, self._round.first, self._layouts[number]).average
-            outer_step(stage.start, stage.velocity, torch.from_numpy(total), lr, momentum)
-            for replica in stage.replicas.values():
-                replica.load(stage.start)
+            self._outer_step(stage, torch.from_numpy(total))
         for crossing in self._crossings:
             crossing.finish_step()
+
+    def _outer_step(self, stage: _ReplicatedStage, average: Tensor) -> None:
+        lr, momentum = outer_rule(self._steering.at(self._round.first).averaging, len(self._round.steps))
+        outer_step(stage.start, stage.velocity, average, lr, momentum)
+        for replica in stage.replicas.values():
+            replica.load(stage.start)
+
+    # Flowing rounds
+
+    def replay(self, sample_of: Callable[[int, int], Sample]) -> ReplayedStep | None:
+        """Return a step of a flowing round, which is computed as a whole with its first one; else None."""
+        trace = self._round.trace
+        if trace is None or self._step not in self._round.steps:
+            return None
+        if self._step == self._round.first:
+            began = time.perf_counter()
+            for stage in self._stages:
+                stage.replicas = {name: kept for name, kept in stage.replicas.items() if name not in trace.cold}
+            losses, counted = self._replay_passes(trace, sample_of)
+            self._end_flowing_round(trace, counted)
+            credited = sum(counted[seat] for seat in _final_senders(trace))
+            dropped = 1 - credited / trace.timing_table().size
+            seconds = (time.perf_counter() - began) / len(losses)
+            # As in the run's record, a step of which nothing has arrived has the mean loss of its round.
+            of_round = [loss for step in losses for loss in step]
+            self._replayed = [ReplayedStep(fmean(step or of_round), dropped, seconds) for step in losses]
+        return self._replayed[self._step - self._round.first]
+
+    def _replay_passes(
+        self, trace: RoundTrace, sample_of: Callable[[int, int], Sample]
+    ) -> tuple[list[list[float]], Counter[Seat]]:
+        """Return the losses of each step, and how many microbatches each replica has learned from."""
+        size = len(self._routes)
+        timings = trace.timing_table().T.reshape(-1, size, len(self._stages)).tolist()
+        seats = sorted({seat for routes in self._round.routes for route in routes for seat in enumerate(route)})
+        senders = _final_senders(trace)
+        fresh: Counter[Seat] = Counter()
+        counted: Counter[Seat] = Counter()
+        losses: list[list[float]] = []
+
+        def inner_step(step: int, seat: Seat) -> None:
+            if fresh[seat]:
+                updates = self._codec_steps.updates_before(step)
+                replica = self._stages[seat[0]].replica(seat[1])
+                replica.inner_step(self._steering.learning_rate(step), updates, size / fresh[seat], len(self._stages))
+                counted[seat] += fresh.pop(seat)
+
+        for step, routes, rows in zip(self._round.steps, self._round.routes, timings, strict=True):
+            chains = [passes_of(index, routes[index], [*map(Timing, row)]) for index, row in enumerate(rows)]
+            learns = self._round.codec_learns and collects_sums(self._averaging, step)
+            flights: dict[int, _Flight] = {}
+            losses.append([])
+            for pass_ in in_order(chains, seats, partial(inner_step, step - 1)):
+                index = pass_.microbatch
+                if index not in flights:
+                    sample = sample_of(step, index)
+                    collects = [learns and seat in senders for seat in enumerate(routes[index])]
+                    flights[index] = _Flight(PassId(step, index), sample, [sample.inputs], collects)
+                self._replay_pass(pass_, flights[index])
+                fresh[pass_.seat] += pass_.is_backward
+                if not chains[index]:
+                    losses[-1].append(flights.pop(index).loss)
+        for seat in seats:
+            inner_step(self._round.steps[-1], seat)
+        return losses, counted
+
+    def _replay_pass(self, pass_: Pass, flight: _Flight) -> None:
+        """A backward pass computes the stage again, from its old input and with the present weights."""
+        stage, name = pass_.seat
+        labels = flight.sample.labels
+        output = partial(self._output, self._stages[stage].replica(name), flight.inputs[stage], labels, flight.id)
+        if stage == len(self._crossings):
+            if pass_.is_backward:
+                loss = flight.sample.loss(output())
+                torch.autograd.backward(loss / len(self._routes))
+                flight.loss = loss.item()
+            return
+        crossing = self._crossings[stage]
+        crossing.coding = self._codec_steps.coding(flight.id.step)
+        crossing.collects = flight.collects[stage]
+        known = Known.of(labels)
+        if pass_.is_backward:
+            gradient = flight.inputs[stage + 1].grad
+            assert gradient is not None
+            torch.autograd.backward(output(), crossing.gradient(*flight.sent[stage], gradient, known))
+            return
+        codec = crossing.boundary.using(crossing.coding).forward
+        with torch.no_grad():
+            y = output()
+        message = codec.encode(y, known)
+        flight.sent.append((y, message))
+        flight.inputs.append(codec.decode(message, "cpu", known).requires_grad_())
+
+    def _end_flowing_round(self, trace: RoundTrace, counted: Counter[Seat]) -> None:
+        for number, (stage, layout) in enumerate(zip(self._stages, self._layouts_with_sums, strict=True)):
+            attempts = [attempt for attempt in trace.averages if attempt.stage == number]
+            names = {name for attempt in attempts for name in attempt.names}
+            parts = {name: Part(stage.start - stage.replica(name).weights(), counted[number, name]) for name in names}
+            self._outer_step(stage, clipped_average(parts, attempts, layout, self._averaging.bits, self._round.first))
+        for crossing in self._crossings:
+            crossing.finish_step()
+
+    # State
 
     def trained_weights(self) -> dict[str, Tensor]:
         """Return the parameters that all replicas have after the last round, by name."""

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 import torch
 
@@ -56,6 +56,27 @@ class ReferenceStep:
     tally: PairTally = NO_TALLY
     validation_tally: PairTally = NO_TALLY
     set_losses: tuple[float, ...] = ()
+    dropped_tokens: int = 0
+
+
+@dataclass(frozen=True)
+class Sample:
+    """The tokens of one microbatch."""
+
+    inputs: torch.Tensor
+    labels: torch.Tensor
+    loss: Callable[[torch.Tensor], torch.Tensor]
+    """Returns the loss for its logits."""
+
+
+@dataclass(frozen=True)
+class ReplayedStep:
+    """One step of a flowing round."""
+
+    loss: float
+    dropped_share: float
+    seconds: float
+    """Its equal part of the time that the round has taken."""
 
 
 @dataclass(frozen=True)
@@ -150,6 +171,14 @@ class Learner(Protocol):
 
     def update(self, lr: float | None) -> float:
         """End the step, with None one that calibrates. Return the norm of the gradient."""
+
+
+@runtime_checkable
+class Replaying(Protocol):
+    """A `Learner` that follows flowing rounds, in which the passes of two steps interleave."""
+
+    def replay(self, sample_of: Callable[[int, int], Sample]) -> ReplayedStep | None:
+        """Train the step that has begun, with the samples by step and index; return None unless it has flowed."""
 
 
 class WholeModel:
@@ -250,19 +279,27 @@ def train_steps(
     pairs = ReferencePairs(PairPlan(train, steps))
     best = (math.inf, first)
 
+    def sample_of(step: int, index: int, purpose: Purpose = Purpose.TRAIN) -> Sample:
+        ids = samples.sample(step, index, purpose)
+        ids = ids[:, : trimmed_length(ids[:, 1:]) + 1]  # `transform` has bits only for what is sent
+        inputs, labels = (torch.from_numpy(part).long() for part in (plain_ids(ids[:, :-1]), ids[:, 1:]))
+        trains = purpose is Purpose.TRAIN
+
+        def loss_of(logits: torch.Tensor) -> torch.Tensor:
+            if train.has_pairs and (trains or not steps.scores(step)):
+                return pairs.loss(PassId(step, index, trains), logits, labels)
+            scale = loss_scale(train, purpose, ids[:, 1:], samples.counted(step, purpose, index))
+            return (_divergence if is_distilled(ids[:, 1:]) else mean_cross_entropy)(logits, labels) * scale
+
+        return Sample(inputs, labels, loss_of)
+
     def losses(step: int, purpose: Purpose, count: int) -> Iterator[torch.Tensor]:
         trains = purpose is Purpose.TRAIN
         for index in range(count):
-            sample = samples.sample(step, index, purpose)
-            sample = sample[:, : trimmed_length(sample[:, 1:]) + 1]  # `transform` has bits only for what is sent
-            inputs, labels = (torch.from_numpy(ids).long() for ids in (plain_ids(sample[:, :-1]), sample[:, 1:]))
+            sample = sample_of(step, index, purpose)
             coding = steps.coding(step, -1 if trains else index)
-            logits = learner.logits(inputs, labels, coding, index if trains and not steps.scores(step) else None)
-            if train.has_pairs and (trains or not steps.scores(step)):
-                yield pairs.loss(PassId(step, index, trains), logits, labels)
-            else:
-                scale = loss_scale(train, purpose, sample[:, 1:], samples.counted(step, purpose, index))
-                yield (_divergence if is_distilled(sample[:, 1:]) else mean_cross_entropy)(logits, labels) * scale
+            trained = index if trains and not steps.scores(step) else None
+            yield sample.loss(learner.logits(sample.inputs, sample.labels, coding, trained))
 
     for step in range(first, last + 1):
         began = time.perf_counter()
@@ -285,26 +322,33 @@ def train_steps(
         norm = None
         lr = None
         validation_tally = pairs.take_tally()
-        if not closing:
+        count = 0 if closing else train.num_microbatches * train.microbatch_size * train.seq_len
+        dropped = 0
+        replayed = learner.replay(sample_of) if isinstance(learner, Replaying) and not closing else None
+        if replayed is not None:
+            loss = replayed.loss
+            lr = steering.learning_rate(step)
+            dropped = round(count * replayed.dropped_share)
+        elif not closing:
             with torch.set_grad_enabled(not steps.scores(step)):
                 loss = _accumulate(losses(step, Purpose.TRAIN, train.num_microbatches), train.num_microbatches)
             lr = None if steps.prepares(step) else steering.learning_rate(step)
             norm = learner.update(lr)
-        count = 0 if closing else train.num_microbatches * train.microbatch_size * train.seq_len
-        seconds = time.perf_counter() - began
+        seconds = time.perf_counter() - began if replayed is None else replayed.seconds
         on_step(
             ReferenceStep(
                 step,
                 loss,
                 norm,
                 lr or 0.0,
-                count,
+                count - dropped,
                 seconds,
                 coded if validates else None,
                 check,
                 pairs.take_tally(),
                 validation_tally,
                 set_losses,
+                dropped,
             )
         )
         if closing:

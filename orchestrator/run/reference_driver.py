@@ -49,6 +49,8 @@ def run_reference_command(
     steering = recorded_steering(routes, config) if routes else config.steering
     has_routes = routes and (config.averaging.has_local_steps or not steering)
     rounds = recorded_routes(routes, config, steering) if has_routes else regular_routes(config)
+    if config.averaging.flowing and config.averaging.has_local_steps and not routes:
+        console.print("Without --routes, rounds do not flow here: every microbatch counts, and no part is clipped.")
     folder = report_folder(config, "-reference")
     check_report_folder(folder)
     write_in_background(console)
@@ -125,6 +127,7 @@ def _commit_record(step: ReferenceStep) -> CommitRecord:
         averaging_bytes=0,
         control_bytes=0,
         set_losses=step.set_losses,
+        dropped_tokens=step.dropped_tokens,
         tally=step.tally,
         validation_tally=step.validation_tally,
     )

@@ -1,11 +1,14 @@
-"""The routes that the reference follows with local steps: those of a run's journal, or regular ones. No torch."""
+"""The routes that the reference follows with local steps: those of a run's records, or regular ones. No torch."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.round_trace import RoundTrace
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.rounds import undisturbed_rounds
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -25,7 +28,11 @@ class RoundRoutes:
     first: int
     """The step that begins it."""
     routes: Sequence[Sequence[Route]]
-    """The route of each microbatch of each of its steps."""
+    """The route of each microbatch of each of its steps. One that no stage has counted has empty names."""
+    trace: RoundTrace | None = None
+    """The order of the passes and the parts of the averages, if the round has flowed."""
+    codec_learns: bool = True
+    """Whether the codecs have learned from a flowing round."""
 
     @property
     def steps(self) -> range:
@@ -63,7 +70,10 @@ def recorded_routes(place: str, config: RunConfig, steering: Steering | None = N
     """Return the rounds of a finished run, from its output folder or a file in it. Raises ConfigError."""
     steering = config.steering if steering is None else steering
     path = absolute_path(place, "--routes")
-    journal = (path.parent if path.is_file() else path) / Journal.NAME
+    folder = path.parent if path.is_file() else path
+    if _has_flowed(folder):
+        return decided_routes((proven.decision for proven in Ledger(folder)), config, steering)
+    journal = folder / Journal.NAME
     if not journal.is_file():
         raise ConfigError(f"--routes {place} must be the output folder of a run, which has the file {Journal.NAME}.")
     try:
@@ -98,6 +108,63 @@ def recorded_routes(place: str, config: RunConfig, steering: Steering | None = N
             f"{config.averaging.interval}. Give the settings of that run."
         )
     return [RoundRoutes(first, routes) for first, routes in rounds.items()]
+
+
+def _has_flowed(folder: Path) -> bool:
+    """Whether a run had flowing rounds, whose traces are only in its decisions."""
+    if not (folder / LEDGER).is_file():
+        return False
+    try:
+        records = (proven.decision.record for proven in Ledger(folder))
+        return any(record is not None and record.flows for record in records)
+    except ValueError as error:
+        raise ConfigError(f"--routes: {error}") from None
+
+
+def decided_routes(decisions: Iterable[Decision], config: RunConfig, steering: Steering) -> list[RoundRoutes]:
+    """Return the rounds of a finished run from its decisions, which are in order. Raises ConfigError."""
+    # After a rollback, a later round replaces the one that began with the same step.
+    commits = {
+        decision.record.step: decision for decision in decisions if decision.record and decision.record.local_steps
+    }
+    rounds: list[RoundRoutes] = []
+    for step in range(steering.total_steps):
+        if config.codec_steps.prepares(step) or (rounds and step in rounds[-1].steps):
+            continue
+        if step not in commits:
+            raise ConfigError(
+                f"--routes: {LEDGER} lacks step {step}. The run must have trained all of train.steps="
+                f"{config.train.steps}, from the first one on."
+            )
+        rounds.append(_decided_round(commits[step], config.layout.stages, steering))
+    return rounds
+
+
+def _decided_round(decision: Decision, stages: int, steering: Steering) -> RoundRoutes:
+    record = decision.record
+    assert record is not None and record.local_steps is not None
+    trace = record.local_steps.trace
+    size = record.local_steps.microbatches
+    length = record.commit - record.step
+    if record.flows and trace is None:
+        raise ConfigError(
+            f"--routes cannot follow the flowing round from step {record.step}, because its record does not say in "
+            "which order its passes were computed, as happens in large runs and when a member's log is lost."
+        )
+    had_stages = len(set(record.stages.values()))
+    fits = had_stages == stages and size == steering.at(record.step).train.num_microbatches
+    if not fits or length > steering.longest_round or record.commit > steering.total_steps:
+        raise ConfigError(
+            f"--routes: the run had layout.stages={had_stages}, train.num_microbatches={size} and a round of {length} "
+            f"steps from step {record.step}. Give the settings of that run."
+        )
+    names = {(record.stages[name], index): name for name, indices in record.work.items() for index in indices}
+    if trace is not None:
+        for stage, group in enumerate(trace.uncredited.groups):
+            names |= {(stage, index): name for name in group for index in trace.uncredited.work[name]}
+    routes = [tuple(names.get((stage, index), "") for stage in range(stages)) for index in range(length * size)]
+    by_step = [routes[first : first + size] for first in range(0, len(routes), size)]
+    return RoundRoutes(record.step, by_step, trace, decision.codec_learns)
 
 
 def _routed(line: Mapping[str, Any], stage_count: int, size: int) -> tuple[int, list[Route]]:

@@ -222,7 +222,9 @@ class FlowWorker(StageWorker):
         if current is None or job.purpose is not Purpose.TRAIN or job.kind is JobKind.WEIGHTS:
             return
         context = self._context
-        if self._must_forget and not current.has_begun:
+        # A rollback may have loaded the moments of a checkpoint, which are not this replica's own.
+        may_have_moments = self._must_forget or (self._is_cold and bool(context.decision.rollbacks))
+        if may_have_moments and not current.has_begun:
             self._must_forget = False
             context.out.append(Discard(forgets_moments=True))
         index = (job.step - context.step) * context.setup.num_microbatches + job.index
