@@ -32,6 +32,11 @@ class Pace:
         while len(self._seconds) > min(SAMPLES, 2 * setup.num_microbatches):
             self._seconds.popleft()
 
+    @property
+    def usual_s(self) -> float:
+        """The median time; 0 before any microbatch has returned."""
+        return median(self._seconds or [0.0])
+
     def missed(self) -> None:
         """Microbatches were dropped at their deadline."""
         self._misses += 1

@@ -39,6 +39,14 @@ REFILL = 0.25
 """The share of that which is released at once. Smaller batches follow speeds sooner, and need more plans."""
 IDLE = 0.35
 """With less than this share under way, cards begin to wait."""
+QUIET = 4.0
+"""While a microbatch has returned within this many usual gaps, the rest is merely queued at the slowest stage."""
+LEAD = 0.5
+"""The share of the next step that may be released before a step is over, unless the pipeline needs more to stay full. A
+replica that waits for one microbatch would otherwise put both steps into one inner step, and learn half as much."""
+OVERTAKEN = 0.75
+FEWEST_OVERTAKERS = 8
+"""A step's last microbatches are dropped once this share of that lead is done, and at least this many."""
 HOLDER_TIMEOUTS = 3
 """A round ends when holders have computed for this many minimum timeouts. Their processors could need days for the rest
 of it, and only between rounds can one of the lab's cards take their place."""
@@ -56,6 +64,8 @@ class FlowPlanner(Planner):
         self._origins: list[str] = []
         self._can_work = False
         self._lacks_logs = False
+        self._lead = math.ceil(LEAD * context.setup.num_microbatches)
+        self._landed_at = -math.inf
         self._computing_holders = 0
         """The holders of a stage that has nobody else; 0 if each stage has cards."""
         self._most_wait = False
@@ -164,8 +174,15 @@ class FlowPlanner(Planner):
     @property
     def _limit(self) -> int:
         """The number of microbatches that may be released by now. Inner steps wait for a validation."""
-        steps = 1 if self._unvalidated() else self._front + 2
-        return min(self._end, steps * self._context.setup.num_microbatches)
+        size = self._context.setup.num_microbatches
+        return min(self._end, size if self._unvalidated() else (self._front + 1) * size + self._lead)
+
+    def _lead_for(self, speeds: dict[str, float]) -> int:
+        """Return the microbatches of the lead. More than the slowest stage can take would only queue there."""
+        setup = self._context.setup
+        rates = [sum(speeds[peer] for peer in replicas) for replicas in self._active]
+        needed = setup.max_in_flight * len(self._active[0]) * min(rates) / rates[0]
+        return math.ceil(min(setup.num_microbatches, max(LEAD * setup.num_microbatches, needed)))
 
     def _unvalidated(self) -> list[int]:
         """Once the second step has begun, replicas no longer have the common weights that a validation needs."""
@@ -247,6 +264,7 @@ class FlowPlanner(Planner):
             if flight is not None and flight.has_returned and index in memory.ledger.losses:
                 del memory.led.flights[Purpose.TRAIN, index]
                 memory.led.done.add(index)
+                self._landed_at = context.now
                 memory.pace.returned(context.now - flight.released_at, context.setup)
                 memory.standings.delivered((flight.route.origin, *flight.route.replicas))
 
@@ -288,11 +306,14 @@ class FlowPlanner(Planner):
         step = range(first, min(led.released, first + setup.num_microbatches))
         are_many = 2 * sum((Purpose.TRAIN, index) in led.flights for index in step) > len(step)
         is_idle = led.released >= self._limit and len(led.flights) <= math.ceil(IDLE * self._window)
+        is_idle &= (context.now - self._landed_at) * self._window >= QUIET * self.memory.pace.usual_s
         patience_s = self.memory.pace.patience_s(setup, is_idle=is_idle, are_many=are_many)
+        ahead = sum(index in led.done for index in range(step.stop, led.released))
+        is_overtaken = ahead >= max(FEWEST_OVERTAKERS, OVERTAKEN * self._lead)
         late = []
         for key, flight in led.flights.items():
             age = context.now - flight.released_at
-            if age <= patience_s:
+            if age <= patience_s and not (is_overtaken and key[1] in step):
                 break
             # Founders are worth a wait: a hiccup of the lab's machines should drop nothing.
             hops = (flight.route.origin, *flight.route.replicas)
@@ -363,8 +384,9 @@ class FlowPlanner(Planner):
         speeds: dict[str, float] = {}
         for peers in (self._origins, *self._active):
             speeds |= self.memory.standings.speeds(peers)
+        self._lead = self._lead_for(speeds)
         choose = partial(LaneChoice, microbatches=context.setup.num_microbatches) if context.is_large else RouteChoice
-        choice = choose(self._active, self._origins, speeds, reports.unreachable, {})
+        choice = choose(self._active, self._origins, speeds, reports.unreachable, {}, mixes=True)
         choice.add_queued(flight.route for flight in led.flights.values())
         nobody = ("",) * context.setup.stages
         for purpose, index in keys:

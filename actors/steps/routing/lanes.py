@@ -94,7 +94,7 @@ class LaneChoice(RouteChoice):
 
         def load(worker: str) -> float:
             # A part of the load is random; else each worker would exchange activations with the same one only.
-            return (self._assigned[worker] + 1 + zlib.crc32(worker.encode(), index) / 2**33) / self.speeds[worker]
+            return (self._assigned[worker] + 1 + self._jitter(zlib.crc32(worker.encode(), index))) / self.speeds[worker]
 
         usual = min(self._lanes[stage][lane], key=load)
         if not any(self._flaws(before, usual)):

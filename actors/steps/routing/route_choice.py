@@ -16,6 +16,8 @@ from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.routing.connected_workers import Unreachable, connected, find_route
 
+FIBONACCI_HASH = 2_654_435_769
+
 
 @dataclass
 class RouteChoice:
@@ -28,6 +30,7 @@ class RouteChoice:
         unreachable: worker -> peers that it cannot reach.
         late: worker -> how often it has not answered in time. It gets work only if its stage has no better one.
         slow_links: worker -> workers of the next stage that it should not send to, if there is another way.
+        mixes: whether the stages choose independently, so that losses can tell any two workers apart.
     """
 
     stages: Sequence[Sequence[str]]
@@ -36,6 +39,7 @@ class RouteChoice:
     unreachable: Unreachable
     late: Mapping[str, int]
     slow_links: Unreachable = field(default_factory=dict)
+    mixes: bool = field(default=False, kw_only=True)
     _assigned: Counter[str] = field(default_factory=Counter)
     """Worker -> microbatches that it computes."""
     _originated: Counter[str] = field(default_factory=Counter)
@@ -76,10 +80,14 @@ class RouteChoice:
 
         def rank(worker: str) -> tuple[int, bool, float]:
             # A part of the load is random; else each replica would exchange activations with the same one only.
-            load = self._assigned[worker] + 1 + zlib.crc32(f"{worker}/{index}".encode()) / 2**33
+            load = self._assigned[worker] + 1 + self._jitter(zlib.crc32(f"{worker}/{index}".encode()))
             return self.late.get(worker, 0), held and worker != holder, load / self.speeds[worker]
 
         return sorted(self.stages[stage], key=rank)
+
+    def _jitter(self, checksum: int) -> float:
+        """Return a load below 0.5. A CRC is linear, so by itself it often ranks the workers of two stages alike."""
+        return (checksum * FIBONACCI_HASH % 2**32 if self.mixes else checksum) / 2**33
 
     def _nearest_origin(self, first: str) -> str:
         """Return the origin with the least work that reaches a replica of stage 0."""
