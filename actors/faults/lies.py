@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from actors.interface.fault_schedule import CHEATS, Lie
+from actors.interface.fault_schedule import WRONG_WORK, Lie
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.commit_record import Traffic
 from actors.steps.consensus.leader_messages import ReadyToCommit
@@ -76,7 +76,7 @@ class Liar:
         for lie in self._begun[::-1]:
             if lie is Lie.MICROBATCH and not context.plan.routes:  # it needs the step's plan
                 continue
-            if lie in CHEATS or lie is Lie.NAN:
+            if lie in WRONG_WORK or lie is Lie.NAN:
                 if context.ready:  # else it would have no shards, or no weights that could become stale
                     self._begun.remove(lie)
                     told.append(Cheat(lie))

@@ -39,7 +39,7 @@ class FaultKind(StrEnum):
 
 
 class Lie(StrEnum):
-    """What a participant lies about: for one step or, with `CHEATS`, until it is removed."""
+    """What a participant lies about: for one step or, with `WRONG_WORK`, until it is removed."""
 
     NORM = "norm"
     """The norm of its gradient is no number."""
@@ -83,10 +83,19 @@ class Lie(StrEnum):
     """Its part of the average is a hundred times too large."""
     NAN = "nan"
     """One value of its next pass is NaN, as on a flaky card. The participant itself stays honest."""
+    LATER_ZEROS = "later-zeros"
+    """It sends zeros, but only after its first inner step of each round."""
+    LATER_NOISE = "later-noise"
+    """It sends noise, but only after its first inner step of each round."""
+    LATER_REPLAY = "later-replay"
+    """It replays one result, but only after its first inner step of each round."""
 
 
 CHEATS = (Lie.ZEROS, Lie.NOISE, Lie.FLIP, Lie.STALE, Lie.REPLAY, Lie.HUNDREDFOLD)
 """Wrong work, which only `consensus.check_share` finds."""
+LATER_CHEATS = {Lie.LATER_ZEROS: Lie.ZEROS, Lie.LATER_NOISE: Lie.NOISE, Lie.LATER_REPLAY: Lie.REPLAY}
+"""Wrong work that no twin can prove -> what is sent. Flowing rounds find it by its losses."""
+WRONG_WORK = (*CHEATS, *LATER_CHEATS)
 
 
 class FaultTarget(StrEnum):

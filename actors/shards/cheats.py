@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 
 import numpy as np
 
-from actors.interface.fault_schedule import Lie
+from actors.interface.fault_schedule import LATER_CHEATS, Lie
 from actors.shards.recompute import Array, TwinEngine
 
 FACTOR = 100
 
 
 class Cheater:
-    """One of `fault_schedule.CHEATS`, from now on. All ranks of a participant do the same.
+    """One of `fault_schedule.WRONG_WORK`, from now on. All ranks of a participant do the same.
 
     Args:
         engine: of the shard.
@@ -24,18 +24,29 @@ class Cheater:
 
     def __init__(self, engine: TwinEngine, lie: Lie) -> None:
         self._engine = engine
-        self._lie = lie
+        self._lie = LATER_CHEATS.get(lie, lie)
+        self._evades_twins = lie in LATER_CHEATS
+        self._is_in_later_pass = False
         self._noise = np.random.default_rng(0)
         self._first: dict[bool, Array] = {}
         """Whether it is a gradient -> the answer that is replayed."""
         self._stale = engine.copy_weights() if lie is Lie.STALE else None
         engine.distort = self._distort
 
-    def during_pass(self) -> AbstractContextManager[None]:
-        """Give a pass the stale weights. Updates and hashes have the right ones, so that the hash shows nothing."""
-        return nullcontext() if self._stale is None else self._engine.using_weights(self._stale)
+    @contextmanager
+    def during_pass(self, *, has_stepped: bool = False) -> Iterator[None]:
+        """Give a pass the stale weights. Updates and hashes have the right ones, so that the hash shows nothing.
+
+        has_stepped: whether the shard has taken an inner step in this round.
+        """
+        self._is_in_later_pass = has_stepped
+        with nullcontext() if self._stale is None else self._engine.using_weights(self._stale):
+            yield
+        self._is_in_later_pass = False
 
     def _distort(self, values: Array, is_gradient: bool) -> Array:
+        if self._evades_twins and not self._is_in_later_pass:
+            return values
         match self._lie:
             case Lie.ZEROS:
                 return np.zeros_like(values)

@@ -262,6 +262,8 @@ class Shard:
         if self._checks:
             self._twin.measures = True
         self._cheater: Cheater | None = None
+        self._has_stepped = False
+        """Whether the weights have left those of the last commit."""
         self._glitch = Glitch(self._twin)
         self._guard: FiniteGuard = getattr(engine, "guard", FiniteGuard())
         self._has_bad_step = False
@@ -299,7 +301,8 @@ class Shard:
             self._guard.test_input(lambda: are_finite(tensors))
         if job.kind in COUNTED and job.counts:
             self._kept.before_counting((job.step, job.index))
-        with self._cheater.during_pass() if self._cheater else nullcontext(), self._glitch.during_pass():
+        cheating = self._cheater.during_pass(has_stepped=self._has_stepped) if self._cheater else nullcontext()
+        with cheating, self._glitch.during_pass():
             found, loss = (self._compute_pairs if self._spec.train.has_pairs else self._compute)(job, tensors)
         if job.kind is JobKind.WEIGHTS or (job.kind in COUNTED and not self._weights_apart):
             self._engine.finish_weight_gradients((job.step, job.index))
@@ -363,10 +366,12 @@ class Shard:
                     if self._spec.averaging.has_local_steps:  # the moments are forgotten
                         self._saver.detach()
                     engine.discard()
+                    self._has_stepped = False
                     self._has_bad_step = False
                     if operation.forgets_moments:
                         cast("RoundEngine", engine).forget_moments()
                 case effects.InnerStep(step):
+                    self._has_stepped = True
                     self._saver.detach()  # a checkpoint has the moments; other states have nothing that changes
                     norm = cast("RoundEngine", engine).inner_step(step)
                     self._has_bad_step |= not math.isfinite(norm or 0.0)
@@ -443,6 +448,7 @@ class Shard:
     def _detach(self) -> None:
         """Finish the hash and copy what is not written yet, because the engine is about to change."""
         wait(self._hashes.values())
+        self._has_stepped = False
         self._kept.detach()
         self._saver.detach()
         self._states.detach()

@@ -67,7 +67,7 @@ class Cheat:
     """Fault injection: the shards do wrong work from now on."""
 
     lie: str
-    """One of `fault_schedule.CHEATS`, or `Lie.NAN`, which spoils only one pass."""
+    """One of `fault_schedule.WRONG_WORK`, or `Lie.NAN`, which spoils only one pass."""
 
 
 @dataclass(frozen=True)

@@ -49,19 +49,32 @@ class RouteLosses:
 
     def judge(self, losses: Sequence[RoutedLoss], suspects: Collection[str]) -> list[str]:
         """Add a round, and return those of the suspects whose routes are clearly worse."""
+        if not losses:
+            return []
         if len(losses) >= ENOUGH:
             self._rounds.clear()
         self._rounds.append(losses)
-        found = _Table([loss for kept in self._rounds for loss in kept]).worse(suspects) if losses else []
-        if found:
-            self._rounds.clear()
-        return found
+        rounds = list(self._rounds)
+        # The newest ones come first, since rounds from before a member began to cheat would hide it.
+        for count in range(1, len(rounds) + 1):
+            found = _Table(rounds[-count:]).worse(suspects)
+            if found:
+                self._rounds.clear()
+                return found
+        return []
 
 
 class _Table:
-    def __init__(self, losses: Sequence[RoutedLoss]) -> None:
+    def __init__(self, rounds: Sequence[Sequence[RoutedLoss]]) -> None:
+        losses = [routed for kept in rounds for routed in kept]
         self._loss_N = np.array([routed.loss for routed in losses])
-        self._step_N = np.unique([routed.step for routed in losses], return_inverse=True)[1]
+        # After a rollback, two rounds have the same steps with other weights.
+        steps = [(number, routed.step) for number, kept in enumerate(rounds) for routed in kept]
+        places = {step: place for place, step in enumerate(sorted(set(steps)))}
+        self._step_N = np.array([places[step] for step in steps])
+        round_S = [number for number, _ in places]
+        self._first_S = np.searchsorted(round_S, round_S)
+        """The first step of each step's round."""
         self._passes: dict[str, NDArray[np.bool_]] = {}
         """Replica -> whether each microbatch has passed it."""
         self._usual_work: dict[str, float] = {}
@@ -99,15 +112,22 @@ class _Table:
         """Return by how many standard errors a replica's excess over its peers is beyond the margin."""
         own_S, own_mean_S, own_squares = self._by_step(used_N & self._passes[peer])
         others_S, others_mean_S, others_squares = self._by_step(used_N & ~self._passes[peer])
-        weight_S = own_S * others_S / np.maximum(1, own_S + others_S)
+        worked_S = np.cumsum(own_S > 0) - (own_S > 0)
+        inner_steps_S = worked_S - worked_S[self._first_S]
+        # Passes with the common weights are left to the twins.
+        weight_S = np.where(inner_steps_S, own_S * others_S / np.maximum(1, own_S + others_S), 0.0)
         degrees = used_N.sum() - np.count_nonzero(own_S) - np.count_nonzero(others_S)
         if degrees < FEWEST_DEGREES or not weight_S.any():
             return 0.0
         excess = np.average(own_mean_S - others_mean_S, weights=weight_S)
         usual = np.average(others_mean_S, weights=weight_S)
-        # A replica that has come late, or is slow, lacks a part of what the others have learned in the round.
+        mean_S = np.where(others_S, others_mean_S, own_mean_S)
+        # A replica that has missed steps, like a newcomer, is where the others were after as many inner steps.
+        missed = np.average(mean_S[self._first_S + inner_steps_S], weights=weight_S) - usual
+        # One with smaller batches, like a slow one, also learns less from each.
+        learned = np.average(mean_S[self._first_S], weights=weight_S) - usual
         lacking = max(0.0, 1 - self._passes[peer].sum() / self._usual_work[peer])
-        margin = MARGIN * usual + lacking * (SMALL_BATCH_MARGIN * usual + others_mean_S.max() - usual)
+        margin = (MARGIN + lacking * SMALL_BATCH_MARGIN) * usual + max(0.0, missed, lacking * learned)
         error = math.sqrt((own_squares + others_squares) / degrees / weight_S.sum())
         return float((excess - margin) / max(error, 1e-9))
 

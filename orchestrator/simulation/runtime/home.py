@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -19,6 +19,7 @@ from actors.participant.process_lifetime import CHECK_INTERVAL_S, ProcessLifetim
 from actors.participant.runtime import Endpoint, ParticipantCrypto, ParticipantRuntime
 from actors.shards.supervisor import MakeShards
 from actors.steps.core import effects
+from actors.steps.core.step_state import StepContext
 from actors.steps.protocol import StepProtocol
 from actors.transport.memory.memory_transport import MemoryHub, MemoryTransport
 from orchestrator.simulation.kernel import Kernel
@@ -63,6 +64,8 @@ class Home:
     """Effects of that event so far."""
     errors: list[str] = field(default_factory=list)
     """Exceptions that its process did not catch."""
+    skips: Callable[[effects.Effect], bool] = lambda effect: False
+    """Whether an effect is not carried out, such as a message that gets lost."""
 
     @property
     def name(self) -> str:
@@ -152,3 +155,7 @@ class SimulatedFaults(NoFaults):
         self._seen(self._home, effect)
         if self._home.loop is not None and self._home.loop.dead:
             raise ProcessKilledError(self._home.name)
+
+    def instead(self, effect: effects.Effect, context: StepContext) -> Sequence[effects.Effect]:
+        """Return the effect, unless the home skips it."""
+        return () if self._home.skips(effect) else (effect,)

@@ -72,7 +72,7 @@ class Passes:
             return (), -1.0
         key = (job.step, job.index)
         received = _values(job.payload)
-        with self.cheater.during_pass() if self.cheater else nullcontext():
+        with self.cheater.during_pass(has_stepped=self._weights()[1] > 0) if self.cheater else nullcontext():
             if job.kind is JobKind.FORWARD:
                 self._inputs[key] = received
                 result = self._result(received, None)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from actors.interface.fault_schedule import CHEATS, FaultKind, FaultTarget, Lie, parse
+from actors.interface.fault_schedule import WRONG_WORK, FaultKind, FaultTarget, Lie, parse
 from actors.run_events.base import RunEvent, Severity
 from actors.run_events.driver import ParticipantAnswers, ParticipantKilled, ParticipantLost
 from actors.run_events.faults import FaultInjected
@@ -82,7 +82,7 @@ class Outages:
                 pass  # who is cut off misses all others
             case FaultInjected(participant=name, fault=fault) if name and parse(fault).what is FaultKind.LIE:
                 lie = parse(fault).lie
-                does = f"does wrong work from now on: {lie}" if lie in CHEATS else f"lies about its {lie}"
+                does = f"does wrong work from now on: {lie}" if lie in WRONG_WORK else f"lies about its {lie}"
                 if lie is Lie.NAN:
                     does = "computes one NaN"
                 text = f"{name} {does} (fault schedule)"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from actors.interface.fault_schedule import CHEATS, Lie, parse_all
+from actors.interface.fault_schedule import WRONG_WORK, Lie, parse_all
 from orchestrator.simulation.steps.seeds import SETTLE_S, names_of
 from orchestrator.simulation.steps.shards import MAX_BUILD_S
 from orchestrator.simulation.steps.world import StepWorld
@@ -31,7 +31,7 @@ NOTICED = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lie", [lie for lie in Lie if lie not in CHEATS])  # see test_checked_work.py
+@pytest.mark.parametrize("lie", [lie for lie in Lie if lie not in WRONG_WORK])  # see test_checked_work.py
 def test_a_lie_is_noticed_and_harms_nothing(lie: Lie) -> None:
     who, name = ("leader", "s1r2") if lie in (Lie.PROPOSAL, Lie.BALLOT) else ("s1r0", "s1r0")
     world = StepWorld(5, LAYOUT, trace=Trace(), steps=6, validate_every=0, liars=1, liar=name)
