@@ -115,3 +115,15 @@ def test_a_member_that_sends_noise_after_each_first_step_is_out_and_loses_its_cr
         world.commit(len(world.rounds) + 1)
         assert list(world.out_for_losses) == ["c0"]
         assert all(record.work["c1"] and not record.work.get("c0") for record in world.rounds[-2:])
+
+
+def test_a_lost_microbatch_in_each_step_costs_neither_other_work_nor_inner_steps():
+    with OpenEngineWorld(1, exact_spec(2, 8, 20), 4) as world:
+        world.loses = lambda sender, message: message.index % 20 == 7
+        world.finish()
+        record = world.rounds[-1]
+    assert record.tokens == 19 * record.dropped_tokens
+    timings = record.local_steps.trace.timing_table()[-1]
+    for name in ("s1r0", "s1r1"):
+        places = {index // 20 - bool(timings[index] & Timing.BACKWARD_EARLY) for index in record.work[name]}
+        assert places == {0, 1, 2, 3}

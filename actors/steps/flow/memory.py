@@ -86,6 +86,8 @@ class FlowMemory(Part):
         self.ledger = RoundLedger(context)
         self.led = LedRound()
         self.pace = Pace()
+        self.late_step = -math.inf
+        """The newest step in which microbatches have missed their deadline."""
         self.standings = Standings(context)
         self.route_losses = RouteLosses()
 

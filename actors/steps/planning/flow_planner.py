@@ -39,14 +39,12 @@ REFILL = 0.25
 """The share of that which is released at once. Smaller batches follow speeds sooner, and need more plans."""
 IDLE = 0.35
 """With less than this share under way, cards begin to wait."""
-QUIET = 4.0
+QUIET = 10.0
 """While a microbatch has returned within this many usual gaps, the rest is merely queued at the slowest stage."""
 LEAD = 0.5
-"""The share of the next step that may be released before a step is over, unless the pipeline needs more to stay full. A
-replica that waits for one microbatch would otherwise put both steps into one inner step, and learn half as much."""
-OVERTAKEN = 0.75
-FEWEST_OVERTAKERS = 8
-"""A step's last microbatches are dropped once this share of that lead is done, and at least this many."""
+WARY_STEPS = 3
+"""A replica that waits for a late microbatch puts two steps into one inner step, and learns half as much. So for this
+many steps after a drop, only `LEAD` of the next step is released ahead, or what fills the pipeline. That costs time."""
 HOLDER_TIMEOUTS = 3
 """A round ends when holders have computed for this many minimum timeouts. Their processors could need days for the rest
 of it, and only between rounds can one of the lab's cards take their place."""
@@ -175,7 +173,12 @@ class FlowPlanner(Planner):
     def _limit(self) -> int:
         """The number of microbatches that may be released by now. Inner steps wait for a validation."""
         size = self._context.setup.num_microbatches
-        return min(self._end, size if self._unvalidated() else (self._front + 1) * size + self._lead)
+        lead = self._lead if self._is_wary else size
+        return min(self._end, size if self._unvalidated() else (self._front + 1) * size + lead)
+
+    @property
+    def _is_wary(self) -> bool:
+        return 0 <= self._context.step + self._front - self.memory.late_step <= WARY_STEPS
 
     def _lead_for(self, speeds: dict[str, float]) -> int:
         """Return the microbatches of the lead. More than the slowest stage can take would only queue there."""
@@ -290,6 +293,7 @@ class FlowPlanner(Planner):
         blamed = culprits(((route.origin, *route.replicas) for route in routes), timely, context.decision.contributors)
         context.notify(MicrobatchesDropped(step, len(late), tuple(map(context.name, blamed))))
         memory.pace.missed()
+        memory.late_step = step
         for peer in memory.standings.blame(blamed):
             if peer in context.decision.contributors:
                 memory.suspend(peer, Cause.SILENT)
@@ -308,12 +312,10 @@ class FlowPlanner(Planner):
         is_idle = led.released >= self._limit and len(led.flights) <= math.ceil(IDLE * self._window)
         is_idle &= (context.now - self._landed_at) * self._window >= QUIET * self.memory.pace.usual_s
         patience_s = self.memory.pace.patience_s(setup, is_idle=is_idle, are_many=are_many)
-        ahead = sum(index in led.done for index in range(step.stop, led.released))
-        is_overtaken = ahead >= max(FEWEST_OVERTAKERS, OVERTAKEN * self._lead)
         late = []
         for key, flight in led.flights.items():
             age = context.now - flight.released_at
-            if age <= patience_s and not (is_overtaken and key[1] in step):
+            if age <= patience_s:
                 break
             # Founders are worth a wait: a hiccup of the lab's machines should drop nothing.
             hops = (flight.route.origin, *flight.route.replicas)
