@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from actors.steps.averaging.allreduce import AllReduce, ChunkRole
+from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, ChunkRole
 from actors.steps.core.arrays import Chunk, Float32
 
 SUBSTANTIAL = 0.25
@@ -82,6 +82,8 @@ class ClippedAllReduce(AllReduce):
         self._counted = counted
         self._probes = probes
         self._swaps = False  # the result would be both parts as they were sent
+        if self._grid is not None:  # its chunks take more hops, so it needs no smaller window than a single level
+            self._window = min(MAX_WINDOW, self._window * self._grid.rows)
         self._roles: dict[str, ChunkRole] = {}
 
     def _role(self, chunk: int) -> ChunkRole:
@@ -127,6 +129,10 @@ class ClippedAllReduce(AllReduce):
     def is_in_first_window(self, chunk: int) -> bool:
         """Whether replicas send a chunk without waiting for any sum."""
         return chunk < self.resumed_at + self._window
+
+    def share_of_first_window(self, chunk: int) -> float:
+        """Return how much of the first window an uplink has sent with this chunk, if it sends them in order."""
+        return (chunk + 1 - self.resumed_at) / min(self._window, self.chunks - self.resumed_at)
 
     @property
     def open_sums(self) -> Set[int]:

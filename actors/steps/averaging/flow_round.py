@@ -22,10 +22,11 @@ from actors.steps.core.part import on_timer
 from actors.steps.core.step_state import StepContext
 from sharding.codecs.gradient_layout import GradientLayout
 
-LAG = 2.0
+LAG = 3.0
 """A part is late if it comes after those of the majority by this many times what the majority took for its first
-window. That window leaves at the full rate of each uplink, so no slow replica can lengthen it."""
-SUM_LAG = 3.0
+window. That window leaves at the full rate of each uplink, so no slow replica can lengthen it. Equal replicas lag by
+up to two such times, since each also has a window of sums to send."""
+SUM_LAG = 2.0
 """A sum has this many times as long, because its owner may be waiting for a part."""
 SLACK = 2.0
 """An average may be this many times as large as if all its parts had the median size and pointed the same way."""
@@ -136,7 +137,7 @@ class FlowingRound(ReplicaRound):
         if watch.reduce.stragglers(chunk):
             watch.majority_at[chunk] = self._context.now
             if watch.reduce.is_in_first_window(chunk):
-                watch.first_window_s = self._context.now - watch.began_at
+                watch.first_window_s = (self._context.now - watch.began_at) / watch.reduce.share_of_first_window(chunk)
 
     @on_timer("lag")
     def check_lag(self, timer: str, text: str) -> None:

@@ -29,6 +29,8 @@ class Flight:
     released_at: float
     has_returned: bool = False
     """Whether its origin says so. It is done once the last stage has told its loss, too."""
+    is_inherited: bool = False
+    """Whether an earlier leader has released it, so that its time is not known."""
 
 
 @dataclass

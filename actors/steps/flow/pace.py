@@ -23,11 +23,15 @@ class Pace:
     def __init__(self) -> None:
         self._seconds: deque[float] = deque()
         self._misses = 0
-        """Deadlines in a row by which nothing has returned. Everybody may have become slower."""
+        """Recent deadlines that most of a step has missed. Each doubles the next: if everybody has become slower, the
+        few microbatches that still return in time would never show it."""
+        self._returns = 0
 
     def returned(self, seconds: float, setup: StepSetup) -> None:
         """A microbatch has returned after this time."""
-        self._misses = 0
+        self._returns += 1
+        if self._returns % setup.num_microbatches == 0:
+            self._misses = max(0, self._misses - 1)
         self._seconds.append(seconds)
         while len(self._seconds) > min(SAMPLES, 2 * setup.num_microbatches):
             self._seconds.popleft()
@@ -38,8 +42,9 @@ class Pace:
         return median(self._seconds or [0.0])
 
     def missed(self) -> None:
-        """Microbatches were dropped at their deadline."""
-        self._misses += 1
+        """Most of a step was missing at its deadline."""
+        self._returns = 0
+        self._misses = min(self._misses + 1, MAX_DOUBLINGS)
 
     def patience_s(self, setup: StepSetup, *, is_idle: bool, are_many: bool) -> float:
         """Return the time that a microbatch has.
@@ -55,7 +60,7 @@ class Pace:
             seconds = max(LATE * median(self._seconds), setup.grace_s)
         else:
             seconds = max((LATE_WHILE_IDLE if is_idle else LATE) * median(self._seconds), setup.heartbeat_s)
-        return seconds * 2.0 ** min(max(0, self._misses - 1), MAX_DOUBLINGS)
+        return seconds * 2.0**self._misses
 
 
 def culprits(

@@ -13,6 +13,8 @@ SHARPEST_CUT = 0.1
 LEAST_TRUST = 0.02
 RECOVERY = 1.5
 """A late member's share of the work falls with the share that it has delivered, and grows by this in each step."""
+EXCUSED = 0.6
+"""A member that has delivered this share keeps its work. The drop has emptied its queue; a cut would fill others."""
 MAX_SILENT_STEPS = 3
 NOISE = 1.1
 """Speeds within this factor of the median count as equal. The lengths of the queues even out the rest."""
@@ -78,6 +80,7 @@ class Standings:
 
     def blame(self, delivered: Mapping[str, float]) -> list[str]:
         """Give late members less work, by the share that each has delivered. Return those that deliver nothing."""
+        delivered = {peer: share for peer, share in delivered.items() if share < EXCUSED}
         for peer in delivered.keys() - self._blamed:
             self._trust[peer] = max(LEAST_TRUST, self._trust.get(peer, 1.0) * max(SHARPEST_CUT, delivered[peer]))
             self._silent[peer] = self._silent.get(peer, 0) + 1

@@ -118,7 +118,9 @@ class FlowPlanner(Planner):
         led = self.memory.led
         led.last_plan = context.plan.last_plan
         led.released = flow.released
-        led.flights = {key: Flight(context.plan.routes[key], context.now) for key in sorted(context.plan.routes)}
+        led.flights = {
+            key: Flight(context.plan.routes[key], context.now, is_inherited=True) for key in sorted(context.plan.routes)
+        }
         led.validated = dict(enumerate(context.plan.validated))
         led.losses = list(context.plan.losses)
         led.ended_steps = len(led.losses)
@@ -268,7 +270,8 @@ class FlowPlanner(Planner):
                 del memory.led.flights[Purpose.TRAIN, index]
                 memory.led.done.add(index)
                 self._landed_at = context.now
-                memory.pace.returned(context.now - flight.released_at, context.setup)
+                if not flight.is_inherited:
+                    memory.pace.returned(context.now - flight.released_at, context.setup)
                 memory.standings.delivered((flight.route.origin, *flight.route.replicas))
 
     def dropped(self, peer: str, key: Key | None, number: int) -> None:
@@ -287,12 +290,13 @@ class FlowPlanner(Planner):
         if not late:
             return
         step = context.step + self._front
+        if self._front_step()[1] > 0.5:
+            memory.pace.missed()
         routes = [led.flights.pop(key).route for key in late]
         since = min(index for _, index in late) - context.setup.num_microbatches // 2
         timely = [memory.ledger.routes.get(index, ()) for index in range(since, led.released) if index in led.done]
         blamed = culprits(((route.origin, *route.replicas) for route in routes), timely, context.decision.contributors)
         context.notify(MicrobatchesDropped(step, len(late), tuple(map(context.name, blamed))))
-        memory.pace.missed()
         memory.late_step = step
         for peer in memory.standings.blame(blamed):
             if peer in context.decision.contributors:
@@ -302,20 +306,29 @@ class FlowPlanner(Planner):
         self.planned = False
         self.review()
 
+    def _front_step(self) -> tuple[range, float]:
+        """Return the released microbatches of the earliest open step, and the share of them that is under way."""
+        led = self.memory.led
+        size = self._context.setup.num_microbatches
+        step = range(self._front * size, min(led.released, (self._front + 1) * size))
+        if not step:  # only a validation is left
+            return step, 1.0
+        return step, sum((Purpose.TRAIN, index) in led.flights for index in step) / len(step)
+
     def _late_keys(self) -> list[Key]:
         context = self._context
         setup = context.setup
         led = self.memory.led
-        first = self._front * setup.num_microbatches
-        step = range(first, min(led.released, first + setup.num_microbatches))
-        are_many = 2 * sum((Purpose.TRAIN, index) in led.flights for index in step) > len(step)
+        step, missing = self._front_step()
         is_idle = led.released >= self._limit and len(led.flights) <= math.ceil(IDLE * self._window)
         is_idle &= (context.now - self._landed_at) * self._window >= QUIET * self.memory.pace.usual_s
-        patience_s = self.memory.pace.patience_s(setup, is_idle=is_idle, are_many=are_many)
+        patience = partial(self.memory.pace.patience_s, setup, are_many=missing > 0.5)
+        front_s = patience(is_idle=is_idle)
+        others_s = patience(is_idle=False)  # nobody waits for the next step yet
         late = []
         for key, flight in led.flights.items():
             age = context.now - flight.released_at
-            if age <= patience_s:
+            if age <= (front_s if key[1] in step else others_s):
                 break
             # Founders are worth a wait: a hiccup of the lab's machines should drop nothing.
             hops = (flight.route.origin, *flight.route.replicas)

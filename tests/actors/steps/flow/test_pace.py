@@ -19,13 +19,17 @@ def test_a_slow_minority_does_not_extend_the_deadline():
     assert paced(*[10.0] * 6, *[500.0] * 4).patience_s(SETUP, is_idle=True, are_many=False) == 15.0
 
 
-def test_the_deadline_grows_while_nothing_at_all_returns():
+def test_the_deadline_grows_while_only_a_few_return_and_shrinks_afterwards():
     pace = paced(10.0)
     deadlines = []
     for _ in range(4):
-        pace.missed()
         deadlines.append(pace.patience_s(SETUP, is_idle=False, are_many=True))
+        pace.missed()
+        pace.returned(10.0, SETUP)
     assert deadlines == [30.0, 60.0, 120.0, 240.0]
+    for _ in range(4 * SETUP.num_microbatches):
+        pace.returned(10.0, SETUP)
+    assert pace.patience_s(SETUP, is_idle=False, are_many=True) == 30.0
 
 
 def test_the_neighbours_of_a_late_member_are_not_blamed():
