@@ -63,6 +63,8 @@ class Network:
         """(Sender, receiver) -> bytes/s of the path between them, if that is limited."""
         self._passed_at: dict[Hashable, float] = {}
         """Downlink or path -> when its last message has passed."""
+        self._throttles: dict[str, tuple[float, float]] = {}
+        """Node -> the bytes/s to which its uplink has fallen, and when it recovers."""
 
     def set_pair(self, sender: str, receiver: str, quality: Quality) -> None:
         """Set the quality of the link from one node to another."""
@@ -71,6 +73,10 @@ class Network:
     def limit_downlink(self, receiver: str, bytes_per_s: float) -> None:
         """Set the rate that all ordered links to a node share."""
         self._downlinks[receiver] = bytes_per_s
+
+    def throttle(self, sender: str, bytes_per_s: float, until: float) -> None:
+        """Slow down the ordered links of a node whose uplink is otherwise unlimited. Its backlog leaves at the end."""
+        self._throttles[sender] = bytes_per_s, until
 
     def limit_path(self, one: str, other: str, bytes_per_s: float) -> None:
         """Set the rate of the ordered link between two nodes in each direction, as a slow relay does."""
@@ -127,6 +133,10 @@ class Network:
             passed_at = self._passed_at[place] = max(now, self._passed_at.get(place, 0.0)) + nbytes / rate
             waits = max(waits, passed_at - now)
         at += self.transfer_s(sender, receiver, nbytes) if urgent else waits
+        thin_rate, recovers_at = self._throttles.get(sender, (0.0, now))
+        if now < recovers_at:
+            queued_s = self._queue(now, sender, nbytes / thin_rate)
+            at += min(nbytes / thin_rate if urgent else queued_s, recovers_at - now)
         while quality.loss and self._rng.random() < quality.loss:
             at += 2 * quality.delay_s + 0.2
         at = max(at, self._ordered.get((sender, receiver, urgent), 0.0))

@@ -182,3 +182,17 @@ def test_a_contributor_cannot_claim_a_microbatch_that_has_never_reached_the_foun
         assert not ledger.false_claimants(2)
         ledger.add_log(founder.peer, first)
         assert ledger.false_claimants(2) == [stranger.peer]
+
+
+def test_a_contributor_with_a_thin_uplink_is_left_out_and_works_again_when_it_has_recovered(tmp_path):
+    with small_world(tmp_path, interval=3, flowing=True) as world:
+        thin, *_ = joined(world, 3)
+
+        def has_worked():
+            return world.decision.record is not None and bool(world.decision.record.work.get(thin.name))
+
+        world.until(has_worked, 60)
+        world.network.throttle(thin.peer, 100.0, world.now + 30)
+        world.until(lambda: any(event.kind == "left-out" for _, event in thin.runtime.log.events), 30)
+        world.until(lambda: not has_worked(), 30)
+        world.until(has_worked, 90)

@@ -63,7 +63,7 @@ def test_the_twin_loses_a_home_between_two_rounds_equals_the_reference_and_is_ve
     folder = str(cluster.output / "twin")
     config = resolve_config(load(TWIN, [*SMALL, *EXACT]))
     rounds = recorded_routes(folder, config)
-    assert [len({route[1] for step in one.routes for route in step}) for one in rounds] == [2, 2, 1]
+    assert [len({route[1] for step in one.routes for route in step if route[1]}) for one in rounds] == [2, 2, 1]
     steps = []
     run_local_steps(config, rounds, OpenTokens(config.data, config.train)(), steps.append, threads=1)
     losses = [step["loss"] for step in cluster.report("twin")["steps"]]

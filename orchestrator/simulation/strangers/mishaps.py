@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from dataclasses import replace
 
 from actors.interface.fault_schedule import Lie
 from orchestrator.simulation.faults import WorldFault
@@ -34,14 +33,10 @@ def repeated_nans(world: OpenWorld, home: Home, rng: random.Random) -> None:
 
 def thin_uplink(world: OpenWorld, home: Home, rng: random.Random) -> None:
     """Its uplink nearly fails, and recovers."""
-
-    def limit(bytes_per_s: float) -> None:
-        for peer in world.homes:
-            world.network.set_pair(home.peer, peer, replace(world.network.quality, up_bytes_per_s=bytes_per_s))
-        world.changed()
-
-    limit(rng.choice(THIN_BYTES_PER_S))
-    world.kernel.after(rng.uniform(10.0, 40.0), limit, 0.0)
+    seconds = rng.uniform(10.0, 40.0)
+    world.network.throttle(home.peer, rng.choice(THIN_BYTES_PER_S), world.now + seconds)
+    world.changed()
+    world.kernel.after(seconds, world.changed)
 
 
 def sleep(world: OpenWorld, home: Home, rng: random.Random) -> None:
