@@ -112,8 +112,8 @@ class _Table:
         """Return by how many standard errors a replica's excess over its peers is beyond the margin."""
         own_S, own_mean_S, own_squares = self._by_step(used_N & self._passes[peer])
         others_S, others_mean_S, others_squares = self._by_step(used_N & ~self._passes[peer])
-        worked_S = np.cumsum(own_S > 0) - (own_S > 0)
-        inner_steps_S = worked_S - worked_S[self._first_S]
+        worked_S: NDArray[np.intp] = np.cumsum(own_S > 0) - (own_S > 0)
+        inner_steps_S: NDArray[np.intp] = worked_S - worked_S[self._first_S]
         # Passes with the common weights are left to the twins.
         weight_S = np.where(inner_steps_S, own_S * others_S / np.maximum(1, own_S + others_S), 0.0)
         degrees = used_N.sum() - np.count_nonzero(own_S) - np.count_nonzero(others_S)
