@@ -148,9 +148,10 @@ class OpenEngineWorld(RuntimeWorld):
 
     @property
     def out_for_losses(self) -> dict[str, int]:
-        """Name -> the first step of the round in which a member was suspended for the losses of its routes."""
+        """Name -> the first step of the round in which a member was suspended for what its routes have given."""
+        causes = (Cause.LOSSES.value, Cause.SPOILT.value)
         left_out = [event for event in reversed(self.events) if isinstance(event, WorkLeftOut)]
-        return {event.participant: event.step for event in left_out if Cause.LOSSES.value in event.reason}
+        return {event.participant: event.step for event in left_out if event.reason.startswith(causes)}
 
     def engines(self) -> list[StageEngine]:
         """Return a founder's engine for each stage."""

@@ -177,13 +177,14 @@ class RoughDay:
         return median(waits or [math.nan]) / 60
 
 
-def rough_day(stages: int = 12, replicas: int = 25, microbatches: int = 48, rounds: int = 3) -> dict[str, float]:
+def rough_day(stages: int = 12, replicas: int = 25, microbatches: int = 82, rounds: int = 2) -> dict[str, float]:
     """Return the figures of a clean round, and of rough ones after a first in which newcomers begin to queue."""
     world = RoughHomes(stages, replicas, microbatches)
     clean = _next_round(world, "clean")
     clean_speed = _speed(world)
     # Uplinks limit the work. Whatever part of it they spend idle counts as filling and draining, queues included.
     busy_s = max(fmean(world.boundary_s[node.name] for node in world.contributors_of(s)) for s in range(stages - 1))
+    sys.stderr.write(f"clean: the busiest stage's uplinks have carried its work for {busy_s / 60:.1f} min\n")
     day = RoughDay(world)
     for _ in range(1 + rounds):
         _next_round(world, "rough")
@@ -202,5 +203,5 @@ def figures() -> dict[str, float]:
     began = sum(os.times()[:4])
     gc.set_threshold(200_000)  # the world has millions of long-lived objects
     with scaled_chunks():
-        found = single_faults() | rough_day()
+        found = rough_day() | single_faults()
     return found | {"rough_core_minutes": (sum(os.times()[:4]) - began) / 60}

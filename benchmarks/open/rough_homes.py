@@ -5,7 +5,7 @@ Activations, checks, averages and states all take their sender's uplink. A home 
 
 How the run is scaled down:
 
-- A replica has fewer microbatches in a step than the real 82, each so much larger and slower.
+- A replica may have fewer microbatches in a step than the real 82, each so much larger and slower.
 - An average has 300 chunks, and not 2,500. A state has 650.
 - Gossip is replaced by its result, and heartbeats come every 4 s, not 2 s. Other messages take no bandwidth.
 - The model is the exact one, whose losses are all equal.

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def world(monkeypatch):
-    monkeypatch.setattr(rough_homes, "AVERAGE_CHUNKS", 60)
+    monkeypatch.setattr(rough_homes, "AVERAGE_CHUNKS", 120)
     with scaled_chunks():
         yield RoughHomes(3, 5, 4)
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from actors.run_events.flow import WorkLeftOut, WorkResumed
 from actors.steps.consensus.attempt import Attempt
+from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.consensus.round_trace import AveragedChunks
 from actors.steps.core.hooks import DecisionChange
@@ -63,6 +64,8 @@ class LedRound:
     flights: dict[tuple[Purpose, int], Flight] = field(default_factory=dict)
     """In the order of their release."""
     done: set[int] = field(default_factory=set)
+    spoilt: list[tuple[int, Route]] = field(default_factory=list)
+    """The newest microbatches on whose routes a member has refused values that are not finite."""
     validated: dict[int, float] = field(default_factory=dict)
     losses: list[float] = field(default_factory=list)
     """The losses of the steps that are over."""

@@ -15,6 +15,9 @@ SAMPLES = 1024
 # higher ones leave cards idle.
 LATE = 3.0
 LATE_WHILE_IDLE = 1.5
+# The spoilt routes from which a clear suspect is taken, and from which one of several equal ones is.
+FEWEST_SPOILT = 4
+MOST_SPOILT = 32
 
 
 class Pace:
@@ -80,3 +83,12 @@ def culprits(
         found[worst] = delivered[worst] / (delivered[worst] + held[worst])
         left = [route for route in left if worst not in route]
     return found
+
+
+def spoiler(spoilt: Sequence[Sequence[str]], timely: Iterable[Sequence[str]], contributors: Collection[str]) -> str:
+    """Return the contributor on whose routes values keep turning out not finite; empty while that is unclear."""
+    scores = Counter(peer for route in spoilt for peer in route if peer in contributors)
+    scores.subtract(peer for route in timely for peer in route if peer in scores)
+    (worst, score), (_, second), *_ = *scores.most_common(2), ("", 0), ("", 0)
+    is_clear = score - second >= FEWEST_SPOILT / 2 or len(spoilt) >= MOST_SPOILT
+    return worst if score >= FEWEST_SPOILT and is_clear else ""

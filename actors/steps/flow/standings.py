@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import Enum
 from statistics import median_low
 
+from actors.steps.core.measured_speeds import SLOWEST_UPLINK
 from actors.steps.core.step_state import StepContext
 
 SHARPEST_CUT = 0.1
@@ -33,10 +34,16 @@ class Cause(Enum):
     SILENT = "its microbatches do not come back"
     UPLINK = "it has missed the deadline of the average, and gets work again when its uplink has recovered"
     LOSSES = "its microbatches have clearly higher losses than those of its peers"
+    SPOILT = "values that are not finite keep arising on its routes"
     WRONG = "what it has sent does not fit the round"
 
+    @property
+    def may_be_uplink(self) -> bool:
+        """Whether the member has to measure its uplink again before it gets work."""
+        return self in (Cause.SILENT, Cause.UPLINK)
 
-FIRST_ROUNDS_OUT = {Cause.LOSSES: 16}
+
+FIRST_ROUNDS_OUT = {Cause.LOSSES: 16, Cause.SPOILT: 16}
 """Whole rounds without work after a first suspension, if more than one. Each further one doubles them."""
 
 
@@ -106,7 +113,14 @@ class Standings:
         if (earlier := self._suspensions.get(peer)) is not None:
             rounds = max(rounds, min(MAX_ROUNDS_OUT, 2 * earlier.rounds) if earlier.is_lifted else earlier.rounds)
         self._suspensions[peer] = _Suspension(cause, rounds, self._round + 1 + rounds)
+        if cause.may_be_uplink:  # what it has measured before says nothing now
+            self._context.speeds.learn_uplinks({peer: SLOWEST_UPLINK})
         return rounds
+
+    def probes(self, peer: str) -> bool:
+        """Whether a member is suspended until it has measured a good uplink."""
+        cause = self.cause(peer)
+        return cause is not None and cause.may_be_uplink
 
     def cause(self, peer: str) -> Cause | None:
         """Return why a member is suspended; None if it is not."""
@@ -125,7 +139,7 @@ class Standings:
             if suspension.is_lifted or peer not in members:
                 if self._round >= suspension.until + FORGIVEN_AFTER:
                     del self._suspensions[peer]
-            elif suspension.cause is not Cause.UPLINK or self._has_uplink(peer):
+            elif not self.probes(peer) or self._has_uplink(peer) or self._round >= suspension.until + MAX_ROUNDS_OUT:
                 suspension.is_lifted = True
                 suspension.until = self._round
                 lifted.append(peer)
@@ -135,6 +149,7 @@ class Standings:
         """Whether it has measured enough. One that only says so misses the next deadline, and waits twice as long."""
         context = self._context
         replicas = context.view.replicas(context.decision.assignments[peer][-1])
-        others = [other.peer_id for other in replicas if other.peer_id not in (peer, *context.decision.spares)]
+        others = [other.peer_id for other in replicas if other.peer_id != peer]
+        others = [other for other in others if other in context.decision.contributors]  # the lab's link is no measure
         own, *rates = context.speeds.uplinks([peer, *others])
-        return not rates or own >= RECOVERED_UPLINK * median_low(rates)
+        return own > SLOWEST_UPLINK and own >= RECOVERED_UPLINK * median_low(rates or [own])

@@ -264,7 +264,8 @@ class FlowAveragePhase(AveragePhase):
             led.founders_ready_at = context.now
         late = sorted(self._averaging.members - self._averaging.reports.keys())
         senders = list(filter(self._averaging.sends, late))
-        patience_s = context.setup.grace_s if founders_among(context, late) else context.setup.heartbeat_s
+        is_wanted = founders_among(context, late) or any(map(self._memory.standings.probes, late))
+        patience_s = context.setup.grace_s if is_wanted else context.setup.heartbeat_s
         if senders:
             patience_s = max(2 * context.setup.grace_s, READY_SHARE * (led.founders_ready_at - led.drained_at))
         # Each order needs new reports, which take a moment.

@@ -146,6 +146,9 @@ class Glitches(Part):
     def refusal_reported(self, sender: str, message: NotFiniteReceived) -> None:
         """A member has dropped a microbatch. Nothing proves why, so most accusations count only in this round."""
         context = self._context
+        if context.flows and is_contributor(context, sender):
+            self._route_spoilt(sender, message)
+            return
         accused = context.view.member(message.peer)
         if accused is None or not self._may_accuse(sender, accused):
             context.ignore("an accusation that does not count")
@@ -159,6 +162,18 @@ class Glitches(Part):
         self._judge(accused)
         if not context.failed:
             self._leader.work_dropped(message.peer, (message.purpose, message.index))
+
+    def _route_spoilt(self, sender: str, message: NotFiniteReceived) -> None:
+        """The accuser's own garbage may be the cause. So nobody gets a strike, and the leader compares the routes."""
+        context = self._context
+        key = (message.purpose, message.index)
+        route = context.plan.routes.get(key)
+        if route is None or not {sender, message.peer} <= set(route.replicas):
+            context.ignore("an accusation that does not count")
+            return
+        if self._tells_user(message.peer):
+            context.notify(InputRefused(context.step, context.named(message.peer), context.name(sender)))
+        self._leader.work_dropped(message.peer, key)
 
     def _tells_user(self, culprit: str) -> bool:
         return self._context.me.peer_id in (culprit, self._context.leader.peer_id)

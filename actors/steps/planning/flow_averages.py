@@ -126,7 +126,7 @@ class FlowAverages(AveragingRounds):
         gaps = {}
         for stage, group in groups.items():
             running = memory.led.averages[stage]
-            probing = tuple(peer for peer in group if memory.standings.cause(peer) is Cause.UPLINK)
+            probing = tuple(filter(memory.standings.probes, group))
             parts[stage] = StageParts(tuple(running.counts[peer] for peer in group), running.cut_for, probing)
             weights[stage] = tuple(running.weights.get(peer, 0) for peer in group)
             gaps[stage] = to_bitmap(set(range(length * size)).difference(*(work[peer] for peer in group)))

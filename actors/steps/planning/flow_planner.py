@@ -14,13 +14,14 @@ from functools import cached_property, partial
 from itertools import pairwise
 
 from actors.run_events.flow import MicrobatchesDropped
+from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.flow_orders import FlowState
 from actors.steps.consensus.leader_messages import Plan
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.flow.memory import Flight, FlowMemory
-from actors.steps.flow.pace import culprits
+from actors.steps.flow.pace import MOST_SPOILT, culprits, spoiler
 from actors.steps.flow.standings import Cause
 from actors.steps.pipeline.messages import MicrobatchDone
 from actors.steps.pipeline.schedules import HOLDER_IN_FLIGHT
@@ -33,8 +34,9 @@ from actors.steps.routing.route_choice import RouteChoice
 from actors.steps.schema.bitmap import to_bitmap
 from actors.steps.schema.packed_work import added_bytes
 
-QUEUED = 2
-"""Origins are given this many times what they may have in flight, so that they never wait for a plan."""
+QUEUED = 1.5
+"""Origins are given this many times what they may have in flight, so that they never wait for a plan. With more, a
+lost member takes more microbatches with it."""
 REFILL = 0.25
 """The share of that which is released at once. Smaller batches follow speeds sooner, and need more plans."""
 IDLE = 0.35
@@ -210,7 +212,7 @@ class FlowPlanner(Planner):
 
     @property
     def _window(self) -> int:
-        window = min(self._most_rows, QUEUED * self._context.setup.max_in_flight * len(self._origins))
+        window = min(self._most_rows, math.ceil(QUEUED * self._context.setup.max_in_flight) * len(self._origins))
         return min(window, HOLDER_IN_FLIGHT * self._computing_holders or window)
 
     def _due(self) -> list[Key]:
@@ -278,8 +280,21 @@ class FlowPlanner(Planner):
         """Give up a microbatch that a worker has spoilt. That a worker has lost all its work is in its own log."""
         flights = self.memory.led.flights
         if key is not None and key in flights and peer in flights[key].route.replicas:
-            del flights[key]
+            self.memory.led.spoilt.append((key[1], flights.pop(key).route.replicas))
             self.planned = False
+            self._suspend_spoiler()
+
+    def _suspend_spoiler(self) -> None:
+        memory = self.memory
+        spoilt = [entry for entry in memory.led.spoilt if memory.ledger.out.isdisjoint(entry[1])]
+        memory.led.spoilt = spoilt = spoilt[-MOST_SPOILT:]
+        timely = self._timely_since(min((index for index, _ in spoilt), default=memory.led.released))
+        if peer := spoiler([route for _, route in spoilt], timely, self._context.decision.contributors):
+            memory.suspend(peer, Cause.SPOILT)
+
+    def _timely_since(self, first: int) -> list[Route]:
+        led = self.memory.led
+        return [self.memory.ledger.routes.get(index, ()) for index in range(first, led.released) if index in led.done]
 
     def drop_late(self) -> None:
         """Give up the microbatches that have missed their deadline, and give less work to who has held them up."""
@@ -294,7 +309,7 @@ class FlowPlanner(Planner):
             memory.pace.missed()
         routes = [led.flights.pop(key).route for key in late]
         since = min(index for _, index in late) - context.setup.num_microbatches // 2
-        timely = [memory.ledger.routes.get(index, ()) for index in range(since, led.released) if index in led.done]
+        timely = self._timely_since(since)
         blamed = culprits(((route.origin, *route.replicas) for route in routes), timely, context.decision.contributors)
         context.notify(MicrobatchesDropped(step, len(late), tuple(map(context.name, blamed))))
         memory.late_step = step

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from actors.steps.flow.pace import Pace, culprits
+from actors.steps.flow.pace import Pace, culprits, spoiler
 from orchestrator.simulation.steps.world import step_setup
 
 SETUP = step_setup(2, num_microbatches=50)
@@ -38,3 +38,9 @@ def test_the_neighbours_of_a_late_member_are_not_blamed():
 
 def test_of_equal_suspects_the_contributor_is_blamed():
     assert culprits(["az"], [], "a").keys() == {"a"}
+
+
+def test_a_spoiler_is_named_only_when_its_routes_tell_it_from_its_neighbours():
+    assert spoiler(["ax"] * 5, [], "abxy") == ""
+    assert spoiler(["ax"] * 5, ["bx"] * 2, "abxy") == "a"
+    assert spoiler(["ax", "bx"] * 2, [], "abxy") == "x"

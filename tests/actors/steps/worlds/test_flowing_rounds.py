@@ -10,8 +10,9 @@ from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.round_trace import Timing
 from actors.steps.core import effects, events
 from actors.steps.core.setup import ConsensusConfig
+from actors.steps.core.shard_jobs import Purpose
 from actors.steps.flow.messages import PassLog
-from actors.steps.pipeline.messages import Forward, MicrobatchDone
+from actors.steps.pipeline.messages import Forward, MicrobatchDone, NotFiniteReceived
 from benchmarks.open import flow_world
 from benchmarks.open.flow_world import FlowWorld, OpenStepWorld
 from orchestrator.simulation.faults import WorldFault
@@ -186,6 +187,20 @@ def test_a_home_that_claims_the_work_of_others_loses_its_own():
 
     world.change = greedy
     assert workers(world.next_round()) == workers(world.clean) - {"c0"}
+
+
+def test_a_home_that_blames_its_neighbours_for_nans_is_out_itself():
+    world = Homes()
+
+    def accusing(send):
+        if not isinstance(done := send.message, MicrobatchDone):
+            return send
+        accusation = NotFiniteReceived(done.step_id, done.index, done.route.replicas[1], Purpose.TRAIN, done.index)
+        return replace(send, message=accusation)
+
+    world.change = accusing
+    assert workers(world.next_round()) == workers(world.clean) - {"c0"}
+    assert "not finite" in world.told("left-out", "c0")[0]
 
 
 def test_a_conviction_does_not_begin_the_round_again():
