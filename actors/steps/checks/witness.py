@@ -37,6 +37,7 @@ from actors.steps.schema.digest import digest
 # Of the passes of a newcomer, and of a member after a dispute, at least this share is checked, for this many steps.
 WATCHED_SHARE = 0.25
 WATCHED_STEPS = 20
+OVERRULED_ROUNDS = 4
 RECORD_CHECKS = 8
 """A contributor is watched until twins have confirmed this many of its passes to this witness."""
 
@@ -100,6 +101,9 @@ class Witness(Part, PassWatch):
         """Member -> the step until which it is checked more often."""
         self._silent: dict[str, int] = {}
         """Twin that has not answered in time -> the step until which others are asked first."""
+        self._overruled: dict[str, int] = {}
+        """Twin against which a holder has decided -> the step until which it is not asked. A holder has time for few
+        disputes, and a wrong twin would fill that with disputes about honest members."""
         self._doubted: dict[str, int] = {}
         """Member whose later local steps have differed -> the step until which all its first steps are checked."""
         self._unrelated: dict[str, int] = {}
@@ -136,7 +140,7 @@ class Witness(Part, PassWatch):
         self._unrelated = {peer: count for peer, count in self._unrelated.items() if view.member(peer) is not None}
         for peer in self._confirmed.keys() - view.peers:
             del self._confirmed[peer]
-        for until in (self._watched, self._silent, self._doubted):
+        for until in (self._watched, self._silent, self._doubted, self._overruled):
             for peer in [peer for peer, step in until.items() if step <= context.step]:
                 del until[peer]
         if view.number != change.view_before.number and change.view_before.number > 0:
@@ -270,7 +274,7 @@ class Witness(Part, PassWatch):
         """Ask the next twin; without one, the check ends."""
         context = self._context
         peers = self._context.peers
-        left_out = {check.route.replicas[check.stage], *check.asked}
+        left_out = {check.route.replicas[check.stage], *check.asked, *self._overruled}
         holders = holders_of(context, check.stage)
         if not check.disagreeing:  # a CPU has time only for disputes
             left_out.update(holders)
@@ -325,6 +329,10 @@ class Witness(Part, PassWatch):
         differing = [one for one in valid if differs(*one)]
         if valid and not differing:
             self._confirmed[checked] += 1
+            if context.is_holder(peer):
+                until = context.step + OVERRULED_ROUNDS * context.setup.averaging.interval
+                self._overruled |= dict.fromkeys(check.disagreeing, until)
+                self._doubted |= dict.fromkeys(check.disagreeing, until)
             self._watched |= dict.fromkeys(check.disagreeing, context.place(check.index)[0] + WATCHED_STEPS)
             self._end(check, is_disputed=False)
             return
