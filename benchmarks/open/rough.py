@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from statistics import fmean, median
 
 from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.core.setup import ConsensusConfig
 from benchmarks.open.flow_world import Member
 from benchmarks.open.rough_homes import HOME_UP, MBIT, RoughHomes, scaled_chunks
 from orchestrator.simulation.world import Condition
@@ -179,7 +180,7 @@ class RoughDay:
 
 def rough_day(stages: int = 12, replicas: int = 25, microbatches: int = 82, rounds: int = 2) -> dict[str, float]:
     """Return the figures of a clean round, and of rough ones after a first in which newcomers begin to queue."""
-    world = RoughHomes(stages, replicas, microbatches)
+    world = RoughHomes(stages, replicas, microbatches, consensus=ConsensusConfig())
     clean = _next_round(world, "clean")
     clean_speed = _speed(world)
     # Uplinks limit the work. Whatever part of it they spend idle counts as filling and draining, queues included.

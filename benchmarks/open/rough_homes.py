@@ -8,6 +8,7 @@ How the run is scaled down:
 - A replica may have fewer microbatches in a step than the real 82, each so much larger and slower.
 - An average has 300 chunks, and not 2,500. A state has 650.
 - Gossip is replaced by its result, and heartbeats come every 4 s, not 2 s. Other messages take no bandwidth.
+- A world without checks takes half the processor time. Their mean bytes are then added to the activations.
 - The model is the exact one, whose losses are all equal.
 """
 
@@ -58,6 +59,7 @@ STEP_BYTES = 43e6
 STEP_COMPUTE_S = 12.5
 AVERAGE_BYTES = 348e6
 STATE_BYTES = 5.2e9
+CHECK_SHARE = 0.02
 HOLDER_SLOWDOWN = 50.0
 """A holder computes on its processor."""
 
@@ -130,7 +132,7 @@ class RoughHomes(OpenStepWorld):
         """Member -> when it has first counted a microbatch."""
         changes.setdefault("max_in_flight", 4 * stages)
         changes.setdefault("averaging", AveragingConfig(INTERVAL, growth=INTERVAL, flowing=True))
-        changes.setdefault("consensus", ConsensusConfig(check_share=0.02))
+        changes.setdefault("consensus", ConsensusConfig(check_share=CHECK_SHARE))
         super().__init__(
             seed,
             [0] * (stages - 1) + [replicas],
@@ -148,6 +150,8 @@ class RoughHomes(OpenStepWorld):
             gradient_layouts=(),
             **changes,
         )
+        if not self.setup.consensus.check_share:  # a check sends four tensors, and a pass two
+            self._activation_bytes *= 1 + 2 * CHECK_SHARE
         self.peers.suspicion_s = SUSPICION_S
         schedule = schedule_of(self.setup.train)
         self.shards.job_seconds = lambda job: STEP_COMPUTE_S / microbatches * schedule.cost(job.kind)
