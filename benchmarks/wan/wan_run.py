@@ -65,7 +65,9 @@ TWO = ["layout.replicas=2"]
 
 def home_averaging() -> list[str]:
     """Return the `averaging` settings of the config that is shipped for homes."""
-    return [f"averaging.{name}={value}" for name, value in asdict(load(str(HOME_CONFIG)).averaging).items()]
+    settings = asdict(load(str(HOME_CONFIG)).averaging)
+    del settings["flowing"]  # it applies only to open runs, and stored results are named by their settings
+    return [f"averaging.{name}={value}" for name, value in settings.items()]
 
 
 @dataclass(frozen=True)

@@ -35,6 +35,8 @@ BY_DISPATCHER = {
 MADE = {**vars(protocol), **vars(checks)}
 PARTS = [one for one in MADE.values() if isinstance(one, type) and issubclass(one, Part)]
 PARTS.remove(protocol.Departure)  # GoingAway takes its place, and inherits its handlers
+PARTS.remove(protocol.StageWorker)  # so do FlowWorker and FlowingRound
+PARTS.remove(protocol.ReplicaRound)
 
 
 def handled() -> dict[Any, type[Part]]:
