@@ -203,6 +203,10 @@ def test_a_club_without_room_goes_on_answering_and_trains_once_it_has_forgotten_
             lambda: player._answered.clear() or (olga.runtime and not olga.state.notice.settings.get("serve.versions")),
             "serves",
         )
+        player.until(player._serves, "the last version answers")
+        player.world.run(
+            30
+        )  # the requests for its keys take as much room as this tiny version, until they are answered
         train(player, number, olga, ada, bo)
 
 

@@ -127,7 +127,8 @@ def test_a_member_that_doubts_announcements_finds_a_manifest_whose_copy_comes_la
     assert {Feature.LIARS, Trouble.PARTITION, Trouble.STOP} <= play(story_of(9_300_045)).met
 
 
-def test_the_named_one_of_two_rival_manifests_opens_if_the_run_ends_before_its_upgrade():
+def test_the_named_one_of_two_rival_manifests_opens_if_the_run_ends_before_its_upgrade(monkeypatch):
+    monkeypatch.setattr("orchestrator.simulation.months.world.NEWEST_LEVEL", 12)  # only level 11 has rivals
     world = play(story_of(9_300_492))
     assert (world.newest.level, world.step) == (11, 18)
 
