@@ -114,6 +114,7 @@ class ShardSupervisor:
         self._number = 0
         """The number of the next group."""
         self._group: ShardGroup | None = None
+        self._is_building = False
         self._source: TokenSource | None = None
         self._samples: StepSamples | None = None
         self._steering = spec.steering
@@ -213,8 +214,10 @@ class ShardSupervisor:
         if self._recomputes:
             spec = dataclasses.replace(spec, local=dataclasses.replace(spec.local, activation_checkpointing=True))
         group = self._group = self._make(spec, lambda reason: self._lost(number, reason), number)
+        self._is_building = True
         built = await group.build()
         if self._group is group:
+            self._is_building = False
             if self._built is None or self._built.devices != built.devices:
                 self._name_devices(built.devices)
             self._built = built
@@ -315,9 +318,14 @@ class ShardSupervisor:
 
     # Work
 
+    @property
+    def _ready_group(self) -> ShardGroup | None:
+        """The group once it is built. An earlier call could overtake the one that builds it."""
+        return None if self._is_building else self._group
+
     def compute(self, job: Job) -> None:
         """Run a job; `Computed` answers it."""
-        group = self._group
+        group = self._ready_group
         if group is None:
             return
         self._profiler.begin(averaging=False, step=job.step)
@@ -354,7 +362,7 @@ class ShardSupervisor:
 
     def generate(self, batch: Batch, done: Callable[[Computed], None]) -> None:
         """Compute a batch of generation at the lowest priority; `done` gets its result, unless the shards are lost."""
-        group = self._group
+        group = self._ready_group
 
         async def run() -> None:
             if self._jobs:
@@ -372,7 +380,7 @@ class ShardSupervisor:
 
     def keep_versions(self, versions: tuple[int, ...]) -> None:
         """Let the shards keep these copies of their weights, before any later update."""
-        if self._group is None:
+        if self._ready_group is None:
             return
         running = cast(GeneratingGroup, self._group).keep_versions(versions)
 
@@ -384,7 +392,7 @@ class ShardSupervisor:
     async def load_published(self, version: int, checkpoint: PublishedCheckpoint, keys: tuple[bytes, ...]) -> str:
         """Let the shards read a checkpoint's weights for answers. Return why that has failed, or an empty text."""
         problem = "its shards have ended"
-        group = self._group
+        group = self._ready_group
 
         async def load() -> None:
             nonlocal problem
@@ -399,7 +407,7 @@ class ShardSupervisor:
         if isinstance(operation, effects.Steer) and operation.changes != self._steering.changes:
             self._steering = self._steering.after(operation.changes)
             self._follow_steering()
-        group = self._group
+        group = self._ready_group
         if group is None:
             return
         if isinstance(operation, effects.SaveSnapshot | effects.LoadSnapshot) and self._snapshots is None:

@@ -91,6 +91,37 @@ def test_shards_that_die_while_they_are_built_are_built_again(spec: ParticipantS
     assert sum(isinstance(event, events.ShardsLost) for event in told) == 2
 
 
+def test_shards_get_no_work_before_they_are_built(spec: ParticipantSpec) -> None:
+    """A member that returns learns of changed settings while its shards start."""
+    calls = []
+
+    class Starting(Group):
+        async def build(self):
+            supervisor.execute(effects.Steer(()))
+            supervisor.keep_versions((1,))
+            await ready_tasks_have_run()
+            calls.append("built")
+            return await super().build()
+
+        async def submit(self, operation):
+            calls.append(operation)
+
+        keep_versions = submit
+
+    def tell(event):
+        if isinstance(event, events.ShardsReady):
+            supervisor.execute(effects.Steer(()))
+
+    async def scene():
+        await supervisor.build()
+        await ready_tasks_have_run()
+        supervisor.close()
+
+    supervisor = ShardSupervisor(spec, lambda *given: Starting(dies=False), tell, pytest.fail, lambda event: None)
+    asyncio.run(scene())
+    assert calls == ["built", effects.Steer(())]
+
+
 @pytest.mark.parametrize("early", [False, True])
 def test_a_stage_assigned_while_the_corpus_is_opened_is_built_once(spec: ParticipantSpec, early: bool) -> None:
     """Opening takes minutes on a machine that has to tokenise the corpus first."""
