@@ -46,7 +46,7 @@ class WandbSink:
             raise ValueError(f"telemetry.wandb={mode} must be one of {', '.join(MODES)}.")
         os.environ.setdefault("WANDB_ERROR_REPORTING", "false")  # its reports go to its makers, also when it is offline
         os.environ.setdefault("WANDB_DISABLE_WEAVE", "true")  # it advertises that product if openai is imported
-        self._folder = folder
+        self._folder = folder.absolute()  # a service of wandb that runs already may have another working directory
         training = str(config.get("checkpoint", {}).get("url") or run_id).rstrip("/")
         self._id_file = folder.parent / IDS / hashlib.sha256(training.encode()).hexdigest()[:32]
         self._arguments: dict[str, Any] = {
