@@ -79,7 +79,8 @@ def _advice(config: RunConfig, share: float, *, measured: bool, up_mbps: float =
         return None
     now = config.averaging
     fewer_bytes = share / max(1 - share, 1e-9) * (1 - ADVISED_SHARE) / ADVISED_SHARE
-    needed = now.interval * fewer_bytes * ADVISED_BITS / now.bits
+    bits = min(ADVISED_BITS, now.bits)
+    needed = now.interval * fewer_bytes * bits / now.bits
     longer = [one for one in INTERVALS if one > now.interval] or [min(1000, 2 * now.interval)]
     interval = next((one for one in longer if one >= needed), longer[-1])
-    return SlowAveraging(round(share, 2), measured, interval, ADVISED_BITS, up_mbps)
+    return SlowAveraging(round(share, 2), measured, interval, bits, up_mbps)

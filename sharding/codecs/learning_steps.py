@@ -19,8 +19,8 @@ GROWTH = 0.125
 
 
 def rounds_between_sums(averaging: AveragingConfig) -> int:
-    """Return how many full rounds a span has at most: 1, 4, 8 or 16 with 32, 16, 8 or 4 bits."""
-    return 1 if averaging.bits == 32 else 64 // averaging.bits
+    """Return how many full rounds a span has at most: 1, 4 and 8 with 32, 16 and 8 bits, and 16 with fewer."""
+    return 1 if averaging.bits == 32 else 64 // max(4, averaging.bits)
 
 
 def collects_sums(averaging: AveragingConfig, step: int) -> bool:

@@ -1,4 +1,4 @@
-"""Rounds blocks of 64 values to 16, 8 or 4 bits a value. The same bytes decode to the same bits on every machine.
+"""Rounds blocks of 64 values to 16, 8, 4 or 2 bits a value. The same bytes decode to the same bits on every machine.
 
 With 16 bits, the values are bfloat16. With fewer, a block gets random signs and a Hadamard rotation, which makes its
 values nearly normal; they are rounded to the levels of Lloyd and Max, and the block's scale removes the bias (Vargaftik
@@ -95,9 +95,17 @@ def _round(y_MB: Float32, bits: int, codes: Bytes) -> Float32:
         places = (rows * steps_B + GRID * REACH).astype(np.intp)
         products_B += np.einsum("mb,mb->b", rows, level_of.take(places, mode="clip"))
         found = code_of.take(places.reshape(-1), mode="clip")
-        part[:] = found if bits == 8 else found.view("<u2") | found.view("<u2") >> 4
+        part[:] = _packed(found, bits)
     factors_B: Float32 = squares_B / products_B
     return factors_B
+
+
+def _packed(codes: Bytes, bits: int) -> np.ndarray[Any, Any]:
+    """Return words whose lowest byte has as many neighbouring codes as fit, the first one in its lowest bits."""
+    words = codes.view(f"<u{8 // bits}")
+    for joined in range((8 // bits).bit_length() - 1):
+        words = words | words >> ((8 - bits) << joined)
+    return words
 
 
 def _groups(data: Bytes, blocks: int, bits: int) -> Iterator[tuple[slice, Signs, Bytes, Bytes]]:
@@ -159,7 +167,7 @@ def _grid(bits: int) -> tuple[Bytes, Float32]:
 
 @cache
 def _levels_of_bytes(bits: int) -> np.ndarray[Any, Any]:
-    """Return the levels of the one or two codes in each byte, as one item."""
-    levels = _levels(bits)
-    each = np.arange(256)
-    return levels if bits == 8 else np.stack((levels[each & 15], levels[each >> 4]), -1).view(np.uint64).reshape(-1)
+    """Return the levels of all codes in each byte, as one item."""
+    codes = np.arange(256)[:, None] >> np.arange(0, 8, bits) & (1 << bits) - 1
+    item = {8: np.float32, 4: np.uint64, 2: np.complex128}[bits]  # only the size matters, since items are copied
+    return _levels(bits)[codes].view(item).reshape(-1)

@@ -48,23 +48,25 @@ def exchange(values, format_=None, **options):
     return list(rounds.values())
 
 
-@pytest.mark.parametrize(("bits", "most"), [(16, 4e-6), (8, 5e-5), (4, 0.0097)])
+@pytest.mark.parametrize(("bits", "most"), [(16, 4e-6), (8, 5e-5), (4, 0.0097), (2, 0.134)])
 @pytest.mark.parametrize("size", [1e-25, 1.0, 1e25])
 def test_the_error_is_that_of_normal_values_at_any_size(bits, most, size):
     x_BM = vectors(1, (GROUP + 3) * BLOCK)[0].reshape(-1, BLOCK) * np.float32(size)
     assert 0 < error(rounded(x_BM, bits), x_BM) < most
 
 
-def test_errors_cancel_over_steps_and_over_equal_blocks():
+@pytest.mark.parametrize(("bits", "single"), [(4, 0.0097), (2, 0.134)])
+def test_errors_cancel_over_steps_and_over_equal_blocks(bits, single):
     values = vectors(2, 640)
-    steps = [sum_of_replicas(values, 4, step).average for step in range(100)]
+    steps = [sum_of_replicas(values, bits, step).average for step in range(100)]
     assert error(np.mean(steps, 0), sum(values)) < error(steps[0], sum(values)) / 50
     block = values[0][:BLOCK]
-    assert error(rounded(np.tile(block, (100, 1)), 4).mean(0), block) < 0.0097 / 50
+    assert error(rounded(np.tile(block, (100, 1)), bits).mean(0), block) < single / 50
 
 
 @pytest.mark.parametrize(
-    ("bits", "wanted"), [(16, "032e8f2ff54d5fa4"), (8, "5c001daa32f67ceb"), (4, "d890e360576a5a60")]
+    ("bits", "wanted"),
+    [(16, "032e8f2ff54d5fa4"), (8, "5c001daa32f67ceb"), (4, "d890e360576a5a60"), (2, "a1d2509b441c6178")],
 )
 def test_bytes_decode_to_the_same_bits_on_every_machine(bits, wanted):
     data = (np.arange(encoded_size(40, bits)) ** 2 // 7 % 256).astype(np.uint8)
@@ -73,12 +75,12 @@ def test_bytes_decode_to_the_same_bits_on_every_machine(bits, wanted):
     assert digest(np.nan_to_num(out).reshape(-1)).hex()[:16] == wanted
 
 
-@pytest.mark.parametrize("bits", [16, 8, 4])
+@pytest.mark.parametrize("bits", [16, 8, 4, 2])
 @pytest.mark.parametrize(("replicas", "options"), [(2, {}), (2, {"signed": True}), (3, {"weights": (0, 16, 5)})])
 def test_replicas_and_a_replay_decode_the_same_bytes(bits, replicas, options):
     values, format_ = vectors(replicas), RoundedFormat(LAYOUT, bits, replicas)
     first, *others = exchange(values, format_, **options)
-    assert first.complete and error(first.average, sum(values)) < 0.02
+    assert first.complete and error(first.average, sum(values)) < (0.28 if bits == 2 else 0.02)
     for other in others:
         assert (other.digest, other.sum_of_squares) == (first.digest, first.sum_of_squares)
         assert other.average.tobytes() == first.average.tobytes()
@@ -111,7 +113,7 @@ def test_sums_that_were_not_collected_cost_nothing():
     assert not result.average[64_000:].any()
 
 
-@pytest.mark.parametrize("bits", [16, 8, 4])
+@pytest.mark.parametrize("bits", [16, 8, 4, 2])
 @pytest.mark.parametrize("replicas", [2, 3])
 @pytest.mark.parametrize("bad", [np.nan, np.inf, np.uint32(0xFFFFFFFF).view(np.float32)])
 def test_a_value_that_is_not_finite_names_its_replica_unless_all_have_one(bits, replicas, bad):
