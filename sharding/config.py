@@ -58,7 +58,8 @@ class ModelConfig:
     and down_proj, or `all-linear` for all of them. Other architectures have other names; for one without q_proj
     and v_proj, the default is `all-linear`."""
     family: Literal["llama", "mistral", "qwen2", "qwen3"] = "llama"
-    """`qwen2` has biases of queries, keys and values. `qwen3` has norms of each head's queries and keys."""
+    """`qwen2` has biases of queries, keys and values. `qwen3` has norms of each head's queries and keys (QK-norm),
+    which keep the attention logits of a long run from growing without bound."""
     head_dim: Annotated[int, Interval(ge=0, le=100_000)] = 0
     """Size of an attention head. 0: hidden_size / num_heads."""
     rope_scaling: Literal["none", "linear", "llama3", "yarn"] = "none"
@@ -124,6 +125,11 @@ class ModelConfig:
     """From `pretrained`: its matrices are published as codes of this kind, with scales."""
     published_bytes: Annotated[float, Interval(ge=0, le=4)] = 0.0
     """From `pretrained`: the bytes that a parameter of such a matrix takes with `frozen=published`."""
+    mask_documents: bool = False
+    """In training and validation, a token of plain text attends only to its own document, which begins at the last
+    end-of-text token. For conversations, see `data.packing`."""
+    separator_id: Annotated[int, Interval(ge=-1, le=10_000_000)] = -1
+    """`mask_documents`: the id of the token between documents. -1: the launcher sets that of the tokenizer."""
 
     @property
     def generic(self) -> Architecture | None:
@@ -197,15 +203,17 @@ class OptimizerConfig:
     warmup_steps: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 10
     """Steps of linear warm-up. With model.pretrained, the default is a twentieth of train.steps, at most 100."""
     min_lr_ratio: Annotated[float, Interval(ge=0, le=1)] = 0.1
-    """Final learning rate, relative to the peak."""
+    """Final learning rate, relative to the peak. With 0, the rate decays to zero."""
     schedule_start: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 0
     """The updates before the schedule begins. To warm up and decay anew after a resume, set it to the updates of the
     checkpoint. `tessera host --continue` does so."""
     decay_start: Annotated[int, Interval(ge=0, le=1_000_000_000)] | None = None
     """`wsd`: the updates before the decay. Empty: nine tenths of the schedule. `tessera set` also takes `now`."""
+    decay_embeddings: bool = True
+    """Whether weight_decay also applies to the token embedding. It applies to the head in either case."""
 
 
-AVERAGING_BITS = (32, 16, 8, 4)
+AVERAGING_BITS = (32, 16, 8, 4, 2)
 
 
 @dataclass(frozen=True)
@@ -215,8 +223,8 @@ class AveragingConfig:
     interval: Annotated[int, Interval(ge=1, le=1_000)] = 1
     """Steps of a round. 1: replicas average their gradients in every step. Above 1, each takes this many steps on its
     own microbatches, and then they average their weights (DiLoCo): far fewer bytes, for a slightly higher loss."""
-    bits: Annotated[int, Interval(ge=4, le=32)] = 32
-    """Bits of each value that replicas send each other: 32, 16, 8 or 4."""
+    bits: Annotated[int, Interval(ge=2, le=32)] = 32
+    """Bits of each value that replicas send each other: 32, 16, 8, 4 or 2."""
     outer_lr: Annotated[float, Interval(gt=0, le=10)] = 0.6
     """With an interval above 1: learning rate of the Nesterov step that ends a round. Rounds shorter than both the
     interval and 16 steps are nearer to the plain mean of the weights, which has rate 1 and no momentum."""

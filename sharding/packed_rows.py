@@ -3,6 +3,10 @@
 A token that does not count in the loss is stored as `~id`. The first token of every text but the row's first is stored
 as `~(id | TEXT_START)`. Labels travel to all stages anyway, so packing needs no further tensor.
 
+With `model.mask_documents`, a window of plain text needs no marks: each separator begins a text. It belongs to the
+document after it, whose first token it predicts. So every label counts, and the window's first token, which is no label
+and which only the first stage knows, decides nothing.
+
 A *distilled* microbatch has each row twice. The even rows pass through the stages with the adapters off, and the loss
 of the odd ones is their KL divergence from those. The first label of each of its rows is `~(id | DISTILLED)`.
 """
@@ -21,9 +25,18 @@ TextLengths = tuple[tuple[int, ...], ...]
 """For each row of a microbatch, the tokens of each of its texts. Padding belongs to the last one."""
 
 
-def text_lengths(labels_BT: npt.NDArray[Any]) -> TextLengths:
-    """Return the lengths of the texts in the inputs that have these labels; nothing if each row is a single text."""
-    if labels_BT.dtype.kind == "u" or not (starts_BT := labels_BT[:, :-1] < -TEXT_START).any():
+def text_lengths(labels_BT: npt.NDArray[Any], separator: int | None = None) -> TextLengths:
+    """Return the lengths of the texts in the inputs that have these labels; nothing if each row is a single text.
+
+    separator: the id that begins a document in the rows of plain text.
+    """
+    later_BT = labels_BT[:, :-1].astype(np.int64)  # the inputs from the second one on
+    starts_BT = later_BT < -TEXT_START
+    if separator is not None:
+        # A row with a label that does not count has conversations, whose turns may end with the same token.
+        is_text_B1 = (labels_BT >= 0).all(1, keepdims=True)
+        starts_BT |= (later_BT == separator) & is_text_B1
+    if not starts_BT.any():
         return ()
     return tuple(tuple(np.diff([0, *np.flatnonzero(row) + 1, labels_BT.shape[1]]).tolist()) for row in starts_BT)
 

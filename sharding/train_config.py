@@ -99,6 +99,9 @@ class TrainConfig:
     max_spike_rollbacks: Annotated[int, Interval(ge=0, le=100)] = 0
     """When the loss spikes, the run returns to its last checkpoint and skips the samples since then, at most this many
     times. After that it trains on, with a warning. 0: it always trains on."""
+    z_loss: Annotated[float, Interval(ge=0, le=1)] = 0.0
+    """The weight of an auxiliary loss that keeps the output logits from drifting: the square of their log-sum-exp.
+    0.0001 is usual. It changes only the gradient, so reported losses stay the cross-entropy."""
 
     @property
     def teaches(self) -> bool:

@@ -6,6 +6,8 @@ run_id: open-8b
 model:
   preset: 8b
   vocab_size: 128256
+  family: qwen3  # Llama's block with QK-norm, which bounds the attention logits
+  mask_documents: true  # no attention across documents
 layout:
   stages: 8
   replicas: 5  # the founders with a GPU. As contributors come, they move to the reserved stage
@@ -36,6 +38,7 @@ train:
   num_microbatches: 2048
   microbatch_size: 1
   seq_len: 4096
+  z_loss: 0.0001
   validate_every: 1024
   local_snapshot_interval: 256  # for contributors; founders write one in every round
   on_stage_lost: rollback
@@ -47,6 +50,8 @@ optimizer:  # many replicas lose less with Muon, and with a short memory of its 
   beta2: 0.99
   warmup_steps: 2000
   schedule: wsd  # `tessera set` can begin the decay at any time
+  min_lr_ratio: 0.0
+  decay_embeddings: false
 checkpoint:
   # Only founders need the bucket, and none of them can read what is in it. With both lines, the same command resumes:
   # url: s3://bucket/folder

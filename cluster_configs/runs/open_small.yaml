@@ -4,6 +4,8 @@
 model:
   preset: tiny-1.5m
   num_layers: 4
+  family: qwen3  # Llama's block with QK-norm, which bounds the attention logits
+  mask_documents: true  # no attention across documents
 layout:
   stages: 2
   replicas: 2
@@ -27,6 +29,7 @@ train:
   num_microbatches: 12
   microbatch_size: 2
   seq_len: 64
+  z_loss: 0.0001
   validate_every: 16
   on_stage_lost: rollback
   max_spike_rollbacks: 3
@@ -35,6 +38,8 @@ optimizer:
   lr: 0.003
   muon_momentum: 0.8
   beta2: 0.99
+  min_lr_ratio: 0.0
+  decay_embeddings: false
 checkpoint:
   keep_model: true  # in outputs/models/
   interval: 16

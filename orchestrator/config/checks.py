@@ -79,10 +79,11 @@ def check(config: RunConfig) -> None:
     if not REFERENCE.fullmatch(config.mesh.trusted_decision):
         raise ConfigError("mesh.trusted_decision is not `slot:digest`. Leave it out: `tessera join` sets it.")
     if config.averaging.bits not in AVERAGING_BITS:
-        raise ConfigError(f"averaging.bits={config.averaging.bits} must be 32, 16, 8 or 4.")
+        raise ConfigError(f"averaging.bits={config.averaging.bits} must be 32, 16, 8, 4 or 2.")
     _check_trustees(config.checkpoint)
     check_local(config)
     _check_pairs(config)
+    _check_recipe(config)
     _check_steering(config)
     _check_open(config)
     _check_serving(config)
@@ -110,6 +111,16 @@ def _check_pairs(config: RunConfig) -> None:
                 f"With train.objective={train.objective}, {together} are computed on one device, so "
                 f"train.microbatch_size={train.microbatch_size} must be a multiple of {sequences}."
             )
+
+
+def _check_recipe(config: RunConfig) -> None:
+    model = config.model
+    for key, is_set in (("model.mask_documents", model.mask_documents), ("train.z_loss", config.train.z_loss)):
+        if is_set and config.train.objective != "next-token":
+            raise ConfigError(f"{key} is for train.objective=next-token. Leave it out.")
+    if model.mask_documents and (model.block or model.generic):
+        other = f"the block {model.block!r}" if model.block else "transformers' modules"
+        raise ConfigError(f"model.mask_documents needs the built-in decoder, and this model has {other}. Leave it out.")
 
 
 def _check_steering(config: RunConfig) -> None:

@@ -28,6 +28,8 @@ CHOSEN = (
     "lora_dropout",
     "adapter",
     "lora_targets",
+    "mask_documents",
+    "separator_id",
     *NO_OWN_BLOCK,
 )
 """Settings that do not follow from the model's files."""

@@ -31,7 +31,7 @@ from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.whole_model import Crossing
 from sharding.config import OptimizerConfig
 from sharding.model.dropout import AdapterDropout
-from sharding.model.interface import PassContext, StageModule
+from sharding.model.interface import StageModule
 from sharding.model.stage import build_stage
 from sharding.optimizers.builder import build_whole_optimizer, set_learning_rate, state_kinds
 from sharding.optimizers.master_weights import MasterWeights
@@ -197,7 +197,7 @@ class ReplicatedModel:
         return x
 
     def _output(self, replica: _Replica, x: Tensor, labels: Tensor, id: PassId | None) -> Tensor:
-        context = PassContext.of(labels.numpy())
+        context = replica.stage.context_of(labels.numpy())
         replica.dropout = replica.dropout or self._new_dropout(replica.stage)
         forward = partial(replica.stage, x, context=context)
         return replica.dropout.run(forward, None if context.is_distilled else id, range(len(x)), x.shape[1])

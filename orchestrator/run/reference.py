@@ -26,7 +26,7 @@ from sharding.codecs.preparation import codec_steps
 from sharding.codecs.whole_model import Crossings
 from sharding.config import DENSE, AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.model.dropout import AdapterDropout
-from sharding.model.interface import PassContext, StageModule
+from sharding.model.interface import StageModule
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.preference import PreferenceLoss, leads
 from sharding.model.stage import whole_model
@@ -211,7 +211,7 @@ class WholeModel:
     def logits(self, inputs: torch.Tensor, labels: torch.Tensor, coding: Coding, index: int | None) -> torch.Tensor:
         """Run a forward pass."""
         id = None if index is None else PassId(self._step, index)
-        context = PassContext.of(labels.numpy())
+        context = self._whole.context_of(labels.numpy())
         if context.is_distilled:  # unlike in a mesh, a codec that learns does not learn from the base model's rows
             half = partial(self._whole, inputs[1::2], context=context.of_odd_rows())
             self._expect(labels[0::2], coding)
@@ -289,7 +289,9 @@ def train_steps(
             if train.has_pairs and (trains or not steps.scores(step)):
                 return pairs.loss(PassId(step, index, trains), logits, labels)
             scale = loss_scale(train, purpose, ids[:, 1:], samples.counted(step, purpose, index))
-            return (_divergence if is_distilled(ids[:, 1:]) else mean_cross_entropy)(logits, labels) * scale
+            if is_distilled(ids[:, 1:]):
+                return _divergence(logits, labels) * scale
+            return mean_cross_entropy(logits, labels, train.z_loss) * scale
 
         return Sample(inputs, labels, loss_of)
 

@@ -24,7 +24,12 @@ from orchestrator.run.data_sizes import no_lesson_line, pair_lines, why_no_lesso
 from orchestrator.run.data_summary import beginning, data_lines
 from orchestrator.run.local.ray_job import job_run_id
 from orchestrator.run.new_tokens import with_new_tokens
-from orchestrator.run.participants.invitations import RunData, read_invitation, read_invited_data
+from orchestrator.run.participants.invitations import (
+    RunData,
+    read_invitation,
+    read_invited_data,
+    read_invited_separator,
+)
 from orchestrator.run.participants.names import participant_names, run_name
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule
 from orchestrator.run.pretrained_start import frozen_lines, pinned, start_lines, switch_lines
@@ -96,7 +101,7 @@ def resolve_data(
     if config.data.source == NO_CORPUS:
         if invited is None:
             raise ConfigError("data.source=none needs mesh.invitation_dir: another site must have the corpus.")
-        return _with_data(config, invited)
+        return _with_data(_with_separator(config, read_invited_separator(config)), invited)
     data = config.data
     if data.tokenizer == "bytes" and not config.model.is_pretrained:  # token ids may come without a tokenizer
         data = dataclasses.replace(data, num_ids=data.num_ids or config.model.vocab_size)
@@ -105,7 +110,7 @@ def resolve_data(
     found = describe(data, config.train, on_build)
     if found.has_given_ids and data.num_ids != ByteTokenizer.vocab_size:
         config = dataclasses.replace(config, data=data)
-    config, token_lines = with_new_tokens(config)
+    config, token_lines = with_new_tokens(_with_separator(config, found.separator))
     begun = earlier_progress(config, found.fingerprint)
     lines = [*data_lines(found, config, asked, begun), *pair_lines(config), *token_lines]
     say("\n".join([f"{lines[0]} {beginning(found)}", *lines[1:]]))
@@ -134,6 +139,19 @@ def resolve_data(
     return _with_data(config, RunData(found.fingerprint, found.vocab_size, found.tokenizer))
 
 
+def _with_separator(config: RunConfig, separator: int | None) -> RunConfig:
+    """Return the config with the id at which `model.mask_documents` divides windows, unless it names one already."""
+    model = config.model
+    if not model.mask_documents or model.separator_id >= 0:
+        return config
+    if separator is None:
+        raise ConfigError(
+            "model.mask_documents needs the token between documents, and no end-of-text token is known for these "
+            "data. Set model.separator_id to its id, or model.mask_documents=false."
+        )
+    return dataclasses.replace(config, model=dataclasses.replace(model, separator_id=separator))
+
+
 def _without_corpus(config: RunConfig) -> RunData:
     """Return what a run that only answers requests knows of its tokens. Raises DataError."""
     data = config.data
@@ -150,7 +168,11 @@ def _is_old_fingerprint(config: RunConfig, expected: str) -> bool:
 
 
 def _with_data(config: RunConfig, data: RunData) -> RunConfig:
-    """Return the config with what the data decide. Raises ConfigError if the vocabulary makes a stage too large."""
+    """Return the config with what the data decide. Raises ConfigError if the vocabulary does not fit it."""
+    if 0 < data.vocab_size <= config.model.separator_id:
+        raise ConfigError(
+            f"model.separator_id={config.model.separator_id} is no token: the ids are 0 to {data.vocab_size - 1}."
+        )
     config = dataclasses.replace(
         config,
         model=dataclasses.replace(config.model, vocab_size=data.vocab_size),

@@ -62,6 +62,8 @@ MEANINGS = {
     ("model", "pretrained_hash"): "all weights come from the checkpoint, and none from the files of model.pretrained",
     ("model", "frozen"): "the adapters go on with frozen weights that are rounded otherwise, so the loss may change",
     ("model", "dtype"): "the parameters are converted",
+    ("model", "mask_documents"): "tokens see other contexts than before, so losses are not comparable",
+    ("train", "z_loss"): "the gradient has this weight of the z-loss from now on",
     ("optimizer", "name"): "the optimizer begins without its averages",
     ("optimizer", "lr"): SCHEDULE,
     ("optimizer", "schedule"): SCHEDULE,

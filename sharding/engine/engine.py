@@ -169,6 +169,8 @@ class StageEngine(FormerMembers):
         """The layers whose weights are no parameters. Generation shares these weights."""
         frozen_hash = values.frozen_hash()
         stage.activation_checkpointing = local.activation_checkpointing
+        if stage.head is not None:
+            stage.head.z_loss = spec.train.z_loss
         if local.compile:
             stage.compile_blocks()
         slices = parameter_slices(stage, splits_tokens=ranks.tensor.splits_tokens)

@@ -105,7 +105,7 @@ class StagePasses:
                 x_in = codec.decode(message, self.device, known).requires_grad_(True)
             self.test_input(x_in)
         self.arriving(x_in, codec, False)
-        return StageInput(x_in, message, known, PassContext.of(labels_BT, self.device), id)
+        return StageInput(x_in, message, known, self._module.context_of(labels_BT, self.device), id)
 
     def test_input(self, x_BTD: Tensor) -> None:
         """Test a decoded activation or gradient; see `FiniteGuard`. A collective call."""

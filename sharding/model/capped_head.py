@@ -11,6 +11,7 @@ from torch.utils.checkpoint import checkpoint
 
 from sharding.config import ModelConfig
 from sharding.model.head import Head, Objective
+from sharding.model.loss import z_term
 from sharding.parallel.group import ALONE
 from sharding.plan import loss_chunks
 
@@ -46,4 +47,5 @@ class CappedHead(Head):
 
     def _losses(self, x_nD: Tensor, labels_n: Tensor) -> Tensor:
         logits = self.forward(x_nD).float()
-        return nn.functional.cross_entropy(logits, labels_n.clamp_min(-1), ignore_index=-1, reduction="none")
+        losses_n = nn.functional.cross_entropy(logits, labels_n.clamp_min(-1), ignore_index=-1, reduction="none")
+        return losses_n + z_term(logits, labels_n, self.z_loss) if self.z_loss else losses_n

@@ -31,6 +31,8 @@ class Head(ColumnParallelLinear):
     """Computes the logits of this rank's token ids, or the loss of all ranks."""
 
     may_quantize = False
+    z_loss = 0.0
+    """`train.z_loss`. It adds to the gradients of the loss, and not to its value."""
 
     def __init__(self, model: ModelConfig, group: TensorParallelGroup) -> None:
         self._ids = group.share(model.vocab_size)
@@ -83,7 +85,7 @@ class Head(ColumnParallelLinear):
 
     def _mean_loss(self, x: Tensor, labels_BT: Tensor) -> Tensor:
         if self._group.size == 1 and labels_BT.numel() * self._vocab_size <= loss_chunks.FEW_LOGITS:  # fewer operations
-            return mean_cross_entropy(self.forward(x), labels_BT)
+            return mean_cross_entropy(self.forward(x), labels_BT, self.z_loss)
         trained = self.weight if self.trained_rows is None else self.token_rows
         given = (x, trained) if torch.is_grad_enabled() else (x.detach(), trained.detach())
         loss: Tensor = _MeanLoss.apply(*given, labels_BT, self, None)  # type: ignore[no-untyped-call]
@@ -125,13 +127,23 @@ class Head(ColumnParallelLinear):
         return -chosen_N1.where(counts_N1, 0.0).sum()
 
     def _softmax(self, x_nD: Tensor, index_n1: Tensor, is_held_n1: Tensor, needs_all: bool) -> tuple[Tensor, Tensor]:
-        """Return the logarithm of each label's probability, and all probabilities if they are needed; fp32."""
+        """Return the logarithm of each label's probability, and all probabilities if they are needed; fp32.
+
+        The probabilities are the gradient of log Z. With a z-loss, they are that of log Z + z_loss * log^2 Z.
+        """
+        logits_nV = self._with_rows(self.product(x_nD), x_nD)
         if self._group.size > 1:
-            return parallel_softmax(
-                self._with_rows(self.product(x_nD), x_nD).float(), index_n1, is_held_n1, self._group
-            )
-        log_nV = self._with_rows(self.product(x_nD), x_nD).log_softmax(1, dtype=torch.float32)
-        return log_nV.gather(1, index_n1), log_nV.exp_() if needs_all else log_nV
+            logits_nV = logits_nV.float()
+            return parallel_softmax(logits_nV, index_n1, is_held_n1, self._group, self.z_loss)
+        log_nV = logits_nV.log_softmax(1, dtype=torch.float32)
+        chosen_n1 = log_nV.gather(1, index_n1)
+        if not needs_all:
+            return chosen_n1, log_nV
+        p_nV = log_nV.exp_()
+        if self.z_loss:
+            log_z_n1 = logits_nV.gather(1, index_n1) - chosen_n1
+            p_nV.mul_(1 + 2 * self.z_loss * log_z_n1)
+        return chosen_n1, p_nV
 
 
 class _MeanLoss(torch.autograd.Function):

@@ -34,11 +34,11 @@ class PassContext:
     """Whether the even rows are the base model's copies of the odd ones; see `sharding.packed_rows`."""
 
     @classmethod
-    def of(cls, labels_BT: npt.NDArray[Any] | None, device: str = "cpu") -> PassContext:
-        """Return what a microbatch's labels say about its texts."""
+    def of(cls, labels_BT: npt.NDArray[Any] | None, device: str = "cpu", separator: int | None = None) -> PassContext:
+        """Return what a microbatch's labels say about its texts. `separator`: see `text_lengths`."""
         if labels_BT is None:
             return cls()
-        lengths = text_lengths(labels_BT)
+        lengths = text_lengths(labels_BT, separator)
         positions = torch.from_numpy(text_positions(lengths)).to(device) if lengths else None
         return cls(positions=positions, lengths=lengths, is_distilled=is_distilled(labels_BT))
 
@@ -66,6 +66,14 @@ class StageModule(nn.Module, ABC):
     head: Head | None
     activation_checkpointing = False
     """Whether blocks keep only their input, and run again in the backward pass."""
+    separator: int | None = None
+    """`model.separator_id` if attention stays inside of documents."""
+
+    def context_of(self, labels_BT: npt.NDArray[Any] | None, device: str = "cpu") -> PassContext:
+        """Return the context of a microbatch with these labels. Raises ValueError if the separator is not known yet."""
+        if self.separator is not None and self.separator < 0:
+            raise ValueError("model.mask_documents needs model.separator_id; set it, or resolve it from the tokenizer.")
+        return PassContext.of(labels_BT, device, self.separator)
 
     @abstractmethod
     def hidden(self, x: Tensor, cache: KVCache | None = None, context: PassContext = NO_CONTEXT) -> Tensor:

@@ -48,6 +48,7 @@ class Stage(StageModule):
         )
         if self.embedding is not None:
             self.embedding.train_rows(model.trained_tokens)
+        self.separator = model.separator_id if model.mask_documents else None
         self._has_own_blocks = bool(model.block)
         blocks = {str(layer): new_block(model) if model.block else Block(model, group) for layer in spec.layers}
         self.layers = nn.ModuleDict(blocks)

@@ -24,6 +24,8 @@ def build_optimizer(
 ) -> torch.optim.Optimizer:
     """Build AdamW (Loshchilov & Hutter, arXiv 1711.05101), SGD or Muon. Matrices have weight decay, vectors have none.
 
+    Without `decay_embeddings`, the token embedding has none either, as in OLMo 2 (arXiv 2501.00656).
+
     Updates have the same bits on every device and layout (`sharding.optimizers.reproducible`), as replicas must have
     equal parameters. The learning rate set here is the peak; the caller sets each step's rate
     (`sharding.plan.lr_schedule`). With Muon, the caller puts the results of `MatrixUpdates` in the place of gradients.
@@ -32,11 +34,12 @@ def build_optimizer(
     """
     groups: dict[tuple[bool, bool], dict[str, Any]] = {}
     for name, parameter in named_parameters:
-        is_matrix = _is_matrix(name, parameter.shape)
+        is_exempt = name.startswith("embedding.") and not config.decay_embeddings
+        decays = _is_matrix(name, parameter.shape) and not is_exempt
         by_muon = uses_muon(config, name, parameter.shape)
-        decay = config.weight_decay if is_matrix else 0.0
+        decay = config.weight_decay if decays else 0.0
         rule = Muon() if by_muon else _rule(config)
-        group = groups.setdefault((is_matrix, by_muon), {"params": [], "rule": rule, "weight_decay": decay})
+        group = groups.setdefault((decays, by_muon), {"params": [], "rule": rule, "weight_decay": decay})
         group["params"].append(parameter)
     others = {"betas": (config.beta1, config.beta2), "eps": config.eps, "momentum": config.momentum}
     return ReproducibleOptimizer([{**group, **others} for group in groups.values()], config.lr)

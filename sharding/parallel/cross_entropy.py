@@ -37,7 +37,7 @@ def parallel_cross_entropy(logits_BTV: Tensor, labels_BT: Tensor, tokens: range,
 
 
 def parallel_softmax(
-    logits_nV: Tensor, index_n1: Tensor, is_held_n1: Tensor, group: TensorParallelGroup
+    logits_nV: Tensor, index_n1: Tensor, is_held_n1: Tensor, group: TensorParallelGroup, z_loss: float = 0.0
 ) -> tuple[Tensor, Tensor]:
     """Return the logarithm of each label's probability, and this rank's probabilities, which overwrite its logits.
 
@@ -46,9 +46,13 @@ def parallel_softmax(
         index_n1: the place of each label among them; any place where `is_held_n1` is false.
         is_held_n1: whether this rank has the label's logit.
         group: the ranks.
+        z_loss: multiplies the probabilities by 1 + 2 z_loss log Z, which adds the gradient of that loss to them.
     """
     largest_n1 = logits_nV.amax(dim=1, keepdim=True)
     dist.all_reduce(largest_n1, dist.ReduceOp.MAX, group=group.processes)
     chosen_n1 = logits_nV.sub_(largest_n1).gather(1, index_n1).where(is_held_n1, 0.0)
     sum_n1, chosen_n1 = sum_over_ranks(torch.stack((logits_nV.exp_().sum(dim=1, keepdim=True), chosen_n1)), group)
-    return chosen_n1 - sum_n1.log(), logits_nV.div_(sum_n1)
+    p_nV = logits_nV.div_(sum_n1)
+    if z_loss:
+        p_nV.mul_(1 + 2 * z_loss * (largest_n1 + sum_n1.log()))
+    return chosen_n1 - sum_n1.log(), p_nV

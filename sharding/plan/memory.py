@@ -285,6 +285,9 @@ def _block_bytes(model: ModelConfig, local: LocalConfig, share: float, size: int
     heads = (3 if model.family == "qwen3" else 2) * (model.num_heads + kv_heads)
     columns = round(model.intermediate_size * share)
     values = norms + heads * model.head_size * share + 4 * columns
+    if model.mask_documents:
+        # Documents attend one by one, without a mask. That keeps a copy of the output, and the angles of each token.
+        values += (model.num_heads * share + 2 * FP32 / size) * model.head_size
     if model.lora_rank:  # a frozen matrix keeps its input only for an adapter
         adapted = set(adapted_matrices(model))
         unused = sum(adapted.isdisjoint(one) for one in (("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj")))

@@ -134,6 +134,7 @@ class CorpusTokens(Microbatches):
             has_own_template="chat_template" in self.tokenizer.settings,
             notes=self._corpus.notes,
             has_separator=self.tokenizer.separator is not None,
+            separator=self.tokenizer.separator,
             copies=replace(self._copies, leak=leak, unused=planned.validation - windows.validation),
             has_given_ids=record.has_given_ids,
             has_pairs=self._train.has_pairs,

@@ -69,6 +69,8 @@ class DataDescription:
     """The samples that `data.packing` has made of `train_windows` conversations; 0 without it."""
     lesson: LessonPlan | None = None
     """With `train.objective=teach`."""
+    separator: int | None = None
+    """The id of the token between documents, if the tokenizer has one."""
 
     @property
     def samples(self) -> int:

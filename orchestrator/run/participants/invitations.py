@@ -91,7 +91,10 @@ def write_invitation(config: RunConfig, folder: Path, addresses: list[str], site
     sealed = invitation_entries(config, owner.ca_pem)
     sizes = {name: getattr(config.train, name) for name in ("seq_len", "steps", "pairs", "held_out_pairs")}
     sizes |= {"teaches": config.train.teaches}
-    write_roster(folder, config.run_id, data, members, signature, config.model, {**sealed, "sizes": sizes})
+    entries = {**sealed, "sizes": sizes}
+    if config.model.mask_documents:
+        entries["separator_id"] = config.model.separator_id
+    write_roster(folder, config.run_id, data, members, signature, config.model, entries)
     return members
 
 
@@ -167,6 +170,18 @@ def read_invited_data(config: RunConfig) -> RunData | None:
     except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
         raise _unreadable(path, error) from None
     return data
+
+
+def read_invited_separator(config: RunConfig) -> int | None:
+    """Return the invitation's `model.separator_id`, for a site without the corpus. Raises ConfigError."""
+    if not config.site.is_invited:
+        return None
+    path = config.site.folder / ROSTER
+    try:
+        separator = json.loads(path.read_text()).get("separator_id")
+    except (OSError, ValueError, AttributeError, RecursionError) as error:
+        raise _unreadable(path, error) from None
+    return separator if type(separator) is int and separator >= 0 else None
 
 
 def read_founding(config: RunConfig, members: Sequence[Member]) -> tuple[bytes, str]:
