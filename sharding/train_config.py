@@ -102,6 +102,9 @@ class TrainConfig:
     z_loss: Annotated[float, Interval(ge=0, le=1)] = 0.0
     """The weight of an auxiliary loss that keeps the output logits from drifting: the square of their log-sum-exp.
     0.0001 is usual. It changes only the gradient, so reported losses stay the cross-entropy."""
+    attention_logit_every: Annotated[int, Interval(ge=0, le=1_000_000_000), Unit("steps")] = 0
+    """Once in this many steps, each replica measures the largest attention logit of one microbatch, for the metric
+    `max_attention_logit`. 0: never."""
 
     @property
     def teaches(self) -> bool:

@@ -23,6 +23,8 @@ class Step:
     lr: float
     tokens: int
     seconds: float
+    max_attention_logit: float | None = None
+    """The largest attention logit, in the steps for which `train.attention_logit_every` has it measured."""
 
 
 @dataclass(frozen=True)

@@ -170,7 +170,7 @@ class Watcher:
             self._validation_loss = record.validation_loss
         if record.loss is not None:
             figures = record.validation_loss, record.grad_norm, record.lr, record.tokens, record.seconds
-            step = Step(record.step + 1, record.loss, *figures)
+            step = Step(record.step + 1, record.loss, *figures, record.max_attention_logit)
             while self._steps and self._steps[-1].number >= step.number:  # a rollback has undone them
                 self._steps.pop()
             self._steps.append(step)

@@ -60,6 +60,7 @@ class JobResult:
     turn: float = -1.0
     tally: PairTally = NO_TALLY
     not_finite: NotFinite | None = None
+    attention_logit: float = 0.0
 
 
 @dataclass(frozen=True)

@@ -146,14 +146,16 @@ class RayShardGroup:
         for place in (NotFinite.RESULT, NotFinite.INPUT):  # one rank's bad result spoils the work of all
             if any(answer.not_finite is place for answer in answers):
                 return JobResult((), 0.0, results[0].seconds, times, not_finite=place)
+        logit = max(answer.attention_logit for answer in answers)  # each rank has its own heads or rows
         if self._data_parallel == 1 or not tensors:
-            return dataclasses.replace(results[0], times=times)
+            return dataclasses.replace(results[0], times=times, attention_logit=logit)
         tensors = tuple(np.concatenate(parts) for parts in zip(*(result.tensors for result in results), strict=True))
         loss = sum(result.loss * len(mine) for result, mine in zip(results, sequences, strict=True))
         seconds = max(result.seconds for result in results)
         size = max(result.size for result in results)
         tally = sum((result.tally for result in results), NO_TALLY)
-        return JobResult(tensors, loss / sequences[-1].stop, seconds, times, size, results[0].turn, tally)
+        loss /= sequences[-1].stop
+        return JobResult(tensors, loss, seconds, times, size, results[0].turn, tally, attention_logit=logit)
 
     async def submit(self, operation: Operation) -> Answer:
         """Carry out an operation on all devices; return their common answer."""

@@ -276,6 +276,11 @@ class Shard:
         """Size and turn of what the last job has got; see `Computed`."""
         return (self._twin.received_size, self._twin.received_turn) if self._checks else (-1.0, -1.0)
 
+    def take_attention_logit(self) -> float:
+        """Return the largest attention logit of the last job; 0 if it was not measured, as with simpler engines."""
+        probe = getattr(self._engine, "probe", None)
+        return 0.0 if probe is None else float(probe.take())
+
     def compute(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
         """Run a job on this rank's slice of the microbatch; return tensors and loss.
 

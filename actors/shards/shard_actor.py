@@ -166,7 +166,9 @@ class ShardActor:
             self._pace(job, began + self._stopwatch.seconds[Activity.CODEC] - codec_s)
         size, turn = self._shard.received
         seconds = time.perf_counter() - began
-        return JobResult(out, loss, seconds, self._times(), size, turn, self._shard.tally, self._shard.not_finite)
+        shard = self._shard
+        logit = shard.take_attention_logit()
+        return JobResult(out, loss, seconds, self._times(), size, turn, shard.tally, shard.not_finite, logit)
 
     def generate(self, batch: Batch) -> Computed:
         """Compute a batch of generation."""

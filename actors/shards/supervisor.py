@@ -348,6 +348,7 @@ class ShardSupervisor:
                         turn=result.turn,
                         tally=result.tally,
                         not_finite=result.not_finite,
+                        attention_logit=result.attention_logit,
                     )
                 )
 

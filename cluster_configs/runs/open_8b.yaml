@@ -39,6 +39,7 @@ train:
   microbatch_size: 1
   seq_len: 4096
   z_loss: 0.0001
+  attention_logit_every: 16  # each replica measures one microbatch in this many steps
   validate_every: 1024
   local_snapshot_interval: 256  # for contributors; founders write one in every round
   on_stage_lost: rollback

@@ -30,6 +30,7 @@ train:
   microbatch_size: 2
   seq_len: 64
   z_loss: 0.0001
+  attention_logit_every: 8
   validate_every: 16
   on_stage_lost: rollback
   max_spike_rollbacks: 3

@@ -118,9 +118,11 @@ def _check_recipe(config: RunConfig) -> None:
     for key, is_set in (("model.mask_documents", model.mask_documents), ("train.z_loss", config.train.z_loss)):
         if is_set and config.train.objective != "next-token":
             raise ConfigError(f"{key} is for train.objective=next-token. Leave it out.")
-    if model.mask_documents and (model.block or model.generic):
-        other = f"the block {model.block!r}" if model.block else "transformers' modules"
-        raise ConfigError(f"model.mask_documents needs the built-in decoder, and this model has {other}. Leave it out.")
+    other = f"the block {model.block!r}" if model.block else "transformers' modules"
+    measures = config.train.attention_logit_every
+    for key, is_set in (("model.mask_documents", model.mask_documents), ("train.attention_logit_every", measures)):
+        if is_set and (model.block or model.generic):
+            raise ConfigError(f"{key} needs the built-in decoder, and this model has {other}. Leave it out.")
 
 
 def _check_steering(config: RunConfig) -> None:

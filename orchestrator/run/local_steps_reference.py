@@ -7,7 +7,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from statistics import fmean
 from typing import Any
@@ -30,6 +30,7 @@ from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.whole_model import Crossing
 from sharding.config import OptimizerConfig
+from sharding.model.attention_probe import AttentionProbe
 from sharding.model.dropout import AdapterDropout
 from sharding.model.interface import StageModule
 from sharding.model.stage import build_stage
@@ -73,6 +74,7 @@ class _Replica:
         self._parameters = list(self._masters.by_name.values())
         self._updates = build_whole_optimizer(self._masters.by_name, optimizer)
         self.dropout: AdapterDropout | None = None
+        self.probe: AttentionProbe | None = None
         self.load(weights)
 
     @torch.no_grad()
@@ -166,6 +168,8 @@ class ReplicatedModel:
             module.activation_checkpointing = config.local.activation_checkpointing
         self._stages = [_ReplicatedStage(module, config.optimizer) for module in modules]
         self._new_dropout = partial(AdapterDropout, rate=model.lora_dropout, seed=config.train.seed)
+        self._new_probe = partial(AttentionProbe, config.train.attention_logit_every)
+        self._attention_logit = 0.0
         self._layouts = [gradient_layout(model, stage) for stage in stages]
         self._layouts_with_sums = [gradient_layout(model, stage, config.codec) for stage in stages]
         self._replayed: list[ReplayedStep] = []
@@ -198,6 +202,9 @@ class ReplicatedModel:
 
     def _output(self, replica: _Replica, x: Tensor, labels: Tensor, id: PassId | None) -> Tensor:
         context = replica.stage.context_of(labels.numpy())
+        if id is not None:
+            replica.probe = replica.probe or self._new_probe()
+            context = replace(context, probe=replica.probe.for_pass(id.step))
         replica.dropout = replica.dropout or self._new_dropout(replica.stage)
         forward = partial(replica.stage, x, context=context)
         return replica.dropout.run(forward, None if context.is_distilled else id, range(len(x)), x.shape[1])
@@ -221,6 +228,13 @@ class ReplicatedModel:
         if self._step == self._round.steps[-1]:
             self._end_round()
         return math.sqrt(squares)
+
+    def take_attention_logit(self) -> float:
+        """Return the largest attention logit that the replicas have measured in the round so far; 0 if none."""
+        probes = (replica.probe for stage in self._stages for replica in stage.replicas.values())
+        largest = max([self._attention_logit, *(probe.take() for probe in probes if probe is not None)])
+        self._attention_logit = largest if self._step in self._round.steps[:-1] else 0.0
+        return largest
 
     def _end_calibrating_step(self) -> None:
         for stage in self._stages:

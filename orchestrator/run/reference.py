@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol, runtime_checkable
 
@@ -25,6 +25,7 @@ from sharding.codecs.learning_steps import EXACT, collects_sums
 from sharding.codecs.preparation import codec_steps
 from sharding.codecs.whole_model import Crossings
 from sharding.config import DENSE, AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
+from sharding.model.attention_probe import AttentionProbe
 from sharding.model.dropout import AdapterDropout
 from sharding.model.interface import StageModule
 from sharding.model.loss import mean_cross_entropy
@@ -57,6 +58,7 @@ class ReferenceStep:
     validation_tally: PairTally = NO_TALLY
     set_losses: tuple[float, ...] = ()
     dropped_tokens: int = 0
+    max_attention_logit: float | None = None
 
 
 @dataclass(frozen=True)
@@ -156,7 +158,9 @@ def train_whole_model(
     """
     first, updates = resumed or (0, None)
     steps = steps or CodecSteps()
-    learner = WholeModel(whole, optimizer, updates, begin_step, expect, AdapterDropout(whole, dropout, train.seed))
+    adapter_dropout = AdapterDropout(whole, dropout, train.seed)
+    probe = AttentionProbe(train.attention_logit_every)
+    learner = WholeModel(whole, optimizer, updates, begin_step, expect, adapter_dropout, probe)
     train_steps(learner, optimizer, train, tokens, on_step, steps, first, steered)
 
 
@@ -181,6 +185,14 @@ class Replaying(Protocol):
         """Train the step that has begun, with the samples by step and index; return None unless it has flowed."""
 
 
+@runtime_checkable
+class Probing(Protocol):
+    """A `Learner` that follows `train.attention_logit_every`."""
+
+    def take_attention_logit(self) -> float:
+        """Return the largest attention logit of the step that has ended, or of its round so far; 0 if none."""
+
+
 class WholeModel:
     """A `Learner` with one copy of the model, which gets the gradients of all microbatches; see `train_whole_model`."""
 
@@ -192,7 +204,9 @@ class WholeModel:
         begin_step: Callable[[int], None] = lambda step: None,
         expect: Callable[[torch.Tensor, Coding], None] = lambda labels, coding: None,
         dropout: AdapterDropout | None = None,
+        probe: AttentionProbe | None = None,
     ) -> None:
+        self._probe = probe or AttentionProbe()
         self._dropout = dropout or AdapterDropout(whole, 0.0, 0)
         self._step = 0
         self._whole = whole
@@ -212,6 +226,8 @@ class WholeModel:
         """Run a forward pass."""
         id = None if index is None else PassId(self._step, index)
         context = self._whole.context_of(labels.numpy())
+        if id is not None:
+            context = replace(context, probe=self._probe.for_pass(id.step))
         if context.is_distilled:  # unlike in a mesh, a codec that learns does not learn from the base model's rows
             half = partial(self._whole, inputs[1::2], context=context.of_odd_rows())
             self._expect(labels[0::2], coding)
@@ -232,6 +248,10 @@ class WholeModel:
             self._masters.publish()
         self._updates.zero_grad()
         return norm
+
+    def take_attention_logit(self) -> float:
+        """Return the largest attention logit of the step; 0 if it was not measured."""
+        return self._probe.take()
 
 
 class ReferencePairs:
@@ -336,6 +356,7 @@ def train_steps(
                 loss = _accumulate(losses(step, Purpose.TRAIN, train.num_microbatches), train.num_microbatches)
             lr = None if steps.prepares(step) else steering.learning_rate(step)
             norm = learner.update(lr)
+        logit = learner.take_attention_logit() if isinstance(learner, Probing) else 0.0
         seconds = time.perf_counter() - began if replayed is None else replayed.seconds
         on_step(
             ReferenceStep(
@@ -351,6 +372,7 @@ def train_steps(
                 validation_tally,
                 set_losses,
                 dropped,
+                logit or None,
             )
         )
         if closing:

@@ -128,6 +128,7 @@ def _commit_record(step: ReferenceStep) -> CommitRecord:
         control_bytes=0,
         set_losses=step.set_losses,
         dropped_tokens=step.dropped_tokens,
+        max_attention_logit=step.max_attention_logit,
         tally=step.tally,
         validation_tally=step.validation_tally,
     )

@@ -45,7 +45,7 @@ from sharding.engine.host_copies import copy_values, host_tensor, moved, to_host
 from sharding.engine.named_state import NamedState, SliceAddress, StateSlice
 from sharding.engine.parameter_hash import ParameterHash
 from sharding.engine.passes import Microbatch as Microbatch
-from sharding.engine.passes import StagePasses
+from sharding.engine.passes import StageInput, StagePasses
 from sharding.engine.process_group import import_deepspeed, join_group
 from sharding.engine.stage_codecs import Messages, StageCodecs
 from sharding.engine.stage_pairs import StagePairs
@@ -53,6 +53,7 @@ from sharding.engine.step_work import StepWork
 from sharding.engine.weight_update import WeightUpdate, groups_by_name
 from sharding.measurement.device import peak_flops, peak_memory, synchronize
 from sharding.measurement.stopwatch import Activity, Stopwatch
+from sharding.model.attention_probe import AttentionProbe
 from sharding.model.dropout import AdapterDropout
 from sharding.model.initial_values import InitialValues
 from sharding.model.loading import frozen_layers
@@ -234,6 +235,8 @@ class StageEngine(FormerMembers):
         )
         self.guard = self._passes.guard
         """Tests the inputs and results of passes, while its caller turns it on."""
+        self.probe = AttentionProbe(spec.train.attention_logit_every, compiled=local.compile)
+        """Has the largest attention logit of this rank's heads and rows, after a pass that was measured."""
         self._work = StepWork()
         local_steps = spec.averaging.has_local_steps
         self._common = CommonState(self._named, shapes, self._accumulator.parts, self.device) if local_steps else None
@@ -270,6 +273,8 @@ class StageEngine(FormerMembers):
         coding = self.spec.codec_steps.coding(key[0], -1 if keep else key[1])
         keep = keep and not self.spec.codec_steps.scores(key[0])
         given = self._passes.receive(x, labels_BT, coding, PassId(*key, trains=keep))
+        if keep:
+            given = self._probed(given, key)
         y_BTD = self._passes.output(given, keep=keep)
         with self.stopwatch.during(Activity.CODEC):
             leaving_BTD = self._passes.tested(self._passes.leaving(y_BTD, False))
@@ -300,7 +305,7 @@ class StageEngine(FormerMembers):
         """Run forward and `backward` of `weight` times the mean loss over this rank's tokens, on the last stage."""
         given = self._passes.receive(x, labels_BT, self.spec.codec_steps.coding(key[0]), PassId(*key))
         with self.stopwatch.during(Activity.FORWARD):
-            loss = self._passes.loss(given, labels_BT)
+            loss = self._passes.loss(self._probed(given, key), labels_BT)
         microbatch = Microbatch(given.x, loss, given.known, given.message)
         gradient = self._differentiate(key, microbatch, torch.full_like(loss, weight), count=count)
         return LossResult(float(loss.detach()), gradient)
@@ -311,6 +316,11 @@ class StageEngine(FormerMembers):
         given = self._passes.receive(x, labels_BT, coding)
         with torch.no_grad():
             return float(self._passes.loss(given, labels_BT))
+
+    def _probed(self, given: StageInput, key: Key) -> StageInput:
+        """Return the input of a training pass, with the probe if a measurement is due."""
+        probe = self.probe.for_pass(key[0])
+        return given if probe is None else replace(given, context=replace(given.context, probe=probe))
 
     def _differentiate(
         self, key: Key, microbatch: Microbatch, g: Tensor, gradient: Arrays = (), *, count: bool = True

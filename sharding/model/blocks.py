@@ -112,6 +112,8 @@ class Attention(nn.Module):
             k_BKTH, v_BKTH = cache.extend(k_BKTH, v_BKTH)
         if self._kv_head_of is not None:
             k_BKTH, v_BKTH = (torch.stack([x[:, head] for head in self._kv_head_of], 1) for x in (k_BKTH, v_BKTH))
+        if context.probe is not None:
+            context.probe.add(q_BNTH, k_BKTH, texts)
         visible = x_BTD.new_ones(tokens, first + tokens, dtype=torch.bool).tril(first) if first and tokens > 1 else None
         if cache is not None and 0 < cache.window < first + tokens:
             earlier = x_BTD.new_ones(tokens, first + tokens, dtype=torch.bool).tril(first)

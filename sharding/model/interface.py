@@ -14,6 +14,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
+from sharding.model.attention_probe import AttentionProbe
 from sharding.model.head import Head
 from sharding.model.kv_cache import KVCache
 from sharding.packed_rows import TextLengths, is_distilled, text_lengths, text_positions
@@ -32,6 +33,8 @@ class PassContext:
     """The same as the lengths of each row's texts, which attention needs without waiting for the device."""
     is_distilled: bool = False
     """Whether the even rows are the base model's copies of the odd ones; see `sharding.packed_rows`."""
+    probe: AttentionProbe | None = None
+    """What is shown the queries and keys of each layer, in a pass that is measured."""
 
     @classmethod
     def of(cls, labels_BT: npt.NDArray[Any] | None, device: str = "cpu", separator: int | None = None) -> PassContext:
@@ -45,7 +48,7 @@ class PassContext:
     def of_odd_rows(self) -> PassContext:
         """Return the context of either half of a distilled microbatch."""
         ids, positions = (None if one is None else one[1::2] for one in (self.ids, self.positions))
-        return PassContext(ids, positions, self.lengths[1::2])
+        return PassContext(ids, positions, self.lengths[1::2], probe=self.probe)
 
 
 NO_CONTEXT = PassContext()

@@ -68,5 +68,9 @@ def test_the_twin_loses_a_home_between_two_rounds_equals_the_reference_and_is_ve
     run_local_steps(config, rounds, OpenTokens(config.data, config.train)(), steps.append, threads=1)
     losses = [step["loss"] for step in cluster.report("twin")["steps"]]
     assert losses == pytest.approx([step.loss for step in steps[:-1]], rel=1e-5)
+    logits = [step["max_attention_logit"] for step in cluster.report("twin")["steps"]]
+    assert len(set(logits)) == len(rounds)
+    # A replica measures the microbatch that reaches it first, which the records do not name.
+    assert logits == pytest.approx([step.max_attention_logit for step in steps[:-1]], rel=0.25)
     assert [one["stage"] for one in cluster.report("twin")["participants"] if one["holder"]] == [0, 0]
     assert main(["verify", folder]) == 0

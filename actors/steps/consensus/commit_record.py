@@ -15,6 +15,8 @@ from sharding.plan.pairs import NO_TALLY, PairTally
 
 MAX_SLICES = 512
 """The most slices of a timeline."""
+ATTENTION_LOGIT_LEVEL = 13
+"""From this level on, reports and records may have the largest attention logit."""
 
 
 @dataclass(frozen=True)
@@ -232,6 +234,8 @@ class CommitRecord:
     """With `train.objective=teach`, the three losses whose mean is `validation_loss`; see `SCORED_SETS`."""
     dropped_tokens: int = field(default=0, metadata=ADDED)
     """The planned tokens that a flowing round has not counted. Like `tokens`, it is the mean over the stages."""
+    max_attention_logit: float | None = field(default=None, metadata=ADDED)
+    """The largest attention logit that was measured, if any. All steps of a round have that of the round."""
 
     @property
     def flows(self) -> bool:
@@ -298,4 +302,6 @@ class CommitRecord:
         found = {name: value for name, value in asdict(self).items() if getattr(self, name) not in (NO_TALLY, ())}
         if not self.dropped_tokens:
             del found["dropped_tokens"]
+        if self.max_attention_logit is None:
+            del found["max_attention_logit"]
         return found

@@ -176,6 +176,8 @@ class ReadyToCommit(SlotMessage):
     """The packed work that takes the place of `counted` in a long round."""
     sketches: tuple[tuple[float, ...], ...] = field(default=(), metadata=ADDED)
     """From a founder in a flowing round: the sketches of the codecs' sums; see `averaging/codec_sketch.py`."""
+    attention_logit: float = field(default=0.0, metadata=ADDED)
+    """The largest attention logit that the sender has measured in this step or round; 0 if none."""
 
     @property
     def all_counted(self) -> tuple[int, ...]:

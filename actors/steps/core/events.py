@@ -115,6 +115,8 @@ class Computed:
     """The margins of the microbatch, on the last stage of a preference-tuning run."""
     not_finite: NotFinite | None = None
     """Where a value was not finite, if any. Tensors and loss must not be used then."""
+    attention_logit: float = 0.0
+    """The largest attention logit of the job's pass; 0 if it was not measured."""
 
 
 @dataclass(frozen=True)

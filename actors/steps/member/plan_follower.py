@@ -8,7 +8,7 @@ from dataclasses import replace
 from actors.steps.averaging.codec_sketch import sketches_of
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.averaging.replica_round import ReplicaRound
-from actors.steps.consensus.commit_record import StepProfile, Traffic
+from actors.steps.consensus.commit_record import ATTENTION_LOGIT_LEVEL, StepProfile, Traffic
 from actors.steps.consensus.leader_messages import (
     Heartbeat,
     Plan,
@@ -299,6 +299,7 @@ class PlanFollower(Part):
             tally=worker.tally,
             snapshots=context.rollback_candidates if order.signed else (),
             sketches=self._sketches(order, digest),
+            attention_logit=worker.attention_logit if context.decision.level >= ATTENTION_LOGIT_LEVEL else 0.0,
         )
         if digest and context.packs_work((COUNTED * len(report.counted)).weight):
             packed = PackedWork.of({"": report.counted}, [[""]], order.length, context.setup.num_microbatches)

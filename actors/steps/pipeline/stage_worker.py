@@ -147,6 +147,8 @@ class StageWorker(Part):
         """With local steps: a checksum of the counted microbatches and their plans; see `ReadyToCommit`."""
         self.tally = NO_TALLY
         """The sums of a preference-tuning run over the counted microbatches."""
+        self.attention_logit = 0.0
+        """The largest attention logit that the shards have measured in this step or round; 0 if none."""
         self._told_speed = 0.0
         self._tokens = 0
         self._busy = self._uploading = self._downloading = 0.0
@@ -197,6 +199,7 @@ class StageWorker(Part):
         self._inner_steps = InnerSteps()
         self.passes = 0
         self.tally = NO_TALLY
+        self.attention_logit = 0.0
 
     def _forget(self, key: Key) -> None:
         """Stop work on a microbatch. A job that the shards have begun still adds its gradient."""
@@ -281,6 +284,7 @@ class StageWorker(Part):
         job = event.job
         if not self._queue.end(job.number):
             return
+        self.attention_logit = max(self.attention_logit, event.attention_logit)
         self._busy += event.seconds
         self._uploading += event.upload_seconds
         self._downloading += event.download_seconds

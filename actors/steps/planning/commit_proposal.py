@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from heapq import nlargest
+from statistics import median_low
 
 from actors.steps.consensus.commit_record import CommitRecord, LocalSteps, StepProfile
 from actors.steps.consensus.committed_view import Voter
@@ -19,7 +20,7 @@ from actors.steps.core.founders import founders_among
 from actors.steps.core.named_manifests import manifests_to_name
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.voter_choice import with_voters
-from actors.steps.planning.record_bounds import MAX_TEXT
+from actors.steps.planning.record_bounds import MAX_COUNT, MAX_TEXT
 from actors.steps.schema.bitmap import to_bitmap
 from actors.steps.schema.packed_work import PackedWork
 
@@ -215,7 +216,24 @@ def commit_record(
         era=len(context.decision.rollbacks),
         work_seconds=max(0.0, counted_at - context.times.decided_at),
         profiles=_highest_loads({name: report.profile for name, report in by_name.items()}),
+        max_attention_logit=max_attention_logit(context, prepared),
     )
+
+
+def max_attention_logit(context: StepContext, prepared: Mapping[str, ReadyToCommit]) -> float | None:
+    """Return the largest attention logit of the reports; None if none has one. No decision depends on it.
+
+    Nobody checks these figures. So the contributors of a stage count with their median, which a minority of them cannot
+    move far, and an impossible figure is ignored.
+    """
+    logits = {peer: report.attention_logit for peer, report in prepared.items()}
+    logits = {peer: logit for peer, logit in logits.items() if 0 < logit <= MAX_COUNT}
+    believed = [logits.pop(peer) for peer in founders_among(context, logits)]
+    by_stage: dict[int, list[float]] = {}
+    for member in context.view.members:
+        if member.peer_id in logits:
+            by_stage.setdefault(member.stage, []).append(logits[member.peer_id])
+    return max([*believed, *map(median_low, by_stage.values())], default=None)
 
 
 def round_record(

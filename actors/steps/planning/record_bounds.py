@@ -90,6 +90,6 @@ def is_record(context: StepContext, decision: Decision, record: CommitRecord) ->
         and len(record.boundary_bytes) < context.setup.stages
         and len(decision.averages) <= context.setup.stages
         and are_counts((*record.throughput.values(), record.tokens, record.seconds, record.work_seconds))
-        and are_counts((record.dropped_tokens,))
+        and are_counts((record.dropped_tokens, record.max_attention_logit or 0.0))
         and all(map(is_profile, record.profiles.values()))
     )

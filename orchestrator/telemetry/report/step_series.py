@@ -252,6 +252,7 @@ def step_entry(record: CommitRecord, at: float) -> dict[str, Any]:
         "loss": record.loss,
         **record.tally.figures(),
         "grad_norm": record.grad_norm,
+        **({} if record.max_attention_logit is None else {"max_attention_logit": record.max_attention_logit}),
         "clip_factor": record.clip_factor,
         "lr": record.lr,
         "tokens": record.tokens,

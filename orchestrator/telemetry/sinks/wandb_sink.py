@@ -170,6 +170,7 @@ def values(record: CommitRecord) -> dict[str, Any]:
         "loss": record.loss,
         "validation_loss": record.validation_loss,
         "grad_norm": record.grad_norm,
+        "max_attention_logit": record.max_attention_logit,
         "lr": record.lr if record.tokens else None,
         "tokens": record.tokens or None,
         "dropped_tokens": record.dropped_tokens if record.round is not None else None,

@@ -74,11 +74,18 @@ def train(*settings, steps=2, url="kept", run="a-run", seal=None) -> Run:
         optimizer.zero_grad()
         if crossings is not None:
             crossings.finish_step()
+    write_checkpoint(config, model, steps, boundaries if crossings is not None else None, url, run, seal)
+    return Run(config, model)
+
+
+def write_checkpoint(config, model, steps, boundaries=None, url="kept", run="a-run", seal=None) -> None:
+    """Write a whole model as a mesh would have, with the state of these boundaries of `transform`."""
+    stages = partition(config.model, config.layout.stages)
     store, id, receipts = Store.open(url), CheckpointId(0, steps), []
     for spec in stages:
         held = build_stage(config.model, spec, 0, "meta").named_parameters()
         state = {f"model.{name}": model.get_parameter(name).detach() for name, one in held if one.requires_grad}
-        if crossings is not None and not spec.head:
+        if boundaries is not None and not spec.head:
             codecs = StageCodecs(config.codec, config.model, spec, "fp32", "cpu")
             codecs.after.forward.prediction.load(boundaries[spec.index].forward.prediction.state)
             state |= {one.name: values for one, values in codecs.export()}
@@ -90,7 +97,6 @@ def train(*settings, steps=2, url="kept", run="a-run", seal=None) -> Run:
     save_tokenizer(store, config)
     text, version = as_yaml(config, for_sharing=True), 3 if seal else 2
     commit(store, Manifest(id, run, 0, tuple(receipts), text, protocol={"loss": 2.5}, version=version, seal=seal))
-    return Run(config, model)
 
 
 def loaded(folder, **options):

@@ -116,7 +116,10 @@ def test_tokenizers_give_the_ids_of_the_training(tokenizer):
     assert_same_logits(loaded("out"), run)
 
 
-@pytest.mark.parametrize("settings", [("codec.ratio=16",), ("codec.overrides=[{who: boundary-0, ratio: 4}]",)])
+@pytest.mark.parametrize(
+    "settings",
+    [("codec.ratio=16",), ("codec.overrides=[{who: boundary-0, ratio: 4}]",), ("codec.ratio=16", "model.family=qwen3")],
+)
 def test_a_model_with_narrow_boundaries_brings_its_modelling_file(settings, monkeypatch, tmp_path):
     monkeypatch.setattr(transformers.dynamic_module_utils, "HF_MODULES_CACHE", str(tmp_path / "modules"))
     monkeypatch.syspath_prepend(tmp_path / "modules")

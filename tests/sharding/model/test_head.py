@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from sharding.config import ModelConfig
+from sharding.model.capped_head import CappedHead
 from sharding.model.head import Head
 from sharding.model.loss import mean_cross_entropy
 from sharding.parallel.group import ALONE
@@ -37,6 +38,25 @@ def test_loss_and_gradients_equal_those_of_torch(few, dtype, rounding, frozen, m
         assert head(x, labels) == found
     for ours, theirs in zip(*(torch.autograd.grad(0.3 * loss, wanted) for loss in (found, expected)), strict=True):
         assert ours.dtype is dtype and (ours - theirs).abs().max() <= rounding * theirs.abs().max()
+
+
+@pytest.mark.parametrize("kind", ["whole", "chunks", "capped"])
+def test_a_z_loss_adds_to_the_gradients_of_counted_tokens_and_not_to_the_loss(kind, monkeypatch):
+    monkeypatch.setattr(loss_chunks, "FEW_LOGITS", 10**6 if kind == "whole" else 1)
+    head, x, labels = head_and_microbatch()
+    if kind == "capped":
+        weight = head.weight
+        head = CappedHead(ModelConfig(vocab_size=301, hidden_size=16), 5.0, bias=False)
+        head.weight = weight
+    without = head(x, labels)
+    head.z_loss = 0.1
+    found = head(x, labels)
+    assert found == without
+    logits = head(x)[labels >= 0]
+    cross_entropy = torch.nn.functional.cross_entropy(logits, labels[labels >= 0], reduction="sum")
+    expected = (cross_entropy + 0.1 * logits.logsumexp(1).square().sum()) / labels.numel()
+    for ours, theirs in zip(*(torch.autograd.grad(loss, [x, head.weight]) for loss in (found, expected)), strict=True):
+        assert (ours - theirs).abs().max() <= 1e-5 * theirs.abs().max()
 
 
 def test_a_microbatch_in_which_no_label_counts_adds_nothing(monkeypatch):

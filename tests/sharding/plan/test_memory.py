@@ -5,12 +5,14 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 
 from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
 from sharding.model.blocks import Block
+from sharding.model.interface import PassContext
 from sharding.plan.memory import IMPORTS, Duties, MemoryEstimate, Microbatches, estimate_memory
 from sharding.plan.partition import partition
 
@@ -115,6 +117,33 @@ def test_the_activations_are_what_a_block_saves_for_its_backward_pass(changes: d
     stage = partition(model, 3)[1]
     found = estimate_memory(model, stage, OptimizerConfig(), LocalConfig(), Microbatches(1, 128, 1)).machine
     assert found.activations / len(stage.layers) == pytest.approx(sum(saved.values()), rel=0.02)
+
+
+@pytest.mark.parametrize("dtype", ["fp32", "bf16"])
+def test_a_block_that_masks_documents_keeps_what_is_estimated_and_no_mask(dtype: str) -> None:
+    model = dataclasses.replace(
+        MODEL, hidden_size=96, intermediate_size=96, num_heads=2, num_kv_heads=1, family="qwen3", dtype=dtype
+    )
+    model = dataclasses.replace(model, mask_documents=True)
+    tokens = 2048
+    labels = np.ones((1, tokens), np.uint16)
+    labels[0, [100, 700, 1400]] = 0
+    block = Block(model).to(torch.bfloat16 if dtype == "bf16" else torch.float32)
+    saved = {}
+
+    def keep(tensor: torch.Tensor) -> torch.Tensor:
+        saved[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage().nbytes()
+        return tensor
+
+    x = torch.ones(1, tokens, 96, dtype=block.ffn_norm.weight.dtype, requires_grad=True)
+    with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
+        block(x, context=PassContext.of(labels, separator=0))
+    for parameter in block.parameters():
+        saved.pop(parameter.data_ptr())
+    angles = 2 * tokens * model.head_size * 4  # cosines and sines in fp32, which the hooks do not see
+    stage = partition(model, 3)[1]
+    found = estimate_memory(model, stage, OptimizerConfig(), LocalConfig(), Microbatches(1, tokens, 1)).machine
+    assert found.activations / len(stage.layers) == pytest.approx(sum(saved.values()) + angles, rel=0.02)
 
 
 @pytest.mark.parametrize(

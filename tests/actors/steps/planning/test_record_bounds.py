@@ -53,6 +53,7 @@ def profile(**values: Any) -> dict[str, StepProfile]:
         ("throughput", {"A": 2.0**48}, {"A": 2.0**48 + 1}),
         ("throughput", {"B": 0.0}, {"C": 0.0}),
         ("tokens", 0, -1),
+        ("max_attention_logit", 1e4, math.nan),
         ("seconds", 0.0, math.nan),
         ("work_seconds", 0.0, math.inf),
         ("profiles", {"B": StepProfile()}, {"C": StepProfile()}),
