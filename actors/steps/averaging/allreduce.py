@@ -58,7 +58,7 @@ class ChunkRole:
     parent: str
     """The replica that gets this one's values or sum, and returns the result; empty for the owner."""
     terms: tuple[str, ...]
-    """The replicas whose parts it adds, in this order, itself among them; none if it only sends its own."""
+    """The replicas whose parts it adds, in this order, itself among them if it has one; none if it adds nothing."""
     listeners: tuple[str, ...] = ()
     """Further replicas that get the result from this one."""
 
@@ -152,7 +152,7 @@ class AllReduce:
             if self._sends(chunk, role):
                 own = self._format.encode(chunk, own, self._key)
                 out.append(SliceOut(role.parent or self._group[1 - self._place], AllReducePhase.SCATTER, chunk, own))
-            if role.terms:
+            if self._me in role.terms:
                 out += self._add(chunk, role, self._me, own)
         return out
 

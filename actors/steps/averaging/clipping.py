@@ -6,6 +6,7 @@ The replica that adds a chunk clips what it has received, so it need not believe
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 from statistics import fmean, median_low
@@ -73,7 +74,7 @@ class ClippedAllReduce(AllReduce):
     """An all-reduce of the parts that have arrived, in which the other replicas listen. It also tells who is behind.
 
     Args:
-        counted: the parts. Listeners must own no chunks.
+        counted: the parts. A listener may own chunks, but not on a grid.
         probes: whether this replica sends its first window although it only listens.
     """
 
@@ -85,6 +86,8 @@ class ClippedAllReduce(AllReduce):
         if self._grid is not None:  # its chunks take more hops, so it needs no smaller window than a single level
             self._window = min(MAX_WINDOW, self._window * self._grid.rows)
         self._roles: dict[str, ChunkRole] = {}
+        self._received: defaultdict[str, float] = defaultdict(float)
+        """Replica -> the squares of its slices that this one has added as a listener."""
 
     def _role(self, chunk: int) -> ChunkRole:
         owner = self.owner(chunk)
@@ -97,18 +100,23 @@ class ClippedAllReduce(AllReduce):
     def _sends(self, chunk: int, role: ChunkRole) -> bool:
         if self._counted.counts[self._me]:
             return not role.terms
-        return self._probes and self.is_in_first_window(chunk)
+        return self._probes and not role.terms and self.is_in_first_window(chunk)
 
     def _sum(self, chunk: int, peers: Sequence[str], parts: dict[str, Chunk]) -> Chunk:
         """In a grid, sums of several parts are smaller than single ones. So each level is clipped on its own."""
         parameters = max(0, self._counted.parameters - self._format.span(chunk).start)
-        total = parts[self._me]
-        count = self._counted.counts[self._me]
+        own = self._counted.counts[self._me]
+        values = [parts[self._me]] if own else []
+        counts = [own] if own else []
         for level in self._levels(chunk):
-            counts = [count, *(self._count_through(peer, chunk) for peer in level)]
-            values = [total, *(self._format.values(chunk, parts[peer]) for peer in level)]
-            total = clipped_sum(values, counts, parameters)
-            count = sum(counts)
+            counts += [self._count_through(peer, chunk) for peer in level]
+            values += [self._format.values(chunk, parts[peer]) for peer in level]
+            if not own:
+                for peer, part in zip(level, values, strict=True):
+                    self._received[peer] += _norm(part[:parameters]) ** 2
+            values = [clipped_sum(values, counts, parameters)]
+            counts = [sum(counts)]
+        total = values[0]
         if not self._role(chunk).parent:
             total[:parameters] *= np.float32(self._counted.scale)
         return self._format.encode(chunk, total, self._key)
@@ -159,10 +167,27 @@ class ClippedAllReduce(AllReduce):
         parts = {peer for chunk, here in self._parts.items() for peer in self._levels(chunk)[0] if peer not in here}
         return {0: parts} if parts else {1: set(map(self.owner, self.awaited_sums()))}
 
-    def squares_by_owner(self) -> dict[str, float]:
-        """Return owner -> the sum of the squares of its chunks that begin with parameters."""
-        found: dict[str, float] = {}
+    @property
+    def norm(self) -> float:
+        """That of the chunks which begin with parameters."""
+        return math.sqrt(sum(map(sum, self._squares_by_owner().values())))
+
+    def largest_contribution(self) -> str:
+        """Return who has most likely made the average too large; empty if this replica cannot tell.
+
+        That is the owner with the largest sums. A listener is a founder, so if it has those, the parts are too large.
+        """
+        squares = self._squares_by_owner()
+        owner = max(squares, key=lambda peer: fmean(squares[peer]), default="")
+        counts = self._counted.counts
+        if counts.get(owner):
+            return owner
+        finite = [peer for peer, received in self._received.items() if math.isfinite(received)]
+        return max(finite, key=lambda peer: self._received[peer] / counts[peer] ** 2, default="")
+
+    def _squares_by_owner(self) -> dict[str, list[float]]:
+        found = defaultdict(list)
         for chunk, squares in self._squares.items():
             if self._format.span(chunk).start < self._counted.parameters:
-                found[self.owner(chunk)] = found.get(self.owner(chunk), 0.0) + squares
+                found[self.owner(chunk)].append(squares)
         return found

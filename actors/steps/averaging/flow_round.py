@@ -91,7 +91,7 @@ class FlowingRound(ReplicaRound):
         group, grid = seated(context, list(counts), weights, listeners={peer for peer in counts if not counts[peer]})
         self._judged = None
         self._cut_for = self._cut_for if self._final else ordered.cut_for
-        if counts[me.peer_id]:
+        if counts[me.peer_id] or weights[list(counts).index(me.peer_id)]:
             context.timeouts.after(context.now, ("lag",), setup.grace_s / 2, "")
         reduce = ClippedAllReduce(
             group,
@@ -122,7 +122,7 @@ class FlowingRound(ReplicaRound):
         if watch is None or not is_current:
             super()._take(peer, message, array)
             return
-        if not watch.parts.counts.get(peer):
+        if not watch.parts.counts.get(peer) and message.phase is not AllReducePhase.GATHER:
             self._context.ignore("a slice that only measures an uplink")
             return
         if message.part is not None:
@@ -169,16 +169,15 @@ class FlowingRound(ReplicaRound):
     # Absurd sums
 
     def _accepts(self, reduce: AllReduce, order: StartAveraging) -> bool:
-        """Honest owners clip. So if an average is too large, a founder blames the contributor with the largest sums."""
+        """Honest owners clip. So if an average is too large, a founder blames the contributor with the largest values."""
         context = self._context
         watch = self._watch
         if watch is None:
             return super()._accepts(reduce, order)
-        squares = watch.reduce.squares_by_owner()
-        norm = math.sqrt(sum(squares.values()))
+        norm = watch.reduce.norm
         rates = sum(map(context.setup.learning_rate, range(order.step, order.step + order.length)))
         contributors = context.decision.contributors
-        largest = max(squares, key=squares.__getitem__, default="")
+        largest = watch.reduce.largest_contribution()
         if largest in contributors and context.me.peer_id not in contributors and norm > self._largest(watch, rates):
             context.notify(PartRefused(context.step, context.named(largest)))
             return not self._refuses((largest,))

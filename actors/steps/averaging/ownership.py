@@ -1,11 +1,13 @@
 """Which replica adds which chunks of an average. One with a slow uplink owns fewer of them.
 
-Each of R replicas sends the chunks that it does not own once, and those that it owns R - 1 times.
+Each of R replicas sends the chunks that it does not own once, and those that it owns R - 1 times. A listener has no
+part of its own, so it sends only the chunks that it owns.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Collection, Sequence
 from functools import lru_cache
 
 from actors.steps.averaging.grid import Grid
@@ -14,31 +16,48 @@ MAX_WEIGHT = 16
 """The weight of the replica that owns most. A replica's share is its weight over the sum of the weights."""
 WORTHWHILE = 0.9
 """Unequal shares are used if a round then takes at most this part of the time: measured rates are noisy."""
+FEWEST_PARTS = 3
+"""Listeners add chunks only from this many parts on. Fewer say too little about the pace that they should have."""
 
 
-def sent_vectors(share: float, replicas: int) -> float:
-    """Return how many times its vector a replica sends, and receives, if it owns this share of it."""
-    return 1 + share * (replicas - 2)
-
-
-def owned_shares(rates: Sequence[float]) -> tuple[float, ...]:
-    """Return the shares with which the last replica has sent everything soonest.
+def sent_vectors(share: float, replicas: int, listeners: int = 0, has_part: bool = True) -> float:
+    """Return how many times its vector a member sends, and about receives, if it owns this share of it.
 
     Args:
-        rates: of the replicas' uplinks, above 0, in any unit.
+        share: of the chunks.
+        replicas: the members of the stage that have a part.
+        listeners: those that have none.
+        has_part: whether this member has one.
     """
-    replicas = len(rates)
-    owners = sorted(rates)
-    if replicas < 3:  # two replicas send their vector once, whatever they own
-        return (1 / replicas,) * replicas
+    others = replicas + listeners - 1
+    return 1 + share * (others - 1) if has_part else share * others
+
+
+def owned_shares(rates: Sequence[float], listeners: Collection[int] = ()) -> tuple[float, ...]:
+    """Return the shares with which the last member has sent everything soonest.
+
+    Args:
+        rates: of the members' uplinks, in any unit. They are above 0, except for listeners that must own nothing.
+        listeners: the places of the members without a part.
+    """
+    members = len(rates)
+    owners = sorted(rate for place, rate in enumerate(rates) if place not in listeners)
+    if members < 3:  # two replicas send their vector once, whatever they own
+        return tuple(0.0 if place in listeners else 1 / len(owners) for place in range(members))
+    listening = sum(rates[place] for place in listeners) * (members - 2) / (members - 1)
     # All owners finish together. A replica that needs longer for its own values alone owns nothing.
-    while (time := (replicas - 2 + len(owners)) / sum(owners)) * owners[0] < 1:
+    while (time := (members - 2 + len(owners)) / (sum(owners) + listening)) * min(owners, default=math.inf) < 1:
         del owners[0]
-    return tuple(max(0.0, (time * rate - 1) / (replicas - 2)) for rate in rates)
+    return tuple(
+        time * rate / (members - 1) if place in listeners else max(0.0, (time * rate - 1) / (members - 2))
+        for place, rate in enumerate(rates)
+    )
 
 
-def weights_for(rates: Sequence[float]) -> tuple[int, ...]:
-    """Return the weights for a leader's order; none if equal shares are about as good."""
+def weights_for(rates: Sequence[float], listeners: Collection[int] = ()) -> tuple[int, ...]:
+    """Return the weights for a leader's order; none if equal shares are about as good and nobody listens."""
+    if listeners:
+        return _weights_with_listeners(rates, listeners)
     if len(rates) < 3:
         return ()
     shares = owned_shares(rates)
@@ -46,7 +65,34 @@ def weights_for(rates: Sequence[float]) -> tuple[int, ...]:
     time = max(sent_vectors(share, replicas) / rate for share, rate in zip(shares, rates, strict=True))
     if time >= WORTHWHILE * sent_vectors(1 / replicas, replicas) / min(rates):
         return ()
-    return tuple(round(MAX_WEIGHT * share / max(shares)) for share in shares)
+    return _rounded(shares, MAX_WEIGHT)
+
+
+def _weights_with_listeners(rates: Sequence[float], listeners: Collection[int]) -> tuple[int, ...]:
+    """Many replicas have the same small weight beside a fast listener, so it matters how that is rounded."""
+    places = [place for place in range(len(rates)) if place not in listeners]
+    among_replicas = dict(
+        zip(places, weights_for([rates[place] for place in places]) or [1] * len(places), strict=True)
+    )
+    without = tuple(among_replicas.get(place, 0) for place in range(len(rates)))
+    if len(places) < FEWEST_PARTS or not any(rates[place] for place in listeners):
+        return without
+    shares = owned_shares(rates, listeners)
+
+    def time(weights: tuple[int, ...]) -> float:
+        total = sum(weights)
+        return max(
+            sent_vectors(weight / total, len(places), len(listeners), place not in listeners) / rate
+            for place, (weight, rate) in enumerate(zip(weights, rates, strict=True))
+            if rate
+        )
+
+    return min(without, *(_rounded(shares, most) for most in range(MAX_WEIGHT, MAX_WEIGHT // 2, -1)), key=time)
+
+
+def _rounded(shares: Sequence[float], most: int) -> tuple[int, ...]:
+    largest = max(shares)
+    return tuple(round(most * share / largest) for share in shares)
 
 
 def grid_time(rates: Sequence[float], left_over: int) -> float:

@@ -29,7 +29,7 @@ class StageParts:
     """The parts of one stage's average."""
 
     counts: tuple[int, ...]
-    """The microbatches of each replica of the group. One without any only listens: it gets the sums, and adds none."""
+    """The microbatches of each replica of the group. One without any is a listener: it only gets or makes sums."""
     cut_for: int
     """The number of replicas for which the chunks are cut. It stays when listeners go."""
     probing: tuple[str, ...] = ()

@@ -15,6 +15,7 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
+from actors.steps.flow.holder_rates import HolderRates
 from actors.steps.flow.ledger import RoundLedger
 from actors.steps.flow.messages import LeftOut, PassLog
 from actors.steps.flow.pace import Pace
@@ -53,6 +54,11 @@ class RunningAverage:
     def senders(self) -> set[str]:
         """The replicas with a part."""
         return {peer for peer, count in self.counts.items() if count}
+
+    @property
+    def adding_holders(self) -> set[str]:
+        """The replicas that add chunks although they have no part."""
+        return {peer for peer, weight in self.weights.items() if weight and not self.counts[peer]}
 
 
 @dataclass
@@ -95,6 +101,7 @@ class FlowMemory(Part):
         """The newest step in which microbatches have missed their deadline."""
         self.standings = Standings(context)
         self.route_losses = RouteLosses()
+        self.holder_rates = HolderRates()
 
     def open(self, opening: PlanNumber = (0, 0, 0)) -> None:
         """Begin another round, or the same one anew."""
@@ -108,6 +115,7 @@ class FlowMemory(Part):
             self.ledger.remove_departed()
             return
         self.open()
+        self.holder_rates.end_round()
         for peer in self.standings.end_round():
             context.notify(WorkResumed(context.step, context.name(peer)))
 

@@ -274,6 +274,9 @@ class FlowAveragePhase(AveragePhase):
         if not senders:
             self._averaging.dismiss_unready()
             return self._conclude()
+        if holders := self._averaging.holders_behind(senders):
+            self._averaging.count_stall(holders)
+            return self._break_off(f"the sums of {context.names(holders)} have not arrived in time")
         self._averaging.count_stall(senders)
         for peer in context.decision.contributors.intersection(senders) - self._memory.ledger.out:
             self._memory.suspend(peer, Cause.UPLINK)

@@ -6,10 +6,12 @@ import hashlib
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
+from statistics import median_low
 
 from actors.steps.averaging import allreduce
 from actors.steps.averaging.codec_sketch import boundaries_agree
 from actors.steps.averaging.grid import Grid, grid_of, seated
+from actors.steps.averaging.ownership import weights_for
 from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.flow_orders import FlowAverage, StageParts
@@ -51,7 +53,7 @@ class FlowAverages(AveragingRounds):
         if running is None or running.is_broken:
             return False
         group = [peer for peer in workers if peer in running.counts]
-        if not founders_among(self._context, group):
+        if not founders_among(self._context, group) or not running.adding_holders.issubset(group):
             return False
         counts = {peer: count for peer, count in self._counts(group).items() if count}
         return counts == {peer: running.counts[peer] for peer in running.senders}
@@ -88,7 +90,7 @@ class FlowAverages(AveragingRounds):
                 self._memory.leave_out(peer, "it lacks the chunks with which the average resumes")
         counts = self._counts(group)
         senders = [peer for peer in group if counts[peer]]
-        weights = dict(zip(senders, self._weights(senders) or [1] * len(senders), strict=True))
+        weights = self._shares(group, senders)
         cut_for = len(group)
         history: list[AveragedChunks] = []
         if chunks and before is not None:
@@ -96,6 +98,24 @@ class FlowAverages(AveragingRounds):
             history = [earlier for earlier in before.history if earlier.first_chunk < chunks]
         history.append(AveragedChunks(stage, chunks, cut_for, tuple(map(context.name, senders))))
         return RunningAverage(Attempt(place, length, chunks), counts, weights, cut_for, history)
+
+    def _shares(self, group: Sequence[str], senders: Sequence[str]) -> dict[str, int]:
+        """Return the weights of the owners. Holders add chunks too, unless they have held up this round.
+
+        They add none where sums are signed, because a signature is checked by the group that has reported.
+        """
+        context = self._context
+        memory = self._memory
+        if self._wrong or grid_of(context, len(senders)) is not None:
+            return dict(zip(senders, self._weights(senders) or [1] * len(senders), strict=True))
+        rates = dict(zip(senders, context.speeds.uplinks(senders), strict=True))
+        usual = median_low(rates.values())
+        listeners = [peer for peer in group if peer not in rates]
+        for peer in listeners:
+            adds = context.is_holder(peer) and not memory.led.stalls[peer] and not memory.standings.probes(peer)
+            rates[peer] = memory.holder_rates.rate(peer, *context.speeds.uplinks([peer]), usual) if adds else 0.0
+        weights = weights_for(list(rates.values()), range(len(senders), len(rates)))
+        return dict(zip(rates, weights or [1] * len(rates), strict=True))
 
     def _resumption(self, workers: Sequence[str], length: int) -> tuple[int, Sequence[str]]:
         """Return the chunks that a stage keeps, and who has them. No stranger makes the others begin again."""
@@ -171,7 +191,7 @@ class FlowAverages(AveragingRounds):
         if not running.accusations:
             running.accused_at = context.now
         if missing:
-            running.accusations[sender] = frozenset(running.senders.intersection(missing))
+            running.accusations[sender] = frozenset((running.senders | running.adding_holders).intersection(missing))
         else:
             running.accusations.pop(sender, None)
 
@@ -188,7 +208,8 @@ class FlowAverages(AveragingRounds):
             if blamed:  # a part may be withheld from one owner, whose sums are late then
                 self.count_stall({other for peer in blamed for other in self._lone_accused(running, peer)} - {*blamed})
             elif context.now >= running.accused_at + context.setup.min_timeout_s:
-                blamed = self._most_likely(running)
+                accused = running.adding_holders & frozenset().union(*running.accusations.values())
+                blamed = sorted(accused) or self._most_likely(running)  # it costs a holder nothing but its chunks
                 self.count_stall(blamed)
             running.is_broken |= bool(blamed)
             found += blamed
@@ -228,8 +249,15 @@ class FlowAverages(AveragingRounds):
         for peer in sorted(peers):
             led.averages[self._member_reports.stage_of(peer) or 0].is_broken = True
             led.stalls[peer] += 1
+            self._memory.holder_rates.was_late(peer)
             if led.stalls[peer] >= MAX_STALLS and self._memory.ledger.work_of(peer):
                 self._memory.suspend(peer, Cause.UPLINK)
+
+    def holders_behind(self, late: Collection[str]) -> list[str]:
+        """Return the holders whose sums are the likely reason why most senders of their stage are not ready."""
+        stages = self._memory.led.averages.values()
+        waiting = (running for running in stages if 2 * len(running.senders.intersection(late)) > len(running.senders))
+        return sorted(peer for running in waiting for peer in running.adding_holders)
 
     def add(self, sender: str, message: ReadyToCommit) -> bool:
         """Add a report; return whether all members are ready."""

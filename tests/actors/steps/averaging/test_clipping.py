@@ -46,6 +46,23 @@ def test_all_get_the_mean_of_what_was_counted_and_listeners_send_nothing(grid):
     np.testing.assert_allclose(rounds["r10"].average, moved, rtol=1e-5)
 
 
+def test_listeners_that_own_all_chunks_clip_the_parts_and_know_the_largest():
+    counts = {"a": 2, "b": 4, "c": 2, "holder": 0, "other": 0}
+    moved = np.linspace(1, 2, 44, dtype=np.float32)
+    vectors = {peer: moved * count / 10 for peer, count in counts.items()}
+    vectors["c"] *= 1.5
+    vectors["holder"] += 7
+    settings = {"counted": CountedParts(counts, 10, 44), "weights": (0, 0, 0, 2, 1)}
+    rounds = {peer: ClippedAllReduce(list(counts), peer, vectors[peer], **settings) for peer in counts}
+    waiting = deque((peer, out) for peer in counts for out in rounds[peer].start())
+    while waiting:
+        sender, out = waiting.popleft()
+        waiting.extend((out.to, more) for more in rounds[out.to].receive(sender, out.phase, out.chunk, out.values))
+    assert len({reduce.digest for reduce in rounds.values()}) == 1
+    np.testing.assert_allclose(rounds["a"].average, moved, rtol=1e-5)
+    assert rounds["holder"].largest_contribution() == "c"
+
+
 @pytest.mark.parametrize(("factor", "agrees"), [(1 + 2e-7, True), (1 - 1 / 4000, False), (0, False), (np.nan, False)])
 def test_codecs_learn_only_from_sums_that_both_sides_have(factor, agrees):
     first, second = np.split(np.random.default_rng(0).normal(size=80).astype(np.float32) * 2.0**-80, [30])

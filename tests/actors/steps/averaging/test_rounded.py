@@ -158,3 +158,18 @@ def test_exact_sums_have_the_same_bits_whoever_owns_a_chunk():
 def test_owners_finish_together_and_a_slow_home_sends_only_its_own_values(rates, times, weights):
     found = [sent_vectors(share, len(rates)) / rate for share, rate in zip(owned_shares(rates), rates, strict=True)]
     assert found == pytest.approx(times) and weights_for(rates) == weights
+
+
+@pytest.mark.parametrize(
+    ("holder", "seconds"),
+    [(0.0, 2 / 20), (40.0, 0.0862), (10_000.0, 1 / 20)],
+    ids=["silent holders", "a shared gigabit", "homes send only their parts"],
+)
+def test_holders_take_over_as_many_sums_as_their_uplinks_allow(holder, seconds):
+    rates = [20.0] * 25 + [holder] * 2
+    weights = weights_for(rates, listeners=(25, 26))
+    sent = [sent_vectors(weight / sum(weights), 25, 2, place < 25) for place, weight in enumerate(weights)]
+    assert max(vectors / rate for vectors, rate in zip(sent, rates, strict=True) if vectors) == pytest.approx(
+        seconds, rel=0.02
+    )
+    assert sum(owned_shares(rates, listeners=(25, 26))) == pytest.approx(1)

@@ -133,6 +133,25 @@ def test_founders_refuse_absurd_sums_of_an_owner(contributors):
     assert record.grad_norm < 2 * world.clean.grad_norm
 
 
+def test_holders_add_chunks_and_one_that_withholds_its_sums_costs_no_home_its_work():
+    class Withholding(Homes):
+        is_silent = False
+        sums = 0
+
+        def _meddled(self, name, effect):
+            is_sum = isinstance(effect, effects.Send) and isinstance(effect.message, GradientSlice) and name == "s0h0"
+            self.sums += is_sum
+            return [] if is_sum and self.is_silent else [effect]
+
+    world = Withholding()
+    assert world.sums
+    world.is_silent = True
+    record = world.next_round()
+    assert workers(record) == workers(world.clean)
+    assert not record.dropped_tokens
+    assert not world.told("left-out")
+
+
 @pytest.mark.parametrize("in_average", [False, True])
 @pytest.mark.parametrize("victim", ["leader", "s0h0", "s0h1"])
 def test_a_founder_may_be_off_without_a_pause_or_the_loss_of_the_homes_work(victim, in_average):
