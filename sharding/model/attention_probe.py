@@ -22,7 +22,7 @@ CHUNK_LOGITS = 1 << 22
 def largest_logit(q_BNTH: Tensor, k_BKTH: Tensor) -> Tensor:
     """Return the largest input of causal attention's softmax, q . k / sqrt(H), as an fp32 scalar."""
     batch, heads, tokens, head_size = q_BNTH.shape
-    q_BKGTH = q_BNTH.unflatten(1, (k_BKTH.shape[1], -1))
+    q_BKGTH = torch.unflatten(q_BNTH, 1, (k_BKTH.shape[1], -1))
     size = max(1, CHUNK_LOGITS // (batch * heads * tokens))
     largest = []
     for first in range(0, tokens, size):
@@ -49,7 +49,7 @@ class AttentionProbe:
         self.add: Callable[[Tensor, Tensor, Sequence[int]], None] = self._add
         """Takes a layer's queries and keys, and the lengths of their texts if they are several."""
         if compiled:  # the compiler would unroll the loop over the chunks
-            self.add = torch.compiler.disable(self._add)
+            self.add = torch.compiler.disable(self._add)  # type: ignore[no-untyped-call]
 
     def for_pass(self, step: int) -> AttentionProbe | None:
         """Call it before each training pass. Returns the probe if that pass is to be measured."""
