@@ -28,7 +28,7 @@ def largest_logit(q_BNTH: Tensor, k_BKTH: Tensor) -> Tensor:
     for first in range(0, tokens, size):
         q_BKGnH = q_BKGTH[:, :, :, first : first + size]
         keys_BKHS = k_BKTH[:, :, : first + size].transpose(2, 3)
-        logits_nS = (q_BKGnH.flatten(2, 3) @ keys_BKHS).unflatten(2, q_BKGnH.shape[2:4]).amax((0, 1, 2))
+        logits_nS = (q_BKGnH.flatten(2, 3) @ keys_BKHS).view(*q_BKGnH.shape[:4], -1).amax((0, 1, 2))
         is_later_nS = torch.ones_like(logits_nS, dtype=torch.bool).triu_(first + 1)
         largest.append(logits_nS.masked_fill_(is_later_nS, -math.inf).amax())
     return torch.stack(largest).amax().float() / math.sqrt(head_size)
