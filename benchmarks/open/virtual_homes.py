@@ -257,7 +257,8 @@ class Homes(StepWorld):
 def real_sizes() -> Sizes:
     """Return the sizes of `open_8b.yaml` in six stages of 50 homes."""
     config = load(str(RUN_CONFIGS / "open_8b.yaml"), ["layout.stages=6", "layout.replicas=50"])
-    machines = read_participants(str(OPEN_PARTICIPANTS), float)
+    home = read_participants(str(OPEN_PARTICIPANTS), float)[-1]
+    machines = [home] * (config.layout.stages * config.layout.replicas)
     stages = partition(config.model, config.layout.stages)
     groups = tuple(tuple(range(stage.index, len(machines), len(stages))) for stage in stages)
     layout = RunLayout(tuple(len(stage.layers) for stage in stages), groups, 1, config.train.num_microbatches, 24)

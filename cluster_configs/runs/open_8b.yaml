@@ -9,8 +9,8 @@ model:
   family: qwen3  # Llama's block with QK-norm, which bounds the attention logits
   mask_documents: true  # no attention across documents
 layout:
-  stages: 8
-  replicas: 5  # the founders with a GPU. As contributors come, they move to the reserved stage
+  stages: 10
+  replicas: 2  # the founders with a GPU. As contributors come, they move to the reserved stage
   holders: 2  # founders without a GPU, which keep the state of each open stage
   reserved_stages: [-1]  # no stranger gets it. Two founding sites need one each, such as [0, -1]
 public:
@@ -37,6 +37,7 @@ train:
   steps: 60000
   num_microbatches: 2048
   microbatch_size: 1
+  max_in_flight: 40  # four for each stage, which keeps the uplinks busy
   seq_len: 4096
   z_loss: 0.0001
   attention_logit_every: 16  # each replica measures one microbatch in this many steps

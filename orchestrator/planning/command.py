@@ -18,12 +18,13 @@ from orchestrator.data.stored.shards import find_shards
 from orchestrator.output.files import dump, plain
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.founders import founders_of
+from orchestrator.planning.lab.outlook import lab_outlook
 from orchestrator.planning.layouts.forecasts import PlannedLayout
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.limits import speed_limit
 from orchestrator.planning.machines.participants_file import read_participants
 from orchestrator.planning.machines.this_machine import measured_flops
-from orchestrator.planning.plan_text import best_settings, notes, reason, render_plan
+from orchestrator.planning.plan_text import best_settings, export_note, notes, reason, render_plan
 from orchestrator.planning.run_plan import RunPlan, plan_run
 
 
@@ -80,7 +81,10 @@ def make_plan(
 def plan_json(plan: RunPlan) -> dict[str, Any]:
     """Return a plan as plain values."""
     founders = founders_of(plan)
+    outlook = lab_outlook(plan)
     return {
+        "outlook": outlook and dataclasses.asdict(outlook),
+        "export_needs_remote_code": any(export_note(plan)),
         "best": _layout(plan.best, plan),
         "reason": reason(plan),
         "settings": best_settings(plan),
@@ -117,6 +121,7 @@ def _layout(planned: PlannedLayout, plan: RunPlan) -> dict[str, Any]:
         "agreement_s": forecast.agreement_s,
         "tokens_per_s": planned.tokens_per_s,
         "days": plan.seconds(planned) / 86_400,
+        "goodput": planned.goodput,
         "token_factor": planned.token_factor,
         "days_to_loss": plan.seconds_to_loss(planned) / 86_400,
         "limit": dataclasses.asdict(speed_limit(planned)),

@@ -13,8 +13,11 @@ from actors.transport.emulation.shaping import OVERHEAD
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.layouts.placement import stages_of
 from orchestrator.planning.run_plan import RunPlan
-from orchestrator.telemetry.format.text import count, flops, layers, size
+from orchestrator.telemetry.format.text import count, flops, layers, share, size
 from sharding.plan.partition import StageSpec
+
+MOST_CONTRIBUTORS = 1_000
+"""The highest value of `public.max_contributors`."""
 
 
 @dataclass(frozen=True)
@@ -80,6 +83,8 @@ def founders_of(plan: RunPlan) -> Founders | None:
         memory = max(_holder_bytes(plan, stage) for stage in stages if stage.index not in reserved)
     else:
         machines += open_stages
+    if best.lab_traffic is not None:
+        machines = sum(plan.participants[number].lab is not None for number in best.members)
     return Founders(found, open_stages, machines, math.ceil(machines / len(stages)), holders, memory / 2**30)
 
 
@@ -102,6 +107,9 @@ def founder_notes(plan: RunPlan) -> Iterator[str]:
     """Yield the sentences about the founders' machines."""
     if (founders := founders_of(plan)) is None:
         return
+    if plan.best.lab_traffic is not None:
+        yield from _lab_notes(plan, founders)
+        return
     for one in founders.reserved:
         yield (
             f"Founders compute the reserved stage {one.stage} ({one.layers}), with {size(one.memory_gib * 2**30)} of "
@@ -121,3 +129,28 @@ def founder_notes(plan: RunPlan) -> Iterator[str]:
         f"{needed} "
         f"layout.replicas={founders.replicas} starts {started:,}, which move to reserved stages as contributors come."
     )
+    if plan.config.averaging.flowing:
+        yield (
+            f"Churn leaves {share(plan.best.goodput)} of the speed. With a section `lab` in the participants file, the "
+            "plan compares the run with the lab alone, and says what the lab and a home need."
+        )
+
+
+def _lab_notes(plan: RunPlan, founders: Founders) -> Iterator[str]:
+    """The first lines of such a plan have said what the lab needs."""
+    places = [f"the reserved stage {one.stage} ({one.layers}) has {one.machines:,}" for one in founders.reserved]
+    text = (
+        f"layout.replicas={founders.replicas} starts {founders.machines:,} of the lab's machines. Once contributors "
+        f"have come, {' and '.join(places)}."
+    )
+    if staying := founders.machines - sum(one.machines for one in founders.reserved):
+        text += f" The other {staying:,} stay in open stages."
+    yield text
+    in_lab = sum(machine.lab is not None for machine in plan.participants)
+    if in_lab - founders.machines >= plan.best.layout.stages:
+        yield f"The lab's other {in_lab - founders.machines:,} machines would gain nothing."
+    elif in_lab > founders.machines:
+        yield f"Every stage starts with equally many, so the lab's other {in_lab - founders.machines:,} stay unused."
+    used = len(plan.best.members) - founders.machines
+    if 0 < used <= MOST_CONTRIBUTORS and used < len(plan.participants) - in_lab:
+        yield f"With public.max_contributors={used}, further contributors wait until others leave."

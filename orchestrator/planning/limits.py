@@ -22,6 +22,8 @@ class LimitKind(StrEnum):
     """Stages wait for the first microbatches, and after the last ones."""
     AVERAGING = "averaging"
     """The replicas of a stage exchange gradients."""
+    LAB_LINK = "lab_link"
+    """The connection that a lab's machines share is used almost all the time."""
 
 
 @dataclass(frozen=True)
@@ -55,7 +57,12 @@ def speed_limit(planned: PlannedLayout) -> SpeedLimit:
     link = max(numbers, key=lambda number: max(up[number], down[number]))
     compute_s = pipeline.computed_s[device]
     link_s = max(up[link], down[link])
-    waiting_s = pipeline.seconds - max(compute_s, link_s) + forecast.agreement_s
+    lab_up_s = lab_down_s = 0.0
+    if (lab := planned.lab_traffic) is not None:
+        lab_up_s = lab.sent / lab.connection.up
+        lab_down_s = lab.received / lab.connection.down
+    lab_s = max(lab_up_s, lab_down_s)
+    waiting_s = pipeline.seconds - max(compute_s, link_s, lab_s) + forecast.agreement_s
     delay_s = _delays(step) + forecast.agreement_s
     total = forecast.seconds
     waiting = LimitKind.LATENCY if delay_s > waiting_s / 2 else LimitKind.FILLING
@@ -64,6 +71,7 @@ def speed_limit(planned: PlannedLayout) -> SpeedLimit:
         SpeedLimit(LimitKind.LINK, link_s / total, *place(link), uplink=up[link] >= down[link]),
         SpeedLimit(waiting, waiting_s / total),
         SpeedLimit(LimitKind.AVERAGING, forecast.averaging_s / total, _slowest_average(planned)),
+        SpeedLimit(LimitKind.LAB_LINK, lab_s / total, uplink=lab_up_s >= lab_down_s),
     ]
     return max(limits, key=lambda limit: limit.share)
 

@@ -16,6 +16,8 @@ from orchestrator.planning.chat_speed import Drafts, planned_drafts
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.fitting import choice_sentence
 from orchestrator.planning.founders import founder_notes, founders_of
+from orchestrator.planning.lab.outlook import lab_outlook
+from orchestrator.planning.lab.outlook_text import outlook_table
 from orchestrator.planning.layouts.forecasts import PlannedLayout
 from orchestrator.planning.layouts.stage_costs import extra_rounds
 from orchestrator.planning.limits import LimitKind, speed_limit
@@ -26,6 +28,8 @@ from orchestrator.planning.two_stages import CUSTODY
 from orchestrator.telemetry.format.architecture import architecture_lines
 from orchestrator.telemetry.format.text import count, duration, share, shorten, size
 from orchestrator.telemetry.terminal.mesh_map import STAGE_COLOURS
+from sharding.codecs.formats import FULL_WIDTH_RATIO
+from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.plan.layer_shares import LayerShares
 from sharding.plan.presets import parameter_count
 
@@ -44,9 +48,12 @@ FORWARD, BACKWARD, LINKS, WAITING, AVERAGING, AGREEING = "░█~·=-"
 def render_plan(plan: RunPlan) -> RenderableType:
     """Return what `tessera plan` prints."""
     best = plan.best
+    outlook = lab_outlook(plan)
     parts: list[RenderableType] = [
         f"{count(parameter_count(plan.costs.model))} parameters, {_number(len(plan.participants), 'participant')}, "
         f"{count(best.tokens)} tokens a step, {count(plan.tokens)} tokens in all",
+        *([Text(), outlook_table(plan, outlook)] if outlook else []),
+        *(part for sentence in export_note(plan) for part in (Text(), Text(sentence))),
         Text(),
         _layouts(plan),
         Text(),
@@ -57,14 +64,38 @@ def render_plan(plan: RunPlan) -> RenderableType:
         *map(Text, chat_speed(plan)),
         Text(),
         *map(Text, without_splitting(plan)),
+        *([Text(f"The lab alone: {outlook.alone.settings}")] if outlook and outlook.alone else []),
         Text(),
         _changes(plan),
         Text(),
         _participants(plan),
         Text(),
-        timeline(best),
+        timeline(best) if best.forecast.pipeline.passes else Text(round_account(best)),
     ]
     return Group(*parts)
+
+
+def export_note(plan: RunPlan) -> Iterator[str]:
+    """Yield a sentence if the boundaries of the best layout become a part of the model."""
+    layout = plan.best.layout
+    places = replace(plan.chosen.layout, stages=layout.stages, layers_per_stage=list(layout.layers))
+    if model_boundaries(plan.costs.model, plan.chosen.codec, places):
+        yield (
+            "The export will need transformers with trust_remote_code=True, and vLLM and llama.cpp will not load it, "
+            f"because above {FULL_WIDTH_RATIO}x the narrow boundaries of `transform` become a part of the model."
+        )
+
+
+def round_account(planned: PlannedLayout) -> str:
+    """Return what the time of a round is spent on, for a forecast without a timeline."""
+    forecast = planned.forecast
+    steps = planned.step.round_steps
+    what = "A step" if steps == 1 else f"A round of {steps:.3g} steps"
+    return (
+        f"{what} takes {duration(steps * forecast.seconds)}: {duration(steps * forecast.pipeline.seconds)} for its "
+        f"microbatches, {duration(steps * forecast.averaging_s)} for the average, and "
+        f"{duration(steps * forecast.agreement_s)} for updates and votes."
+    )
 
 
 def _table(*columns: str, gap: int = 2) -> Table:
@@ -109,7 +140,11 @@ def limits(plan: RunPlan) -> str:
 def _why_unfit(plan: RunPlan) -> str:
     layout = plan.config.layout
     there = len(plan.participants)
-    if (needed := layout.stages * layout.replicas) > there:
+    needed = layout.stages * layout.replicas
+    in_lab = sum(one.lab is not None for one in plan.participants)
+    if plan.best.lab_traffic is not None and needed > in_lab:
+        return f"it starts {needed:,} founders with a card, and the lab has {in_lab:,}"
+    if needed > there:
         return f"it needs {needed:,} participants, not {there:,}"
     return f"with layout.stages={layout.stages}, its stages do not fit into the participants' memory"
 
@@ -125,6 +160,8 @@ def describe_limit(planned: PlannedLayout, plan: RunPlan) -> str:
             what = f"{'uplink' if limit.uplink else 'downlink'} of {name} (stage {limit.stage})"
         case LimitKind.AVERAGING:
             what = f"averaging in stage {limit.stage}"
+        case LimitKind.LAB_LINK:
+            what = f"the lab's {'uplink' if limit.uplink else 'downlink'}"
         case LimitKind.LATENCY:
             what = "waiting for messages on their way"
         case LimitKind.FILLING:
@@ -151,7 +188,10 @@ def reason(plan: RunPlan) -> str:
                 what = "reaching a loss"
             text += f" With {other.layout.stages}, {what} takes {share(abs(longer))} "
             text += "longer." if longer >= 0 else "less time: too little for more stages."
-    if spare := len(plan.participants) - len(best.members):
+    # The notes on founders say why some of a lab's machines stay unused.
+    placed = set(best.members)
+    unused = [one for number, one in enumerate(plan.participants) if number not in placed]
+    if spare := sum(best.lab_traffic is None or one.lab is None for one in unused):
         verb = "is" if spare == 1 else "are"
         costs_loss = plan.chosen.averaging.has_local_steps and best.token_factor > 1 and not plan.fastest
         what = "reaching a loss" if costs_loss else "a step"
@@ -191,7 +231,7 @@ def _short_rounds_note(plan: RunPlan) -> Iterator[str]:
 
 
 def _more_machines_note(plan: RunPlan) -> Iterator[str]:
-    if len(plan.participants) < MANY_MACHINES:
+    if len(plan.participants) < MANY_MACHINES or plan.best.lab_traffic is not None:
         return
     if plan.best.token_factor > 1:
         hint = "" if plan.fastest else " --fastest ranks by tokens/s instead."
@@ -308,7 +348,8 @@ def best_settings(plan: RunPlan) -> str:
 def _changes(plan: RunPlan) -> Table:
     table = _table("other settings", "tokens/s", "training")
     for change in plan.changes:
-        table.add_row(change.settings, f"× {change.speed:.2f}", change.effect)
+        speed = f"× {change.speed:.2f}" if change.speed >= 0.005 else "< 0.01"
+        table.add_row(change.settings, speed, change.effect)
     return table
 
 

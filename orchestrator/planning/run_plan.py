@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import combinations
 
@@ -13,16 +13,18 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.chat_speed import chat_tokens_per_s
 from orchestrator.planning.fitting import chosen_settings, fitted, is_tight, variants, with_type
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout, RunLayout
-from orchestrator.planning.layouts.loss_table import MANY_REPLICAS_SETTINGS, token_factor
+from orchestrator.planning.layouts.lab_placement import LabPlacements
+from orchestrator.planning.layouts.loss_table import MANY_REPLICAS_SETTINGS, ratio_excess, token_factor
+from orchestrator.planning.layouts.open_forecasts import OpenForecasts, forecasts_for, lab_of
 from orchestrator.planning.layouts.placement import Groups, PlacementSearch
 from orchestrator.planning.layouts.search import find_layouts, has_layout
 from orchestrator.planning.layouts.stage_costs import StageCosts, extra_rounds
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.traffic_settings import (
-    RATIO_EXCESS,
     best_seconds,
     changed_traffic_settings,
+    tried_ratios,
     with_traffic_settings,
     with_tuning_settings,
 )
@@ -31,7 +33,7 @@ from orchestrator.planning.unsplit import Unsplit, best_single, whole_replicas
 from orchestrator.telemetry.format.architecture import architecture_lines
 from sharding.codecs.formats import Direction, message_format
 from sharding.codecs.preparation import SLOW_CALIBRATION_WIDTH
-from sharding.config import AveragingConfig, CodecConfig
+from sharding.config import CodecConfig
 from sharding.plan.partition import partition
 
 LARGER_STEPS = 4
@@ -65,7 +67,7 @@ def configured_run(
             emulate.up_mbps, emulate.down_mbps, emulate.delay_ms + emulate.jitter_ms / 2
         )
         speed = costs.flops_per_s(stage, emulate.tokens_per_s) if emulate.tokens_per_s else flops
-        participants.append(PlannedParticipant(f"participant-{number}", speed, connection=connection))
+        participants.append(PlannedParticipant(f"participant-{number}", speed, connection=connection, stay_s=math.inf))
     replicas = layout.replicas
     groups = tuple(tuple(range(stage.index * replicas, (stage.index + 1) * replicas)) for stage in stages)
     train = config.train
@@ -87,14 +89,29 @@ class SettingChange:
 def setting_changes(
     config: RunConfig, participants: Sequence[PlannedParticipant], layout: RunLayout
 ) -> list[SettingChange]:
-    """Return what other settings would do to the speed of a layout."""
-    before = _seconds(config, participants, layout)
+    """Return what other settings would do to the speed of a layout, of those that `train` accepts with it."""
+    before = _seconds(forecasts_for(config, participants), layout)
     found = []
+    for settings, changed, effect in (*_other_codecs(config, layout), *_other_averages(config, layout)):
+        if (forecasts := forecasts_for(changed, participants)).starts(layout):
+            found.append(SettingChange(settings, effect, before / _seconds(forecasts, layout)))
+    train = dataclasses.replace(config.train, num_microbatches=LARGER_STEPS * config.train.num_microbatches)
+    forecasts = forecasts_for(dataclasses.replace(config, train=train), participants)
+    for settings, larger in _larger_steps(layout):
+        if forecasts.starts(larger) and forecasts.fits_memory(larger):
+            speed = LARGER_STEPS * before / _seconds(forecasts, larger)
+            found.append(SettingChange(settings, "fewer updates for the same tokens", speed))
+            break
+    return found
+
+
+def _other_codecs(config: RunConfig, layout: RunLayout) -> Iterator[tuple[str, RunConfig, str]]:
+    """Yield the settings of each, the config with them, and their effect on training."""
     transforms = [("codec.name=transform", CodecConfig("transform"), "the model learns less from a token")]
     if config.codec.name == "transform":
         transforms = [
             (f"codec.ratio={ratio:g}", CodecConfig("transform", ratio=ratio), f"costs {100 * excess:.1f} % of loss")
-            for ratio, excess in RATIO_EXCESS.items()
+            for ratio, excess in ((one, ratio_excess(one)) for one in tried_ratios(config))
         ]
     if config.model.is_pretrained:
         by_ratio = "codec.bits=0" if config.codec.even_bits else "codec.name=transform"
@@ -108,24 +125,32 @@ def setting_changes(
         *transforms,
     ):
         if layout.stages > 1 and not _is_used(codec, config):
-            after = _seconds(dataclasses.replace(config, codec=codec), participants, layout)
-            found.append(SettingChange(settings, effect, before / after))
-    if config.averaging.has_local_steps and max(map(len, layout.groups)) > 1:
-        half = max(1, config.averaging.interval // 2)
-        for settings, averaging, effect in (
-            (f"averaging.interval={half}", dataclasses.replace(config.averaging, interval=half), "less loss"),
-            ("averaging.interval=1 averaging.bits=32", AveragingConfig(), "averages are exact"),
-        ):
-            after = _seconds(dataclasses.replace(config, averaging=averaging), participants, layout)
-            found.append(SettingChange(settings, effect, before / after))
-    number = LARGER_STEPS * layout.num_microbatches
-    train = dataclasses.replace(config.train, num_microbatches=LARGER_STEPS * config.train.num_microbatches)
-    after = _seconds(
-        dataclasses.replace(config, train=train), participants, dataclasses.replace(layout, num_microbatches=number)
-    )
-    settings = f"train.num_microbatches={number}"
-    found.append(SettingChange(settings, "fewer updates for the same tokens", LARGER_STEPS * before / after))
-    return found
+            yield settings, dataclasses.replace(config, codec=codec), effect
+
+
+def _other_averages(config: RunConfig, layout: RunLayout) -> Iterator[tuple[str, RunConfig, str]]:
+    """Yield the same for ways to average."""
+    own = config.averaging
+    if not own.has_local_steps or max(map(len, layout.groups)) == 1:
+        return
+    half = max(1, own.interval // 2)
+    changes = [(f"averaging.interval={half}", dataclasses.replace(own, interval=half), "less loss")]
+    if own.bits == 2:
+        changes.append(("averaging.bits=4", dataclasses.replace(own, bits=4), "slightly less loss"))
+    exact = dataclasses.replace(own, interval=1, bits=32)
+    changes.append(("averaging.interval=1 averaging.bits=32", exact, "averages are exact"))
+    for settings, averaging, effect in changes:
+        yield settings, dataclasses.replace(config, averaging=averaging), effect
+
+
+def _larger_steps(layout: RunLayout) -> Iterator[tuple[str, RunLayout]]:
+    """Yield layouts with `LARGER_STEPS` times the tokens. A plan holds only so many microbatches, so they grow."""
+    for growth in (size for size in range(1, LARGER_STEPS + 1) if LARGER_STEPS % size == 0):
+        number = layout.num_microbatches * LARGER_STEPS // growth
+        size = layout.microbatch_size * growth
+        settings = [f"train.num_microbatches={number}"] if number != layout.num_microbatches else []
+        settings += [f"train.microbatch_size={size}"] if growth > 1 else []
+        yield " ".join(settings), dataclasses.replace(layout, num_microbatches=number, microbatch_size=size)
 
 
 def _is_used(codec: CodecConfig, config: RunConfig) -> bool:
@@ -133,8 +158,9 @@ def _is_used(codec: CodecConfig, config: RunConfig) -> bool:
     return all(message_format(codec, config.model, way) == message_format(used, config.model, way) for way in Direction)
 
 
-def _seconds(config: RunConfig, participants: Sequence[PlannedParticipant], layout: RunLayout) -> float:
-    forecasts = LayoutForecasts(config, participants)
+def _seconds(forecasts: LayoutForecasts, layout: RunLayout) -> float:
+    if not forecasts.simulates:
+        return forecasts.forecast(layout).cost_s(fastest=True)
     return float(forecasts.estimate(layout.layers, layout.groups, [layout.num_microbatches])[0])
 
 
@@ -187,13 +213,16 @@ class RunPlan:
         return steps * planned.forecast.seconds + extra_rounds(config, steps) * averaging_s
 
     def seconds_to_loss(self, planned: PlannedLayout) -> float:
-        """Return how long a layout takes to the loss that the run's tokens give with exact averages and no codec."""
-        return self.seconds(planned) * planned.token_factor
+        """Return how long a layout takes to the loss that the run's tokens give with exact averages and no codec.
+
+        For an open run, that counts churn.
+        """
+        return self.seconds(planned) * planned.token_factor / planned.goodput
 
     def gain_of_doubling(self) -> float:
         """Return how many times as soon the best layout would reach a loss with two of each of its machines."""
         layout = self.best.layout
-        forecasts = LayoutForecasts(self.chosen, self.participants)
+        forecasts = forecasts_for(self.chosen, self.participants)
 
         def learning_s(groups: Groups) -> float:
             step_s = float(forecasts.estimate(layout.layers, groups, [layout.num_microbatches])[0])
@@ -236,7 +265,7 @@ def plan_run(
     else:
         layout = _configured_layout(config, participants)
     total = tokens or run_tokens(config)
-    as_given = LayoutForecasts(config, participants)
+    as_given = forecasts_for(config, participants)
     fitting = config
     typed = config if given is None else with_type(config, participants, given)
     participants = machines = in_bf16 if in_bf16 and typed is not config else participants
@@ -244,10 +273,10 @@ def plan_run(
         fitting = _fitted(typed, machines, given, total / step_tokens(config), kept)
     own = MANY_REPLICAS_SETTINGS.keys() if given is None else MANY_REPLICAS_SETTINGS.keys() & set(given)
     traffic = with_traffic_settings(fitting, participants, total / step_tokens(config), {*kept, *own}, fastest=fastest)
-    forecasts = LayoutForecasts(traffic, participants)
+    forecasts = forecasts_for(traffic, participants)
     layouts = find_layouts(traffic, participants, fastest=fastest)
     if not layouts:
-        raise ConfigError("\n".join([_why_nothing_fits(config, len(participants)), *architecture_lines(config.model)]))
+        raise ConfigError("\n".join([_why_nothing_fits(config, participants), *architecture_lines(config.model)]))
     configured = as_given.forecast(layout) if layout is not None and as_given.fits_memory(layout) else None
     if configured is not None and traffic == config and configured.cost_s(fastest) <= layouts[0].cost_s(fastest):
         layouts = [configured, *(one for one in layouts if one.layout.stages != configured.layout.stages)]
@@ -296,9 +325,16 @@ def _fitted(
     return chosen(machines, min(best_seconds(chosen(pair), pair, steps, kept) for pair in pairs))
 
 
-def _why_nothing_fits(config: RunConfig, participants: int) -> str:
-    stages = min(participants, config.model.num_layers)
+def _why_nothing_fits(config: RunConfig, participants: Sequence[PlannedParticipant]) -> str:
+    stages = min(len(participants), config.model.num_layers)
     share = config.layout.max_model_share
+    in_lab = sum(one.lab is not None for one in participants)
+    if config.layout.reserved_stages and 0 < in_lab < config.model.num_layers and in_lab < len(participants):
+        return (
+            "No layout fits: an open run begins with one of the lab's machines in each stage, and the lab has "
+            f"{in_lab}. With so few stages, one is larger than the memory or layout.max_model_share={share:g} allow. "
+            "Add machines to the lab, list each of its cards as a machine, or use a smaller model."
+        )
     if stages < 2 and share < 1:
         return (
             f"No layout fits: with layout.max_model_share={share:g}, a run needs two participants or more, and a model "
@@ -322,6 +358,8 @@ def step_tokens(config: RunConfig) -> int:
 
 def _configured_layout(config: RunConfig, participants: Sequence[PlannedParticipant]) -> RunLayout | None:
     """Return the layout of the config with the best places for the participants; None if it does not fit them."""
+    if config.layout.reserved_stages and lab_of(participants):
+        return LabPlacements(config, OpenForecasts(config, participants)).configured()
     layout = config.layout
     train = config.train
     costs = StageCosts(config)

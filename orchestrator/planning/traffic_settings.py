@@ -5,15 +5,18 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
+from itertools import product
 from typing import Any
 
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.loss_table import (
+    FLOWING_EXCESS,
     MANY_REPLICAS_SETTINGS,
+    averaging_excess,
+    averaging_factor,
     extrapolated,
-    local_steps_excess,
     many_replicas_settings,
-    token_factor,
+    ratio_excess,
 )
 from orchestrator.planning.layouts.loss_table import RATIO_EXCESS as RATIO_EXCESS
 from orchestrator.planning.layouts.search import best_estimates, least_costs
@@ -26,6 +29,9 @@ MIN_ROUNDS = 20
 """The fewest rounds of a run, for an interval above the first: no training run with fewer was measured."""
 RATIOS = (16.0, 64.0)
 """The ratios of `transform` for a new model; those that `scripts/bench codecs` measures."""
+FLOWING_RATIOS = (*RATIOS, 128.0)
+FLOWING_BITS = (4, 2)
+"""A new model in flowing rounds tries these, and also the shorter intervals of `FLOWING_EXCESS`."""
 LOCAL_STEPS_EXCESS = {(2, 32): 0.007, (4, 32): 0.024}
 """(replicas, interval) -> loss above that with exact averaging, with 4 bits.
 
@@ -139,20 +145,36 @@ def _has_free_ratio(config: RunConfig) -> bool:
     return config.codec.name == "transform" and not config.model.is_pretrained
 
 
+def _is_flowing_pretraining(config: RunConfig) -> bool:
+    """Only for this kind of run were the strongest settings measured together."""
+    return config.averaging.flowing and bool(config.layout.reserved_stages) and not config.model.is_pretrained
+
+
+def tried_ratios(config: RunConfig) -> tuple[float, ...]:
+    """Return the ratios of `transform` that a plan compares for a new model."""
+    return FLOWING_RATIOS if _is_flowing_pretraining(config) else RATIOS
+
+
 def _codecs(config: RunConfig, kept: Collection[str]) -> Iterator[RunConfig]:
-    yield config
+    own = config.codec.ratio
+    ratios = {own}
     if _has_free_ratio(config) and "codec.ratio" not in kept:
-        for ratio in RATIOS:
-            if ratio > config.codec.ratio:
-                yield replace(config, codec=replace(config.codec, ratio=ratio))
+        # The config of an open run has the highest ratio, which faster contributors do not need.
+        ratios |= {ratio for ratio in tried_ratios(config) if ratio > own or _is_flowing_pretraining(config)}
+    for ratio in sorted(ratios):
+        yield config if ratio == own else replace(config, codec=replace(config.codec, ratio=ratio))
 
 
 def _averagings(config: RunConfig, steps: float, kept: Collection[str]) -> Iterator[RunConfig]:
     own = config.averaging
     longer = [one for one in INTERVALS if one == INTERVALS[0] or MIN_ROUNDS * one <= steps]
+    rounded = [(interval, 4) for interval in longer]
+    if _is_flowing_pretraining(config):
+        shorter = [interval for interval in FLOWING_EXCESS if interval < INTERVALS[0]]
+        rounded = list(product(shorter + longer, FLOWING_BITS))
     choices = {
         (own.interval if "averaging.interval" in kept else interval, own.bits if "averaging.bits" in kept else bits)
-        for interval, bits in [(1, 32), (1, 8), *((one, 4) for one in longer)]
+        for interval, bits in [(1, 32), (1, 8), *rounded]
     }
     yield config
     for interval, bits in sorted(choices - {(own.interval, own.bits)}):
@@ -190,12 +212,12 @@ def loss_costs(config: RunConfig, stages: int, replicas: int) -> list[str]:
             "measured with a large model, so watch the first losses."
         )
     elif averaging.has_local_steps and replicas > 1:
-        excess = local_steps_excess(config.optimizer.name, replicas, averaging.interval)
+        excess = averaging_excess(config, replicas)
         beyond = " and ".join(extrapolated(config, replicas))
         found.append(
             f"Local steps cost loss: {100 * excess:.1f} % with {replicas} replicas and interval {averaging.interval}, "
             f"by the measurements on a small model{f', extrapolated to {beyond}' if beyond else ''}. Making up for it "
-            f"takes {token_factor(config, 1, replicas):.2f} times the tokens."
+            f"takes {averaging_factor(config, replicas):.2f} times the tokens."
         )
         if config.optimizer.name == "adamw" and config.optimizer.beta2 < HOME_BETA2:
             found[-1] += (
@@ -206,6 +228,9 @@ def loss_costs(config: RunConfig, stages: int, replicas: int) -> list[str]:
     elif averaging.bits < 32 and replicas > 1:
         found.append(f"averaging.bits={averaging.bits} rounds the gradients, so runs differ slightly from exact ones.")
     if _has_free_ratio(config) and stages > 1 and ratio >= RATIOS[0]:
-        measured = ", ".join(f"{100 * excess:.1f} % at {one:g}" for one, excess in RATIO_EXCESS.items())
+        shown = [one for one in RATIO_EXCESS if one <= max(ratio, *tried_ratios(config))]
+        measured = ", ".join(f"{100 * RATIO_EXCESS[one]:.1f} % at {one:g}" for one in shown)
+        if ratio > max(RATIO_EXCESS):
+            measured += f", and by extrapolation {100 * ratio_excess(ratio):.1f} % at {ratio:g}"
         found.append(f"codec.ratio={ratio:g} costs loss: for a small model {measured}.")
     return found

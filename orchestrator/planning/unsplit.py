@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from orchestrator.config.run_config import RunConfig
+from orchestrator.planning.closed_run import differing_settings, without_contributors
 from orchestrator.planning.fitting import chosen_settings, fitted
 from orchestrator.planning.layouts.search import unsplit_estimate
 from orchestrator.planning.machines.participant import PlannedParticipant
@@ -24,13 +25,15 @@ class Unsplit:
 
 def whole_replicas(config: RunConfig, machines: Sequence[PlannedParticipant], given: Collection[str]) -> Unsplit | None:
     """Return the speed of these machines as replicas of a single stage; None if the model does not fit them all."""
-    whole = replace(config, layout=replace(config.layout, max_model_share=1.0))
+    closed = without_contributors(config)
+    whole = replace(closed, layout=replace(closed.layout, max_model_share=1.0))
     seconds = partial(unsplit_estimate, participants=machines)
     chosen = fitted(whole, machines, given, seconds)
     if (step_s := seconds(chosen)) == math.inf:
         return None
     train = config.train
-    settings = {"layout.stages": 1, "layout.max_model_share": 1, **chosen_settings(whole, chosen)}
+    settings = {"layout.stages": "1", "layout.max_model_share": "1"}
+    settings |= differing_settings(config, closed) | chosen_settings(whole, chosen)
     return Unsplit(
         tuple(one.name for one in machines),
         train.num_microbatches * train.microbatch_size * train.seq_len / step_s,

@@ -37,7 +37,7 @@ class Family:
         self._search = search
         self._count = count
         self._trials = REFINEMENTS // count if is_swept else 0
-        self._replicas = _spread(1, count // stages, REPLICA_GROWTH)
+        self._replicas = spread(1, count // stages, REPLICA_GROWTH)
         self._coarse = [one for one in self._replicas if is_swept or count / 2 <= stages * one]
         self._equal: dict[int, Placement] = {}
         self._capped: dict[int, list[Placement]] = {}
@@ -85,16 +85,16 @@ def families(config: RunConfig, forecasts: LayoutForecasts) -> list[Family]:
     search = PlacementSearch(participants, layers, forecasts.costs.of, config.model, fits)
     most = min(layers, count, 2 if config.codec.even_bits else count)
     fewest = 1 if config.layout.max_model_share >= 1 else 2
-    searches = [*((search.among(pool), len(pool)) for pool in _pools(participants)[1:]), (search, count)]
+    searches = [*((search.among(pool), len(pool)) for pool in pools_of(participants)[1:]), (search, count)]
     return [
         Family(among, stages, size, is_swept=size == count or count <= FEW_MACHINES)
-        for stages in _spread(fewest, most, STAGE_GROWTH)
+        for stages in spread(fewest, most, STAGE_GROWTH)
         for among, size in searches
         if size >= stages
     ]
 
 
-def _pools(participants: Sequence[PlannedParticipant]) -> list[frozenset[int]]:
+def pools_of(participants: Sequence[PlannedParticipant]) -> list[frozenset[int]]:
     """Return all participants, and those that are left without the slower links, or without the slower devices.
 
     The limits are powers of two. So a further machine moves none, and can always be left out with its like.
@@ -107,7 +107,7 @@ def _pools(participants: Sequence[PlannedParticipant]) -> list[frozenset[int]]:
     return list(dict.fromkeys(pools))
 
 
-def _spread(first: int, last: int, growth: float) -> list[int]:
+def spread(first: int, last: int, growth: float) -> list[int]:
     """Return the numbers of a range, the larger the fewer, and always its ends."""
     numbers = list[int]()
     number = first

@@ -19,6 +19,7 @@ from orchestrator.planning.layouts.loss_table import token_factor
 from orchestrator.planning.layouts.placement import Floats, Groups, Placement, StageCost, stages_of
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import PlannedParticipant
+from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes, PipelineTimes, StageReplica
 from orchestrator.planning.steps.planned_step import (
     PlannedStep,
@@ -144,6 +145,18 @@ class RunLayout:
 
 
 @dataclass(frozen=True)
+class LabTraffic:
+    """The bytes of a mean step that pass a lab's connection to the internet."""
+
+    connection: HomeConnection
+    sent: float
+    """The activations and gradients that leave the lab."""
+    received: float
+    averaged: float
+    """What the lab sends for averages. It receives about as much."""
+
+
+@dataclass(frozen=True)
 class PlannedLayout:
     """A layout, and its simulated step."""
 
@@ -156,14 +169,18 @@ class PlannedLayout:
     """The tokens of one step."""
     token_factor: float = 1.0
     """How many times as many tokens it needs for a loss as exact averaging without a codec; see `loss_table.py`."""
+    goodput: float = 1.0
+    """The share of its speed that churn leaves an open run; see `churn.py`."""
+    lab_traffic: LabTraffic | None = None
+    """None unless the run is open and has a lab."""
 
     def cost_s(self, fastest: bool = False) -> float:
         """Return by what layouts are ranked: the time to learn as much as in one exact step, or else that of a step."""
-        return self.forecast.seconds * (1.0 if fastest else self.token_factor)
+        return self.forecast.seconds * (1.0 if fastest else self.token_factor) / self.goodput
 
     @property
     def tokens_per_s(self) -> float:
-        """Speed of the run."""
+        """Speed of the run while nobody leaves."""
         return self.tokens / self.forecast.seconds
 
 
@@ -175,6 +192,9 @@ class LayoutForecasts:
         participants: all that may take part.
         pipelines: keeps simulations, which configs can share if they differ only in how they average.
     """
+
+    simulates = True
+    """Whether `forecast` is a simulation, which takes long, and only samples a large step."""
 
     def __init__(
         self,
@@ -267,9 +287,12 @@ class LayoutForecasts:
 
     def starts(self, layout: RunLayout) -> bool:
         """Whether `train` accepts the config with this layout, and has room for those who join it."""
+        return self._starts_with(layout, layout.replicas)
+
+    def _starts_with(self, layout: RunLayout, replicas: int) -> bool:
         config = self._config
         places = dataclasses.replace(
-            config.layout, stages=layout.stages, replicas=layout.replicas, layers_per_stage=list(layout.layers)
+            config.layout, stages=layout.stages, replicas=replicas, layers_per_stage=list(layout.layers)
         )
         run = dataclasses.replace(config, layout=places, train=layout.applied_to(config.train))
         try:

@@ -1,12 +1,14 @@
 """What local steps and the codec cost a new model: the measured loss, and the further tokens that make up for it.
 
 An excess is relative: 0.024 means 2.4 % more loss. All figures come from small models (benchmarks/STUDIES.md), and are
-interpolated. Those of local steps are also extrapolated (see `extrapolated`); the codec's stays flat above ratio 64.
+interpolated and extrapolated (see `extrapolated`). `large_models.py` has what papers say about large ones.
 """
 
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
+from collections.abc import Mapping
 from typing import Final
 
 import numpy as np
@@ -24,10 +26,24 @@ quantised to 4 bits. The figures up to 4 replicas are from `scripts/bench averag
 SHORT_INTERVAL = 8
 INTERVAL_EXCESS = {SHORT_INTERVAL: 0.061, MEASURED_INTERVAL: 0.165}
 """Interval -> the same with Muon and 32 replicas, on another seed. Only their ratio is used."""
+FLOWING_EXCESS: Final[dict[int, dict[int, float]]] = {
+    8: {32: 0.081},
+    16: {4: 0.018, 16: 0.072, 32: 0.119},
+    32: {4: 0.046, 16: 0.137, 32: 0.202},
+}
+"""Interval -> replicas -> the same in flowing rounds with the settings of `open_8b.yaml`, but with 4 bits. It needs two
+intervals or more. One with a single entry takes its shape from the fullest row. Plans try no shorter interval."""
+TWO_BIT_EXCESS = 0.003
+"""The loss with averages of 2 bits, above that with 4."""
 HALF_TOKENS_EXCESS = 0.097
-"""The loss of exact averaging with half the steps, above that with all."""
-RATIO_EXCESS = {16.0: 0.033, 64.0: 0.036}
-"""`codec.ratio` of `transform` -> loss above that without compression (`scripts/bench codecs`)."""
+"""In the study of replicas: the loss of exact averaging with half the steps, above that with all."""
+
+RATIO_EXCESS = {16.0: 0.033, 64.0: 0.036, 128.0: 0.045}
+"""`codec.ratio` of `transform`, ascending -> loss above that without compression."""
+CODEC_HALF_TOKENS_EXCESS = 0.097
+"""In the study of the codec: the loss without compression with half the steps, above that with all."""
+LEAST_DOUBLING_EXCESS = 0.005
+"""Beyond the table, each doubling of the ratio adds as much as the last one in it, and at least this much."""
 
 MOST_REPLICAS = max(EXCESS["muon"])
 MANY_REPLICAS_SETTINGS: Final[dict[str, str | float]] = {
@@ -53,22 +69,87 @@ def local_steps_excess(optimizer: str, replicas: int, interval: int) -> float:
     """Return the loss above that of exact averaging. It is linear in log(replicas), and a power of the interval."""
     if interval == 1:
         return 0.0
-    measured = EXCESS.get(optimizer, EXCESS["adamw"])
-    doublings = np.log2(list(measured)).tolist()
-    losses = list(measured.values())
-    slope = (losses[-1] - losses[-2]) / (doublings[-1] - doublings[-2])
-    excess = float(np.interp(math.log2(replicas), doublings, losses))
-    excess += slope * max(0.0, math.log2(replicas) - doublings[-1])
+    excess = _by_replicas(EXCESS.get(optimizer, EXCESS["adamw"]), replicas)
     growth = INTERVAL_EXCESS[MEASURED_INTERVAL] / INTERVAL_EXCESS[SHORT_INTERVAL]
     power = math.log(growth, MEASURED_INTERVAL / SHORT_INTERVAL)
     return float(excess * math.pow(interval / MEASURED_INTERVAL, power))
 
 
+def flowing_excess(replicas: int, interval: int) -> float:
+    """Return the same in flowing rounds with Muon. Between two rows of the table, it is a power of the interval."""
+    if interval == 1 or replicas == 1:
+        return 0.0
+    intervals = sorted(FLOWING_EXCESS)
+    at = min(max(1, bisect_left(intervals, interval)), len(intervals) - 1)
+    shorter, longer = intervals[at - 1 : at + 1]
+    below = _flowing_row(shorter, replicas)
+    above = _flowing_row(longer, replicas)
+    return below * math.pow(above / below, math.log(interval / shorter, longer / shorter))
+
+
+def _flowing_row(interval: int, replicas: int) -> float:
+    row = FLOWING_EXCESS[interval]
+    if len(row) > 1:
+        return _by_replicas({1: 0.0, **row}, replicas)
+    fullest = {1: 0.0, **max(FLOWING_EXCESS.values(), key=len)}
+    ((measured, excess),) = row.items()
+    return excess * _by_replicas(fullest, replicas) / _by_replicas(fullest, measured)
+
+
+def _by_replicas(measured: Mapping[int, float], replicas: int) -> float:
+    """Return the value of a row, which is linear in log(replicas), also beyond its end."""
+    doublings = np.log2(list(measured)).tolist()
+    losses = list(measured.values())
+    slope = (losses[-1] - losses[-2]) / (doublings[-1] - doublings[-2])
+    excess = float(np.interp(math.log2(replicas), doublings, losses))
+    return float(excess + slope * max(0.0, math.log2(replicas) - doublings[-1]))
+
+
+def _has_flowing_table(config: RunConfig) -> bool:
+    return config.averaging.flowing and bool(config.layout.reserved_stages) and config.optimizer.name == "muon"
+
+
+def averaging_excess(config: RunConfig, replicas: int) -> float:
+    """Return the loss that a config's way of averaging costs this many replicas."""
+    averaging = config.averaging
+    if _has_flowing_table(config):
+        excess = flowing_excess(replicas, averaging.interval)
+    else:
+        excess = local_steps_excess(config.optimizer.name, replicas, averaging.interval)
+    if averaging.bits == 2 and replicas > 1:
+        excess = (1 + excess) * (1 + max(0.0, TWO_BIT_EXCESS)) - 1
+    return excess
+
+
+def ratio_excess(ratio: float) -> float:
+    """Return the loss that `transform` costs at a ratio. Below the lowest measured one, it falls to none at ratio 1."""
+    doublings = np.log2([1, *RATIO_EXCESS])
+    losses = np.maximum.accumulate([0, *RATIO_EXCESS.values()])  # by chance, a stronger codec can measure better
+    slope = max(LEAST_DOUBLING_EXCESS, (losses[-1] - losses[-2]) / (doublings[-1] - doublings[-2]))
+    beyond = max(0.0, math.log2(ratio) - doublings[-1])
+    return float(np.interp(math.log2(ratio), doublings, losses) + slope * beyond)
+
+
 def codec_excess(config: RunConfig, stages: int) -> float:
-    """Return the loss that `transform` costs. Below the lowest measured ratio, it falls to none at ratio 1."""
+    """Return the loss that a config's codec costs."""
     if config.codec.name != "transform" or stages == 1:
         return 0.0
-    return float(np.interp(math.log(config.codec.ratio), np.log([1, *RATIO_EXCESS]), [0, *RATIO_EXCESS.values()]))
+    return ratio_excess(config.codec.ratio)
+
+
+def tokens_for(excess: float, half_tokens_excess: float) -> float:
+    """Return how many times as many tokens make up for an excess, where half the tokens would cost the second one."""
+    return math.pow(2, math.log(1 + excess, 1 + half_tokens_excess))
+
+
+def averaging_factor(config: RunConfig, replicas: int) -> float:
+    """Return the part of `token_factor` that makes up for the way of averaging."""
+    return tokens_for(averaging_excess(config, replicas), HALF_TOKENS_EXCESS)
+
+
+def codec_factor(config: RunConfig, stages: int) -> float:
+    """Return the part of `token_factor` that makes up for the codec."""
+    return tokens_for(codec_excess(config, stages), CODEC_HALF_TOKENS_EXCESS)
 
 
 def token_factor(config: RunConfig, stages: int, replicas: int) -> float:
@@ -78,12 +159,19 @@ def token_factor(config: RunConfig, stages: int, replicas: int) -> float:
     """
     if config.model.is_pretrained:
         return 1.0
-    local = local_steps_excess(config.optimizer.name, replicas, config.averaging.interval)
-    return math.pow(2, math.log((1 + local) * (1 + codec_excess(config, stages)), 1 + HALF_TOKENS_EXCESS))
+    return averaging_factor(config, replicas) * codec_factor(config, stages)
 
 
 def extrapolated(config: RunConfig, replicas: int) -> list[str]:
     """Return in which respects a run with local steps lies beyond the table."""
-    found = [f"more than {MOST_REPLICAS} replicas"] * (replicas > MOST_REPLICAS)
-    found += [f"an interval above {MEASURED_INTERVAL}"] * (config.averaging.interval > MEASURED_INTERVAL)
+    most = MOST_REPLICAS
+    longest = MEASURED_INTERVAL
+    shortest = 1
+    if _has_flowing_table(config):
+        most = max(max(row) for row in FLOWING_EXCESS.values())
+        longest = max(FLOWING_EXCESS)
+        shortest = min(FLOWING_EXCESS)
+    found = [f"more than {most} replicas"] * (replicas > most)
+    found += [f"an interval above {longest}"] * (config.averaging.interval > longest)
+    found += [f"an interval below {shortest}"] * (config.averaging.interval < shortest)
     return found + [f"optimizer.name={config.optimizer.name}"] * (config.optimizer.name not in EXCESS)

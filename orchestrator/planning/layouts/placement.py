@@ -143,7 +143,7 @@ class PlacementSearch:
 
         A stage with `most` participants gets no more.
         """
-        rates = np.array([self._rates(stage) for stage in stages_of(placement.layers)])
+        rates = np.array([self.rates(stage) for stage in stages_of(placement.layers)])
         groups = [list(group) for group in placement.groups]
         spare = set(range(rates.shape[1])).difference(*groups)
         slowest = sorted((rate, stage) for stage, rate in enumerate(placement.rates))
@@ -163,7 +163,7 @@ class PlacementSearch:
         rows = [list(group) for group in groups]
 
         def rate(stage: StageSpec) -> float:
-            return float(self._rates(stage)[rows[stage.index]].sum())
+            return float(self.rates(stage)[rows[stage.index]].sum())
 
         apart = -1 if self._fits is None else 0  # `fits` may tell a club's host from equal machines
         kinds = tuple(tuple(sorted(-1 if one == apart else self._kinds[one] for one in group)) for group in groups)
@@ -179,18 +179,18 @@ class PlacementSearch:
         rows = [list(group) for group in placement.groups]
 
         def smallness(stage: StageSpec) -> float:
-            is_fast = self._rates(stage)[rows[stage.index]].sum() >= placement.rate
+            is_fast = self.rates(stage)[rows[stage.index]].sum() >= placement.rate
             cost = self._cost(stage)
             return 1 / (cost.averaged or cost.memory) if is_fast else 0.0
 
         return self._placement(balanced_layers(self._layers, len(rows), smallness, self._first), placement.groups)
 
     def _placement(self, layers: Sequence[int], groups: Groups) -> Placement:
-        rates = (self._rates(stage)[list(groups[stage.index])].sum() for stage in stages_of(layers))
+        rates = (self.rates(stage)[list(groups[stage.index])].sum() for stage in stages_of(layers))
         return Placement(tuple(layers), groups, tuple(map(float, rates)))
 
-    def _rates(self, stage: StageSpec) -> Floats:
-        """Return the tokens/s of every participant in a stage."""
+    def rates(self, stage: StageSpec) -> Floats:
+        """Return the tokens/s of every participant in a stage; `TOO_LARGE` for those that it does not fit."""
         key = (stage.stages, len(stage.layers), stage.embedding, stage.head, *layer_kinds(self._model, stage))
         if key not in self._known:
             cost = self._cost(stage)
@@ -209,7 +209,7 @@ class PlacementSearch:
         """Return the placement with these layers: the fastest participants are dealt to the stages, in turn from either
         end, and then some are exchanged."""
         stages = len(layers)
-        rates = np.array([self._rates(stage) for stage in stages_of(layers)])
+        rates = np.array([self.rates(stage) for stage in stages_of(layers)])
         fastest = np.argsort(-np.median(rates, axis=0), kind="stable")[: stages * replicas].reshape(replicas, stages)
         fastest[1::2] = fastest[1::2, ::-1]
         stage_of = np.full(rates.shape[1], -1)

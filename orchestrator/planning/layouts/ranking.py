@@ -13,7 +13,9 @@ from actors.steps.pipeline.schedules import schedule_of
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.candidates import Family
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
+from orchestrator.planning.layouts.lab_placement import LabPlacements
 from orchestrator.planning.layouts.loss_table import token_factor
+from orchestrator.planning.layouts.open_forecasts import OpenForecasts
 from orchestrator.planning.layouts.placement import Placement
 
 MAX_MICROBATCHES = 4096
@@ -86,6 +88,11 @@ class Ranking:
             self.add(family.coarse())
             if self._is_thorough and costs_tokens:  # else the plan would depend on where the machines' number falls
                 self._push(0.0, family.stages, _Range(family, 1, family.most))
+
+    def add_shortlist(self, placements: LabPlacements) -> None:
+        """Rank the layouts of a run that has a lab, too. Those that would take `longest` are left out."""
+        assert isinstance(self._forecasts, OpenForecasts)
+        self.add(placements.shortlist(self._forecasts, self._factor_of, self.longest))
 
     def only_below(self, longest: float) -> None:
         """Yield nothing that takes this long, of whatever number of stages."""

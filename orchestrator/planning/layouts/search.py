@@ -18,6 +18,8 @@ from checkpoint.compat.moved import moved_name
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.candidates import Family, families
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout, RunLayout
+from orchestrator.planning.layouts.lab_placement import LabPlacements
+from orchestrator.planning.layouts.open_forecasts import OpenForecasts, forecasts_for
 from orchestrator.planning.layouts.placement import Placement
 from orchestrator.planning.layouts.ranking import Ranking
 from orchestrator.planning.machines.participant import PlannedParticipant
@@ -44,10 +46,10 @@ def find_layouts(
     Empty if the participants do not have the memory for any, or `train` would accept none. With `fastest`, only the
     time of a step counts.
     """
-    forecasts = LayoutForecasts(config, participants)
+    forecasts = forecasts_for(config, participants)
     is_thorough = not config.model.is_pretrained
     ranking = Ranking(config, forecasts, fastest=fastest, is_thorough=is_thorough)
-    ranking.add_families(families(config, forecasts))
+    _add(ranking, _searched(config, forecasts))
     found: dict[int, PlannedLayout] = {}
     passes = 0
     rivals = _Budget()
@@ -61,11 +63,30 @@ def find_layouts(
             if has_enough:
                 break
             continue
-        skips_usual = _is_sampled(layout) and any(one.layout.max_in_flight for one in found.values())
+        is_deep = any(one.layout.max_in_flight for one in found.values())
+        skips_usual = forecasts.simulates and _is_sampled(layout) and is_deep
         planned = _simulated(forecasts, layout, skips_usual=skips_usual)
         found[layout.stages] = min(found.get(layout.stages, planned), planned, key=lambda one: one.cost_s(fastest))
         ranking.longest = min(ranking.longest, (1 + ESTIMATE_ERROR) * planned.cost_s(fastest)) if is_thorough else 0.0
     return sorted(found.values(), key=lambda one: one.cost_s(fastest))[:MAX_SIMULATED]
+
+
+def _searched(config: RunConfig, forecasts: LayoutForecasts) -> list[Family] | LabPlacements:
+    if isinstance(forecasts, OpenForecasts) and forecasts.lab is not None:
+        return LabPlacements(config, forecasts)
+    return families(config, forecasts)
+
+
+def _add(ranking: Ranking, searched: list[Family] | LabPlacements) -> None:
+    if isinstance(searched, LabPlacements):
+        ranking.add_shortlist(searched)
+    else:
+        ranking.add_families(searched)
+
+
+def least_open_cost(config: RunConfig, forecasts: OpenForecasts, longest: float = math.inf) -> float:
+    """Return the `cost_s` of an open run's best layout; infinity if none fits, or perhaps if it exceeds `longest`."""
+    return _least_cost(config, forecasts, _searched(config, forecasts), longest)
 
 
 def least_costs(
@@ -81,23 +102,26 @@ def least_costs(
         longest: a config that would take longer gets infinity.
         tolerance: so may one that takes this many times as long as another.
     """
-    searched = families(configs[0], LayoutForecasts(configs[0], participants))
+    searched = _searched(configs[0], forecasts_for(configs[0], participants))
     pipelines: dict[RunLayout, PipelineTimes] = {}
     costs = list[float]()
     for config in reversed(configs):
-        costs.append(_least_cost(config, LayoutForecasts(config, participants, pipelines), searched, longest))
+        costs.append(_least_cost(config, forecasts_for(config, participants, pipelines), searched, longest))
         longest = min(longest, tolerance * costs[-1])
     return costs[::-1]
 
 
-def _least_cost(config: RunConfig, forecasts: LayoutForecasts, searched: Sequence[Family], longest: float) -> float:
+def _least_cost(
+    config: RunConfig, forecasts: LayoutForecasts, searched: list[Family] | LabPlacements, longest: float
+) -> float:
     ranking = Ranking(config, forecasts, is_thorough=True)
-    ranking.add_families(searched)
-    ranking.only_below((1 + ESTIMATE_ERROR) * longest)
+    ranking.longest = (1 + ESTIMATE_ERROR) * longest
+    _add(ranking, searched)
+    ranking.only_below(ranking.longest)
     least = math.inf
     rivals = _Budget()
     for candidate in ranking:
-        if not rivals.allows(candidate.layout):
+        if not forecasts.simulates or not rivals.allows(candidate.layout):
             return candidate.estimate if least == math.inf else least
         least = min(least, _simulated(forecasts, candidate.layout).cost_s())
         ranking.longest = min(ranking.longest, (1 + ESTIMATE_ERROR) * least)
@@ -133,7 +157,8 @@ def _simulated(forecasts: LayoutForecasts, layout: RunLayout, *, skips_usual: bo
         return forecasts.forecast(layout)
     other = forecasts.forecast(deeper)
     planned = other if skips_usual else forecasts.forecast(layout)
-    worth = 0.0 if _is_sampled(layout) else WORTH_MEMORY  # no rival would make up for what the threshold costs
+    # In a sampled step or a formula, no rival would make up for what the threshold costs.
+    worth = WORTH_MEMORY if forecasts.simulates and not _is_sampled(layout) else 0.0
     return other if (1 + worth) * other.forecast.seconds < planned.forecast.seconds else planned
 
 
@@ -141,22 +166,34 @@ def best_estimates(
     configs: Sequence[RunConfig], participants: Sequence[PlannedParticipant], *, fastest: bool = False
 ) -> list[float]:
     """Return about the least `cost_s` with each of some configs that differ only in how they average."""
-    searched = families(configs[0], LayoutForecasts(configs[0], participants))
+    searched = _searched(configs[0], forecasts_for(configs[0], participants))
+    if isinstance(searched, LabPlacements):
+        return [_least_with_lab(config, participants, searched, fastest) for config in configs]
     placements = [one for family in searched for one in family.coarse()]
-    return [_least_estimate(config, LayoutForecasts(config, participants), placements, fastest) for config in configs]
+    return [_least_estimate(config, forecasts_for(config, participants), placements, fastest) for config in configs]
 
 
 def has_layout(config: RunConfig, participants: Sequence[PlannedParticipant]) -> bool:
     """Whether any layout fits. It stops at the first."""
-    forecasts = LayoutForecasts(config, participants)
-    placements = (one for family in families(config, forecasts) for one in family.coarse())
+    forecasts = forecasts_for(config, participants)
+    if isinstance(searched := _searched(config, forecasts), LabPlacements):
+        return _least_with_lab(config, participants, searched, fastest=True) < math.inf
+    placements = (one for family in searched for one in family.coarse())
     return any(_least_estimate(config, forecasts, [one]) < math.inf for one in placements)
 
 
 def unsplit_estimate(config: RunConfig, participants: Sequence[PlannedParticipant]) -> float:
     """Return about how long a step takes if each participant holds the whole model; infinity if one cannot."""
     placement = Placement((config.model.num_layers,), (tuple(range(len(participants))),), (math.inf,))
-    return _least_estimate(config, LayoutForecasts(config, participants), [placement])
+    return _least_estimate(config, forecasts_for(config, participants), [placement])
+
+
+def _least_with_lab(
+    config: RunConfig, participants: Sequence[PlannedParticipant], searched: LabPlacements, fastest: bool
+) -> float:
+    ranking = Ranking(config, OpenForecasts(config, participants), fastest=fastest)
+    ranking.add_shortlist(searched)
+    return next((one.estimate for one in ranking), math.inf)
 
 
 def _least_estimate(

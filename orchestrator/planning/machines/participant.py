@@ -7,6 +7,19 @@ from dataclasses import dataclass, field
 
 from orchestrator.planning.steps.connections import HomeConnection
 
+USUAL_STAY_S = 4 * 3600.0
+"""Half of the contributors are assumed to leave within this time."""
+
+
+@dataclass(frozen=True)
+class Lab:
+    """The site whose machines found an open run."""
+
+    internet: HomeConnection
+    """The connection to everybody else, which all its machines share."""
+    network: HomeConnection
+    """The connection of each of its machines to the others."""
+
 
 @dataclass(frozen=True)
 class PlannedParticipant:
@@ -32,3 +45,7 @@ class PlannedParticipant:
     """Whether it can compute with `model.frozen=nf4`."""
     memory_bytes_per_s: float = 0.0
     """How fast its devices read their memory; 0 if that is not known."""
+    lab: Lab | None = None
+    """The lab to which it belongs. Its `connection` is then an equal share of the lab's."""
+    stay_s: float = USUAL_STAY_S
+    """The median time for which it stays in an open run as a contributor."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal, TypeVar
 
 import yaml
 from annotated_types import Interval, Unit
@@ -20,7 +20,7 @@ from orchestrator.config.settings import fields_of
 from orchestrator.config.suggestions import quoted
 from orchestrator.config.written_values import whole_number
 from orchestrator.config.yaml_text import parse_yaml, read_yaml_text
-from orchestrator.planning.machines.participant import PlannedParticipant
+from orchestrator.planning.machines.participant import USUAL_STAY_S, Lab, PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
 
 GpuName = Literal[
@@ -39,6 +39,8 @@ GpuName = Literal[
     "rtx-5090",
 ]
 MAX_PARTICIPANTS = 10_000
+HOUR_S = 3600.0
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -106,10 +108,32 @@ class ParticipantEntry:
     """Time of a ping to other participants."""
     device: Literal["gpu", "cpu"] | None = None
     """With `tflops` or `tokens_per_s`: what computes. If not given: a GPU from 2 TFLOP/s on."""
+    main_memory_gib: Annotated[float, Interval(gt=0, le=1e6), Unit("GiB")] | None = None
+    """For an open run: the main memory that a machine with a GPU has free. If not given: no limit."""
+    stay_hours: Annotated[float, Interval(ge=0.1, le=1e6), Unit("hours")] = USUAL_STAY_S / HOUR_S
+    """For an open run: half of these contributors leave within this time, and others like them come."""
+
+
+@dataclass(frozen=True)
+class LabEntry:
+    """The connections of a lab. In a file, they stand beside its `machines`."""
+
+    up_mbps: Mbps = 0.0
+    """The uplink to the internet, which all its machines share. 0: unlimited."""
+    down_mbps: Mbps = 0.0
+    """The shared downlink. 0: unlimited."""
+    round_trip_ms: Milliseconds = 0.0
+    """Time of a ping to contributors."""
+    network_mbps: Mbps = 10_000.0
+    """The link of each machine to the lab's other ones. 0: unlimited."""
+    network_round_trip_ms: Milliseconds = 0.2
+    """Time of a ping within the lab."""
 
 
 _ENTRY: TypeAdapter[ParticipantEntry] = TypeAdapter(ParticipantEntry)
+_LAB: TypeAdapter[LabEntry] = TypeAdapter(LabEntry)
 SPEEDS = ("gpu", "tflops", "tokens_per_s")
+CONNECTION = ("up_mbps", "down_mbps", "round_trip_ms")
 
 
 def read_participants(
@@ -118,22 +142,41 @@ def read_participants(
     """Return the participants in a file. Raises ConfigError with the line of a mistake.
 
     Args:
-        path: of the file: a YAML list with the settings of `ParticipantEntry`.
+        path: of the file: a YAML list with the settings of `ParticipantEntry`. Or it has such a list as `contributors`,
+            and a `lab` with the settings of `LabEntry` and another such list as `machines`.
         flops_per_s: returns the speed in FLOP/s of a device that trains this many tokens per second.
         bf16: whether GPUs that have this type compute with it.
     """
-    entries = list(_entries(path))
-    names = [name for entry in entries for name in _names(entry)]
+    site, own, others = _contents(path)
+    names = [name for entry in (*own, *others) for name in _names(entry)]
     if len(names) > MAX_PARTICIPANTS:
         raise ConfigError(f"{path} has {len(names):,} participants, more than {MAX_PARTICIPANTS:,}.")
     name, times = Counter(names).most_common(1)[0]
     if times > 1:
         raise ConfigError(f"{path}: {times} participants have the name {quoted(name)}. Give each entry its own name.")
-    return [_participant(entry, name, flops_per_s, bf16) for entry in entries for name in _names(entry)]
+
+    def participants(entries: Sequence[ParticipantEntry]) -> list[PlannedParticipant]:
+        return [_participant(entry, name, flops_per_s, bf16) for entry in entries for name in _names(entry)]
+
+    if site is None:
+        return participants(others)
+    return _in_lab(participants(own), site, is_alone=not others) + participants(others)
 
 
-def _entries(path: str) -> Iterator[ParticipantEntry]:
-    """Yield the checked entries of a file."""
+def _in_lab(machines: Sequence[PlannedParticipant], site: LabEntry, *, is_alone: bool) -> list[PlannedParticipant]:
+    internet = HomeConnection.of_mbps(site.up_mbps, site.down_mbps, site.round_trip_ms / 2)
+    network = HomeConnection.of_mbps(site.network_mbps, site.network_mbps, site.network_round_trip_ms / 2)
+    lab = Lab(internet, network)
+    shared = replace(
+        internet,
+        up=min(network.up, internet.up / len(machines)),
+        down=min(network.down, internet.down / len(machines)),
+    )
+    return [replace(machine, lab=lab, connection=network if is_alone else shared) for machine in machines]
+
+
+def _contents(path: str) -> tuple[LabEntry | None, list[ParticipantEntry], list[ParticipantEntry]]:
+    """Return a file's lab, the entries of its machines, and all other entries."""
     file = absolute_path(path, "--participants")
     try:
         text = read_yaml_text(file)
@@ -144,16 +187,46 @@ def _entries(path: str) -> Iterator[ParticipantEntry]:
         found = parse_yaml(text)
     except ConfigError as error:
         raise ConfigError(f"The participants file {path} cannot be read as YAML: {error}.") from None
-    if not isinstance(found, list) or not found:
-        raise ConfigError(f"The participants file {path} must be a list of entries such as `- {{gpu: rtx-4090}}`.")
-    for node, entry in zip(yaml.compose(text, yaml.SafeLoader).value, found, strict=True):
-        lines = {"": node.start_mark.line + 1}
-        if isinstance(entry, dict):
-            lines |= {key.value: key.start_mark.line + 1 for key, _ in node.value}
-        try:
-            yield _checked(entry)
-        except _EntryError as error:
-            raise ConfigError(f"{path}, line {lines.get(error.key, lines[''])}: {error}") from None
+    root = yaml.compose(text, yaml.SafeLoader)
+    if isinstance(found, list) and found:
+        return None, [], list(_entries(path, root, found, _checked))
+    if not (isinstance(found, dict) and found.keys() & {"lab", "contributors"}):
+        raise ConfigError(
+            f"The participants file {path} must be a list of entries such as `- {{gpu: rtx-4090}}`, or have the "
+            "sections `lab` and `contributors`."
+        )
+    contributors = _at_line(path, root, found, _checked_sections)
+    others = list(_entries(path, _child(root, "contributors"), contributors, _checked))
+    if "lab" not in found:
+        return None, [], others
+    node = _child(root, "lab")
+    site = _at_line(path, node, found["lab"], _checked_lab)
+    own = list(_entries(path, _child(node, "machines"), found["lab"]["machines"], _checked_lab_machine))
+    return site, own, others
+
+
+def _child(node: yaml.Node, key: str) -> yaml.Node:
+    """Return the node of a mapping's value; the mapping's own if it lacks the key, or has it through a merge."""
+    return next((value for name, value in node.value if name.value == key), node)
+
+
+def _entries(
+    path: str, node: yaml.Node, entries: Sequence[Any], check: Callable[[Any], ParticipantEntry]
+) -> Iterator[ParticipantEntry]:
+    """Yield the checked entries of a list."""
+    for number, entry in enumerate(entries):
+        yield _at_line(path, node.value[number] if isinstance(node, yaml.SequenceNode) else node, entry, check)
+
+
+def _at_line(path: str, node: yaml.Node, value: Any, check: Callable[[Any], T]) -> T:
+    """Return the checked value of a node. Raises ConfigError with the line of a mistake."""
+    lines = {"": node.start_mark.line + 1}
+    if isinstance(node, yaml.MappingNode):
+        lines |= {key.value: key.start_mark.line + 1 for key, _ in node.value}
+    try:
+        return check(value)
+    except _EntryError as error:
+        raise ConfigError(f"{path}, line {lines.get(error.key, lines[''])}: {error}") from None
 
 
 class _EntryError(ValueError):
@@ -164,20 +237,55 @@ class _EntryError(ValueError):
         self.key = key
 
 
-def _checked(entry: Any) -> ParticipantEntry:
-    """Return an entry. Raises _EntryError."""
-    known = fields_of(ParticipantEntry)
-    if not isinstance(entry, dict):
-        raise _EntryError("", f"{quoted(entry)} is no participant. Write its settings, such as `gpu: rtx-4090`.")
+def _checked_sections(sections: dict[Any, Any]) -> list[Any]:
+    """Return the contributors' entries, still unchecked. Raises _EntryError."""
+    for key in sections:
+        if key not in ("lab", "contributors"):
+            raise _EntryError(str(key), f"Unknown section {quoted(key)}. Use lab and contributors.")
+    contributors = sections.get("contributors") or []
+    if not isinstance(contributors, list) or not (contributors or "lab" in sections):
+        raise _EntryError("contributors", "contributors must be a list of entries such as `- {gpu: rtx-4090}`.")
+    return contributors
+
+
+def _checked_lab(lab: Any) -> LabEntry:
+    """Return the connections of a lab that has machines. Raises _EntryError."""
+    machines = lab.get("machines") if isinstance(lab, dict) else None
+    if not isinstance(machines, list) or not machines:
+        raise _EntryError("machines", "The lab needs `machines`: a list of entries such as `- {gpu: rtx-4090}`.")
+    return _validated({key: value for key, value in lab.items() if key != "machines"}, LabEntry, _LAB)
+
+
+def _checked_lab_machine(entry: Any) -> ParticipantEntry:
+    """Return an entry of the lab's machines. Raises _EntryError."""
+    checked = _checked(entry)
+    for key in CONNECTION:
+        if key in entry:
+            raise _EntryError(key, f"The lab's machines share one connection, so {key} belongs beside `machines`.")
+    if "stay_hours" in entry:
+        raise _EntryError("stay_hours", "stay_hours is for contributors: the lab's machines stay. Leave it out.")
+    return replace(checked, name=checked.name or f"lab-{checked.gpu or 'machine'}")
+
+
+def _validated(entry: dict[Any, Any], kind: type[T], adapter: TypeAdapter[T]) -> T:
+    """Return settings as their dataclass. Raises _EntryError."""
+    known = fields_of(kind)
     for key in entry:
         if key not in known:
             raise _EntryError(str(key), f"Unknown setting {quoted(key)}. Use one of: {', '.join(known)}.")
     try:
-        checked = _ENTRY.validate_python({key: _meant(key, value) for key, value in entry.items()})
+        return adapter.validate_python({key: _meant(key, value) for key, value in entry.items()})
     except ValidationError as error:
-        mistake = error.errors()[0]
-        key = str(mistake["loc"][0])
-        raise _EntryError(key, f"{key}={quoted(entry[key])} must be {known[key].allowed}.") from None
+        key = str(error.errors()[0]["loc"][0])
+        other = " For another card, give tflops and memory_gib in its place." if key == "gpu" else ""
+        raise _EntryError(key, f"{key}={quoted(entry[key])} must be {known[key].allowed}.{other}") from None
+
+
+def _checked(entry: Any) -> ParticipantEntry:
+    """Return an entry. Raises _EntryError."""
+    if not isinstance(entry, dict):
+        raise _EntryError("", f"{quoted(entry)} is no participant. Write its settings, such as `gpu: rtx-4090`.")
+    checked = _validated(entry, ParticipantEntry, _ENTRY)
     if sum(getattr(checked, key) is not None for key in SPEEDS) != 1:
         raise _EntryError("", f"A participant needs its speed: one of {', '.join(SPEEDS)}.")
     if checked.gpu is not None and checked.device == "cpu":
@@ -220,7 +328,14 @@ def _participant(
         assert entry.tokens_per_s is not None
         flops = flops_per_s(entry.tokens_per_s)
     connection = HomeConnection.of_mbps(entry.up_mbps, entry.down_mbps, entry.round_trip_ms / 2)
-    found = PlannedParticipant(name, flops, memory * 2**30, connection)
+    found = PlannedParticipant(
+        name,
+        flops,
+        memory * 2**30,
+        connection,
+        machine_memory=(entry.main_memory_gib or math.inf) * 2**30,
+        stay_s=entry.stay_hours * HOUR_S,
+    )
     if entry.gpu is None:
         return replace(found, on_gpu=entry.device == "gpu" if entry.device else flops >= FASTEST_CPU)
     return replace(found, on_gpu=True, has_bf16=gpu.has_bf16, memory_bytes_per_s=1e9 * gpu.gb_per_s * entry.gpus)

@@ -6,6 +6,7 @@ With local steps, it is a mean step: it has its share of the round's average and
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -106,6 +107,8 @@ class PlannedStep:
     """Steps that share one average and one decision."""
     rounding_s: Sequence[float] = ()
     """Least time of each stage's average, however fast its links are."""
+    sent_vectors: Sequence[float] = ()
+    """How many times its stage's vector each replica sends in an average, if holders take part in it."""
 
     @cached_property
     def stages(self) -> tuple[tuple[int, ...], ...]:
@@ -158,25 +161,31 @@ class PlannedStep:
         chosen = [number for group in stages for number in group[::n]]
         place = {number: index for index, number in enumerate(chosen)}
         groups = [[place[number] for number in group[::n]] for group in stages]
-        # Unless n divides their sizes, the stages keep unequal shares of their replicas. Speeds make up for that.
-        shares = [len(some) / len(group) for some, group in zip(groups, stages, strict=True)]
-        microbatches = math.ceil(self.microbatches * shares[0])
+        # The samples have unequal shares of their stages' speeds. Slower or faster replicas make up for that.
+        speeds = [self._speed(replica) for replica in self.replicas]
+        shares = [sum(speeds[one] for one in group[::n]) / sum(speeds[one] for one in group) for group in stages]
+        microbatches = math.ceil(self.microbatches * shares[0] - 1e-9)
         sampled = (self.replicas[number] for number in chosen)
         replicas = [_slowed(one, shares[one.stage] / shares[0]) for one in sampled]
         routes = choose_routes(groups, [self._speed(one) for one in replicas], microbatches)
+        uses = Counter(at for route in routes for at in route)
         work = PipelineWork(replicas, routes, self.boundaries, self.schedule)
         times = PipelineSimulation(work, record=record).run()
         like = {number: place[group[at - at % n]] for group in stages for at, number in enumerate(group)}
 
         def of_all(values: Sequence[float]) -> list[float]:
-            return [values[like[number]] for number in sorted(like)]
+            """Work follows speed, and a replica may be far slower than the sampled one that stands for it."""
+            return [values[at] * speeds[number] / speeds[chosen[at]] for number, at in sorted(like.items())]
 
-        def unslowed(nbytes: Sequence[float]) -> list[float]:
-            return [size * shares[one.stage] / shares[0] for size, one in zip(nbytes, replicas, strict=True)]
+        def unslowed(values: Sequence[float]) -> list[float]:
+            return [value * shares[one.stage] / shares[0] for value, one in zip(values, replicas, strict=True)]
+
+        served = of_all(unslowed([uses[at] for at in range(len(replicas))]))
+        computed_s = [count * one.microbatch_s for count, one in zip(served, self.replicas, strict=True)]
 
         return PipelineTimes(
             times.seconds + (self._further_crowding_s(len(chosen) / len(self.replicas)) if n > 1 else 0.0),
-            of_all(times.computed_s),
+            computed_s if n > 1 else of_all(times.computed_s),
             of_all(unslowed(times.sent)),
             of_all(unslowed(times.received)),
             [replace(one, replica=chosen[one.replica]) for one in times.passes],
@@ -189,7 +198,10 @@ class PlannedStep:
         replica: its number; None for the mean of the stage.
         """
         group = self.stages[stage]
-        shares = allreduce_shares([self.replicas[number].connection for number in group])
+        if self.sent_vectors:
+            shares = [self.sent_vectors[number] for number in group]
+        else:
+            shares = allreduce_shares([self.replicas[number].connection for number in group])
         share = fmean(shares) if replica is None else shares[group.index(replica)]
         return share * self.gradient_bytes[stage] / self.round_steps
 

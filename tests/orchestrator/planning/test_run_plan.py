@@ -98,7 +98,7 @@ def test_only_the_most_promising_layouts_are_simulated(monkeypatch: pytest.Monke
     [(1, 20, [1, 2, 3, 4, 6, 9, 13, 19, 20]), (2, 4, [2, 3, 4]), (3, 3, [3]), (3, 2, [])],
 )
 def test_of_large_numbers_of_replicas_only_some_are_tried(first: int, last: int, numbers: list[int]) -> None:
-    assert candidates._spread(first, last, 1.5) == numbers
+    assert candidates.spread(first, last, 1.5) == numbers
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,113 @@
+"""The answer to a lab, for a terminal."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from rich.table import Table
+from rich.text import Text
+
+from orchestrator.planning.figures import DAY_S
+from orchestrator.planning.lab.improvements import Improvement
+from orchestrator.planning.lab.needs import GIB, ContributorNeeds, LabNeeds
+from orchestrator.planning.lab.outlook import DaysToLoss, LabOutlook
+from orchestrator.planning.run_plan import RunPlan
+from orchestrator.telemetry.format.text import count, duration, share, size
+
+WORTH_NAMING = 1.05
+"""A change that gains less than this is within a plan's error."""
+WHOLE_DAYS = 10
+"""From this many days on, hours would only pretend to be known."""
+
+
+def outlook_table(plan: RunPlan, outlook: LabOutlook) -> Table:
+    """Return the lines with which the plan of a lab begins."""
+    table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, show_header=False)
+    table.add_column(style="bold", no_wrap=True)
+    table.add_column()
+    for label, text in outlook_rows(plan, outlook):
+        table.add_row(label, Text(text))
+    return table
+
+
+def outlook_rows(plan: RunPlan, outlook: LabOutlook) -> Iterator[tuple[str, str]]:
+    """Yield the label and the text of each of these lines."""
+    best = plan.best
+    used = outlook.contributor.machines if outlook.contributor else 0
+    yield (
+        "Open run",
+        f"{_days(outlook.days.measured)} to the loss that exact training has after {count(plan.tokens)} tokens, with "
+        f"{used:,} contributors. Churn leaves {share(best.goodput)} of {count(best.tokens_per_s)} tokens/s"
+        + (f", and that loss takes {best.token_factor:.1f} times the tokens." if best.token_factor > 1 else "."),
+    )
+    yield "Lab alone", _alone(outlook)
+    if best.token_factor > 1:
+        yield "Range", _range(outlook.days)
+    yield "The lab needs", _lab(outlook.lab)
+    if outlook.contributor is not None:
+        yield "A home needs", _contributor(outlook.contributor)
+    yield "Helps most", _improvements(outlook.improvements)
+
+
+def _days(days: float) -> str:
+    return f"{days:,.0f} days" if days >= WHOLE_DAYS else duration(days * DAY_S)
+
+
+def _alone(outlook: LabOutlook) -> str:
+    if outlook.alone is None or outlook.gain is None:
+        return "The model does not fit the lab's machines."
+    text = f"{_days(outlook.alone.days)}, at {count(outlook.alone.tokens_per_s)} tokens/s in its best exact layout. "
+    if outlook.gain < 1:
+        return f"{text}The lab is faster without contributors."
+    return f"{text}Contributors make the lab {outlook.gain:.2f} times as fast."
+
+
+def _range(days: DaysToLoss) -> str:
+    ends = (days.measured, days.published, days.lasting_gap)
+    text = (
+        f"{_days(min(ends))} to {_days(max(ends))}. The {_days(days.measured)} rest on our studies of small models. "
+        f"Published results for large models give {_days(days.published)}"
+    )
+    if days.lasting_gap == days.published:
+        return f"{text}."
+    return f"{text}, or {_days(days.lasting_gap)} if the codec's gap in loss lasts to the end."
+
+
+def _memory(card_gib: float, main_gib: float) -> str:
+    main = f"{size(main_gib * GIB)} of main memory"
+    return f"{size(card_gib * GIB)} on the card, {main}" if card_gib else main
+
+
+def _lab(needs: LabNeeds) -> str:
+    kind = "cards" if needs.card_memory_gib else "machines"
+    text = f"{needs.machines:,} {kind} (each {_memory(needs.card_memory_gib, needs.main_memory_gib)})"
+    if needs.holders:
+        text += (
+            f", {needs.holders:,} holders without a card (each {size(needs.holder_memory_gib * GIB)} of main memory)"
+        )
+    text += f", and an uplink of {count(round(needs.up_mbps, 1))} Mbit/s."
+    if needs.averaging_up_mbps > needs.up_mbps:
+        text += f" The plan uses {count(round(needs.averaging_up_mbps, 1))} Mbit/s to shorten the averages."
+    return text
+
+
+def _contributor(needs: ContributorNeeds) -> str:
+    return (
+        f"{_memory(needs.card_memory_gib, needs.main_memory_gib)}, and {size(needs.disk_gb * 1e9)} of disk. It "
+        f"downloads {size(needs.state_gb * 1e9)} to begin, and then sends {size(needs.gb_up_per_day * 1e9)} and "
+        f"receives {size(needs.gb_down_per_day * 1e9)} a day."
+    )
+
+
+def _improvements(changes: Sequence[Improvement]) -> str:
+    first, *others = changes
+    if first.gain < WORTH_NAMING:
+        text = "Nothing that is up to the lab gains much."
+        others = list(changes)
+    else:
+        text = f"With {first.change}, the loss is reached {first.gain:.2f} times as soon."
+        if first.settings:
+            text += f" Plan it with {first.settings}."
+    if others:
+        text += f" Other gains: {'; '.join(f'{one.change}, × {one.gain:.2f}' for one in others)}."
+    return text

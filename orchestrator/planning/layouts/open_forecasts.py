@@ -1,0 +1,358 @@
+"""How long the rounds of an open run take, with its lab, its holders, its checks and its churn.
+
+It is a formula and no simulation: a round has a hundred thousand passes, and its routes follow the shortest queues. So
+the replicas of a stage finish together, and the slowest stage sets the pace, unless the lab's link does. A flowing
+round fills and drains the pipeline once, and any other in each step.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import cache
+
+import numpy as np
+import numpy.typing as npt
+
+from actors.interface.spec import ParticipantSections
+from actors.shards.memory_fit import member_memory, without_bf16
+from actors.steps.core.setup import StepSections, StepSetup
+from actors.steps.pipeline.schedules import schedule_of
+from orchestrator.config.run_config import RunConfig
+from orchestrator.planning.layouts.forecasts import (
+    DECISION_BYTES,
+    HANDLING_S,
+    HEADER_BYTES,
+    MEMBER_BYTES,
+    ROUTE_BYTES,
+    LabTraffic,
+    LayoutForecasts,
+    PlannedLayout,
+    RunLayout,
+)
+from orchestrator.planning.layouts.loss_table import token_factor
+from orchestrator.planning.layouts.placement import Floats, Groups, Placement, stages_of
+from orchestrator.planning.layouts.stage_costs import StageCosts
+from orchestrator.planning.machines.participant import Lab, PlannedParticipant
+from orchestrator.planning.steps import churn
+from orchestrator.planning.steps.open_average import MOST_WITHOUT_GRID, AverageTraffic, average_traffic
+from orchestrator.planning.steps.pipeline_simulation import PipelineTimes
+from orchestrator.planning.steps.planned_step import UNLIMITED, StepForecast, agreement_s, crowding, leader_bytes
+from sharding.codecs.formats import Direction, boundary_bytes_per_token
+from sharding.plan.memory import MemoryEstimate
+from sharding.plan.partition import StageSpec
+from sharding.train_config import TrainConfig
+
+CHECK_BYTES = 2
+"""A check sends this many times the bytes of the pass that it repeats."""
+
+# Fitted to clean rounds of the real protocol in virtual time (`scripts/bench open --only rough`).
+DRAIN_TRIPS = 1.1
+"""Filling and draining a flowing round takes as long as this many round trips of a microbatch, queues included."""
+QUEUE_SHARE = 0.035
+"""The slowest stage still waits for this share of its work, with `USUAL_IN_FLIGHT` microbatches for each replica."""
+USUAL_IN_FLIGHT = 4.0
+AVERAGE_SLACK = 1.03
+"""An average takes this many times as long as its bytes."""
+
+
+def lab_of(participants: Sequence[PlannedParticipant]) -> Lab | None:
+    """Return the lab to which some of the participants belong, if there is one."""
+    return next((machine.lab for machine in participants if machine.lab), None)
+
+
+def has_flowing_rounds(config: RunConfig) -> bool:
+    """Whether `averaging.flowing` applies to a run."""
+    return StepSections(**StepSections.taken_from(config)).has_flowing_rounds
+
+
+def forecasts_for(
+    config: RunConfig,
+    participants: Sequence[PlannedParticipant],
+    pipelines: dict[RunLayout, PipelineTimes] | None = None,
+) -> LayoutForecasts:
+    """Return the forecasts that suit a run. The arguments are those of `LayoutForecasts`."""
+    if is_planned_as_open(config, participants):
+        return OpenForecasts(config, participants)
+    return LayoutForecasts(config, participants, pipelines)
+
+
+def is_planned_as_open(config: RunConfig, participants: Sequence[PlannedParticipant]) -> bool:
+    """Whether a run is open, and has what a simulated step lacks: a lab, or the wish for flowing rounds."""
+    return bool(config.layout.reserved_stages) and (config.averaging.flowing or lab_of(participants) is not None)
+
+
+@dataclass(frozen=True)
+class _Work:
+    """The microbatches of a mean step. Shapes are [numbers of microbatches] or [numbers, replicas of all stages]."""
+
+    seconds: Floats
+    served: Floats
+    """The microbatches of each replica."""
+    compute_s: Floats
+    """The time for one microbatch. The next two are its bytes."""
+    sent: Floats
+    received: Floats
+    lab_sent: Floats
+    """The bytes of the step that leave the lab."""
+    lab_received: Floats
+
+
+class OpenForecasts(LayoutForecasts):
+    """Predicts the layouts of one open run. Its estimates include the time that churn costs."""
+
+    simulates = False
+
+    def __init__(
+        self, config: RunConfig, participants: Sequence[PlannedParticipant], costs: StageCosts | None = None
+    ) -> None:
+        """`costs` are those of the same config, if they are at hand: their estimates of memory take long."""
+        machines = [replace(one, connection=one.lab.network) if one.lab else one for one in participants]
+        super().__init__(config, machines)
+        self.costs = costs or self.costs
+        self.lab = lab_of(participants)
+        self._flows = has_flowing_rounds(config)
+        self._run = ParticipantSections(**ParticipantSections.taken_from(config, model=self.costs.model))
+        self._flops = np.array([one.flops for one in machines])
+        self._up = np.array([min(one.connection.up, UNLIMITED) for one in machines])
+        self._down = np.array([min(one.connection.down, UNLIMITED) for one in machines])
+        self._delays = np.array([(one.lab.internet if one.lab else one.connection).delay_s for one in machines])
+        self._in_lab = np.array([one.lab is not None for one in machines])
+        self._loss_rates = np.array([0.0 if one.lab else churn.loss_rate(one.stay_s) for one in machines])
+        self._has_main_limits = any(one.on_gpu and one.machine_memory < math.inf for one in machines)
+        self._reserved = cache(lambda stages: replace(config.layout, stages=stages).reserved)
+        self._boundaries = cache(self._boundary_bytes)
+
+    # What fits
+
+    def founders_per_stage(self, layout: RunLayout) -> int:
+        """Return the `layout.replicas` that starts the founders of a layout."""
+        if self.lab is None:
+            return layout.replicas
+        return math.ceil(sum(int(self._in_lab[list(group)].sum()) for group in layout.groups) / layout.stages)
+
+    def starts(self, layout: RunLayout) -> bool:
+        """Whether `train` accepts the config with this layout's founders, and has room for its contributors."""
+        return self._starts_with(layout, self.founders_per_stage(layout))
+
+    def member_memory(self, stage: StageSpec, train: TrainConfig, machine: PlannedParticipant) -> MemoryEstimate:
+        """Return what each shard of a machine needs for a stage, with its checks, beside further replicas."""
+        run = self._run
+        layout = replace(run.layout, stages=stage.stages, replicas=2)
+        local = run.local if machine.has_bf16 else without_bf16(run)
+        # Only founders write checkpoints. Their store is often named after the plan.
+        saves = stage.index in self._reserved(stage.stages) or (machine.lab and not run.layout.has_holders)
+        checkpoint = replace(run.checkpoint, url="store" if saves else "")
+        own = replace(run, layout=layout, train=train, local=local, checkpoint=checkpoint)
+        return member_memory(own, stage, on_gpu=machine.on_gpu)
+
+    def has_main_memory(self, stage: StageSpec, train: TrainConfig | None = None) -> npt.NDArray[np.bool_]:
+        """Return for each participant whether it has the main memory that a stage needs beside a GPU."""
+        if not self._has_main_limits:
+            return np.ones(len(self.participants), dtype=np.bool_)
+        own = self._config.train
+        train = train or replace(own, microbatch_size=1, num_microbatches=own.num_microbatches * own.microbatch_size)
+        kinds = {(one.has_bf16, one.lab): one for one in self.participants if one.on_gpu}
+        shards = self._run.local.world_size
+        needed = {kind: self.member_memory(stage, train, one).machine.total * shards for kind, one in kinds.items()}
+        return np.array([not x.on_gpu or needed[x.has_bf16, x.lab] <= x.machine_memory for x in self.participants])
+
+    def fits_memory(self, layout: RunLayout) -> bool:
+        """Whether every participant has the memory that it would check at its start, also beside its GPU."""
+        train = layout.applied_to(self._config.train)
+        stages = zip(stages_of(layout.layers), layout.groups, strict=True)
+        return super().fits_memory(layout) and all(
+            self.has_main_memory(stage, train)[list(group)].all() for stage, group in stages
+        )
+
+    # How long it takes
+
+    def least_seconds(self, placement: Placement) -> float:
+        """Return a bound below any `estimate` of a placement: its slowest stage, and each replica's own part."""
+        train = self._config.train
+        sending_s = max(
+            self.costs.gradient_bytes(stage) / float(self._up[list(group)].min()) if len(group) > 1 else 0.0
+            for stage, group in zip(stages_of(placement.layers), placement.groups, strict=True)
+        )
+        tokens = train.num_microbatches * train.microbatch_size * train.seq_len
+        return tokens / placement.rate + sending_s / self.costs.round_steps
+
+    def parameters(self, stage: StageSpec) -> float:
+        """Return the number of parameters that the replicas of a stage average."""
+        return self._trained(stage)
+
+    def rough_seconds(
+        self, work_s: Floats, parameters: float, replicas: Floats, uplinks: Floats, opened: int
+    ) -> Floats:
+        """Return a little less than the `estimate` of steps whose slowest stage works this long.
+
+        Args:
+            work_s: for each of some placements.
+            parameters: of the largest open stage.
+            replicas: the contributors of a stage, in each placement.
+            uplinks: the sum of their rates.
+            opened: the number of open stages.
+        """
+        holders = self._config.layout.holders
+        round_steps = self.costs.round_steps
+        lab_rate = min(self.lab.internet.up, UNLIMITED) / opened if self.lab and holders else 0.0
+        adding = uplinks + lab_rate * (replicas <= MOST_WITHOUT_GRID)
+        vectors_s = np.maximum((2 * replicas + holders - 2) / adding, (replicas + holders > 1) * replicas / uplinks)
+        seconds = work_s + vectors_s * parameters * self._config.averaging.bits / 8 / round_steps
+        rate = float(self._loss_rates[~self._in_lab].min())
+        with np.errstate(divide="ignore"):  # a placement without speed takes for ever
+            return seconds / churn.goodput(seconds * round_steps, rate)
+
+    def estimate(self, layers: Sequence[int], groups: Groups, numbers: Sequence[int], in_flight: int = 0) -> Floats:
+        """Return how long a step's tokens take with each of these numbers of microbatches, churn included.
+
+        More microbatches in flight take longer to drain. Where `in_flight` gains nothing, the config's number counts.
+        """
+        averaging_s = max(seconds for seconds, _ in self._averages(layers, groups)) / self.costs.round_steps
+        work_s = np.min([self._work(layers, groups, numbers, one).seconds for one in {0, in_flight}], axis=0)
+        seconds = work_s + averaging_s + self._ending_s(layers, groups)
+        return np.asarray(seconds / churn.goodput(seconds * self.costs.round_steps, self._loss_rate(groups)))
+
+    def forecast(self, layout: RunLayout, *, record: bool = False) -> PlannedLayout:
+        """Return a layout with its mean step. It never has a timeline."""
+        round_steps = self.costs.round_steps
+        groups = layout.groups
+        work = self._work(layout.layers, groups, [layout.num_microbatches], layout.max_in_flight)
+        averages = self._averages(layout.layers, groups)
+        served = work.served[0]
+        totals = ((served * each[0]).tolist() for each in (work.compute_s, work.sent, work.received))
+        forecast = StepForecast(
+            PipelineTimes(float(work.seconds[0]), *totals),
+            tuple(seconds / round_steps for seconds, _ in averages),
+            self._ending_s(layout.layers, groups),
+        )
+        step = replace(self.step(layout), sent_vectors=[one for _, traffic in averages for one in traffic.replicas])
+        return PlannedLayout(
+            layout,
+            tuple(number for group in groups for number in group),
+            step,
+            forecast,
+            layout.num_microbatches * layout.microbatch_size * self._config.train.seq_len,
+            token_factor(self._config, layout.stages, max(map(len, groups))),
+            float(churn.goodput(forecast.seconds * round_steps, self._loss_rate(groups))),
+            self._lab_traffic(layout, work, [traffic for _, traffic in averages]),
+        )
+
+    def _boundary_bytes(self, stages: int) -> Floats:
+        """Return the bytes of a token at each boundary, forward and backward, with the shape [2, stages - 1]."""
+        codecs = [self._config.codec.at(number) for number in range(stages - 1)]
+        return np.array([[boundary_bytes_per_token(one, self.costs.model, way) for one in codecs] for way in Direction])
+
+    def _work(self, layers: Sequence[int], groups: Groups, numbers: Sequence[int], in_flight: int) -> _Work:
+        train = self._config.train
+        stages = len(layers)
+        sizes = np.array([len(group) for group in groups])
+        firsts = sizes.cumsum() - sizes
+        members = np.concatenate(groups)
+        count = np.array(numbers, dtype=np.float64)
+        tokens = (train.num_microbatches * train.microbatch_size * train.seq_len / count)[:, None]
+        checked = self._config.consensus.check_share
+
+        def of_stages(values: npt.ArrayLike) -> Floats:
+            return np.repeat(np.asarray(values, dtype=np.float64), sizes, axis=-1)
+
+        def by_stage(values: Floats) -> Floats:
+            return np.add.reduceat(values, firsts, axis=1)
+
+        header = HEADER_BYTES + ROUTE_BYTES * stages
+        forward, backward = ((header + tokens * one) * (1 + CHECK_BYTES * checked) for one in self._boundaries(stages))
+        none = np.zeros_like(tokens)
+        sent = of_stages(np.hstack([forward, none]) + np.hstack([none, backward]))
+        received = of_stages(np.hstack([none, forward]) + np.hstack([backward, none]))
+        link_s = np.maximum(sent / self._up[members], received / self._down[members])
+        costs = [self.costs.without_memory(stage) for stage in stages_of(layers)]
+        compute_s = tokens * of_stages([cost.flops for cost in costs]) / self._flops[members]
+        compute_s = (compute_s + of_stages([cost.microbatch_s for cost in costs])) * (1 + checked)
+        each_s = np.maximum(compute_s, link_s)
+        shares = 1 / each_s / of_stages(by_stage(1 / each_s))
+        served = shares * count[:, None]
+
+        in_lab = by_stage(shares * self._in_lab[members])
+        leaving = in_lab[:, :-1] * (1 - in_lab[:, 1:])  # the shares of each boundary's activations
+        entering = (1 - in_lab[:, :-1]) * in_lab[:, 1:]
+        lab_sent = count * (leaving * forward + entering * backward).sum(1)
+        lab_received = count * (entering * forward + leaving * backward).sum(1)
+
+        together = self.costs.round_steps if self._flows else 1.0  # steps from one empty pipeline to the next
+        busiest = (np.ceil(served * together - 1e-6) / together * each_s).max(1)
+        if self.lab is not None:
+            internet = self.lab.internet
+            busiest = np.maximum(busiest, np.maximum(lab_sent / internet.up, lab_received / internet.down))
+        way = (shares * (compute_s + link_s + 2 * (self._delays[members] + HANDLING_S))).sum(1)
+        # A flowing round releases the next step while one is under way, but no more.
+        flying = np.minimum((in_flight or schedule_of(train).in_flight(stages)) * sizes[0], count * (1 + self._flows))
+        paced = np.maximum(busiest, count / flying * way)
+        if self._flows:
+            queued = USUAL_IN_FLIGHT * len(members) / flying
+            starved_s = QUEUE_SHARE * np.minimum(queued, USUAL_IN_FLIGHT) * busiest
+            trip_s = paced * flying / count  # by Little's law
+            seconds = paced + starved_s + DRAIN_TRIPS * trip_s / together
+        else:
+            replicas = len(members) / stages
+            link_shares = (by_stage(served * link_s) / sizes).max(1) / busiest
+            crowded = [crowding(replicas, n / replicas, share) for n, share in zip(numbers, link_shares, strict=True)]
+            seconds = paced + way * (1 - 1 / stages + np.array(crowded))
+        return _Work(seconds, served, compute_s, sent, received, lab_sent, lab_received)
+
+    def _averages(self, layers: Sequence[int], groups: Groups) -> list[tuple[float, AverageTraffic]]:
+        """Return the seconds and the traffic of each stage's average."""
+        stages = len(groups)
+        holders = [self._holders(stage, stages) for stage in range(stages)]
+        is_large = sum(map(len, groups)) + sum(holders) > StepSetup.max_links
+        in_lab = [self._in_lab[list(group)] for group in groups]
+        lab_rate = 0.0
+        if self.lab is not None:  # all stages average at the same time
+            sharing = sum(int(own.sum()) + count for own, count in zip(in_lab, holders, strict=True) if not own.all())
+            lab_rate = min(self.lab.internet.up, self.lab.internet.down, UNLIMITED) / max(1, sharing)
+        found = []
+        for stage, group, own in zip(stages_of(layers), map(list, groups), in_lab, strict=True):
+            nbytes = self.costs.gradient_bytes(stage)
+            least_s = self._least_averaging_s(stage)
+            rates = np.minimum(self._up[group], self._down[group])
+            holder_rate = 0.0
+            if self.lab is not None and self._flows and nbytes:
+                # `least_s` is for two vectors. A holder cannot add more than its processor decodes.
+                holder_rate = min(self.lab.network.up, 2 * nbytes / least_s)
+                if not own.all():
+                    rates = np.where(own, np.minimum(rates, lab_rate), rates)
+                    holder_rate = min(holder_rate, lab_rate)
+            traffic = average_traffic(tuple(rates.tolist()), holders[stage.index], holder_rate, is_large=is_large)
+            seconds = max(AVERAGE_SLACK * traffic.seconds_per_byte * nbytes, least_s) + 2 * self._delays[group].max()
+            found.append((float(seconds) if len(group) + holders[stage.index] > 1 else 0.0, traffic))
+        return found
+
+    def _holders(self, stage: int, stages: int) -> int:
+        return 0 if stage in self._reserved(stages) else self._config.layout.holders
+
+    def _ending_s(self, layers: Sequence[int], groups: Groups) -> float:
+        """Return a step's share of orders, votes and updates. Nearly all replicas take an inner step at one time."""
+        round_steps = self.costs.round_steps
+        delays = self._delays[np.concatenate(groups)].tolist()
+        leader = list(groups[self._reserved(len(groups))[-1]])
+        uplink = self.lab.internet.up if self.lab else float(self._up[leader].mean())
+        decision_s = leader_bytes(len(delays), DECISION_BYTES + MEMBER_BYTES * len(delays)) / uplink
+        votes_s = agreement_s(delays) / round_steps if self._flows else agreement_s(delays, round_steps)
+        return votes_s + decision_s / round_steps + self._update_s(layers, groups)
+
+    def _loss_rate(self, groups: Groups) -> float:
+        """Return the mean `loss_rate` in the open stages."""
+        reserved = self._reserved(len(groups))
+        members = [number for stage, group in enumerate(groups) if stage not in reserved for number in group]
+        return float(self._loss_rates[members].mean()) if members else 0.0
+
+    def _lab_traffic(self, layout: RunLayout, work: _Work, averages: Sequence[AverageTraffic]) -> LabTraffic | None:
+        if self.lab is None:
+            return None
+        averaged = 0.0
+        for stage, group, traffic in zip(stages_of(layout.layers), layout.groups, averages, strict=True):
+            own = self._in_lab[list(group)]
+            vectors = traffic.holder * self._holders(stage.index, layout.stages) + np.dot(own, traffic.replicas)
+            averaged += 0.0 if own.all() else float(vectors) * self.costs.gradient_bytes(stage)
+        averaged /= self.costs.round_steps
+        return LabTraffic(self.lab.internet, float(work.lab_sent[0]), float(work.lab_received[0]), averaged)
