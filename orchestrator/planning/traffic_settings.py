@@ -92,6 +92,8 @@ def with_traffic_settings(
         for variants in reversed(by_codec):  # the strongest codec is usually the best, and then rules the others out
             longest = ROUNDING_WORTH * min((cost for _, cost in seconds), default=math.inf)
             seconds[:0] = zip(variants, least_costs(variants, participants, longest, ROUNDING_WORTH), strict=True)
+            if _is_flowing_pretraining(config) and longest < min(cost for _, cost in seconds[: len(variants)]):
+                break  # a still weaker codec would be slower yet
         return min(seconds, key=lambda pair: pair[1] * ROUNDING_WORTH ** _is_inexact(pair[0]))[0]
     for variants in by_codec:
         seconds += zip(variants, best_estimates(variants, participants, fastest=fastest), strict=True)

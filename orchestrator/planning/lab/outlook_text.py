@@ -46,6 +46,8 @@ def outlook_rows(plan: RunPlan, outlook: LabOutlook) -> Iterator[tuple[str, str]
     yield "The lab needs", _lab(outlook.lab)
     if outlook.contributor is not None:
         yield "A home needs", _contributor(outlook.contributor)
+    elif not all(machine.lab for machine in plan.participants):
+        yield "A home needs", "The best layout uses none of these: they lack the memory for a stage, or are too slow."
     yield "Helps most", _improvements(outlook.improvements)
 
 

@@ -161,7 +161,7 @@ class LabPlacements:
         found = []
         for stages in sorted(using_all.union(spread(2, most, STAGE_GROWTH))):
             if 2 <= stages <= most and len(self._reserved(stages)) < stages:
-                found += [self._cut(layers, pool) for pool in self._pools for layers in self._layers(stages, pool)]
+                found += [self._cut(layers, pool) for layers in self._layers(stages) for pool in self._pools]
         return found
 
     def _reserved(self, stages: int) -> tuple[int, ...]:
@@ -171,15 +171,11 @@ class LabPlacements:
         """Every stage begins with one of the lab's machines."""
         return bool(self._search.rates(stage)[self._lab[stage.stages - 1]] > 0)
 
-    def _layers(self, stages: int, pool: Sequence[int]) -> list[tuple[int, ...]]:
+    def _layers(self, stages: int) -> list[tuple[int, ...]]:
         """Return cuts with ever more layers for the lab. The open stages are even in their size, or in their work."""
         model = self._config.model
         costs = self._forecasts.costs
         reserved = self._reserved(stages)
-        roomiest = max(pool or self._lab, key=lambda number: self._forecasts.participants[number].memory)
-
-        def fits(stage: StageSpec) -> bool:
-            return self._fits_lab(stage) and (stage.index in reserved or self._search.rates(stage)[roomiest] > 0)
 
         def evened(own: int, size: Callable[[StageSpec], float]) -> tuple[int, ...]:
             def merit(stage: StageSpec) -> float:
@@ -193,9 +189,9 @@ class LabPlacements:
         for own in spread(1, max(1, (model.num_layers - stages) // len(reserved) + 1), STAGE_GROWTH):
             for size in (self._forecasts.parameters, lambda stage: costs.without_memory(stage).flops):
                 specs = stages_of(layers := evened(own, size))
-                if not all(fits(specs[stage]) for stage in reserved):
+                if not all(self._fits_lab(specs[stage]) for stage in reserved):
                     return list(found)
-                if all(map(fits, specs)):
+                if all(map(self._fits_lab, specs)):
                     found[layers] = None
         return list(found)
 

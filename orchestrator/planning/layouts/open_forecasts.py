@@ -169,14 +169,17 @@ class OpenForecasts(LayoutForecasts):
     # How long it takes
 
     def least_seconds(self, placement: Placement) -> float:
-        """Return a bound below any `estimate` of a placement: its slowest stage, and each replica's own part."""
+        """Return a bound below any `estimate` of a placement: its slowest stage, and an average over all links."""
         train = self._config.train
-        sending_s = max(
-            self.costs.gradient_bytes(stage) / float(self._up[list(group)].min()) if len(group) > 1 else 0.0
-            for stage, group in zip(stages_of(placement.layers), placement.groups, strict=True)
-        )
+        stages = len(placement.layers)
+        lab_rate = self.lab.internet.up / max(1, stages - len(self._reserved(stages))) if self.lab else 0.0
+        sending_s = 0.0
+        for stage, group in zip(stages_of(placement.layers), placement.groups, strict=True):
+            uplinks = float(self._up[list(group)].sum()) + lab_rate
+            sending_s = max(sending_s, 2 * (len(group) - 1) * self.costs.gradient_bytes(stage) / uplinks)
         tokens = train.num_microbatches * train.microbatch_size * train.seq_len
-        return tokens / placement.rate + sending_s / self.costs.round_steps
+        seconds = tokens / placement.rate + sending_s / self.costs.round_steps
+        return seconds / churn.goodput(seconds * self.costs.round_steps, self._loss_rate(placement.groups))
 
     def parameters(self, stage: StageSpec) -> float:
         """Return the number of parameters that the replicas of a stage average."""
@@ -235,7 +238,7 @@ class OpenForecasts(LayoutForecasts):
             forecast,
             layout.num_microbatches * layout.microbatch_size * self._config.train.seq_len,
             token_factor(self._config, layout.stages, max(map(len, groups))),
-            float(churn.goodput(forecast.seconds * round_steps, self._loss_rate(groups))),
+            churn.goodput(forecast.seconds * round_steps, self._loss_rate(groups)),
             self._lab_traffic(layout, work, [traffic for _, traffic in averages]),
         )
 

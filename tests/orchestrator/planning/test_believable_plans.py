@@ -21,6 +21,7 @@ from orchestrator.planning.run_plan import plan_run
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.traffic_settings import MANY_MACHINES
 from tests.effort import by_effort
+from tests.orchestrator.planning.printed import load_all_settings
 
 HOMES = ["model.preset=1b", "mesh.profile=wan", "local.dtype=auto", "train.steps=20000", "train.seq_len=1024"]
 STEP = ["train.num_microbatches=64", "train.microbatch_size=1"]
@@ -60,6 +61,7 @@ def test_the_printed_settings_start_and_one_more_machine_never_makes_the_plan_wo
     for one in (fewer, more):
         config = load(None, [*arguments, *settings(one.best, one.traffic_settings).split()])
         assert run_shape(config).can_begin(len(one.best.members))
+        assert len(load_all_settings(one, arguments)) > 1
     assert more.best.cost_s() <= (1 + 1e-9) * fewer.best.cost_s()
 
 

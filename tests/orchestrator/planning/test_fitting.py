@@ -8,13 +8,14 @@ import pytest
 
 from benchmarks.large.predicted import CLUB, LARGE_STEP, planned
 from benchmarks.large.shapes import shape_of, write_config
-from orchestrator.config.loading import load
+from orchestrator.config.loading import as_yaml, load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.settings import DEFAULTS
 from orchestrator.planning.fitting import chosen_settings
 from orchestrator.planning.offers import FULL_CARDS, USABLE_MEMORY, Offer, chosen_cut, cut_stages, fitted_to
 from orchestrator.planning.plan_text import chat_speed, notes, without_splitting
 from orchestrator.planning.traffic_settings import with_tuning_settings
+from tests.orchestrator.planning.printed import load_all_settings
 
 pytestmark = pytest.mark.slow
 
@@ -103,6 +104,8 @@ def test_a_plan_says_when_shorter_rows_would_allow_two_stages(tmp_path):
         tmp_path, "llama-3.3-70b", 4, "train.seq_len=8192", "train.num_microbatches=16", "train.microbatch_size=1"
     )
     assert plan.best.layout.stages > 2
+    (tmp_path / "run.yaml").write_text(as_yaml(plan.config))
+    assert any("train.seq_len=" in settings for settings in load_all_settings(plan, [], str(tmp_path / "run.yaml")))
     assert any(note.startswith("Two stages would be") and "train.seq_len=" in note for note in notes(plan))
     assert any("any two people from different stages" in note for note in notes(plan))
 

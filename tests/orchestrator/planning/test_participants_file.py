@@ -97,3 +97,48 @@ def test_a_gpu_has_the_speed_of_the_type_that_it_computes_with(tmp_path, dtype, 
     speeds = dict(zip(("rtx-4090", "t4"), tflops, strict=True))
     assert all(one.flops == pytest.approx(1e12 * speeds[one.name]) for one in plan.participants)
     assert any("local.dtype=auto" in note for note in notes(plan)) == (dtype == "model")
+
+
+LAB = """\
+lab:
+  up_mbps: 832
+  network_mbps: 8320
+  machines:
+    - {count: 4, gpu: h100}
+contributors:
+  - {name: home, gpu: rtx-4090, up_mbps: 20, stay_hours: 2, main_memory_gib: 16}
+"""
+
+
+def test_the_machines_of_a_lab_share_its_uplink_and_have_a_network(tmp_path: Path) -> None:
+    first, *_, home = read(tmp_path, LAB)
+    assert (first.name, first.lab.internet.up, first.lab.network.up) == ("lab-h100-1", 100e6, 1000e6)
+    assert first.connection.up == 25e6
+    assert (home.lab, home.stay_s, home.machine_memory) == (None, 7200, 16 * 2**30)
+    alone = read(tmp_path, LAB.partition("contributors")[0])
+    assert [one.connection for one in alone] == [first.lab.network] * 4
+
+
+def test_a_plain_list_has_no_lab_and_means_the_same_as_contributors(tmp_path: Path) -> None:
+    assert read(tmp_path, FILE) == read(tmp_path, f"contributors:\n{FILE}")
+    assert not any(one.lab for one in read(tmp_path, FILE))
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "message"),
+    [
+        ("contributors:", "homes:", "line 6: Unknown section homes"),
+        ("up_mbps: 832", "uplink: 832", "line 2: Unknown setting uplink. Use one of: up_mbps"),
+        ("network_mbps: 8320", "network_mbps: fast", "line 3: network_mbps=fast must be a number"),
+        ("machines:", "cards:", "line 2: The lab needs `machines`"),
+        ("gpu: h100", "gpu: h100, up_mbps: 100", "line 5: The lab's machines share one connection"),
+        ("gpu: h100", "gpu: h100, stay_hours: 1", "line 5: stay_hours is for contributors"),
+        ("  - {name: home", "  {name: home", "line 6: contributors must be a list"),
+        ("stay_hours: 2", "stay_hours: 0", "line 7: stay_hours=0 must be a number"),
+        ("rtx-4090", "rtx-3080", "For another card, give tflops and memory_gib"),
+    ],
+)
+def test_a_mistake_in_a_file_with_a_lab_names_its_line(tmp_path: Path, right: str, wrong: str, message: str) -> None:
+    with pytest.raises(ConfigError) as caught:
+        read(tmp_path, LAB.replace(right, wrong))
+    assert message in str(caught.value)

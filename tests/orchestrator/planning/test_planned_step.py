@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
-from actors.steps.pipeline.schedules import ONE_F_ONE_B
+from actors.steps.core.setup import TrainConfig
+from actors.steps.pipeline.schedules import ONE_F_ONE_B, schedule_of
 from benchmarks.plan.published import DENSE, SUBSPACE
 from orchestrator.planning.steps import planned_step
 from orchestrator.planning.steps.connections import HomeConnection
@@ -98,3 +100,16 @@ def test_times_of_a_step_are_in_the_order_of_its_replicas() -> None:
     times = PlannedStep(replicas, 10, [BoundaryBytes(100, 100)], [0.0] * 2, ONE_F_ONE_B).forecast().pipeline
     assert times.computed_s == pytest.approx([8.0, 8.0, 10.0])
     assert times.sent == [200, 800, 1000]
+
+
+def test_in_a_sampled_step_no_home_carries_the_load_of_a_fast_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    home = HomeConnection(up=100.0)
+    replicas = [StageReplica(stage, 0.1, home if place else HomeConnection()) for stage in (0, 1) for place in range(8)]
+    replicas = [one if one.connection is home else replace(one, microbatch_s=0.09) for one in replicas]
+    step = PlannedStep(replicas, 400, [BoundaryBytes(100, 100)], [0.0, 0.0], schedule_of(TrainConfig(max_in_flight=32)))
+    whole = step.forecast().pipeline
+    monkeypatch.setattr(planned_step, "MAX_VISITS", 200)
+    sampled = step.forecast().pipeline
+    assert sampled.sent == pytest.approx(whole.sent, rel=0.1)
+    assert sampled.computed_s == pytest.approx(whole.computed_s, rel=0.1)
+    assert sampled.sent[1] / home.up < sampled.seconds

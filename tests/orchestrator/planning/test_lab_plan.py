@@ -1,0 +1,162 @@
+"""What a plan tells a lab that thinks of inviting strangers."""
+
+from __future__ import annotations
+
+import json
+import random
+from dataclasses import replace
+
+import pytest
+
+from actors.shards.memory_fit import participant_memory
+from benchmarks.open.predicted import CONFIG, plan_numbers, planned
+from orchestrator.cli.main import main
+from orchestrator.config.loading import load
+from orchestrator.config.run_config import ConfigError
+from orchestrator.planning.lab.improvements import improvements
+from orchestrator.planning.lab.needs import contributor_needs
+from orchestrator.planning.lab.outlook import lab_outlook
+from orchestrator.planning.layouts import loss_table
+from orchestrator.planning.plan_text import best_settings, export_note
+from orchestrator.planning.run_plan import plan_run
+from orchestrator.planning.steps.connections import HomeConnection
+from orchestrator.run.participants.specs import initial_specs
+from tests.effort import by_effort
+from tests.orchestrator.planning.printed import load_all_settings, printed
+from tests.orchestrator.planning.test_open_forecasts import HOME, OPEN, machines
+
+pytestmark = pytest.mark.slow
+
+KEPT = {"averaging.interval", "averaging.bits", "codec.ratio"}
+FILE = """\
+lab:
+  up_mbps: 500
+  machines: [{count: 4, gpu: rtx-4090}]
+contributors:
+  - {name: home, count: 30, gpu: rtx-4090, up_mbps: 20, down_mbps: 200, round_trip_ms: 50}
+"""
+
+
+@pytest.fixture(autouse=True)
+def tables(monkeypatch):
+    """New measurements must not change what these plans choose."""
+    monkeypatch.setattr(loss_table, "FLOWING_EXCESS", {8: {32: 0.08}, 16: {4: 0.02, 32: 0.12}})
+    monkeypatch.setattr(loss_table, "RATIO_EXCESS", {16.0: 0.03, 64.0: 0.04, 128.0: 0.05})
+    monkeypatch.setattr(loss_table, "TWO_BIT_EXCESS", 0.003)
+    monkeypatch.setattr(loss_table, "HALF_TOKENS_EXCESS", 0.1)
+    monkeypatch.setattr(loss_table, "CODEC_HALF_TOKENS_EXCESS", 0.1)
+
+
+def plan(*settings, everybody=None, kept=KEPT, **changes):
+    arguments = [*OPEN, *settings]
+    given = {one.split("=")[0] for one in arguments}
+    return plan_run(load(None, arguments), everybody or machines(**changes), 0, float, kept, given)
+
+
+def test_the_first_lines_and_the_json_answer_the_lab(tmp_path, capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "400")
+    (tmp_path / "lab.yml").write_text(FILE)
+    command = ["plan", *OPEN, "train.num_microbatches=64", "--participants", str(tmp_path / "lab.yml")]
+    assert main(command) == 0
+    lines = [line for line in capsys.readouterr().out.splitlines() if line]
+    labels = ["Open run", "Lab alone", "Range", "The lab needs", "A home needs", "Helps most", "The export will need"]
+    assert [line[: len(label)] for line, label in zip(lines[1:], labels, strict=False)] == labels
+    assert main([*command, "--json"]) == 0
+    found = json.loads(capsys.readouterr().out)
+    best = found["best"]
+    outlook = found["outlook"]
+    assert outlook["days"]["measured"] == best["days_to_loss"]
+    assert best["days_to_loss"] == pytest.approx(best["days"] * best["token_factor"] / best["goodput"], rel=1e-4)
+    assert outlook["gain"] == pytest.approx(outlook["alone"]["days"] / best["days_to_loss"], rel=1e-4)
+    assert outlook["lab"]["machines"] == found["founders"]["machines"] <= 4
+    assert found["export_needs_remote_code"]
+
+
+def test_the_lab_alone_is_exact_and_as_fast_as_its_own_plan():
+    found = plan("train.num_microbatches=64", cards=4)
+    alone = lab_outlook(found).alone
+    config = load(None, [*OPEN, "train.num_microbatches=64", *alone.settings.split()])
+    assert not (config.averaging.has_local_steps or config.layout.reserved_stages or config.codec.name == "transform")
+    own = [replace(one, connection=one.lab.network, lab=None) for one in found.participants if one.lab]
+    again = plan_run(config, own, 0, float, {"averaging.interval"}, ())
+    assert alone.tokens_per_s == pytest.approx(again.best.tokens_per_s, rel=0.01)
+
+
+def test_what_helps_most_follows_from_what_limits_the_run():
+    assert improvements(plan(cards=6, homes=400))[0].change.startswith("a deeper model")
+    assert improvements(plan(cards=3, homes=60, up_mbps=5))[0].change == "twice the lab's bandwidth"
+
+
+def test_a_home_is_told_the_memory_that_it_will_check():
+    found = plan("consensus.check_share=0.02", "layout.replicas=2", cards=8, homes=40)
+    settings = [*best_settings(found).split(), "layout.replicas=2"]
+    config = load(None, [*OPEN, "consensus.check_share=0.02", *settings])
+    on_cards = [
+        participant_memory(replace(spec, needs=replace(spec.needs, gpus=1.0)))
+        for spec in initial_specs(config)
+        if not (spec.is_holder or spec.stage.head)
+    ]
+    needs = contributor_needs(found)
+    assert needs.card_memory_gib * 2**30 == max(estimate.gpu.total for estimate in on_cards)
+    assert needs.main_memory_gib * 2**30 == max(estimate.machine.total for estimate in on_cards)
+
+
+def test_slow_homes_get_two_bits_and_the_highest_ratio_and_fast_ones_neither():
+    def chosen(up_mbps):
+        home = replace(HOME, connection=HomeConnection.of_mbps(up_mbps, 0, 1))
+        everybody = [replace(one, lab=one.lab and replace(one.lab, internet=home.connection)) for one in machines()]
+        config = plan("codec.ratio=64", everybody=[*everybody[:3], *[home] * 16], kept=()).chosen
+        return config.averaging.bits, config.codec.ratio
+
+    assert chosen(1) == (2, 128)
+    bits, ratio = chosen(100_000)
+    assert bits > 2 and ratio == 16
+
+
+def test_only_narrow_boundaries_need_remote_code():
+    assert "trust_remote_code" in next(export_note(plan()))
+    assert not list(export_note(plan("codec.ratio=6")))
+
+
+def test_a_lab_with_too_few_machines_for_the_stages_is_told_so():
+    with pytest.raises(ConfigError, match="one of the lab's machines in each stage, and the lab has 1"):
+        plan(cards=1)
+
+
+def test_an_open_run_without_a_lab_counts_churn_and_says_what_a_lab_would_add():
+    found = plan(everybody=[HOME] * 12)
+    assert found.best.goodput < 1 and lab_outlook(found) is None
+    assert "With a section `lab`" in printed(found)
+
+
+def drawn(seed):
+    rng = random.Random(seed)
+    arguments = [f"train.num_microbatches={rng.choice([16, 96, 3000])}", f"layout.holders={rng.choice([0, 2])}"]
+    arguments += [f"model.preset={rng.choice(['small-6m', '350m'])}", f"train.steps={rng.choice([200, 50_000])}"]
+    rare = ["averaging.flowing=false", "layout.reserved_stages=[0,-1]", "consensus.liars=1", "public.min_up_mbps=5"]
+    rare += ["layout.layers_per_stage=[2,2,2,2]"] * ("model.preset=small-6m" in arguments)
+    arguments += [one for one in rare if rng.random() < 0.35]
+    links = [HomeConnection.of_mbps(rng.choice([5, 20, 500]), 200, 25) for _ in range(2)]
+    kinds = [replace(HOME, flops=rng.choice([20e12, 150e12]), connection=link) for link in links]
+    lab = machines(rng.choice([4, 6, 13]), 0, rng.choice([50, 1000]))
+    return arguments, [*lab, *rng.choices(kinds, k=rng.choice([0, 3, 40, 300]))]
+
+
+@pytest.mark.parametrize("seed", by_effort(quick=range(1), usual=range(2), long=range(60)))
+def test_train_accepts_every_setting_that_the_plan_of_a_lab_prints(seed):
+    arguments, everybody = drawn(seed)
+    found = plan(*arguments, everybody=everybody, kept=())
+    assert len(load_all_settings(found, [*OPEN, *arguments])) >= 4
+    layout = load(None, [*OPEN, *arguments, *best_settings(found).split()]).layout
+    assert layout.stages * layout.replicas <= sum(one.lab is not None for one in everybody)
+
+
+def test_the_shipped_plan_fits_its_lab_and_all_its_settings_start():
+    found = planned()
+    assert any(one.effect == "fewer updates for the same tokens" for one in found.changes)
+    assert len(load_all_settings(found, [], CONFIG)) >= 8
+    assert found.configured is not None, "the lab has the founders that the config starts"
+    numbers = plan_numbers(found)
+    round_s = numbers.work_s + numbers.average_s + numbers.interval * numbers.update_s
+    tokens = numbers.interval * numbers.microbatches * numbers.microbatch_tokens
+    assert numbers.tokens_per_s_with_churn < numbers.tokens_per_s == pytest.approx(tokens / round_s, rel=0.01)
