@@ -49,11 +49,13 @@ def render_plan(plan: RunPlan) -> RenderableType:
     """Return what `tessera plan` prints."""
     best = plan.best
     outlook = lab_outlook(plan)
+    first_lines: list[RenderableType] = [Text(), outlook_table(plan, outlook)] if outlook else []
+    for sentence in export_note(plan):
+        first_lines += [Text(), Text(sentence)]
     parts: list[RenderableType] = [
         f"{count(parameter_count(plan.costs.model))} parameters, {_number(len(plan.participants), 'participant')}, "
         f"{count(best.tokens)} tokens a step, {count(plan.tokens)} tokens in all",
-        *([Text(), outlook_table(plan, outlook)] if outlook else []),
-        *(part for sentence in export_note(plan) for part in (Text(), Text(sentence))),
+        *first_lines,
         Text(),
         _layouts(plan),
         Text(),

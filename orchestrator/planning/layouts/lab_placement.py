@@ -185,7 +185,7 @@ class LabPlacements:
 
             return balanced_layers(model.num_layers, stages, merit, first_stage_layers(model))
 
-        found = {}
+        found: dict[tuple[int, ...], None] = {}
         for own in spread(1, max(1, (model.num_layers - stages) // len(reserved) + 1), STAGE_GROWTH):
             for size in (self._forecasts.parameters, lambda stage: costs.without_memory(stage).flops):
                 specs = stages_of(layers := evened(own, size))
@@ -218,7 +218,7 @@ class LabPlacements:
             is_lacking = (cut.replicas == cut.replicas[-1]) & (rate < LACKING * (cards - staying) / reserved_s)
             rate = is_lacking * (cards + cut.open_rate * open_s) / (open_s + reserved_s)
         with np.errstate(divide="ignore"):
-            work_s = train.num_microbatches * train.microbatch_size * train.seq_len / rate
+            work_s: Floats = train.num_microbatches * train.microbatch_size * train.seq_len / rate
         if not cut.contributors:
             return work_s
         links = self._links[list(cut.contributors)]

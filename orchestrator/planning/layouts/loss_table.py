@@ -91,7 +91,8 @@ def _flowing_row(interval: int, replicas: int) -> float:
     row = FLOWING_EXCESS[interval]
     if len(row) > 1:
         return _by_replicas({1: 0.0, **row}, replicas)
-    fullest = {1: 0.0, **max(FLOWING_EXCESS.values(), key=len)}
+    longest = max(FLOWING_EXCESS.values(), key=len)
+    fullest = {1: 0.0, **longest}
     ((measured, excess),) = row.items()
     return excess * _by_replicas(fullest, replicas) / _by_replicas(fullest, measured)
 
