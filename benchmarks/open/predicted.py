@@ -15,9 +15,9 @@ from orchestrator.config.loading import given_keys, load
 from orchestrator.installation.run_configs import OPEN_PARTICIPANTS, RUN_CONFIGS
 from orchestrator.planning.closed_run import differing_settings
 from orchestrator.planning.command import make_plan
-from orchestrator.planning.lab.needs import lab_needs, state_bytes
-from orchestrator.planning.lab.outlook import lab_outlook
+from orchestrator.planning.lab_needs import lab_needs, state_bytes
 from orchestrator.planning.layouts.placement import stages_of
+from orchestrator.planning.outlook import lab_outlook
 from orchestrator.planning.plan_text import best_settings
 from orchestrator.planning.run_plan import RunPlan
 from sharding.plan.partition import partition

@@ -18,12 +18,12 @@ from orchestrator.data.stored.shards import find_shards
 from orchestrator.output.files import dump, plain
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.founders import founders_of
-from orchestrator.planning.lab.outlook import lab_outlook
 from orchestrator.planning.layouts.forecasts import PlannedLayout
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.limits import speed_limit
 from orchestrator.planning.machines.participants_file import read_participants
 from orchestrator.planning.machines.this_machine import measured_flops
+from orchestrator.planning.outlook import lab_outlook
 from orchestrator.planning.plan_text import best_settings, export_note, notes, reason, render_plan
 from orchestrator.planning.run_plan import RunPlan, plan_run
 

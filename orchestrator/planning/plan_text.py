@@ -16,11 +16,11 @@ from orchestrator.planning.chat_speed import Drafts, planned_drafts
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.fitting import choice_sentence
 from orchestrator.planning.founders import founder_notes, founders_of
-from orchestrator.planning.lab.outlook import lab_outlook
-from orchestrator.planning.lab.outlook_text import outlook_table
 from orchestrator.planning.layouts.forecasts import PlannedLayout
 from orchestrator.planning.layouts.stage_costs import extra_rounds
 from orchestrator.planning.limits import LimitKind, speed_limit
+from orchestrator.planning.outlook import lab_outlook
+from orchestrator.planning.outlook_text import outlook_table
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.steps.pipeline_simulation import PipelineTimes
 from orchestrator.planning.traffic_settings import MANY_MACHINES, loss_costs

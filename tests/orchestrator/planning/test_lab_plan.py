@@ -13,10 +13,10 @@ from benchmarks.open.predicted import CONFIG, plan_numbers, planned
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.planning.lab.improvements import improvements
-from orchestrator.planning.lab.needs import contributor_needs
-from orchestrator.planning.lab.outlook import lab_outlook
+from orchestrator.planning.improvements import improvements
+from orchestrator.planning.lab_needs import contributor_needs
 from orchestrator.planning.layouts import loss_table
+from orchestrator.planning.outlook import lab_outlook
 from orchestrator.planning.plan_text import best_settings, export_note
 from orchestrator.planning.run_plan import plan_run
 from orchestrator.planning.steps.connections import HomeConnection

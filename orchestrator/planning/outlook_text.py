@@ -8,9 +8,9 @@ from rich.table import Table
 from rich.text import Text
 
 from orchestrator.planning.figures import DAY_S
-from orchestrator.planning.lab.improvements import Improvement
-from orchestrator.planning.lab.needs import GIB, ContributorNeeds, LabNeeds
-from orchestrator.planning.lab.outlook import DaysToLoss, LabOutlook
+from orchestrator.planning.improvements import Improvement
+from orchestrator.planning.lab_needs import GIB, ContributorNeeds, LabNeeds
+from orchestrator.planning.outlook import DaysToLoss, LabOutlook
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.telemetry.format.text import count, duration, share, size
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from orchestrator.planning.figures import DAY_S
-from orchestrator.planning.lab.alone import LabAlone, lab_alone
-from orchestrator.planning.lab.improvements import Improvement, improvements
-from orchestrator.planning.lab.needs import ContributorNeeds, LabNeeds, contributor_needs, lab_needs
+from orchestrator.planning.improvements import Improvement, improvements
+from orchestrator.planning.lab_alone import LabAlone, lab_alone
+from orchestrator.planning.lab_needs import ContributorNeeds, LabNeeds, contributor_needs, lab_needs
 from orchestrator.planning.layouts.large_models import half_tokens_excess, published_averaging_factor
 from orchestrator.planning.layouts.loss_table import averaging_factor, codec_excess, codec_factor, tokens_for
 from orchestrator.planning.run_plan import RunPlan
