@@ -185,7 +185,9 @@ def one(seed: int) -> Counter[str]:
         quality=Quality(rng.choice([0.005, 0.02, 0.1]), rng.choice([0.0, 0.02, 0.1])),
         trace=Trace(),
         compute_s=rng.choice([0.1, 0.3]),
-        averaging=AveragingConfig(interval, rng.choice([32, 4]), growth=rng.choice([0.0, 1.0]), flowing=True),
+        averaging=AveragingConfig(
+            interval, rng.choice([32, 4 if seed % 2 else 2]), growth=rng.choice([0.0, 1.0]), flowing=True
+        ),
         steps=18,
         num_microbatches=rng.choice([1, 2, 6, 9]),
         max_in_flight=rng.choice([1, 3, 8]),

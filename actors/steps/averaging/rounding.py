@@ -170,4 +170,5 @@ def _levels_of_bytes(bits: int) -> np.ndarray[Any, Any]:
     """Return the levels of all codes in each byte, as one item."""
     codes = np.arange(256)[:, None] >> np.arange(0, 8, bits) & (1 << bits) - 1
     item = {8: np.float32, 4: np.uint64, 2: np.complex128}[bits]  # only the size matters, since items are copied
-    return _levels(bits)[codes].view(item).reshape(-1)
+    items: np.ndarray[Any, Any] = _levels(bits)[codes].view(item)
+    return items.reshape(-1)

@@ -113,7 +113,8 @@ class FlowAverages(AveragingRounds):
         listeners = [peer for peer in group if peer not in rates]
         for peer in listeners:
             adds = context.is_holder(peer) and not memory.led.stalls[peer] and not memory.standings.probes(peer)
-            rates[peer] = memory.holder_rates.rate(peer, *context.speeds.uplinks([peer]), usual) if adds else 0.0
+            (measured,) = context.speeds.uplinks([peer])
+            rates[peer] = memory.holder_rates.rate(peer, measured, usual) if adds else 0.0
         weights = weights_for(list(rates.values()), range(len(senders), len(rates)))
         return dict(zip(rates, weights or [1] * len(rates), strict=True))
 

@@ -121,6 +121,6 @@ if __name__ == "__main__":
     options = parser(__doc__, 1000)
     options.add_argument("--moves", action="store_true", help="longer runs in which replicas change their stage")
     options.add_argument("--interval", type=int, default=1, help="as averaging.interval")
-    options.add_argument("--bits", type=int, default=32, choices=(32, 16, 8, 4), help="as averaging.bits")
+    options.add_argument("--bits", type=int, default=32, choices=(32, 16, 8, 4, 2), help="as averaging.bits")
     given = options.parse_args()
     sys.exit(run_seeds(partial(with_rounds, partial(one, moves=given.moves), given.interval, bits=given.bits), given))

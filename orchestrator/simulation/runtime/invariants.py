@@ -54,7 +54,7 @@ from sharding.plan.steering import Change
 
 TOLERANCE = 1e-5
 """Largest relative difference to the reference, for losses and for parameters."""
-ROUNDED_TOLERANCE = {16: 0.03, 8: 0.1, 4: 1.0}
+ROUNDED_TOLERANCE = {16: 0.03, 8: 0.1, 4: 1.0, 2: 1.0}
 """The same with rounded averages, by their bits. The run drifts away from the reference."""
 NEXT_DECISION_S = 30.0
 """A newcomer can make the number of voters even. An absent one then loses its vote within this time."""

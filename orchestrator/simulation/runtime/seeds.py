@@ -166,7 +166,7 @@ def main() -> int:
     """Run worlds and print how many seeds reached what."""
     options = parser(__doc__, 500)
     options.add_argument("--interval", type=int, default=1, help="as averaging.interval")
-    options.add_argument("--bits", type=int, default=32, choices=(32, 16, 8, 4), help="as averaging.bits")
+    options.add_argument("--bits", type=int, default=32, choices=(32, 16, 8, 4, 2), help="as averaging.bits")
     given = options.parse_args()
     return run_seeds(partial(one, interval=given.interval, bits=given.bits), given)
 

@@ -187,7 +187,7 @@ def main() -> int:
     options.add_argument("--check-share", type=float, default=0.0, help="as consensus.check_share")
     options.add_argument("--schedule", type=ScheduleName, choices=ScheduleName, default=ScheduleName.ONE_F_ONE_B)
     options.add_argument("--interval", type=int, default=1, help="as averaging.interval")
-    options.add_argument("--bits", type=int, default=32, choices=(32, 16, 8, 4), help="as averaging.bits")
+    options.add_argument("--bits", type=int, default=32, choices=(32, 16, 8, 4, 2), help="as averaging.bits")
     given = options.parse_args()
     if not given.faults:
         play_seed = partial(one, consensus=ConsensusConfig(given.liars, given.check_share), schedule=given.schedule)

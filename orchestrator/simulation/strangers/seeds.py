@@ -39,6 +39,8 @@ ROUGH_STEPS = 48
 """A world with mishaps has enough rounds for a member to be suspended, and to work again."""
 KINDS = {(True, 2): 7, (True, 0): 1, (False, 2): 1, (False, 0): 1}
 """(Whether rounds flow, holders of each open stage) -> how many of ten worlds are of this kind."""
+ROUNDED_SHARE = 0.2
+"""The share of the flowing worlds whose averages have two bits. The others are compared with an exact mean."""
 SETTLE_S = 4000.0
 STEP_S = 1500.0
 """The time in which a world has to reach the step of its next event."""
@@ -102,6 +104,8 @@ def one(seed: int, contributors: int = 10, kind: tuple[bool, int] | None = None)
         spec = open_spec(
             stages, replicas, store, interval=interval, microbatches=size, flowing=flowing, holders=holders
         )
+        if flowing and random.Random(f"bits {seed}").random() < ROUNDED_SHARE:
+            spec = replace(spec, averaging=replace(spec.averaging, bits=2))
         if contributors > 20:  # each step takes seconds of a processor
             spec = replace(spec, train=replace(spec.train, steps=STEPS))
         samples = size * spec.train.microbatch_size
