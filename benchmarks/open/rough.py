@@ -1,6 +1,7 @@
 """What faults and churn cost an open run: `scripts/bench open --only rough`. The world is that of `rough_homes.py`.
 
-Goodput is the tokens that the records count each second, over those of a clean round of the same world.
+Goodput is the tokens that the records count each second, over those of a clean round of the same world. A short one
+comes before that, since nobody's speed is known at first.
 """
 
 from __future__ import annotations
@@ -13,12 +14,15 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from statistics import fmean, median
+from typing import Any
 
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.core.setup import ConsensusConfig
 from benchmarks.open.flow_world import Member
-from benchmarks.open.rough_homes import HOME_UP, MBIT, RoughHomes, scaled_chunks
+from benchmarks.open.predicted import plan_numbers
+from benchmarks.open.rough_homes import HOME_UP, MBIT, RoughHomes, Sizes, scaled_chunks
 from orchestrator.simulation.world import Condition
+from sharding.config import AveragingConfig
 
 HOUR_S = 3600.0
 DAY_S = 24 * HOUR_S
@@ -108,6 +112,15 @@ def _next_round(world: RoughHomes, what: str) -> CommitRecord:
     return record
 
 
+def _warmed_up(sizes: Sizes, **changes: Any) -> RoughHomes:
+    """Return a world after a short round, in which its members have measured their speeds."""
+    growth = math.ceil(math.sqrt(sizes.interval)) - 1  # the least with which the third round is a full one
+    world = RoughHomes(sizes, averaging=AveragingConfig(sizes.interval, growth=growth, flowing=True), **changes)
+    _next_round(world, "short")
+    world.boundary_s.clear()
+    return world
+
+
 def goodput_of(world: RoughHomes, clean: CommitRecord, name: str) -> float:
     """Play a story right after a clean round, and return the goodput of its worst round."""
     story = STORIES[name]
@@ -133,9 +146,9 @@ def _on_a_copy(world: RoughHomes, clean: CommitRecord, name: str) -> float:
     return float(result.value)
 
 
-def single_faults(replicas: int = 25, microbatches: int = 16) -> dict[str, float]:
+def single_faults(sizes: Sizes, replicas: int = 25, microbatches: int = 16) -> dict[str, float]:
     """Return the goodput of each story, in three stages."""
-    world = RoughHomes(3, replicas, microbatches)
+    world = _warmed_up(sizes.smaller(3, replicas, microbatches))
     clean = _next_round(world, "clean")
     found = {f"goodput_{name}": _on_a_copy(world, clean, name) for name in STORIES}
     return found | {"worst_fault_goodput": min(found.values())}
@@ -178,13 +191,14 @@ class RoughDay:
         return median(waits or [math.nan]) / 60
 
 
-def rough_day(stages: int = 12, replicas: int = 25, microbatches: int = 82, rounds: int = 2) -> dict[str, float]:
+def rough_day(sizes: Sizes, rounds: int = 3) -> dict[str, float]:
     """Return the figures of a clean round, and of rough ones after a first in which newcomers begin to queue."""
-    world = RoughHomes(stages, replicas, microbatches, consensus=ConsensusConfig())
+    world = _warmed_up(sizes, consensus=ConsensusConfig())
     clean = _next_round(world, "clean")
     clean_speed = _speed(world)
     # Uplinks limit the work. Whatever part of it they spend idle counts as filling and draining, queues included.
-    busy_s = max(fmean(world.boundary_s[node.name] for node in world.contributors_of(s)) for s in range(stages - 1))
+    stages = map(world.contributors_of, range(sizes.stages - 1))
+    busy_s = max(fmean(world.boundary_s[node.name] for node in homes) for homes in stages)
     sys.stderr.write(f"clean: the busiest stage's uplinks have carried its work for {busy_s / 60:.1f} min\n")
     day = RoughDay(world)
     for _ in range(1 + rounds):
@@ -192,6 +206,8 @@ def rough_day(stages: int = 12, replicas: int = 25, microbatches: int = 82, roun
     return {
         "clean_round_minutes": clean.seconds / 60,
         "drain_share": (clean.work_seconds - busy_s) / clean.seconds,
+        "clean_tokens_per_s": clean_speed,
+        "rough_tokens_per_s": _speed(world, rounds),
         "rough_goodput": _speed(world, rounds) / clean_speed,
         "join_minutes": day.join_minutes(world.rounds[-2][0]),
         "rough_departures": len(day.arrived_at),
@@ -203,6 +219,9 @@ def figures() -> dict[str, float]:
     """Return all figures."""
     began = sum(os.times()[:4])
     gc.set_threshold(200_000)  # the world has millions of long-lived objects
+    plan = plan_numbers()
     with scaled_chunks():
-        found = rough_day() | single_faults()
+        found = rough_day(Sizes.of(plan)) | single_faults(Sizes.of(plan))
+    found["plan_error"] = abs(plan.tokens_per_s_with_churn / found["rough_tokens_per_s"] - 1)
+    found["plan_error_clean"] = abs(plan.tokens_per_s / found["clean_tokens_per_s"] - 1)
     return found | {"rough_core_minutes": (sum(os.times()[:4]) - began) / 60}

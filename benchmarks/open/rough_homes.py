@@ -1,12 +1,12 @@
-"""A lab and its contributors in virtual time, with the real step protocol and the bytes of `open_8b.yaml`.
+"""A lab and its contributors in virtual time, with the real step protocol and the bytes of a plan.
 
 Activations, checks, averages and states all take their sender's uplink. A home has 20 Mbit/s. All founders share
 1 Gbit/s to the internet, and reach each other for free. States get only what the rest leaves of an uplink.
 
 How the run is scaled down:
 
-- A replica may have fewer microbatches in a step than the real 82, each so much larger and slower.
-- An average has 300 chunks, and not 2,500. A state has 650.
+- A smaller world has fewer microbatches in a step, each so much larger and slower.
+- An average has 300 chunks, and not about 2,500. A state has 650.
 - Gossip is replaced by its result, and heartbeats come every 4 s, not 2 s. Other messages take no bandwidth.
 - A world without checks takes half the processor time. Their mean bytes are then added to the activations.
 - The model is the exact one, whose losses are all equal.
@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, cast
 from unittest.mock import patch
@@ -32,19 +32,24 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.core import arrays, effects, events
 from actors.steps.core.setup import ConsensusConfig, LostStagePolicy, StepSetup
 from actors.steps.core.shard_jobs import COUNTED, ChunkOf, TokensOf
+from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.pipeline.schedules import schedule_of
 from actors.steps.protocol import StepProtocol
 from actors.steps.schema.message import Channel, Message
 from actors.steps.state_transfer.chunks import ChunksInMemory
 from actors.steps.state_transfer.messages import StateChunk, TransferKind
+from actors.transport.emulation.shaping import OVERHEAD
+from actors.transport.links.busy_time import LineTime
 from benchmarks.open.flow_world import Member, OpenStepWorld
+from benchmarks.open.predicted import PlanNumbers
 from orchestrator.simulation.kernel import Kernel
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.steps.exact_model import LENGTH
 from orchestrator.simulation.world import Condition
 from sharding.config import AveragingConfig
 
-MBIT = 125e3
+MBIT = 125e3 / OVERHEAD
+"""The bytes of messages that a megabit carries."""
 HOME_UP = 20 * MBIT
 HOME_DOWN = 200 * MBIT
 LAB_UP = 1000 * MBIT
@@ -52,13 +57,6 @@ DELAY_S = 0.025
 SUSPICION_S = (15.0, 25.0)
 """After this time, a member hears that a silent one is dead."""
 
-# What `tessera plan` gives for one of 25 replicas of one of 12 stages.
-INTERVAL = 16
-STEP_BYTES = 43e6
-"""The activations of a step over one boundary. Their gradients take as much."""
-STEP_COMPUTE_S = 12.5
-AVERAGE_BYTES = 348e6
-STATE_BYTES = 5.2e9
 CHECK_SHARE = 0.02
 HOLDER_SLOWDOWN = 50.0
 """A holder computes on its processor."""
@@ -67,9 +65,67 @@ AVERAGE_CHUNKS = 300
 STATE_CHUNKS = 650
 
 
+@dataclass(frozen=True)
+class Sizes:
+    """The layout of a world, and the bytes and seconds of its work. Tuples have a value for each stage."""
+
+    homes: int
+    founder_cards: int
+    microbatches: int
+    """Those of a step."""
+    max_in_flight: int
+    interval: int
+    forward_bytes: float
+    """The activation of a microbatch at a boundary."""
+    backward_bytes: float
+    microbatch_s: tuple[float, ...]
+    inner_step_s: float
+    average_bytes: tuple[float, ...]
+    state_bytes: tuple[float, ...]
+
+    @property
+    def stages(self) -> int:
+        """Their number."""
+        return len(self.microbatch_s)
+
+    @classmethod
+    def of(cls, plan: PlanNumbers) -> Sizes:
+        """Return those of a plan."""
+        return cls(
+            homes=sum(plan.replicas[:-1]),
+            founder_cards=plan.replicas[-1],
+            microbatches=plan.microbatches,
+            max_in_flight=plan.max_in_flight,
+            interval=plan.interval,
+            forward_bytes=plan.forward_bytes,
+            backward_bytes=plan.backward_bytes,
+            microbatch_s=plan.microbatch_s,
+            inner_step_s=plan.update_s,
+            average_bytes=plan.average_bytes,
+            state_bytes=plan.state_bytes,
+        )
+
+    def smaller(self, stages: int, replicas: int, microbatches: int) -> Sizes:
+        """Return a world of middle stages, whose replicas have the same work in this many microbatches a step."""
+        middle = self.stages // 2
+        larger = self.microbatches * (self.stages - 1) / self.homes / microbatches
+        return replace(
+            self,
+            homes=(stages - 1) * replicas,
+            founder_cards=replicas,
+            microbatches=microbatches * replicas,
+            max_in_flight=4 * stages,
+            forward_bytes=larger * self.forward_bytes,
+            backward_bytes=larger * self.backward_bytes,
+            microbatch_s=(larger * self.microbatch_s[middle],) * stages,
+            average_bytes=(self.average_bytes[middle],) * stages,
+            state_bytes=(self.state_bytes[middle],) * stages,
+        )
+
+
 @contextmanager
 def scaled_chunks() -> Iterator[None]:
-    """Make each element a chunk. A replica then has 29 MB of an average under way, and 28 MB in a real run."""
+    """Make each element a chunk. A replica then has a twelfth of an average under way, as in a real run."""
     with patch.object(arrays, "CHUNK", 1), patch.object(allreduce, "WINDOW", 4):
         yield
 
@@ -112,16 +168,15 @@ class RoughHomes(OpenStepWorld):
     """Contributors have all cards of the open stages, and founders those of the last one. Use `scaled_chunks`.
 
     Args:
-        stages: the number of stages.
-        replicas: the cards of each stage.
-        microbatches: those of one replica in a step.
+        sizes: of the run.
         changes: further changes to the setup.
     """
 
-    def __init__(self, stages: int, replicas: int, microbatches: int, seed: int = 1, **changes: Any) -> None:
-        self._activation_bytes = STEP_BYTES / microbatches
+    def __init__(self, sizes: Sizes, seed: int = 1, **changes: Any) -> None:
+        self.sizes = sizes
         self._is_timed = False
         self._uplinks: dict[str, Uplink] = {}
+        self._lines: defaultdict[str, LineTime] = defaultdict(LineTime)
         self._uploading_s: defaultdict[str, float] = defaultdict(float)
         self._downloaded_at: defaultdict[str, float] = defaultdict(float)
         self.boundary_s: defaultdict[str, float] = defaultdict(float)
@@ -130,18 +185,18 @@ class RoughHomes(OpenStepWorld):
         """Member -> the factor by which its next part of an average is wrong."""
         self.worked_at: dict[str, float] = {}
         """Member -> when it has first counted a microbatch."""
-        changes.setdefault("max_in_flight", 4 * stages)
-        changes.setdefault("averaging", AveragingConfig(INTERVAL, growth=INTERVAL, flowing=True))
+        changes.setdefault("max_in_flight", sizes.max_in_flight)
+        changes.setdefault("averaging", AveragingConfig(sizes.interval, growth=sizes.interval, flowing=True))
         changes.setdefault("consensus", ConsensusConfig(check_share=CHECK_SHARE))
         super().__init__(
             seed,
-            [0] * (stages - 1) + [replicas],
+            [0] * (sizes.stages - 1) + [sizes.founder_cards],
             quality=Quality(DELAY_S, 0.0),
             make=self._protocol,
-            num_microbatches=microbatches * replicas,
+            num_microbatches=sizes.microbatches,
             tokens_per_microbatch=4096,
-            checkpoint_interval=16 * INTERVAL + 1,
-            snapshot_interval=16 * INTERVAL,
+            checkpoint_interval=257,
+            snapshot_interval=256,
             on_stage_lost=LostStagePolicy.ROLLBACK,
             validate_every=0,
             min_timeout_s=40.0,
@@ -150,12 +205,15 @@ class RoughHomes(OpenStepWorld):
             gradient_layouts=(),
             **changes,
         )
-        if not self.setup.consensus.check_share:  # a check sends four tensors, and a pass two
-            self._activation_bytes *= 1 + 2 * CHECK_SHARE
+        # A check sends four tensors, and a pass two.
+        self._with_checks = 1.0 if self.setup.consensus.check_share else 1 + 2 * CHECK_SHARE
         self.peers.suspicion_s = SUSPICION_S
         schedule = schedule_of(self.setup.train)
-        self.shards.job_seconds = lambda job: STEP_COMPUTE_S / microbatches * schedule.cost(job.kind)
-        self._gather((stages - 1) * replicas)
+        self.shards.job_seconds = lambda job: sizes.microbatch_s[1] * schedule.cost(job.kind)
+        self.shards.stage_factors = {
+            stage: seconds / sizes.microbatch_s[1] for stage, seconds in enumerate(sizes.microbatch_s)
+        }
+        self._gather(sizes.homes)
 
     def _gather(self, contributors: int) -> None:
         """The first round has a single step, during which the contributors come. Its bytes take no time."""
@@ -164,6 +222,7 @@ class RoughHomes(OpenStepWorld):
         with patch.object(witness, "WATCHED_STEPS", 0):  # a clean round must not have the extra checks of newcomers
             self.next_round()
         self._is_timed = True
+        self.shards.inner_step_s = self.sizes.inner_step_s
         for node in self.up():
             self._slow_if_holder(node)
 
@@ -173,8 +232,16 @@ class RoughHomes(OpenStepWorld):
 
     def _protocol(self, setup: StepSetup, me: Voter, *given: Any, **named: Any) -> StepProtocol:
         """It reports the rate of its uplink, as a participant's profiler does."""
-        named["profile"] = lambda: StepProfile(seconds=1.0, up_bytes_per_s=self.uplink(me.name).rate)
+        named["profile"] = lambda: StepProfile(seconds=1.0, up_bytes_per_s=self._measured_uplink(me.name))
         return StepProtocol(setup, me, *given, **named)
+
+    def _measured_uplink(self, name: str) -> float:
+        """A founder does not know the lab's link. It sees only how fast its own messages leave."""
+        if name[0] == "c":
+            return self.uplink(name).rate
+        rate = self._lines[name].bytes_per_s()
+        self._lines[name].fade()
+        return rate
 
     def uplink(self, name: str) -> Uplink:
         """Return a member's link to the internet."""
@@ -228,23 +295,33 @@ class RoughHomes(OpenStepWorld):
         uplink = self.uplink(node.name)
         if not self.peers.is_up(node.peer, send.to):
             return
+        sizes = self.sizes
         if isinstance(message, StateChunk) and message.part is TransferKind.STATE:
-            nbytes = STATE_BYTES / STATE_CHUNKS
+            nbytes = sizes.state_bytes[node.core.stage] / STATE_CHUNKS
         elif isinstance(message, StateChunk | GradientSlice):
-            nbytes = AVERAGE_BYTES / AVERAGE_CHUNKS
+            nbytes = sizes.average_bytes[node.core.stage] / AVERAGE_CHUNKS
         else:
-            nbytes = self._activation_bytes
+            nbytes = self._with_checks * self._boundary_bytes(message)
             self._uploading_s[node.name] += nbytes / uplink.rate
             self.boundary_s[node.name] += nbytes / uplink.rate
-        sent = partial(self._uploaded, node, node.generation, send, nbytes)
+        sent = partial(self._uploaded, node, node.generation, send, nbytes, self.now)
         uplink.send(nbytes, sent, background=isinstance(message, StateChunk))
 
-    def _uploaded(self, node: Member, generation: int, send: effects.Send, nbytes: float) -> None:
+    def _boundary_bytes(self, message: object) -> float:
+        """A check has activations and gradients in turn."""
+        sizes = self.sizes
+        if isinstance(message, Forward | Backward):
+            return sizes.forward_bytes if isinstance(message, Forward) else sizes.backward_bytes
+        return (sizes.forward_bytes + sizes.backward_bytes) / 2
+
+    def _uploaded(self, node: Member, generation: int, send: effects.Send, nbytes: float, began: float) -> None:
         if node.generation != generation:
             return
         if node.condition is Condition.PAUSED:
-            self.kernel.after(1.0, self._uploaded, node, generation, send, nbytes)
+            self.kernel.after(1.0, self._uploaded, node, generation, send, nbytes, began)
             return
+        if node.name[0] != "c" and not isinstance(send.message, StateChunk):
+            self._lines[node.name].add_transfer(send.to, round(nbytes), began, self.now)
         target = self.nodes[send.to]
         payload = send.payload
         at = self.now

@@ -69,6 +69,9 @@ class Shards:
         self.engines: dict[str, Engine] = {}
         """By peer."""
         self.load_s = LOAD_S
+        self.inner_step_s = 0.05
+        self.stage_factors: dict[int, float] = {}
+        """Stage -> the factor of the time of its jobs."""
         """How long it takes to load a state."""
         self.job_seconds: Callable[[Job], float] = lambda job: compute_s * world.kernel.rng.uniform(0.5, 1.5)
         """How long a job takes at normal speed."""
@@ -162,7 +165,7 @@ class Shards:
             case effects.ExportGradient():
                 self.submit(node, 0.02, lambda: _gradient(engine, effect))
             case effects.InnerStep(step):
-                self.submit(node, 0.05, lambda: self._inner_step(node, engine, step))
+                self.submit(node, self.inner_step_s, lambda: self._inner_step(node, engine, step))
             case effects.Discard():
                 self.submit(node, 0.0, engine.discard)
             case effects.ApplyUpdate():
@@ -178,9 +181,9 @@ class Shards:
                 self.submit(node, self.load_s, lambda: self._load(node, engine, effect))
 
     def _compute(self, node: Node[StepProtocol], engine: Engine, job: Job) -> None:
-        seconds = self.job_seconds(job)
         speed = engine.speed
         stage = node.core.stage
+        seconds = self.job_seconds(job) * self.stage_factors.get(stage, 1.0)
         first = node.core.context.step
         before = (job.step - first) * node.core.context.setup.num_microbatches
 
