@@ -1,6 +1,6 @@
 """scripts/bench averaging [--only scratch|finetuning|loopback ...] [--folder FOLDER] [--set averaging.key=value ...]
 
-scripts/bench averaging --replicas [--candidate NAME] [--set section.key=value ...]
+scripts/bench averaging --replicas [--shipped] [--candidate NAME] [--set section.key=value ...]
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ def options(command: argparse.ArgumentParser) -> None:
         "--set", nargs="+", default=[], metavar="averaging.key=value", help="other settings than the home config's"
     )
     command.add_argument("--replicas", action="store_true", help="instead, measure the loss with 4, 16 and 32 replicas")
+    command.add_argument("--shipped", action="store_true", help="with --replicas: only the rounds of open_8b.yaml")
     command.add_argument(
         "--candidate",
         choices=("none", "keep-size", "whiten", "share-moments"),
@@ -45,7 +46,7 @@ def run(given: argparse.Namespace) -> dict[str, float]:
         from benchmarks.averaging.many_replicas import Study
         from benchmarks.averaging.stacked import Candidate
 
-        return Study(given.set, Candidate(given.candidate)).figures()
+        return Study(given.set, Candidate(given.candidate)).figures(getattr(given, "shipped", False))
     from benchmarks.averaging import loopback, picture, study, trainings  # they import torch
 
     home = load(str(HOME_CONFIG), given.set)

@@ -10,13 +10,14 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from statistics import fmean
 
 import numpy as np
 import torch
 
 from benchmarks.averaging.stacked import Candidate, StackedReplicas
+from benchmarks.quality.open_run.arms import ROUNDS, shipped
 from benchmarks.quality.training import speeches
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
@@ -43,8 +44,8 @@ HELD_OUT = 32 * ROWS
 """Rows that give the final loss."""
 MORE_TOKENS = 4
 """One arm and its control have this many times the rows, to show whether larger steps forgive more."""
-PLANNED_INTERVAL = 16
-"""That of `open_8b.yaml`, and of the plans for it."""
+FLOWING_INTERVALS = (SHORT_INTERVAL, 16)
+"""Those that are measured in flowing rounds, beside that of `open_8b.yaml`."""
 SEEDS = (1, 2)
 REPLICAS = (4, 16, 32)
 CONTROL_RATES = (0.02, 0.04)
@@ -75,26 +76,43 @@ def final_loss(config: RunConfig, candidate: Candidate = Candidate.NONE) -> floa
 
 @dataclass(frozen=True)
 class Study:
-    """Trains every arm anew. `changes` and `candidate` apply to the arms with the chosen settings."""
+    """Trains every arm anew, once. `changes` and `candidate` apply to the arms with the chosen settings."""
 
     changes: Sequence[str] = ()
     candidate: Candidate = Candidate.NONE
     seeds: Sequence[int] = SEEDS
     rows: int = ROWS
+    _trained: dict[tuple[tuple[str, ...], Candidate], float] = field(default_factory=dict, init=False)
 
-    def figures(self) -> dict[str, float]:
+    def figures(self, only_shipped: bool = False) -> dict[str, float]:
         """Return each arm's loss above that of its control."""
         torch.set_num_threads(1)
         began = time.process_time()
-        most = REPLICAS[-1]
         exact, control = self._control("muon")
-        found = {"loss_exact": exact}
+        found = {"loss_exact": exact} | self._shipped_figures(exact)
+        found["loss_excess_half_the_steps"] = self._loss([*control, f"train.steps={STEPS // 2}"]) / exact - 1
+        if not only_shipped:
+            found |= self._other_figures(exact)
+        return found | {"core_minutes": (time.process_time() - began) / 60}
+
+    def _shipped_figures(self, exact: float) -> dict[str, float]:
+        """Return the figures of flowing rounds with the averaging of `open_8b.yaml`."""
+        averaging = shipped().averaging
+        most = REPLICAS[-1]
+        found = {}
+        for interval in sorted({*FLOWING_INTERVALS, averaging.interval}):
+            found[f"loss_excess_{most}_replicas_interval_{interval}"] = self.flowing(most, interval) / exact - 1
         for count in reversed(REPLICAS):
-            found[f"loss_excess_{count}_replicas"] = self._chosen(count, PLANNED_INTERVAL) / exact - 1
+            found[f"loss_excess_{count}_replicas"] = self.flowing(count, averaging.interval) / exact - 1
+        two, four = (self.flowing(most, averaging.interval, bits) for bits in (2, 4))
+        return found | {"two_bit_loss_excess": two / four - 1}
+
+    def _other_figures(self, exact: float) -> dict[str, float]:
+        most = REPLICAS[-1]
+        found = {}
+        for count in reversed(REPLICAS):
             longer = self._chosen(count, MEASURED_INTERVAL)
             found[f"loss_excess_{count}_replicas_interval_{MEASURED_INTERVAL}"] = longer / exact - 1
-        found[f"loss_excess_{most}_replicas_interval_{SHORT_INTERVAL}"] = self._chosen(most, SHORT_INTERVAL) / exact - 1
-        found["loss_excess_half_the_steps"] = self._loss([*control, f"train.steps={STEPS // 2}"]) / exact - 1
         for count in REPLICAS[1:]:
             rows = [f"train.microbatch_size={self.rows // count}", "optimizer.name=muon", "optimizer.lr=0.01"]
             found[f"loss_excess_one_of_{count}_alone"] = self._loss(rows) / exact - 1
@@ -103,9 +121,15 @@ class Study:
             loss = self._loss([*HOMES, *_local(count, MEASURED_INTERVAL)])
             found[f"loss_excess_{count}_replicas_adamw"] = loss / adamw - 1
         larger = replace(self, rows=MORE_TOKENS * self.rows)
-        excess = larger._chosen(most, PLANNED_INTERVAL) / larger._control("muon")[0] - 1
-        found[f"loss_excess_{most}_replicas_{MORE_TOKENS}x_tokens"] = excess
-        return found | {"core_minutes": (time.process_time() - began) / 60}
+        excess = larger.flowing(most, shipped().averaging.interval) / larger._control("muon")[0] - 1
+        return found | {f"loss_excess_{most}_replicas_{MORE_TOKENS}x_tokens": excess}
+
+    def flowing(self, replicas: int, interval: int, bits: int = 0) -> float:
+        """Return the loss in the flowing rounds of `open_8b.yaml`, by default with its bits."""
+        averaging = shipped().averaging
+        settings = [f"averaging.{name}={getattr(averaging, name)}" for name in ROUNDS]
+        settings += [f"averaging.interval={interval}", f"averaging.bits={bits or averaging.bits}"]
+        return self._loss([*CHOSEN, f"layout.replicas={replicas}", *settings, *self.changes], self.candidate)
 
     def _control(self, optimizer: str) -> tuple[float, list[str]]:
         tried = [[f"optimizer.name={optimizer}", f"optimizer.lr={rate}"] for rate in CONTROL_RATES]
@@ -117,9 +141,12 @@ class Study:
 
     def _loss(self, settings: Sequence[str], candidate: Candidate = Candidate.NONE) -> float:
         settings = [f"train.microbatch_size={self.rows}", *settings]
-        losses = [final_loss(study_config([*settings, f"train.seed={seed}"]), candidate) for seed in self.seeds]
-        sys.stderr.write(f"{' '.join(f'{loss:.4f}' for loss in losses)}  {' '.join(settings)}\n")
-        return fmean(losses)
+        last = tuple({setting.partition("=")[0]: setting for setting in settings}.values())
+        if (last, candidate) not in self._trained:
+            losses = [final_loss(study_config([*last, f"train.seed={seed}"]), candidate) for seed in self.seeds]
+            sys.stderr.write(f"{' '.join(f'{loss:.4f}' for loss in losses)}  {' '.join(last)}\n")
+            self._trained[last, candidate] = fmean(losses)
+        return self._trained[last, candidate]
 
 
 def _local(replicas: int, interval: int) -> list[str]:

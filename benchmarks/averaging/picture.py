@@ -41,17 +41,17 @@ def draw_curves(excess: Mapping[str, Curve], losses: Mapping[str, Curve], styles
     """Return a chart of the excess over the steps, beside one of the losses over the seconds."""
     timed = {name: [(seconds / 3600, loss) for seconds, loss in curve] for name, curve in losses.items()}
     parts = [tag("rect", width=WIDTH, height=HEIGHT, fill="white")]
-    parts += _chart(
+    parts += line_chart(
         excess, styles, LEFT, "validation loss above that of exact averaging", "steps", lambda y: f"{100 * y:g} %"
     )
-    parts += _chart(timed, styles, RIGHT, "validation loss", "hours over home links", lambda y: f"{y:g}")
+    parts += line_chart(timed, styles, RIGHT, "validation loss", "hours over home links", lambda y: f"{y:g}")
     size = f"0 0 {WIDTH} {HEIGHT}"
     return tag(
         "svg", join(parts), xmlns="http://www.w3.org/2000/svg", viewBox=size, font_family="sans-serif", font_size="12"
     )
 
 
-def _chart(
+def line_chart(
     curves: Mapping[str, Curve],
     styles: Styles,
     edges: tuple[int, int],
@@ -59,6 +59,7 @@ def _chart(
     unit: str,
     label: Callable[[float], str],
 ) -> list[Markup]:
+    """Return the parts of one chart between two edges. `label` writes a value of the vertical axis."""
     values = [y for curve in curves.values() for _, y in curve]
     up = Scale(*padded(min(values), max(values), zero=False), BOTTOM, TOP)
     across = Scale(0, max(curve[-1][0] for curve in curves.values()), *edges)

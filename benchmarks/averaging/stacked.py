@@ -16,7 +16,9 @@ from torch import Tensor
 from torch.nn import functional
 
 from actors.steps.averaging.in_process import sum_of_replicas
+from actors.steps.consensus.round_trace import AveragedChunks
 from orchestrator.config.run_config import RunConfig
+from orchestrator.run.flowing_reference import Part, clipped_average
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.model.rotary import rotary_tables
 from sharding.model.stage import whole_model
@@ -56,19 +58,47 @@ class StackedReplicas:
         self._velocity = {name: torch.zeros_like(one) for name, one in self.common.items()}
         self._first = {name: torch.zeros_like(one) for name, one in self._own.items()}
         self._second = {name: torch.zeros_like(one) for name, one in self._own.items()}
+        self._waiting: tuple[Weights, int, float] | None = None
+        """In a flowing round: the gradients, step and rate of an inner step that is not taken yet."""
         self._layout = gradient_layout(config.model, partition(config.model, 1, [])[0])
 
     def inner_step(self, rows: Tensor, step: int, lr: float) -> None:
-        """Let each replica learn from an equal part of the step's rows, which have T + 1 token ids each."""
-        torch.autograd.backward(self._losses(self._own, rows.view(self._count, -1, rows.shape[-1])).sum())
-        gradients = {name: one.grad for name, one in self._own.items() if one.grad is not None}
-        with torch.no_grad():
-            norm_R = torch.stack([one.flatten(1).norm(dim=1) for one in gradients.values()]).norm(dim=0)
-            factor_R = (self._config.optimizer.max_grad_norm / (norm_R + 1e-6)).clamp(max=1)
-            for name, gradient in gradients.items():
-                gradient *= factor_R.view(-1, *[1] * (gradient.dim() - 1))
-                self._update(name, gradient, step, lr)
-                self._own[name].grad = None
+        """Let each replica learn from an equal part of the step's rows, which have T + 1 token ids each.
+
+        In a flowing round, half of the rows meet the weights from before the last inner step, as about half of the
+        8B run's microbatches do. Here their whole gradient is old, and in a run only their forward pass.
+        """
+        rows_RBT = rows.view(self._count, -1, rows.shape[-1])
+        count = rows_RBT.shape[1]
+        early = (count + step % 2) // 2 if self._waiting else 0
+        self._add_gradients(rows_RBT[:, :early], early / count)
+        self._take_waiting_step()
+        self._add_gradients(rows_RBT[:, early:], 1 - early / count)
+        self._waiting = {name: own.grad for name, own in self._own.items() if own.grad is not None}, step, lr
+        for own in self._own.values():
+            own.grad = None
+        if not self._flows:
+            self._take_waiting_step()
+
+    @property
+    def _flows(self) -> bool:
+        return self._config.averaging.flowing and self._config.averaging.has_local_steps
+
+    def _add_gradients(self, rows_RBT: Tensor, share: float) -> None:
+        if share:
+            torch.autograd.backward(share * self._losses(self._own, rows_RBT).sum())
+
+    @torch.no_grad()
+    def _take_waiting_step(self) -> None:
+        if self._waiting is None:
+            return
+        gradients, step, lr = self._waiting
+        self._waiting = None
+        norm_R = torch.stack([gradient.flatten(1).norm(dim=1) for gradient in gradients.values()]).norm(dim=0)
+        factor_R = (self._config.optimizer.max_grad_norm / (norm_R + 1e-6)).clamp(max=1)
+        for name, gradient in gradients.items():
+            gradient *= factor_R.view(-1, *[1] * (gradient.dim() - 1))
+            self._update(name, gradient, step, lr)
 
     def _update(self, name: str, gradient: Tensor, step: int, lr: float) -> None:
         optimizer = self._config.optimizer
@@ -79,7 +109,7 @@ class StackedReplicas:
         if uses_muon(optimizer, name, weight.shape[1:]):
             first.lerp_(gradient, 1 - optimizer.muon_momentum)
             ahead = gradient.lerp_(first, optimizer.muon_momentum)
-            weight.sub_(_orthogonalized(ahead), alpha=lr * ADAMW_SIZE * math.sqrt(max(weight.shape[1:])))
+            weight.sub_(orthogonalized_stack(ahead), alpha=lr * ADAMW_SIZE * math.sqrt(max(weight.shape[1:])))
             return
         second = self._second[name]
         first.lerp_(gradient, 1 - optimizer.beta1)
@@ -91,13 +121,13 @@ class StackedReplicas:
     def end_round(self, steps: range) -> None:
         """Average how far the replicas have moved, with the rounding of `averaging.bits`, and take the outer step."""
         averaging = self._config.averaging
+        self._take_waiting_step()
         if not averaging.has_local_steps:
             self.common = {name: one[0].detach() for name, one in self._own.items()}
             return
         moved = {name: self.common[name] - one for name, one in self._own.items()}
-        shares = torch.cat([one.flatten(1) for one in moved.values()], dim=1) / self._count
-        total = sum_of_replicas(list(shares.numpy()), averaging.bits, steps.start, self._layout).average
-        means = torch.split(torch.from_numpy(total), [one.numel() for one in self.common.values()])
+        total = self._mean(torch.cat([one.flatten(1) for one in moved.values()], dim=1), steps.start)
+        means = torch.split(total, [one.numel() for one in self.common.values()])
         lr, momentum = outer_rule(averaging, len(steps))
         for (name, common), mean in zip(self.common.items(), means, strict=True):
             difference = self._difference(name, mean.view_as(common), moved[name])
@@ -107,13 +137,21 @@ class StackedReplicas:
             for moment in (*self._first.values(), *self._second.values()):
                 moment.copy_(moment.mean(dim=0))
 
+    def _mean(self, moved: Tensor, step: int) -> Tensor:
+        """Return the rounded mean of the replicas' flat vectors. A flowing round clips them first."""
+        bits = self._config.averaging.bits
+        if self._flows:
+            parts = {str(number): Part(vector, 1) for number, vector in enumerate(moved)}
+            return clipped_average(parts, [AveragedChunks(0, 0, self._count, tuple(parts))], self._layout, bits, step)
+        return torch.from_numpy(sum_of_replicas(list((moved / self._count).numpy()), bits, step, self._layout).average)
+
     def _difference(self, name: str, mean: Tensor, moved: Tensor) -> Tensor:
         if not name.startswith("layers.") or mean.dim() != 2:
             return mean
         if self._candidate is Candidate.KEEP_SIZE:
             return _with_norm(mean, float(moved.flatten(1).norm(dim=1).mean()))
         if self._candidate is Candidate.WHITEN:
-            return _with_norm(_orthogonalized(mean[None])[0], float(mean.norm()))
+            return _with_norm(orthogonalized_stack(mean[None])[0], float(mean.norm()))
         return mean
 
     @torch.no_grad()
@@ -166,10 +204,10 @@ def _with_norm(matrix: Tensor, norm: float) -> Tensor:
     return matrix * (norm / max(float(matrix.norm()), SMALLEST_NORM))
 
 
-def _orthogonalized(matrices: Tensor) -> Tensor:
+def orthogonalized_stack(matrices: Tensor) -> Tensor:
     """Muon's Newton-Schulz iteration on a stack of matrices."""
     if matrices.shape[1] > matrices.shape[2]:
-        return _orthogonalized(matrices.mT).mT
+        return orthogonalized_stack(matrices.mT).mT
     a, b, c = COEFFICIENTS
     x: Tensor = matrices / matrices.norm(dim=(1, 2), keepdim=True).clamp(min=SMALLEST_NORM)
     for _ in range(ITERATIONS):

@@ -67,7 +67,7 @@ def train_arm(arm: Arm, size: Size, seed: int, progress: Progress, show: Callabl
         done = step.step + 1
         show(min(done, size.steps))
         if done in validated:
-            progress.losses.append((done * step.tokens, _validation_loss(learner, held_out)))
+            progress.losses.append((done * step.tokens, validation_loss(learner, held_out)))
         is_late = done in ends[:-1] and time.monotonic() > progress.deadline
         if is_late or done in validated:
             progress.step = done
@@ -92,7 +92,8 @@ def _validation_steps(size: Size) -> set[int]:
 
 
 @torch.no_grad()
-def _validation_loss(learner: Learner, samples: torch.Tensor) -> float:
+def validation_loss(learner: Learner, samples: torch.Tensor) -> float:
+    """Return the mean loss of these rows, through the codecs."""
     total = 0.0
     for some in torch.split(samples, VALIDATED_AT_ONCE):
         inputs = some[:, :-1].contiguous()

@@ -22,11 +22,11 @@ local:
   overrides: [{who: holders, threads: 8}]  # they compute a pass again when contributors disagree
 codec:
   name: transform
-  ratio: 64
+  ratio: 128
 averaging:  # a longer interval gives more tokens a second, and learns less from each
   interval: 16
   flowing: true  # nobody waits for a contributor: late work is dropped
-  bits: 4
+  bits: 2
   outer_lr: 1.0
   outer_momentum: 0.7
 consensus:

@@ -1,0 +1,1 @@
+"""What the settings of `open_8b.yaml` cost in loss: `scripts/bench quality --open`."""

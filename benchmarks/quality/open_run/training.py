@@ -1,0 +1,189 @@
+"""One training of the study, with the model, codecs and rounds of `tessera reference`."""
+
+from __future__ import annotations
+
+import random
+import time
+import zlib
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from actors.steps.consensus.round_trace import AveragedChunks, RoundTrace, Timing
+from actors.steps.schema.packed_work import PackedWork
+from benchmarks.averaging.stacked import orthogonalized_stack
+from benchmarks.codecs.dense_with_ids import add_ids
+from benchmarks.quality.open_run.arms import STAGES, Arm, Boundaries, Size
+from benchmarks.quality.open_run.plain_model import confine, with_fixed_channels
+from benchmarks.quality.training import speeches, validation_loss
+from orchestrator.config.loading import load
+from orchestrator.config.run_config import RunConfig
+from orchestrator.data.samples.source import CorpusTokens, OpenTokens
+from orchestrator.run import local_steps_reference
+from orchestrator.run.reference import Learner, ReferenceStep, WholeModel, train_steps
+from orchestrator.run.resolve import resolve_data
+from orchestrator.run.round_routes import RoundRoutes
+from sharding.codecs.boundary import Boundary, build_boundaries
+from sharding.codecs.formats import Direction, TransformFormat, boundary_bytes_per_token, message_format
+from sharding.codecs.learning_steps import GROWTH, collects_sums
+from sharding.codecs.whole_model import Crossings
+from sharding.config import AveragingConfig
+from sharding.model.interface import StageModule
+from sharding.model.stage import build_stage
+from sharding.optimizers import matrix_updates
+from sharding.optimizers.builder import build_whole_optimizer
+from sharding.plan.codec_steps import Coding
+from sharding.plan.partition import StageSpec, partition, whole_stage
+
+PROMPT = b"The people of the United States have"
+WRITTEN_TOKENS = 40
+TEMPERATURE = 0.7
+LEARNING = AveragingConfig(interval=16, bits=2, growth=GROWTH)
+"""Codecs learn as rarely as with these rounds, also in arms with exact averages."""
+
+
+@dataclass(frozen=True)
+class Trained:
+    """The result of one training."""
+
+    losses: list[tuple[int, float]]
+    """(tokens trained, loss on a part of the held-out text), through the codecs."""
+    loss: float
+    """The last loss, on all held-out text."""
+    bytes_per_token: float
+    """Over one boundary, in both directions together."""
+    channels: int
+    sample: str
+    seconds: float
+
+
+def train_arm(arm: Arm, size: Size, show: Callable[[int], None]) -> Trained:
+    """Train, and call `show` with the number of steps done."""
+    began = time.process_time()
+    config = resolve_data(load(None, [*arm.settings(size), f"data.source={speeches()}"]))
+    tokens = OpenTokens(config.data, config.train)()
+    assert isinstance(tokens, CorpusTokens)
+    held_out = torch.from_numpy(np.stack([tokens.validation_sample(number) for number in range(size.held_out)])).long()
+    # Only at the end of a round do replicas have the same weights.
+    ends = [steps.stop for steps in config.rounds.starting_at(0)]
+    wanted = np.linspace(0, config.train.steps, size.validations + 1)[1:]
+    validated = {min(end for end in ends if end >= step) for step in wanted}
+    learner = _in_rounds(arm, config) if arm.has_rounds else _whole(arm, config)
+    losses: list[tuple[int, float]] = []
+
+    def on_step(step: ReferenceStep) -> None:
+        done = step.step + 1
+        show(done)
+        if done in validated:
+            some = held_out[: max(1, size.held_out // 4)]
+            losses.append((done * size.sequences * size.seq_len, validation_loss(learner, some)))
+
+    with patch.object(matrix_updates, "orthogonalized", _orthogonalized):
+        train_steps(learner, config.optimizer, config.train, tokens, on_step, config.codec_steps)
+    return Trained(
+        losses,
+        validation_loss(learner, held_out),
+        sum(boundary_bytes_per_token(config.codec, config.model, way, size.seq_len) for way in Direction),
+        _channels(config),
+        _sample(learner, tokens),
+        time.process_time() - began,
+    )
+
+
+def _orthogonalized(matrix: Tensor) -> Tensor:
+    """Muon's iteration in fp32. That of a run has the same bits on all machines, and takes several times as long."""
+    return orthogonalized_stack(matrix[None])[0].contiguous()
+
+
+def _channels(config: RunConfig) -> int:
+    format_ = message_format(config.codec, config.model, Direction.FORWARD)
+    return format_.kept if isinstance(format_, TransformFormat) else config.model.hidden_size
+
+
+def _stage(arm: Arm, config: RunConfig, spec: StageSpec) -> StageModule:
+    stage = build_stage(config.model, spec, config.train.seed)
+    if arm.boundaries is Boundaries.SUBSPACE:
+        return confine(stage, _channels(config), partition(config.model, STAGES)[-1].layers.start)
+    return stage
+
+
+def _boundaries(arm: Arm, config: RunConfig) -> list[Boundary]:
+    boundaries = build_boundaries(config.codec, config.model, STAGES, LEARNING)
+    if arm.boundaries is Boundaries.SUBSPACE:
+        return [with_fixed_channels(boundary, config.model.vocab_size) for boundary in boundaries]
+    return list(boundaries)
+
+
+def _whole(arm: Arm, config: RunConfig) -> Learner:
+    """Return a single model. Exact averages equal one large batch."""
+    whole = _stage(arm, config, whole_stage(config.model))
+    stages = partition(config.model, STAGES)
+    if arm.frozen:
+        assert whole.embedding is not None
+        for module in (whole.embedding, *(whole.layers[str(layer)] for layer in range(stages[-1].layers.start))):
+            module.requires_grad_(False)
+    if arm.boundaries is Boundaries.DENSE_WITH_IDS:
+        add_ids(whole, config.model, STAGES)
+    trained = {name: parameter for name, parameter in whole.named_parameters() if parameter.requires_grad}
+    updates = build_whole_optimizer(trained, config.optimizer)
+    if config.codec.name == "dense":
+        return WholeModel(whole, config.optimizer, updates)
+    crossings = Crossings(whole, stages, _boundaries(arm, config))
+
+    def begin_step(step: int) -> None:
+        crossings.finish_step()
+        crossings.collect(collects_sums(LEARNING, step))
+
+    return WholeModel(whole, config.optimizer, updates, begin_step, crossings.expect)
+
+
+def _in_rounds(arm: Arm, config: RunConfig) -> Learner:
+    """Return replicas that take flowing rounds, with the arm's stages and boundaries."""
+
+    def stage(_model: object, spec: StageSpec, _seed: int) -> StageModule:
+        return _stage(arm, config, spec)
+
+    def boundaries(*_: Any) -> list[Boundary]:
+        return _boundaries(arm, config)
+
+    with patch.multiple(local_steps_reference, build_stage=stage, build_boundaries=boundaries):
+        return local_steps_reference.ReplicatedModel(config, flowing_rounds(config))
+
+
+def flowing_rounds(config: RunConfig) -> Iterator[RoundRoutes]:
+    """Yield rounds with drawn routes, in which half of a step's microbatches set out before the step before has ended.
+
+    About as many do in the 8B run. No microbatch is dropped, since a plan counts those as lost time.
+    """
+    rng = random.Random(config.train.seed)
+    stages = config.layout.stages
+    size = config.train.num_microbatches
+    names = tuple(map(str, range(config.layout.replicas)))
+    averages = tuple(AveragedChunks(stage, 0, len(names), names) for stage in range(stages))
+    for steps in config.rounds.starting_at(0):
+        routes = []
+        for _ in steps:
+            shuffled = ([rng.sample(names, len(names)) for _ in range(stages)] for _ in range(size // len(names)))
+            waves = [zip(*seats, strict=True) for seats in shuffled]
+            routes.append([route for wave in waves for route in wave])
+        timings = np.full((stages, len(steps), size), Timing.BACKWARD, np.uint8)
+        timings[:-1, 1:, : size // 2] |= Timing.FORWARD_EARLY.value
+        nothing = PackedWork.of({}, [()] * stages, len(steps), size)
+        yield RoundRoutes(steps.start, routes, RoundTrace(nothing, zlib.compress(timings.tobytes()), (), averages))
+
+
+@torch.no_grad()
+def _sample(learner: Learner, tokens: CorpusTokens) -> str:
+    """Return what the model writes through its codecs."""
+    generator = torch.Generator().manual_seed(0)
+    ids = [int(token) for token in tokens.tokenizer.encode(PROMPT)]
+    for _ in range(WRITTEN_TOKENS):
+        row: Tensor = torch.tensor([[*ids, 0]])
+        logits = learner.logits(row[:, :-1], row[:, 1:], Coding.CODEC, None)[0, -1]
+        ids.append(int(torch.multinomial((logits / TEMPERATURE).softmax(-1), 1, generator=generator)))
+    return tokens.tokenizer.decode(ids)
