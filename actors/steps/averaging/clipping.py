@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, ChunkRole
+from actors.steps.averaging.ownership import owner_of
 from actors.steps.core.arrays import Chunk, Float32
 
 SUBSTANTIAL = 0.25
@@ -85,9 +86,15 @@ class ClippedAllReduce(AllReduce):
         self._swaps = False  # the result would be both parts as they were sent
         if self._grid is not None:  # its chunks take more hops, so it needs no smaller window than a single level
             self._window = min(MAX_WINDOW, self._window * self._grid.rows)
+        weights = zip(self._group, self._weights, strict=False)
+        self._listeners_add = any(weight and not counted.counts[peer] for peer, weight in weights)
         self._roles: dict[str, ChunkRole] = {}
         self._received: defaultdict[str, float] = defaultdict(float)
         """Replica -> the squares of its slices that this one has added as a listener."""
+
+    def owner(self, chunk: int) -> str:
+        """A listener that adds can only time the first window if it has chunks all over it."""
+        return owner_of(chunk, self._group, self._weights, self._grid, staggered=self._listeners_add)
 
     def _role(self, chunk: int) -> ChunkRole:
         owner = self.owner(chunk)

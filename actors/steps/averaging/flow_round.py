@@ -26,6 +26,8 @@ LAG = 3.0
 """A part is late if it comes after those of the majority by this many times what the majority took for its first
 window. That window leaves at the full rate of each uplink, so no slow replica can lengthen it. Equal replicas lag by
 up to two such times, since each also has a window of sums to send."""
+HOLDER_LAG = 6.0
+"""The same at a holder. It waits longer, because the leader believes a founder without asking for other voices."""
 SUM_LAG = 2.0
 """A sum has this many times as long, because its owner may be waiting for a part."""
 SLACK = 2.0
@@ -151,7 +153,8 @@ class FlowingRound(ReplicaRound):
         for chunk in reduce.open_sums - watch.majority_at.keys():  # this replica's own part may have made the majority
             self._note_majority(watch, chunk)
         watch.majority_at = {chunk: at for chunk, at in watch.majority_at.items() if chunk in reduce.open_sums}
-        limit_s = max(context.setup.grace_s, LAG * watch.first_window_s)
+        lag = LAG if watch.parts.counts[context.me.peer_id] else HOLDER_LAG
+        limit_s = max(context.setup.grace_s, lag * watch.first_window_s)
         overdue = (chunk for chunk, at in watch.majority_at.items() if context.now - at > limit_s)
         late = {peer for chunk in overdue for peer in reduce.stragglers(chunk)}
         late_owners = self._late_owners(watch, SUM_LAG * limit_s)
@@ -169,7 +172,7 @@ class FlowingRound(ReplicaRound):
     # Absurd sums
 
     def _accepts(self, reduce: AllReduce, order: StartAveraging) -> bool:
-        """Honest owners clip. So if an average is too large, a founder blames the contributor with the largest values."""
+        """Honest owners clip. So if an average is too large, a founder blames the contributor that has sent most."""
         context = self._context
         watch = self._watch
         if watch is None:

@@ -109,18 +109,31 @@ def grid_weights(rates: Sequence[float]) -> tuple[int, ...]:
     return tuple(MAX_WEIGHT * (rate >= ascending[left_over]) for rate in rates)
 
 
-def owner_of(chunk: int, group: Sequence[str], weights: tuple[int, ...] = (), grid: Grid | None = None) -> str:
-    """Return the replica that adds a chunk. Without weights that fit the group, the replicas take turns."""
+def owner_of(
+    chunk: int,
+    group: Sequence[str],
+    weights: tuple[int, ...] = (),
+    grid: Grid | None = None,
+    *,
+    staggered: bool = False,
+) -> str:
+    """Return the replica that adds a chunk. Without weights that fit the group, the replicas take turns.
+
+    staggered: replicas of equal weight do not all follow each other, so one with many chunks has some in every window.
+    """
     if grid is not None:
         return group[grid.owner(chunk)]
-    turns = _turns(weights) if len(weights) == len(group) else ()
+    turns = _turns(weights, staggered) if len(weights) == len(group) else ()
     return group[turns[chunk % len(turns)] if turns else chunk % len(group)]
 
 
 @lru_cache(maxsize=16)
-def _turns(weights: tuple[int, ...]) -> tuple[int, ...]:
+def _turns(weights: tuple[int, ...], staggered: bool) -> tuple[int, ...]:
     """Return each replica's place as often as its weight says, evenly spread, so that all links are busy throughout."""
     if not all(0 <= weight <= MAX_WEIGHT for weight in weights):
         return ()
-    due = sorted(((turn + 0.5) / weight, place) for place, weight in enumerate(weights) for turn in range(weight))
+    offsets = [(place + 0.5) / len(weights) if staggered else 0.5 for place in range(len(weights))]
+    due = sorted(
+        ((turn + offsets[place]) / weight, place) for place, weight in enumerate(weights) for turn in range(weight)
+    )
     return tuple(place for _, place in due)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 
 import numpy as np
 import pytest
@@ -11,7 +11,7 @@ from actors.steps.averaging.allreduce import AllReduce
 from actors.steps.averaging.formats import RoundedFormat, largest_rounded_chunk, rounded_bytes
 from actors.steps.averaging.in_process import sum_of_replicas
 from actors.steps.averaging.messages import AllReducePhase
-from actors.steps.averaging.ownership import owned_shares, sent_vectors, weights_for
+from actors.steps.averaging.ownership import owned_shares, owner_of, sent_vectors, weights_for
 from actors.steps.averaging.rounding import BLOCK, GROUP, decode, encode, encoded_size
 from actors.steps.core.arrays import digest
 from sharding.codecs.gradient_layout import GradientLayout
@@ -173,3 +173,10 @@ def test_holders_take_over_as_many_sums_as_their_uplinks_allow(holder, seconds):
         seconds, rel=0.02
     )
     assert sum(owned_shares(rates, listeners=(25, 26))) == pytest.approx(1)
+
+
+def test_holders_have_chunks_between_those_of_many_equal_homes():
+    group = [f"home{number}" for number in range(25)] + ["holder"] * 2
+    owners = [owner_of(chunk, group, (2,) * 25 + (9, 9), staggered=True) for chunk in range(68)]
+    assert all("holder" in owners[first : first + 8] for first in range(60))
+    assert Counter(owners) == Counter(group[:25] * 2 + ["holder"] * 18)
