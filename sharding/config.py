@@ -130,6 +130,9 @@ class ModelConfig:
     end-of-text token. For conversations, see `data.packing`."""
     separator_id: Annotated[int, Interval(ge=-1, le=10_000_000)] = -1
     """`mask_documents`: the id of the token between documents. -1: the launcher sets that of the tokenizer."""
+    subspace: Annotated[int, Interval(ge=0, le=1_000_000)] = 0
+    """For a new model: all blocks but the last write only into this many channels, a multiple of 8. `transform` sends
+    just these, so the export is a plain model at any ratio. 6 times hidden_size over codec.ratio fits. 0: all."""
 
     @property
     def generic(self) -> Architecture | None:
@@ -270,8 +273,8 @@ class CodecConfig:
 
     name: Literal["dense", "quantized", "transform"] = "quantized"
     """`quantized`: as integers of 8 or 4 bits. `transform`: far fewer bytes; above 6x, the boundaries become a part of
-    a new model. `dense`: all values. For a new model with mesh.profile=wan and a hidden size of 256
-    or more, the default is `transform`, unless this section has another setting than `ratio`."""
+    a new model without model.subspace. `dense`: all values. For a new model with mesh.profile=wan and a hidden size of
+    256 or more, the default is `transform`, unless this section has another setting than `ratio`."""
     forward: Literal["int8", "int4"] = "int8"
     """`quantized`: type of activations. int4 needs half the bytes, but the model learns less from each token."""
     backward: Literal["int8", "int4"] = "int8"

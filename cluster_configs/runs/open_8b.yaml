@@ -8,6 +8,7 @@ model:
   vocab_size: 128256
   family: qwen3  # Llama's block with QK-norm, which bounds the attention logits
   mask_documents: true  # no attention across documents
+  subspace: 192  # the channels that the codec sends. The model learns within them, so its export is a plain Qwen3
 layout:
   stages: 10
   replicas: 2  # the founders with a GPU. As contributors come, they move to the reserved stage

@@ -1,11 +1,12 @@
 # The small twin of open_8b.yaml, for one machine: several replicas of each stage, local steps with Muon, averages of
-# 4 bits, the same codec, checks and sealed checkpoints. Try what a lost home costs:
+# 2 bits, the same codec, checks and sealed checkpoints. Try what a lost home costs:
 #   tessera simulate --config open_small.yaml 'faults=[kill stage-1/1 at step 16]'
 model:
   preset: tiny-1.5m
   num_layers: 4
   family: qwen3  # Llama's block with QK-norm, which bounds the attention logits
   mask_documents: true  # no attention across documents
+  subspace: 48  # the channels that the codec sends. The model learns within them, so its export is a plain Qwen3
 layout:
   stages: 2
   replicas: 2
@@ -18,7 +19,7 @@ codec:
 averaging:
   interval: 8
   flowing: true  # nobody waits for a contributor: late work is dropped
-  bits: 4
+  bits: 2
   outer_lr: 1.0
   outer_momentum: 0.7
   growth: 0

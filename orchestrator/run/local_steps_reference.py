@@ -34,6 +34,7 @@ from sharding.model.attention_probe import AttentionProbe
 from sharding.model.dropout import AdapterDropout
 from sharding.model.interface import StageModule
 from sharding.model.stage import build_stage
+from sharding.model.subspace import learned_box
 from sharding.optimizers.builder import build_whole_optimizer, set_learning_rate, state_kinds
 from sharding.optimizers.master_weights import MasterWeights
 from sharding.optimizers.outer import outer_step, second_moment_from
@@ -160,6 +161,7 @@ class ReplicatedModel:
         self._steering = config.steering if steering is None else steering
         model = config.model
         stages = partition(config.model, config.layout.stages, config.layout.layers_per_stage)
+        self._model = model
         self._averaging = config.averaging
         self._codec_steps = config.codec_steps
         self._rounds = iter(rounds)
@@ -258,6 +260,10 @@ class ReplicatedModel:
 
     def _outer_step(self, stage: _ReplicatedStage, average: Tensor) -> None:
         lr, momentum = outer_rule(self._steering.at(self._round.first).averaging, len(self._round.steps))
+        pieces = torch.split(average, [math.prod(shape) for shape in stage.shapes.values()])
+        for (name, shape), piece in zip(stage.shapes.items(), pieces, strict=True):
+            if box := learned_box(self._model, name, shape):  # rounding errors reach what must not change
+                box.clear_outside(piece)
         outer_step(stage.start, stage.velocity, average, lr, momentum)
         for replica in stage.replicas.values():
             replica.load(stage.start)

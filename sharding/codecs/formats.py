@@ -21,6 +21,8 @@ BACKWARD_SHARE = 0.35
 """Part of the bits of `transform` that gradients have. Their errors cancel, and those of activations do not."""
 FULL_WIDTH_RATIO = 6
 """Up to this ratio, `transform` sends all channels. Above it, it sends fewer, with the same bits for each."""
+MOST_CHANNEL_BITS = 8
+"""The bits of a sent channel in both directions together, at the lowest ratio. A narrow subspace gets no more."""
 
 # With pretrained weights, `transform` needs a calibration above the first ratio, and cannot exceed the second.
 UNCALIBRATED_RATIO = 4
@@ -130,6 +132,8 @@ class TransformFormat:
     """The bits of a message, for each value of the tensor."""
     by_channel: bool
     """Whether a row has one coefficient of all tokens, as for activations, or all coefficients of one token."""
+    has_signs: bool = False
+    """Whether the signs of the first token's other channels come before the scale, as with `model.subspace`."""
 
     def arrays(self, shape: Shape) -> tuple[ArraySpec, ...]:
         """Return the arrays of a tensor [..., T, D]. Their size is `bits` for each value, rounded down to a plane."""
@@ -138,7 +142,8 @@ class TransformFormat:
         sizes = ArraySpec("uint8", (rows,))
         scale = ArraySpec("uint16", (1,))
         plane = -(-columns // 8)
-        others = ArraySpec("uint8", (columns,)), scale
+        signs = [ArraySpec("uint8", (-(-(self.width - self.kept) // 8),))] if self.has_signs else []
+        others = ArraySpec("uint8", (columns,)), *signs, scale
         left = tokens * self.width * self.bits / 8 - sum(array.nbytes for array in (sizes, *others))
         planes = ArraySpec("uint8", (max(rows, int(left / max(1, plane))), plane))
         return tuple(ArraySpec(array.dtype, (*batch, *array.shape)) for array in (sizes, planes, *others))
@@ -210,11 +215,18 @@ def message_format(codec: CodecConfig, model: ModelConfig, direction: Direction)
     if codec.name == "transform":
         width = model.boundary_width
         bits = 2 * BF16_BITS / codec.ratio
-        kept = min(width, 8 * math.ceil(width * FULL_WIDTH_RATIO / codec.ratio / 8))
+        kept = model.subspace or sent_channels(width, codec.ratio)
+        bits = min(bits, MOST_CHANNEL_BITS * kept / width)
         least = (kept + 8) * 9 / 8 / width  # a plane and a size for each token, and weights for each sequence
         backward = max(BACKWARD_SHARE * bits, min(least, bits / 2))
-        return TransformFormat(width, kept, bits - backward if forward else backward, forward)
+        has_signs = forward and model.subspace > 0
+        return TransformFormat(width, kept, bits - backward if forward else backward, forward, has_signs)
     return DenseFormat(model.dtype if codec.dtype == "model" else codec.dtype)
+
+
+def sent_channels(width: int, ratio: float) -> int:
+    """Return how many channels `transform` sends of a new model. They are also the `model.subspace` that fits."""
+    return min(width, 8 * math.ceil(width * FULL_WIDTH_RATIO / ratio / 8))
 
 
 def boundary_bytes_per_token(

@@ -144,7 +144,7 @@ class TransformCodec:
         scale_B11 = on_device(arrays[-1], device).view(torch.bfloat16).float().unsqueeze(-1)
         if not self.format.by_channel:
             return scale_B11
-        return scale_B11 * from_logarithm(on_device(arrays[-2], device)).unsqueeze(-1)
+        return scale_B11 * from_logarithm(on_device(arrays[2], device)).unsqueeze(-1)
 
     def _coefficients(self, arrays: Arrays, device: str, ids: Tensor | None) -> Tensor:
         check_arrays(self.format, arrays, () if ids is None else (len(ids), ids.shape[1] + 1, self.format.width))

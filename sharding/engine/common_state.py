@@ -15,9 +15,13 @@ from torch import Tensor
 from sharding.engine.host_copies import moved
 from sharding.engine.named_state import MODEL, STEP, NamedState, SliceAddress, StateSlice, tensor_name
 from sharding.engine.rank_parts import RankParts
+from sharding.model.subspace import LearnedBox
 from sharding.optimizers.outer import outer_step
 
 OUTER_MOMENTUM = "outer_momentum"
+
+PIECE = 1 << 22
+"""The elements of an average that are copied at once."""
 
 
 class CommonState:
@@ -28,9 +32,18 @@ class CommonState:
         shapes: of the trained parameters, with which the flat gradient begins.
         parts: of the flat gradient.
         device: that the ranks send from.
+        boxes: of the parameters that learn only in part.
     """
 
-    def __init__(self, own: NamedState, shapes: Mapping[str, tuple[int, ...]], parts: RankParts, device: str) -> None:
+    def __init__(
+        self,
+        own: NamedState,
+        shapes: Mapping[str, tuple[int, ...]],
+        parts: RankParts,
+        device: str,
+        boxes: Mapping[str, LearnedBox] | None = None,
+    ) -> None:
+        self._boxes = boxes or {}
         self._own = own
         self._shapes = dict(shapes)
         self._parts = parts
@@ -51,9 +64,26 @@ class CommonState:
 
     def step(self, average: Tensor, lr: float, momentum: float, updates: int) -> None:
         """Take the outer step with this rank's part of the average; the run then has had this many `updates`."""
-        outer_step(self._start, self._velocity, average[: len(self._start)], lr, momentum)
+        for here, moved_by in self._pieces(average):
+            outer_step(self._start[here], self._velocity[here], moved_by, lr, momentum)
         self._updates = float(updates)
         self.restore()
+
+    def _pieces(self, average: Tensor) -> Iterator[tuple[slice, Tensor]]:
+        """Yield the places of the parameters with their average, which is zero for elements that do not learn."""
+        if not self._boxes:
+            yield slice(len(self._start)), average[: len(self._start)]
+            return
+        for name in self._shapes:
+            here, there = self._parts.common(name)
+            if name not in self._boxes:
+                yield here, average[here]
+                continue
+            for offset in range(0, here.stop - here.start, PIECE):
+                piece = slice(here.start + offset, min(here.stop, here.start + offset + PIECE))
+                first = there.start + offset
+                is_fixed = self._boxes[name].is_outside(first, first + piece.stop - piece.start)
+                yield piece, average[piece].masked_fill(is_fixed, 0.0)
 
     def restore(self) -> None:
         """Give the replica the start weights."""

@@ -59,6 +59,7 @@ from sharding.model.initial_values import InitialValues
 from sharding.model.loading import frozen_layers
 from sharding.model.preference import PreferenceLoss
 from sharding.model.stage import build_stage
+from sharding.model.subspace import learned_box
 from sharding.optimizers.builder import build_matrix_updates, build_optimizer, set_learning_rate
 from sharding.parallel.local_ranks import (
     LocalRanks,
@@ -239,7 +240,11 @@ class StageEngine(FormerMembers):
         """Has the largest attention logit of this rank's heads and rows, after a pass that was measured."""
         self._work = StepWork()
         local_steps = spec.averaging.has_local_steps
-        self._common = CommonState(self._named, shapes, self._accumulator.parts, self.device) if local_steps else None
+        self._boxes = {name: box for name, shape in shapes.items() if (box := learned_box(spec.model, name, shape))}
+        """The parameters of which only a part learns. Rounding or a cheat can put values elsewhere in an average."""
+        self._common: CommonState | None = None
+        if local_steps:
+            self._common = CommonState(self._named, shapes, self._accumulator.parts, self.device, self._boxes)
         self._kept: Tensor | None = None
         """See `keep_gradient`."""
         self.calibration = CalibrationStep(self._passes, ranks)
@@ -402,16 +407,18 @@ class StageEngine(FormerMembers):
             self.discard()
             return
         with self.stopwatch.during(Activity.OPTIMIZER):
-            self._update(flat, clip_factor, step)
+            self._update(flat, clip_factor, step, is_own=average is None)
             self._learn(flat)
         self._clear()
 
-    def _update(self, flat: Tensor, factor: float, step: int) -> None:
+    def _update(self, flat: Tensor, factor: float, step: int, *, is_own: bool = True) -> None:
         """Let the optimizer take a step with `factor` times a flat gradient, of which `flat` is this rank's part."""
         set_learning_rate(self._optimizer, self.steering.learning_rate(step))
         self._updater.begin()
         for name in self._parameters:
             whole = self._accumulator.parts.whole(flat, name, self.device)
+            if name in self._boxes and not is_own:  # on the CPU, others may still fetch these very bytes
+                whole = self._boxes[name].clear_outside(whole.clone() if whole.is_cpu else whole)
             if self._exact_device != self.device:
                 whole = moved(whole, self._exact_device)
             if name in self._matrices:

@@ -172,10 +172,11 @@ class FeedForward(nn.Module):
 
 
 class Block(nn.Module):
-    """One pre-norm decoder block; x_BTD -> x_BTD."""
+    """One pre-norm decoder block; x_BTD -> x_BTD. With `channels`, it writes only into that many of the first ones."""
 
-    def __init__(self, model: ModelConfig, group: TensorParallelGroup = ALONE) -> None:
+    def __init__(self, model: ModelConfig, group: TensorParallelGroup = ALONE, channels: int = 0) -> None:
         super().__init__()
+        self._unwritten = model.hidden_size - (channels or model.hidden_size)
         self.attention_norm = RMSNorm(model.hidden_size, model.norm_eps)
         self.attention = Attention(model, group)
         self.ffn_norm = RMSNorm(model.hidden_size, model.norm_eps)
@@ -190,6 +191,12 @@ class Block(nn.Module):
     def forward(self, x_BTD: Tensor, cache: LayerCache | None = None, context: PassContext = NO_CONTEXT) -> Tensor:
         """Return the residual stream after attention and feed-forward."""
         attended: Tensor = self.attention(self.attention_norm(x_BTD), cache, context)
-        x_BTD = x_BTD + attended
+        x_BTD = x_BTD + self._confined(attended)
         added: Tensor = self.ffn(self.ffn_norm(x_BTD))
-        return x_BTD + added
+        return x_BTD + self._confined(added)
+
+    def _confined(self, y_BTD: Tensor) -> Tensor:
+        """The other rows of the matrices are zero already. This keeps them from getting a gradient."""
+        if not self._unwritten:
+            return y_BTD
+        return functional.pad(y_BTD[..., : -self._unwritten], (0, self._unwritten))

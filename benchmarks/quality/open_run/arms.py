@@ -9,7 +9,7 @@ from functools import cache
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.installation.run_configs import RUN_CONFIGS
-from sharding.codecs.formats import FULL_WIDTH_RATIO
+from sharding.codecs.formats import FULL_WIDTH_RATIO, sent_channels
 from sharding.codecs.learning_steps import GROWTH
 
 OPEN_CONFIG = str(RUN_CONFIGS / "open_8b.yaml")
@@ -70,7 +70,7 @@ class Boundaries(StrEnum):
     """Nothing is lost, and the receiver adds the vectors for the last token ids that `transform` fills in."""
     TRANSFORM = "transform"
     SUBSPACE = "subspace"
-    """The rival that leaves a plain model. It sends the channels and the bytes of `transform`."""
+    """`transform` with `model.subspace`, which leaves a plain model. It sends the same channels and bytes."""
 
 
 @dataclass(frozen=True)
@@ -127,6 +127,8 @@ class Arm:
             "optimizer.warmup_steps": steps // 16,
             "optimizer.decay_start": steps * 3 // 4,
         }
+        if self.boundaries is Boundaries.SUBSPACE:
+            values["model.subspace"] = sent_channels(size.width, self.ratio or size.equal_bytes_ratio)
         return [f"{key}={value}" for key, value in values.items()]
 
 
@@ -141,20 +143,17 @@ HALF = Arm("half-the-tokens", share_of_steps=0.5)
 CODEC_64 = Arm("codec-64", Boundaries.TRANSFORM, 64)
 CODEC_128 = Arm("codec-128", Boundaries.TRANSFORM, 128)
 CODEC_EQUAL_BYTES = Arm("codec-equal-bytes", Boundaries.TRANSFORM)
-SUBSPACE = Arm("subspace-equal-bytes", Boundaries.SUBSPACE)
+SUBSPACE_EQUAL_BYTES = Arm("subspace-equal-bytes", Boundaries.SUBSPACE)
+SUBSPACE_64 = Arm("subspace-64", Boundaries.SUBSPACE, 64)
 SUBSPACE_128 = Arm("subspace-128", Boundaries.SUBSPACE, 128)
-
-
-def open_arm() -> Arm:
-    """Return the whole combination of `open_8b.yaml`."""
-    return Arm("open", Boundaries.TRANSFORM, shipped().codec.ratio, has_rounds=True)
-
-
 PLAIN = Arm("plain", Boundaries.SUBSPACE, has_rounds=True)
-"""The same with the rival, which has the channels of the 8B model where the width allows."""
+"""The whole combination of `open_8b.yaml`, with the channels and bytes of the 8B model."""
 
 
 def arms() -> dict[str, Arm]:
-    """Return all arms by their names."""
-    codecs = (CODEC_EQUAL_BYTES, CODEC_64, CODEC_128, SUBSPACE, SUBSPACE_128)
-    return {arm.name: arm for arm in (EXACT, WITH_IDS, FROZEN, HALF, *codecs, open_arm(), PLAIN)}
+    """Return all arms by their names. `open` is the whole combination with the ratio of `open_8b.yaml`."""
+    config = shipped()
+    boundaries = Boundaries.SUBSPACE if config.model.subspace else Boundaries.TRANSFORM
+    whole = Arm("open", boundaries, config.codec.ratio, has_rounds=True)
+    codecs = (CODEC_EQUAL_BYTES, CODEC_64, CODEC_128, SUBSPACE_EQUAL_BYTES, SUBSPACE_64, SUBSPACE_128)
+    return {arm.name: arm for arm in (EXACT, WITH_IDS, FROZEN, HALF, *codecs, whole, PLAIN)}

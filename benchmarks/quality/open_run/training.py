@@ -7,7 +7,6 @@ import time
 import zlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any
 from unittest.mock import patch
 
 import numpy as np
@@ -19,26 +18,24 @@ from actors.steps.schema.packed_work import PackedWork
 from benchmarks.averaging.stacked import orthogonalized_stack
 from benchmarks.codecs.dense_with_ids import add_ids
 from benchmarks.quality.open_run.arms import STAGES, Arm, Boundaries, Size
-from benchmarks.quality.open_run.plain_model import confine, with_fixed_channels
 from benchmarks.quality.training import speeches, validation_loss
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import CorpusTokens, OpenTokens
-from orchestrator.run import local_steps_reference
+from orchestrator.run.local_steps_reference import ReplicatedModel
 from orchestrator.run.reference import Learner, ReferenceStep, WholeModel, train_steps
 from orchestrator.run.resolve import resolve_data
 from orchestrator.run.round_routes import RoundRoutes
-from sharding.codecs.boundary import Boundary, build_boundaries
+from sharding.codecs.boundary import build_boundaries
 from sharding.codecs.formats import Direction, TransformFormat, boundary_bytes_per_token, message_format
 from sharding.codecs.learning_steps import GROWTH, collects_sums
 from sharding.codecs.whole_model import Crossings
 from sharding.config import AveragingConfig
-from sharding.model.interface import StageModule
-from sharding.model.stage import build_stage
+from sharding.model.stage import whole_model
 from sharding.optimizers import matrix_updates
 from sharding.optimizers.builder import build_whole_optimizer
 from sharding.plan.codec_steps import Coding
-from sharding.plan.partition import StageSpec, partition, whole_stage
+from sharding.plan.partition import partition
 
 PROMPT = b"The people of the United States have"
 WRITTEN_TOKENS = 40
@@ -73,7 +70,7 @@ def train_arm(arm: Arm, size: Size, show: Callable[[int], None]) -> Trained:
     ends = [steps.stop for steps in config.rounds.starting_at(0)]
     wanted = np.linspace(0, config.train.steps, size.validations + 1)[1:]
     validated = {min(end for end in ends if end >= step) for step in wanted}
-    learner = _in_rounds(arm, config) if arm.has_rounds else _whole(arm, config)
+    learner = ReplicatedModel(config, flowing_rounds(config)) if arm.has_rounds else _whole(arm, config)
     losses: list[tuple[int, float]] = []
 
     def on_step(step: ReferenceStep) -> None:
@@ -105,23 +102,9 @@ def _channels(config: RunConfig) -> int:
     return format_.kept if isinstance(format_, TransformFormat) else config.model.hidden_size
 
 
-def _stage(arm: Arm, config: RunConfig, spec: StageSpec) -> StageModule:
-    stage = build_stage(config.model, spec, config.train.seed)
-    if arm.boundaries is Boundaries.SUBSPACE:
-        return confine(stage, _channels(config), partition(config.model, STAGES)[-1].layers.start)
-    return stage
-
-
-def _boundaries(arm: Arm, config: RunConfig) -> list[Boundary]:
-    boundaries = build_boundaries(config.codec, config.model, STAGES, LEARNING)
-    if arm.boundaries is Boundaries.SUBSPACE:
-        return [with_fixed_channels(boundary, config.model.vocab_size) for boundary in boundaries]
-    return list(boundaries)
-
-
 def _whole(arm: Arm, config: RunConfig) -> Learner:
     """Return a single model. Exact averages equal one large batch."""
-    whole = _stage(arm, config, whole_stage(config.model))
+    whole = whole_model(config.model, config.train.seed)
     stages = partition(config.model, STAGES)
     if arm.frozen:
         assert whole.embedding is not None
@@ -133,26 +116,13 @@ def _whole(arm: Arm, config: RunConfig) -> Learner:
     updates = build_whole_optimizer(trained, config.optimizer)
     if config.codec.name == "dense":
         return WholeModel(whole, config.optimizer, updates)
-    crossings = Crossings(whole, stages, _boundaries(arm, config))
+    crossings = Crossings(whole, stages, build_boundaries(config.codec, config.model, STAGES, LEARNING))
 
     def begin_step(step: int) -> None:
         crossings.finish_step()
         crossings.collect(collects_sums(LEARNING, step))
 
     return WholeModel(whole, config.optimizer, updates, begin_step, crossings.expect)
-
-
-def _in_rounds(arm: Arm, config: RunConfig) -> Learner:
-    """Return replicas that take flowing rounds, with the arm's stages and boundaries."""
-
-    def stage(_model: object, spec: StageSpec, _seed: int) -> StageModule:
-        return _stage(arm, config, spec)
-
-    def boundaries(*_: Any) -> list[Boundary]:
-        return _boundaries(arm, config)
-
-    with patch.multiple(local_steps_reference, build_stage=stage, build_boundaries=boundaries):
-        return local_steps_reference.ReplicatedModel(config, flowing_rounds(config))
 
 
 def flowing_rounds(config: RunConfig) -> Iterator[RoundRoutes]:
