@@ -145,6 +145,12 @@ class ClippedAllReduce(AllReduce):
         """Whether replicas send a chunk without waiting for any sum."""
         return chunk < self.resumed_at + self._window
 
+    @property
+    def adds_in_first_window(self) -> bool:
+        """Whether this replica gets parts of one of these chunks."""
+        first_window = range(self.resumed_at, min(self.chunks, self.resumed_at + self._window))
+        return any(self._role(chunk).terms for chunk in first_window)
+
     def share_of_first_window(self, chunk: int) -> float:
         """Return how much of the first window an uplink has sent with this chunk, if it sends them in order."""
         return (chunk + 1 - self.resumed_at) / min(self._window, self.chunks - self.resumed_at)

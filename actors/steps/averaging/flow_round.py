@@ -45,7 +45,8 @@ class _Watch:
     parts: CountedParts
     began_at: float
     declared: dict[str, PartSize]
-    first_window_s: float = 0.0
+    first_window_s: float | None = 0.0
+    """None while a replica that adds no chunk of the first window waits for its sums, by which it times it."""
     majority_at: dict[int, float] = field(default_factory=dict)
     """Chunk that this replica adds -> when half of its parts were here."""
     awaited_at: dict[int, float] = field(default_factory=dict)
@@ -111,6 +112,8 @@ class FlowingRound(ReplicaRound):
             probes=me.peer_id in ordered.probing,
         )
         self._watch = _Watch(reduce, parts, context.now, {me.peer_id: PartSize(counts[me.peer_id], math.sqrt(squares))})
+        if not reduce.adds_in_first_window:
+            self._watch.first_window_s = None
         return reduce
 
     def _declaring(self, message: GradientSlice) -> GradientSlice:
@@ -153,6 +156,10 @@ class FlowingRound(ReplicaRound):
         for chunk in reduce.open_sums - watch.majority_at.keys():  # this replica's own part may have made the majority
             self._note_majority(watch, chunk)
         watch.majority_at = {chunk: at for chunk, at in watch.majority_at.items() if chunk in reduce.open_sums}
+        if watch.first_window_s is None:
+            if reduce.is_in_first_window(reduce.final_count):
+                return
+            watch.first_window_s = context.now - watch.began_at
         lag = LAG if watch.parts.counts[context.me.peer_id] else HOLDER_LAG
         limit_s = max(context.setup.grace_s, lag * watch.first_window_s)
         overdue = (chunk for chunk, at in watch.majority_at.items() if context.now - at > limit_s)
