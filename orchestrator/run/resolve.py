@@ -40,7 +40,7 @@ from sharding.codecs.narrow_boundaries import model_boundaries
 
 NO_PLAIN_LLAMA = (
     "With `transform` above 6x, this model will be no plain Llama: its export has a modelling file, which transformers "
-    "loads with trust_remote_code=True. codec.name=quantized gives a plain one."
+    "loads with trust_remote_code=True. model.subspace or codec.name=quantized gives a plain one."
 )
 
 
