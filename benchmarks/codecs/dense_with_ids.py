@@ -17,13 +17,6 @@ from sharding.plan.partition import partition
 
 
 def insert_ids(whole: StageModule, model: ModelConfig, size: StudySize) -> StatelessCodec:
-    """Make a model of the codec study this control."""
-    add_ids(whole, model, STAGES)
-    ids = np.dtype(token_dtype(model.vocab_size)).itemsize
-    return StatelessCodec(ids + 4 * model.hidden_size, 4 * model.hidden_size)
-
-
-def add_ids(whole: StageModule, model: ModelConfig, stages: int) -> None:
     """Add to the activations at every boundary what `transform` fills its missing channels with."""
     current: dict[str, Tensor] = {}
 
@@ -35,5 +28,7 @@ def add_ids(whole: StageModule, model: ModelConfig, stages: int) -> None:
 
     assert whole.embedding is not None
     whole.embedding.register_forward_pre_hook(remember)
-    for stage in partition(model, stages)[:-1]:
+    for stage in partition(model, STAGES)[:-1]:
         whole.layers[str(stage.last_layer - 1)].register_forward_hook(add)
+    ids = np.dtype(token_dtype(model.vocab_size)).itemsize
+    return StatelessCodec(ids + 4 * model.hidden_size, 4 * model.hidden_size)

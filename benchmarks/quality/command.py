@@ -23,7 +23,8 @@ def options(parser: argparse.ArgumentParser) -> None:
     """Add the options of this benchmark."""
     parser.add_argument("--full", action="store_true", help="width 256 and more tokens, for some hours")
     parser.add_argument("--open", action="store_true", help="instead, the settings of open_8b.yaml in eight stages")
-    parser.add_argument("--width", type=int, choices=[size.width for size in SIZES], help="with --open: only this one")
+    widths = sorted({size.width for size in SIZES})
+    parser.add_argument("--width", type=int, choices=widths, help="with --open: only this one")
     names = list(dict.fromkeys([*ARMS, *open_arms()]))
     parser.add_argument("--only", nargs="+", choices=names, help="train only these, and the reference")
     parser.add_argument("--seed", type=int, choices=SMALL.seeds, help="train only with this seed")

@@ -84,7 +84,8 @@ def export_note(plan: RunPlan) -> Iterator[str]:
     if model_boundaries(plan.costs.model, plan.chosen.codec, places):
         yield (
             "The export will need transformers with trust_remote_code=True, and vLLM and llama.cpp will not load it, "
-            f"because above {FULL_WIDTH_RATIO}x the narrow boundaries of `transform` become a part of the model."
+            f"because above {FULL_WIDTH_RATIO}x the narrow boundaries of `transform` become a part of the model. "
+            "A model that learns within a subspace stays plain; see model.subspace."
         )
 
 

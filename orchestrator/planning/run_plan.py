@@ -14,7 +14,7 @@ from orchestrator.planning.chat_speed import chat_tokens_per_s
 from orchestrator.planning.fitting import chosen_settings, fitted, is_tight, variants, with_type
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout, RunLayout
 from orchestrator.planning.layouts.lab_placement import LabPlacements
-from orchestrator.planning.layouts.loss_table import MANY_REPLICAS_SETTINGS, ratio_excess, token_factor
+from orchestrator.planning.layouts.loss_table import MANY_REPLICAS_SETTINGS, codec_excess, token_factor
 from orchestrator.planning.layouts.open_forecasts import OpenForecasts, forecasts_for, lab_of
 from orchestrator.planning.layouts.placement import Groups, PlacementSearch
 from orchestrator.planning.layouts.search import find_layouts, has_layout
@@ -109,10 +109,11 @@ def _other_codecs(config: RunConfig, layout: RunLayout) -> Iterator[tuple[str, R
     """Yield the settings of each, the config with them, and their effect on training."""
     transforms = [("codec.name=transform", CodecConfig("transform"), "the model learns less from a token")]
     if config.codec.name == "transform":
-        transforms = [
-            (f"codec.ratio={ratio:g}", CodecConfig("transform", ratio=ratio), f"costs {100 * excess:.1f} % of loss")
-            for ratio, excess in ((one, ratio_excess(one)) for one in tried_ratios(config))
-        ]
+        transforms = []
+        for ratio in tried_ratios(config):
+            codec = CodecConfig("transform", ratio=ratio)
+            excess = codec_excess(dataclasses.replace(config, codec=codec), layout.stages)
+            transforms.append((f"codec.ratio={ratio:g}", codec, f"costs {100 * excess:.1f} % of loss"))
     if config.model.is_pretrained:
         by_ratio = "codec.bits=0" if config.codec.even_bits else "codec.name=transform"
         transforms = [

@@ -17,6 +17,7 @@ from orchestrator.planning.layouts.loss_table import (
     extrapolated,
     many_replicas_settings,
     ratio_excess,
+    ratio_table,
 )
 from orchestrator.planning.layouts.loss_table import RATIO_EXCESS as RATIO_EXCESS
 from orchestrator.planning.layouts.search import best_estimates, least_costs
@@ -230,9 +231,9 @@ def loss_costs(config: RunConfig, stages: int, replicas: int) -> list[str]:
     elif averaging.bits < 32 and replicas > 1:
         found.append(f"averaging.bits={averaging.bits} rounds the gradients, so runs differ slightly from exact ones.")
     if _has_free_ratio(config) and stages > 1 and ratio >= RATIOS[0]:
-        shown = [one for one in RATIO_EXCESS if one <= max(ratio, *tried_ratios(config))]
-        measured = ", ".join(f"{100 * RATIO_EXCESS[one]:.1f} % at {one:g}" for one in shown)
-        if ratio > max(RATIO_EXCESS):
-            measured += f", and by extrapolation {100 * ratio_excess(ratio):.1f} % at {ratio:g}"
+        table = ratio_table(config)
+        measured = ", ".join(f"{100 * excess:.1f} % at {tried:g}" for tried, excess in table.items())
+        if ratio > max(table):
+            measured += f", and by extrapolation {100 * ratio_excess(ratio, table):.1f} % at {ratio:g}"
         found.append(f"codec.ratio={ratio:g} costs loss: for a small model {measured}.")
     return found

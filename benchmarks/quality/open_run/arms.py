@@ -9,7 +9,7 @@ from functools import cache
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.installation.run_configs import RUN_CONFIGS
-from sharding.codecs.formats import FULL_WIDTH_RATIO, sent_channels
+from sharding.codecs.formats import sent_channels
 from sharding.codecs.learning_steps import GROWTH
 
 OPEN_CONFIG = str(RUN_CONFIGS / "open_8b.yaml")
@@ -19,7 +19,6 @@ MICROBATCHES = 4
 """Those of a step in a flowing round. Each replica gets one before it has finished the step before, and one after."""
 FEWEST_BYTES_RATIO = 128
 """The ratio whose bytes a token in the 8B model the arms with equal bytes send."""
-LOWEST_RATIO = 4
 
 SHIPPED = {
     "model": ("family", "mask_documents"),
@@ -39,10 +38,14 @@ def shipped() -> RunConfig:
 
 @dataclass(frozen=True)
 class Size:
-    """What all trainings at one width have in common."""
+    """What the trainings of one width and length have in common."""
 
+    name: str
+    """The suffix of its figures; none for the main size."""
     width: int
     lr: float
+    arms: tuple[str, ...]
+    """The names of the arms that are trained beside `exact`."""
     steps: int = 256
     sequences: int = 8
     """The sequences of a step, at all replicas together."""
@@ -55,19 +58,23 @@ class Size:
 
     @property
     def equal_bytes_ratio(self) -> float:
-        """The ratio at which a token takes as many bytes as in the 8B model."""
-        return max(LOWEST_RATIO, FEWEST_BYTES_RATIO * self.width / shipped().model.hidden_size)
+        """The ratio at which a token takes as many bytes as in the 8B model. No ratio is below 4."""
+        return max(4.0, FEWEST_BYTES_RATIO * self.width / shipped().model.hidden_size)
 
 
-SIZES = (Size(128, lr=0.008), Size(256, lr=0.006))
+SHARED = ("frozen", "subspace-128")
+CODECS = ("codec-equal-bytes", "codec-64", "codec-128", "subspace-equal-bytes")
+SIZES = (
+    Size("", 256, 0.006, (*SHARED, "half-the-tokens", *CODECS, "open", "plain")),
+    Size("width_128", 128, 0.008, (*SHARED, "codec-128", "open")),
+    Size("width_128_long", 128, 0.008, SHARED, steps=1024),
+)
 
 
 class Boundaries(StrEnum):
     """What happens between two stages."""
 
     DENSE = "dense"
-    DENSE_WITH_IDS = "dense-with-ids"
-    """Nothing is lost, and the receiver adds the vectors for the last token ids that `transform` fills in."""
     TRANSFORM = "transform"
     SUBSPACE = "subspace"
     """`transform` with `model.subspace`, which leaves a plain model. It sends the same channels and bytes."""
@@ -86,10 +93,6 @@ class Arm:
     frozen: bool = False
     """Whether only the last stage learns."""
     share_of_steps: float = 1.0
-
-    def fits(self, size: Size) -> bool:
-        """Whether the arm makes sense at a width. With all channels, a subspace would be none."""
-        return self.boundaries is not Boundaries.SUBSPACE or (self.ratio or size.equal_bytes_ratio) > FULL_WIDTH_RATIO
 
     def settings(self, size: Size) -> list[str]:
         """Return all settings of a training, except for the place of its text."""
@@ -134,8 +137,6 @@ class Arm:
 
 EXACT = Arm("exact")
 """What the lab would train alone."""
-WITH_IDS = Arm("exact-with-ids", Boundaries.DENSE_WITH_IDS)
-"""The ids help a short training by themselves. This control shows how much of a codec's cost they hide."""
 FROZEN = Arm("frozen", frozen=True)
 """If this control is nearly as good as `EXACT`, the task cannot judge a codec."""
 HALF = Arm("half-the-tokens", share_of_steps=0.5)
@@ -144,7 +145,6 @@ CODEC_64 = Arm("codec-64", Boundaries.TRANSFORM, 64)
 CODEC_128 = Arm("codec-128", Boundaries.TRANSFORM, 128)
 CODEC_EQUAL_BYTES = Arm("codec-equal-bytes", Boundaries.TRANSFORM)
 SUBSPACE_EQUAL_BYTES = Arm("subspace-equal-bytes", Boundaries.SUBSPACE)
-SUBSPACE_64 = Arm("subspace-64", Boundaries.SUBSPACE, 64)
 SUBSPACE_128 = Arm("subspace-128", Boundaries.SUBSPACE, 128)
 PLAIN = Arm("plain", Boundaries.SUBSPACE, has_rounds=True)
 """The whole combination of `open_8b.yaml`, with the channels and bytes of the 8B model."""
@@ -155,5 +155,5 @@ def arms() -> dict[str, Arm]:
     config = shipped()
     boundaries = Boundaries.SUBSPACE if config.model.subspace else Boundaries.TRANSFORM
     whole = Arm("open", boundaries, config.codec.ratio, has_rounds=True)
-    codecs = (CODEC_EQUAL_BYTES, CODEC_64, CODEC_128, SUBSPACE_EQUAL_BYTES, SUBSPACE_64, SUBSPACE_128)
-    return {arm.name: arm for arm in (EXACT, WITH_IDS, FROZEN, HALF, *codecs, whole, PLAIN)}
+    codecs = (CODEC_EQUAL_BYTES, CODEC_64, CODEC_128, SUBSPACE_EQUAL_BYTES, SUBSPACE_128)
+    return {arm.name: arm for arm in (EXACT, FROZEN, HALF, *codecs, whole, PLAIN)}

@@ -16,8 +16,7 @@ from torch import Tensor
 from actors.steps.consensus.round_trace import AveragedChunks, RoundTrace, Timing
 from actors.steps.schema.packed_work import PackedWork
 from benchmarks.averaging.stacked import orthogonalized_stack
-from benchmarks.codecs.dense_with_ids import add_ids
-from benchmarks.quality.open_run.arms import STAGES, Arm, Boundaries, Size
+from benchmarks.quality.open_run.arms import STAGES, Arm, Size
 from benchmarks.quality.training import speeches, validation_loss
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
@@ -110,8 +109,6 @@ def _whole(arm: Arm, config: RunConfig) -> Learner:
         assert whole.embedding is not None
         for module in (whole.embedding, *(whole.layers[str(layer)] for layer in range(stages[-1].layers.start))):
             module.requires_grad_(False)
-    if arm.boundaries is Boundaries.DENSE_WITH_IDS:
-        add_ids(whole, config.model, STAGES)
     trained = {name: parameter for name, parameter in whole.named_parameters() if parameter.requires_grad}
     updates = build_whole_optimizer(trained, config.optimizer)
     if config.codec.name == "dense":

@@ -14,6 +14,7 @@ from typing import Final
 import numpy as np
 
 from orchestrator.config.run_config import RunConfig
+from sharding.codecs.formats import FULL_WIDTH_RATIO
 
 MEASURED_INTERVAL = 32
 EXCESS: Final[dict[str, dict[int, float]]] = {
@@ -27,21 +28,26 @@ SHORT_INTERVAL = 8
 INTERVAL_EXCESS = {SHORT_INTERVAL: 0.061, MEASURED_INTERVAL: 0.165}
 """Interval -> the same with Muon and 32 replicas, on another seed. Only their ratio is used."""
 FLOWING_EXCESS: Final[dict[int, dict[int, float]]] = {
-    8: {32: 0.081},
-    16: {4: 0.018, 16: 0.072, 32: 0.119},
-    32: {4: 0.046, 16: 0.137, 32: 0.202},
+    8: {32: 0.089},
+    16: {4: 0.018, 16: 0.075, 32: 0.123},
+    32: {4: 0.043, 16: 0.134, 32: 0.199},
 }
-"""Interval -> replicas -> the same in flowing rounds with the settings of `open_8b.yaml`, but with 4 bits. It needs two
-intervals or more. One with a single entry takes its shape from the fullest row. Plans try no shorter interval."""
-TWO_BIT_EXCESS = 0.003
-"""The loss with averages of 2 bits, above that with 4."""
+"""Interval -> replicas -> the same in flowing rounds with the settings of `open_8b.yaml`; the last row is of rounds
+that do not flow. One with a single entry takes its shape from the fullest row. Plans try no shorter interval."""
+TWO_BIT_EXCESS = 0.0
+"""The loss with averages of 2 bits, above that with 4. The study finds none."""
 HALF_TOKENS_EXCESS = 0.097
 """In the study of replicas: the loss of exact averaging with half the steps, above that with all."""
 
-RATIO_EXCESS = {16.0: 0.033, 64.0: 0.036, 128.0: 0.045}
-"""`codec.ratio` of `transform`, ascending -> loss above that without compression."""
-CODEC_HALF_TOKENS_EXCESS = 0.097
-"""In the study of the codec: the loss without compression with half the steps, above that with all."""
+RATIO_EXCESS = {16.0: 0.033, 64.0: 0.036}
+"""`codec.ratio` of `transform`, ascending -> loss above that without compression (`scripts/bench codecs`). That study
+has no training with half the steps, so `HALF_TOKENS_EXCESS` stands in."""
+OPEN_RATIO_EXCESS = {8.0: 0.024, 64.0: 0.05, 128.0: 0.068}
+"""The same in eight stages with the recipe of open runs, at the largest width of `scripts/bench quality --open`."""
+SUBSPACE_RATIO_EXCESS = {8.0: 0.019, 128.0: 0.020}
+"""The same with the `model.subspace` that fits each ratio."""
+OPEN_HALF_TOKENS_EXCESS = 0.069
+"""In that study: the loss without compression with half the steps, above that with all."""
 LEAST_DOUBLING_EXCESS = 0.005
 """Beyond the table, each doubling of the ratio adds as much as the last one in it, and at least this much."""
 
@@ -122,20 +128,29 @@ def averaging_excess(config: RunConfig, replicas: int) -> float:
     return excess
 
 
-def ratio_excess(ratio: float) -> float:
+def ratio_table(config: RunConfig) -> Mapping[float, float]:
+    """Return the measured costs of `transform` from the study that is most like a config's run."""
+    if config.model.subspace:
+        return SUBSPACE_RATIO_EXCESS
+    return OPEN_RATIO_EXCESS if _has_flowing_table(config) else RATIO_EXCESS
+
+
+def ratio_excess(ratio: float, table: Mapping[float, float]) -> float:
     """Return the loss that `transform` costs at a ratio. Below the lowest measured one, it falls to none at ratio 1."""
-    doublings = np.log2([1, *RATIO_EXCESS])
-    losses = np.maximum.accumulate([0, *RATIO_EXCESS.values()])  # by chance, a stronger codec can measure better
+    doublings = np.log2([1, *table])
+    losses = np.maximum.accumulate([0, *table.values()])  # by chance, a stronger codec can measure better
     slope = max(LEAST_DOUBLING_EXCESS, (losses[-1] - losses[-2]) / (doublings[-1] - doublings[-2]))
     beyond = max(0.0, math.log2(ratio) - doublings[-1])
     return float(np.interp(math.log2(ratio), doublings, losses) + slope * beyond)
 
 
 def codec_excess(config: RunConfig, stages: int) -> float:
-    """Return the loss that a config's codec costs."""
-    if config.codec.name != "transform" or stages == 1:
-        return 0.0
-    return ratio_excess(config.codec.ratio)
+    """Return the loss that a config's codec costs. A subspace costs its part with any codec."""
+    model = config.model
+    ratio = config.codec.ratio if config.codec.name == "transform" and stages > 1 else 1.0
+    if model.subspace:
+        ratio = max(ratio, FULL_WIDTH_RATIO * model.hidden_size / model.subspace)
+    return ratio_excess(ratio, ratio_table(config))
 
 
 def tokens_for(excess: float, half_tokens_excess: float) -> float:
@@ -150,7 +165,8 @@ def averaging_factor(config: RunConfig, replicas: int) -> float:
 
 def codec_factor(config: RunConfig, stages: int) -> float:
     """Return the part of `token_factor` that makes up for the codec."""
-    return tokens_for(codec_excess(config, stages), CODEC_HALF_TOKENS_EXCESS)
+    half_tokens_excess = HALF_TOKENS_EXCESS if ratio_table(config) is RATIO_EXCESS else OPEN_HALF_TOKENS_EXCESS
+    return tokens_for(codec_excess(config, stages), half_tokens_excess)
 
 
 def token_factor(config: RunConfig, stages: int, replicas: int) -> float:

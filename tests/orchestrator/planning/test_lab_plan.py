@@ -41,10 +41,10 @@ contributors:
 def tables(monkeypatch):
     """New measurements must not change what these plans choose."""
     monkeypatch.setattr(loss_table, "FLOWING_EXCESS", {8: {32: 0.08}, 16: {4: 0.02, 32: 0.12}})
-    monkeypatch.setattr(loss_table, "RATIO_EXCESS", {16.0: 0.03, 64.0: 0.04, 128.0: 0.05})
+    monkeypatch.setattr(loss_table, "OPEN_RATIO_EXCESS", {16.0: 0.03, 64.0: 0.04, 128.0: 0.05})
     monkeypatch.setattr(loss_table, "TWO_BIT_EXCESS", 0.003)
     monkeypatch.setattr(loss_table, "HALF_TOKENS_EXCESS", 0.1)
-    monkeypatch.setattr(loss_table, "CODEC_HALF_TOKENS_EXCESS", 0.1)
+    monkeypatch.setattr(loss_table, "OPEN_HALF_TOKENS_EXCESS", 0.1)
 
 
 def plan(*settings, everybody=None, kept=KEPT, **changes):
@@ -116,6 +116,7 @@ def test_slow_homes_get_two_bits_and_the_highest_ratio_and_fast_ones_neither():
 def test_only_narrow_boundaries_need_remote_code():
     assert "trust_remote_code" in next(export_note(plan()))
     assert not list(export_note(plan("codec.ratio=6")))
+    assert not list(export_note(plan("model.subspace=48", "optimizer.decay_embeddings=false")))
 
 
 def test_a_lab_with_too_few_machines_for_the_stages_is_told_so():

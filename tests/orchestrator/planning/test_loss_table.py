@@ -18,8 +18,9 @@ def tables(monkeypatch):
         "FLOWING_EXCESS": {8: {16: 0.05}, 16: {4: 0.02, 16: 0.1}},
         "TWO_BIT_EXCESS": 0.01,
         "HALF_TOKENS_EXCESS": 0.1,
-        "RATIO_EXCESS": {16.0: 0.02, 64.0: 0.04},
-        "CODEC_HALF_TOKENS_EXCESS": 0.02,
+        "OPEN_RATIO_EXCESS": {16.0: 0.02, 64.0: 0.04},
+        "SUBSPACE_RATIO_EXCESS": {6.0: 0.0, 48.0: 0.02},
+        "OPEN_HALF_TOKENS_EXCESS": 0.02,
     }.items():
         monkeypatch.setattr(loss_table, name, value)
 
@@ -27,7 +28,8 @@ def tables(monkeypatch):
 def test_the_shipped_tables_return_their_entries():
     for interval, row in loss_table.FLOWING_EXCESS.items():
         assert {replicas: flowing_excess(replicas, interval) for replicas in row} == pytest.approx(row)
-    assert all(ratio_excess(ratio) >= excess for ratio, excess in loss_table.RATIO_EXCESS.items())
+    for table in (loss_table.RATIO_EXCESS, loss_table.OPEN_RATIO_EXCESS, loss_table.SUBSPACE_RATIO_EXCESS):
+        assert all(ratio_excess(ratio, table) >= excess for ratio, excess in table.items())
 
 
 @pytest.mark.parametrize(
@@ -38,15 +40,16 @@ def test_flowing_rounds_cost_more_with_replicas_and_interval(tables, replicas, i
     assert flowing_excess(replicas, interval) == pytest.approx(excess)
 
 
-def test_a_ratio_beyond_the_table_always_costs_more(tables, monkeypatch):
-    assert [ratio_excess(ratio) for ratio in (4, 32, 256)] == pytest.approx([0.01, 0.03, 0.06])
-    monkeypatch.setattr(loss_table, "RATIO_EXCESS", {16.0: 0.04, 64.0: 0.03})
-    assert ratio_excess(16) == ratio_excess(64) < ratio_excess(128) < ratio_excess(256)
+def test_a_ratio_beyond_the_table_always_costs_more():
+    rising = [ratio_excess(ratio, {16.0: 0.02, 64.0: 0.04}) for ratio in (4, 32, 256)]
+    assert rising == pytest.approx([0.01, 0.03, 0.06])
+    falling = [ratio_excess(ratio, {16.0: 0.04, 64.0: 0.03}) for ratio in (16, 64, 128, 256)]
+    assert falling[0] == falling[1] < falling[2] < falling[3]
 
 
 def test_the_plan_says_that_the_cost_of_a_high_ratio_is_extrapolated():
     (sentence,) = loss_costs(load(None, ["codec.name=transform", "codec.ratio=1000"]), 4, 1)
-    assert f"by extrapolation {100 * ratio_excess(1000):.1f} % at 1000" in sentence
+    assert f"by extrapolation {100 * ratio_excess(1000, loss_table.RATIO_EXCESS):.1f} % at 1000" in sentence
 
 
 def test_each_study_turns_its_excess_into_tokens_by_its_own_control(tables):
@@ -55,6 +58,8 @@ def test_each_study_turns_its_excess_into_tokens_by_its_own_control(tables):
 
     assert factor("averaging.bits=4") == pytest.approx(2)
     assert factor("averaging.bits=4", "codec.name=transform", "codec.ratio=16") == pytest.approx(4)
+    narrow = ("averaging.bits=4", "model.hidden_size=128", "model.subspace=16", "optimizer.decay_embeddings=false")
+    assert factor(*narrow, "codec.name=transform", "codec.ratio=16") == pytest.approx(4)  # its channels fit ratio 48
     assert factor("averaging.bits=2") == pytest.approx(2.15, abs=0.005)
 
 
