@@ -29,7 +29,7 @@ INTERVAL_EXCESS = {SHORT_INTERVAL: 0.061, MEASURED_INTERVAL: 0.165}
 """Interval -> the same with Muon and 32 replicas, on another seed. Only their ratio is used."""
 FLOWING_EXCESS: Final[dict[int, dict[int, float]]] = {
     8: {32: 0.089},
-    16: {4: 0.018, 16: 0.075, 32: 0.123},
+    16: {4: 0.031, 16: 0.075, 32: 0.123},
     32: {4: 0.043, 16: 0.134, 32: 0.199},
 }
 """Interval -> replicas -> the same in flowing rounds with the settings of `open_8b.yaml`; the last row is of rounds
