@@ -196,16 +196,19 @@ def rough_day(sizes: Sizes, rounds: int = 3) -> dict[str, float]:
     world = _warmed_up(sizes, consensus=ConsensusConfig())
     clean = _next_round(world, "clean")
     clean_speed = _speed(world)
-    # Uplinks limit the work. Whatever part of it they spend idle counts as filling and draining, queues included.
+    # Uplinks limit the work. Whatever part of it they spend idle counts as filling and draining, queues included,
+    # except for the inner steps, during which a card passes nothing on.
     stages = map(world.contributors_of, range(sizes.stages - 1))
     busy_s = max(fmean(world.boundary_s[node.name] for node in homes) for homes in stages)
     sys.stderr.write(f"clean: the busiest stage's uplinks have carried its work for {busy_s / 60:.1f} min\n")
+    updates_s = sizes.interval * sizes.inner_step_s
     day = RoughDay(world)
     for _ in range(1 + rounds):
         _next_round(world, "rough")
     return {
         "clean_round_minutes": clean.seconds / 60,
-        "drain_share": (clean.work_seconds - busy_s) / clean.seconds,
+        "drain_share": (clean.work_seconds - busy_s - updates_s) / clean.seconds,
+        "inner_step_share": updates_s / clean.seconds,
         "clean_tokens_per_s": clean_speed,
         "rough_tokens_per_s": _speed(world, rounds),
         "rough_goodput": _speed(world, rounds) / clean_speed,

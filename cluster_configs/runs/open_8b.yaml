@@ -62,6 +62,6 @@ checkpoint:
   keep_model: true  # without invitations, in outputs/models/
   interval: 256  # founders upload about 20 GB a stage
   # Damage may be noticed late, and the newest three cover eight hours. Together these take about 5 TB:
-  keep_every_n: 2304  # about one a day, if a round of 16 steps takes 10 minutes
+  keep_every_n: 2560  # about one a day, if a round of 16 steps takes 10 minutes
   keep_hours: 672  # for four weeks
   trustees: [owner]  # whoever invites can open it alone, until you add the keys of others: `tessera trustee --help`

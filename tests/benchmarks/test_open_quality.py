@@ -44,7 +44,6 @@ def test_plans_use_the_costs_of_the_stored_trainings():
     figures = Results(finished(ResultCache(PUBLISHED / "open", show_stored=True))).figures()
     planned = {
         "codec_equal_bytes": loss_table.OPEN_RATIO_EXCESS[8],
-        "codec_64": loss_table.OPEN_RATIO_EXCESS[64],
         "codec_128": loss_table.OPEN_RATIO_EXCESS[128],
         "subspace_equal_bytes": loss_table.SUBSPACE_RATIO_EXCESS[8],
         "subspace_128": loss_table.SUBSPACE_RATIO_EXCESS[128],

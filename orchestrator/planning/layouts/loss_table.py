@@ -42,8 +42,9 @@ HALF_TOKENS_EXCESS = 0.097
 RATIO_EXCESS = {16.0: 0.033, 64.0: 0.036}
 """`codec.ratio` of `transform`, ascending -> loss above that without compression (`scripts/bench codecs`). That study
 has no training with half the steps, so `HALF_TOKENS_EXCESS` stands in."""
-OPEN_RATIO_EXCESS = {8.0: 0.024, 64.0: 0.05, 128.0: 0.068}
-"""The same in eight stages with the recipe of open runs, at the largest width of `scripts/bench quality --open`."""
+OPEN_RATIO_EXCESS = {8.0: 0.024, 128.0: 0.068}
+"""The same in eight stages with the recipe of open runs, at the largest width of `scripts/bench quality --open`. Its
+training at ratio 64 has stopped learning, which no number of further tokens makes up for."""
 SUBSPACE_RATIO_EXCESS = {8.0: 0.019, 128.0: 0.020}
 """The same with the `model.subspace` that fits each ratio."""
 OPEN_HALF_TOKENS_EXCESS = 0.069

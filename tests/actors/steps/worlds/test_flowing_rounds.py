@@ -23,10 +23,13 @@ INTERVAL = 6
 
 
 class Homes(FlowWorld):
-    """Four contributors have the first stage, and two founders the last. `change` rewrites what `c0` sends."""
+    """Four contributors have the first stage, and two founders the last. `change` rewrites what `home` sends."""
 
     def __init__(self, contributors=4, **changes):
         self.change = lambda send: send
+        self.home = None
+        self.owners = set()
+        """The members that have sent sums in the last round."""
         settings = {
             "averaging": AveragingConfig(INTERVAL, growth=0, flowing=True),
             "num_microbatches": SIZE,
@@ -39,14 +42,23 @@ class Homes(FlowWorld):
         self.until(lambda: all(node.core.started for node in self.up()))
         self.contribute(contributors)
         self.next_round()
+        self.owners.clear()
         self.clean = self.next_round()
         self.said.clear()
         self.home = self.named("c0")
 
     def _meddled(self, name, effect):
-        if name == "c0" and isinstance(effect, effects.Send):
-            effect = self.change(effect)
+        if isinstance(effect, effects.Send):
+            if getattr(effect.message, "phase", None) is AllReducePhase.GATHER:
+                self.owners.add(name)
+            if self.home and name == self.home.name:
+                effect = self.change(effect)
         return [effect] if effect else []
+
+    def choose_an_owner(self):
+        """Let `home` be a contributor that adds chunks, and return its name. This short average has too few for all."""
+        self.home = next(node for node in self.contributors if node.name in self.owners)
+        return self.home.name
 
     def to_middle(self):
         self.run(self.clean.work_seconds / 2)
@@ -113,23 +125,25 @@ def test_holders_stand_in_for_a_stages_only_home_that_passes_nothing_on():
 @pytest.mark.parametrize("phase", [AllReducePhase.SCATTER, AllReducePhase.GATHER])
 def test_who_misses_the_average_is_left_out_and_told_and_works_again(phase):
     world = Homes()
+    owner = world.choose_an_owner()
     world.change = lambda send: None if getattr(send.message, "phase", None) is phase else send
-    assert workers(world.next_round()) == workers(world.clean) - {"c0"}
-    assert "deadline of the average" in world.told("left-out", "c0")[0]
+    assert workers(world.next_round()) == workers(world.clean) - {owner}
+    assert "deadline of the average" in world.told("left-out", owner)[0]
     world.change = lambda send: send
-    assert ["c0" in workers(world.next_round()) for _ in range(2)] == [False, True]
+    assert [owner in workers(world.next_round()) for _ in range(2)] == [False, True]
 
 
 @pytest.mark.parametrize("contributors", [1, 4])
 def test_founders_refuse_absurd_sums_of_an_owner(contributors):
     world = Homes(contributors, gradient_layouts=())
+    owner = world.choose_an_owner()
 
     def inflated(send):
         return replace(send, payload=(send.payload[0] * 1e6,)) if isinstance(send.message, GradientSlice) else send
 
     world.change = inflated
     record = world.next_round()
-    assert workers(record) == workers(world.clean) - {"c0"}
+    assert workers(record) == workers(world.clean) - {owner}
     assert record.grad_norm < 2 * world.clean.grad_norm
 
 
