@@ -73,7 +73,7 @@ def confined_start(model: ModelConfig, name: str, value: Tensor) -> Tensor:
         return value
     if name.endswith(WRITERS):  # the block adds as much variance as with all channels
         return box.clear_outside(value.mul_(math.sqrt(model.hidden_size / model.subspace)))
-    for ids in torch.arange(len(value)).split(TABLE_ROWS):
+    for ids in torch.split(torch.arange(len(value)), TABLE_ROWS):
         value[ids, model.subspace :] = fixed_channels(ids, model.subspace, model.hidden_size)
     return value
 

@@ -18,14 +18,17 @@ Weighted = tuple[Vector, int]
 """A movement of the weights, and the microbatches that have led to it."""
 
 
-def clipped_mean(parts: Sequence[Weighted]) -> Weighted:
-    """Shorten each movement to the lower median length, and weight it by its work.
-
-    Those with less than a quarter of the mean work have no say in the median.
-    """
+def clipping_limit(parts: Sequence[Weighted]) -> float:
+    """Return the lower median length of the movements. Those with less than a quarter of the mean work have no say."""
     work = sum(count for _, count in parts)
     lengths = sorted(float(np.linalg.norm(moved)) for moved, count in parts if 4 * count * len(parts) >= work)
-    limit = lengths[(len(lengths) - 1) // 2]
+    return lengths[(len(lengths) - 1) // 2]
+
+
+def clipped_mean(parts: Sequence[Weighted]) -> Weighted:
+    """Shorten each movement to the `clipping_limit`, and weight it by its work."""
+    work = sum(count for _, count in parts)
+    limit = clipping_limit(parts)
     mean = np.zeros_like(parts[0][0])
     for moved, count in parts:
         if moved.any():

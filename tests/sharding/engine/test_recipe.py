@@ -26,7 +26,7 @@ from tests.sharding.support.plain_recipe import EPS, RATES, Z_LOSS, loss_of, tra
 from tests.sharding.support.ranks import ROOT
 from tests.sharding.support.recipe_worker import Trained, train_stages
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
 SETTINGS = f"""
     model.family=qwen3 model.mask_documents=true train.z_loss={Z_LOSS} train.attention_logit_every=1
     optimizer.decay_embeddings=false optimizer.schedule=wsd optimizer.decay_start=2 optimizer.min_lr_ratio=0

@@ -68,6 +68,7 @@ def test_a_piece_of_a_flat_matrix_has_the_fixed_places_of_the_whole(first, stop)
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("one_rank")
 @pytest.mark.parametrize("interval", [1, 2])
 def test_no_average_changes_what_is_fixed_and_the_average_stays_as_it_came(interval):
     config = configured(f"averaging.interval={interval}", "optimizer.name=muon")
