@@ -66,7 +66,7 @@ SHARED = ("frozen", "subspace-128")
 CODECS = ("codec-equal-bytes", "codec-64", "codec-128", "subspace-equal-bytes")
 SIZES = (
     Size("", 256, 0.006, (*SHARED, "half-the-tokens", *CODECS, "open", "plain")),
-    Size("width_128", 128, 0.008, (*SHARED, "codec-128", "open")),
+    Size("width_128", 128, 0.008, SHARED),
     Size("width_128_long", 128, 0.008, SHARED, steps=1024),
 )
 

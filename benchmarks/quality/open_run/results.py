@@ -14,7 +14,7 @@ from benchmarks.quality.open_run.study import Trainings
 from orchestrator.telemetry.page.markup import join, tag
 
 CHART_WIDTH = 440
-EDGES = (56, 300)
+EDGES = (56, 280)
 """Those of a chart within its width. The names of the curves follow on the right."""
 
 

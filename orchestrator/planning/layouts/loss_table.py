@@ -45,7 +45,7 @@ has no training with half the steps, so `HALF_TOKENS_EXCESS` stands in."""
 OPEN_RATIO_EXCESS = {8.0: 0.024, 128.0: 0.068}
 """The same in eight stages with the recipe of open runs, at the largest width of `scripts/bench quality --open`. Its
 training at ratio 64 has stopped learning, which no number of further tokens makes up for."""
-SUBSPACE_RATIO_EXCESS = {8.0: 0.019, 128.0: 0.020}
+SUBSPACE_RATIO_EXCESS = {8.0: 0.016, 128.0: 0.020}
 """The same with the `model.subspace` that fits each ratio."""
 OPEN_HALF_TOKENS_EXCESS = 0.069
 """In that study: the loss without compression with half the steps, above that with all."""
