@@ -38,7 +38,8 @@ def test_an_interrupted_training_ends_with_the_same_losses(arm, tmp_path, monkey
 def test_the_page_shows_the_stored_trainings_with_the_shipped_settings():
     results = Results(SMALL, finished(ResultCache(PUBLISHED / SMALL.name, show_stored=True), SMALL))
     figures = results.figures()
-    page = (ROOT / "benchmarks/STUDIES.md").read_text().splitlines()
+    sections = (ROOT / "benchmarks/STUDIES.md").read_text().split("\n## ")
+    (page,) = (section.splitlines() for section in sections if "`home_loss_excess`" in section)
     for name in ("home_loss_excess", "alone_loss_excess", "frozen_loss_excess"):
         (row,) = (one for one in page if f"| `{name}`" in one)
         assert f"| {100 * figures[name]:.1f} %" in row.replace("*", "")
