@@ -64,6 +64,14 @@ class Terms(BaseModel, frozen=True):
     adapts: bool
     min_up_mbps: float
     min_tflops: float
+    gb_per_day: float = 0.0
+    """The traffic of a contributor's machine, in each direction. This and the next figures are estimates; 0: unknown."""
+    memory_gib: float = 0.0
+    """The main memory that a machine with a GPU needs for a stage."""
+    card_gib: float = 0.0
+    """The memory that a stage takes on the GPU."""
+    disk_gb: float = 0.0
+    """The disk space for a stage's snapshots."""
 
 
 class Answer(BaseModel, frozen=True):
@@ -86,6 +94,16 @@ class Answer(BaseModel, frozen=True):
     wait_s: float = 0.0
     ticket: str = ""
     """A ticket without the private key of its voucher."""
+    page: str = ""
+    """The URL at which people read the run's page; empty if it has none."""
+    credit: int = 0
+    """The credit of the account that asks, as on the page."""
+    rank: int = 0
+    """The account's place on the leaderboard; 0 while it has none."""
+    ranked: int = 0
+    """The number of accounts with credit."""
+    state: str = ""
+    """The state of the run, as on the page: starting, training, paused, stopped or finished."""
 
 
 def frame(body: bytes, signature: bytes) -> bytes:
