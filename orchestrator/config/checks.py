@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import dataclasses
 import math
+from collections.abc import Iterable
 
 from actors.interface.fault_schedule import parse
 from actors.interface.listen_address import AUTO, NOWHERE
@@ -23,6 +24,7 @@ from orchestrator.config.local_checks import check_local, variants
 from orchestrator.config.pretrained import check_pretrained
 from orchestrator.config.public import PublicConfig
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.addresses import is_off_this_machine
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.scenarios import churn
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
@@ -206,6 +208,16 @@ def _check_mix(data: DataConfig) -> None:
     for number, entry in enumerate(data.mix):
         if entry.source in ("", NO_CORPUS):
             raise ConfigError(f"data.mix[{number}] names no source. Write it as {{source: texts, weight: 3}}.")
+
+
+def check_changed_mix(config: RunConfig, sources: Iterable[str]) -> None:
+    """Raise ConfigError if `tessera set` would have the contributors of an open run read their own disks."""
+    for source in sources if config.layout.reserved_stages else ():
+        if not is_off_this_machine(source):
+            raise ConfigError(
+                f"data.mix: contributors would look for '{source}' on their own disks. Write it to a bucket with "
+                "`tessera tokenize`, and name that URL."
+            )
 
 
 def check_model_share(config: RunConfig) -> None:

@@ -47,12 +47,12 @@ class DataConfig:
 
     source: str = "stdlib"
     """`stdlib` (the source code of the Python installation; participants need the same Python release); a file, folder,
-    glob or fsspec URL of text, JSON, CSV or Parquet, also compressed (.gz, .bz2, .xz, .zst), of PDF or Word files
+    glob or fsspec URL of text, JSON, CSV, Parquet or WET, also compressed (.gz, .bz2, .xz, .zst), of PDF or Word files
     (needs the extra `documents`), or of the exports of chat programs; or `hf:NAME` /
     `hf:NAME:CONFIG` for the `train` split of a Hugging Face dataset (needs the package `datasets`). Also shards of
-    `tessera tokenize`, `.bin` files of nanoGPT or llm.c, and a folder of `save_to_disk`. A site of an
-    invited run may have `none`: its participants compute, but others read the tokens. `example:facts`: the
-    conversations of finetune.yaml."""
+    `tessera tokenize`, token ids of Megatron, nanoGPT, llm.c, NumPy or datatrove, and a folder of `save_to_disk`.
+    A site of an invited run may have `none`: its participants compute, but others read the tokens. `example:facts`:
+    the conversations of finetune.yaml."""
     field: str = "text"
     """Field or column that contains the text, in JSON, CSV, Parquet and datasets. Rows without it may be
     conversations: `messages`, `conversations`, `prompt` with `completion`, or `instruction` with `output`, among
@@ -106,6 +106,14 @@ class DataConfig:
     replay: str = ""
     """`train.objective=teach`: a source that the model has learned before, and is to keep. A club's host need not
     set it."""
+    splits: list[str] = dataclasses.field(default_factory=list, hash=False)
+    """The held-out samples of shards at a URL, set by the launcher. With them, nobody else downloads the shards' table
+    of repeated documents."""
+    urls_only: bool = False
+    """Refuse a source on this machine that `tessera set` adds to the mix. `tessera join` sets it."""
+    id_type: Literal["auto", "uint8", "uint16", "uint32", "int32", "int64"] = "auto"
+    """The type of the ids in a file of token ids that has neither a header nor an index. `auto`: `uint16`, as nanoGPT
+    writes them, unless the file looks otherwise."""
 
     def lesson_sources(self) -> list[DataConfig]:
         """Return the settings of each of `ordinary` and then of `replay`, as if it were the only source."""

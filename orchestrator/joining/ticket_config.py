@@ -140,12 +140,13 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str], listen
     if ticket.adapts or ticket.is_hosted:
         config = with_most_cores(config, {NEW_NAMES.get(key, key) for key in own})
     known = ticket.data
+    data = dataclasses.replace(config.data, urls_only=not ticket.is_hosted)  # a club's mix does not change
     config = dataclasses.replace(
         config,
         run_id=ticket.run_id,
         mesh=dataclasses.replace(config.mesh, listen=listen) if listen else _with_addresses(config.mesh, ticket),
         model=dataclasses.replace(config.model, vocab_size=known.vocab_size),
-        data=dataclasses.replace(config.data, fingerprint=known.fingerprint, tokenizer_hash=known.tokenizer_hash),
+        data=dataclasses.replace(data, fingerprint=known.fingerprint, tokenizer_hash=known.tokenizer_hash),
     )
     return with_absolute_paths(config)
 

@@ -17,6 +17,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
 from orchestrator.data.fingerprint import difference
 from orchestrator.data.samples.source import describe
+from orchestrator.data.samples.splitting import shard_splits
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.run.checkpoints.resume import earlier_progress, resumed_open_run, with_earlier_tokenizer
@@ -91,6 +92,8 @@ def resolve_data(
     on_build = cache(lambda: say(f"Tokenising {source}, once on this machine ..."))
     if asked.teaches and config.site.trains and why_no_lesson(config, on_build):
         say(no_lesson_line(config))
+    if asked.epochs and not asked.auto_seq_len:  # counting the samples would read the table of repeated documents
+        config = _with_splits(config)
     config = with_data_sizes(config, on_build)
     for line in start_lines(config) if config.site.trains else frozen_lines(config.model):
         say(line)
@@ -102,6 +105,7 @@ def resolve_data(
         if invited is None:
             raise ConfigError("data.source=none needs mesh.invitation_dir: another site must have the corpus.")
         return _with_data(_with_separator(config, read_invited_separator(config)), invited)
+    config = _with_splits(config)
     data = config.data
     if data.tokenizer == "bytes" and not config.model.is_pretrained:  # token ids may come without a tokenizer
         data = dataclasses.replace(data, num_ids=data.num_ids or config.model.vocab_size)
@@ -137,6 +141,14 @@ def resolve_data(
             "ids. Leave it at 0."
         )
     return _with_data(config, RunData(found.fingerprint, found.vocab_size, found.tokenizer))
+
+
+def _with_splits(config: RunConfig) -> RunConfig:
+    """Return the config with `data.splits`. A ticket has them already. Raises DataError."""
+    if config.mesh.has_ticket or config.train.has_pairs or not config.site.trains:
+        return config
+    splits = shard_splits(config.data, config.train)
+    return dataclasses.replace(config, data=dataclasses.replace(config.data, splits=splits))
 
 
 def _with_separator(config: RunConfig, separator: int | None) -> RunConfig:

@@ -24,12 +24,13 @@ from orchestrator.data.samples.conversations import (
 )
 from orchestrator.data.samples.description import Copies, DataDescription
 from orchestrator.data.samples.kept import Passage, locate, passages
-from orchestrator.data.samples.leaks import Samples, without_leaks
+from orchestrator.data.samples.leaks import Samples, first_tokens, without_leaks
 from orchestrator.data.samples.microbatches import FirstSample, Microbatches
 from orchestrator.data.samples.mix import turn
 from orchestrator.data.samples.packing import PackedSamples
 from orchestrator.data.samples.pairs import PairSamples
 from orchestrator.data.samples.permutation import Permutation
+from orchestrator.data.samples.shard_split import ShardSplit
 from orchestrator.data.stored.opening import CorpusIds, checked_tokenizer
 from orchestrator.data.tokens.id_store import Tokens, TokenSequence
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer, Tokenizer
@@ -63,10 +64,12 @@ class CorpusTokens(Microbatches):
         description: DataDescription | None = None,
         data: DataConfig | None = None,
         copies: Copies | None = None,
+        split: ShardSplit | None = None,
     ) -> None:
         super().__init__(train, begin, is_remote=corpus.is_remote)
         self._corpus = corpus
         self._planned = windows
+        self._split = split
         self._packed: PackedSamples | None = None
         self.validated_on: CorpusTokens | None = None
         """The samples of `data.validation`."""
@@ -105,6 +108,8 @@ class CorpusTokens(Microbatches):
 
     @cached_property
     def _clean(self) -> Samples:
+        if not self._planned.validation:  # the table of shards is large, and would be downloaded
+            return self._planned
         return without_leaks(self._planned, self._corpus.repeats)
 
     @property
@@ -112,13 +117,31 @@ class CorpusTokens(Microbatches):
         """The planned samples, without the held-out ones that training sees through an equal document."""
         return self._clean if self._clean.validation else self._planned
 
+    @property
+    def _clean_count(self) -> int:
+        return self._clean.validation if self._split is None else self._split.clean
+
+    @property
+    def leaves_out_copies(self) -> bool:
+        """Whether only the first one of equal documents is used."""
+        return self._copies.left_out
+
+    def clean_samples(self, count: int) -> tuple[int, list[int]]:
+        """Return `ShardSplit.clean`, and up to `count` of `ShardSplit.samples`."""
+        clean = self._clean.validation
+        if not clean:
+            return 0, []
+        order = Permutation(clean, f"validate {self._train.seed} 0")
+        starts = first_tokens(self._clean)[[order(number) for number in range(min(count, clean))]]
+        return clean, np.searchsorted(first_tokens(self._planned), starts).tolist()
+
     @cached_property
     def description(self) -> DataDescription:
         """Size and kind of the data."""
         record = self._corpus.record
-        windows = self._windows
-        planned = self._planned
-        leak = bool(planned.validation) and not self._clean.validation
+        windows = self._planned
+        held = self._clean_count or windows.validation
+        leak = bool(windows.validation) and not self._clean_count
         return DataDescription(
             fingerprint=self.fingerprint,
             tokenizer=self.tokenizer.fingerprint,
@@ -126,7 +149,7 @@ class CorpusTokens(Microbatches):
             tokens=record.tokens,
             train_windows=windows.train,
             packed_rows=self._packed.train if self._packed else 0,
-            validation_windows=windows.validation,
+            validation_windows=held,
             documents=record.documents,
             bytes=record.bytes,
             beginning=_beginning(self._corpus, self.tokenizer, windows),
@@ -135,7 +158,7 @@ class CorpusTokens(Microbatches):
             notes=self._corpus.notes,
             has_separator=self.tokenizer.separator is not None,
             separator=self.tokenizer.separator,
-            copies=replace(self._copies, leak=leak, unused=planned.validation - windows.validation),
+            copies=replace(self._copies, leak=leak, unused=windows.validation - held),
             has_given_ids=record.has_given_ids,
             has_pairs=self._train.has_pairs,
         )
@@ -166,10 +189,16 @@ class CorpusTokens(Microbatches):
         """
         if self.validated_on is not None:
             return self.validated_on.sample_once(number)
-        if not (held := self._windows.validation):
+        held = self._clean_count or self._planned.validation
+        if not held:
             raise DataError("data.holdout is 0, so there is nothing to validate on; set it above 0.")
         order = Permutation(held, f"validate {self._train.seed} 0")
-        sample = self._windows.validation_sample(self._corpus.ids, order(number % held))
+        if self._split is not None and number % held < len(self._split.samples):
+            sample = self._planned.validation_sample(self._corpus.ids, self._split.samples[number % held])
+        elif self._clean_count in (0, self._planned.validation):
+            sample = self._planned.validation_sample(self._corpus.ids, order(number % held))
+        else:
+            sample = self._clean.validation_sample(self._corpus.ids, order(number % held))
         return sample if self.every_token_counts or number < held else ~plain_ids(sample)
 
     def sample_once(self, number: int) -> Tokens:

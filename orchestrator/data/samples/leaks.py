@@ -35,6 +35,13 @@ def without_leaks(samples: Samples, repeats: Tokens) -> Samples:
     return samples if is_clean.all() else replace(chosen, starts=chosen.starts[is_clean])
 
 
+def first_tokens(samples: Samples) -> Numbers:
+    """Return where each held-out sample begins, ascending."""
+    if isinstance(samples, ConversationSamples):
+        return samples.held[:, 0]
+    return (samples.chosen() if isinstance(samples, Windows) else samples).starts
+
+
 def is_enough(clean: Samples, of: Samples) -> bool:
     """Whether the result of `without_leaks` has enough to validate on."""
     return 2 * clean.validation >= of.validation or clean.validation >= ENOUGH

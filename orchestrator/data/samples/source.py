@@ -13,6 +13,7 @@ import numpy as np
 
 from actors.interface.token_source import TokenSource, TokenSourceOpener
 from actors.steps.core.setup import TrainConfig
+from orchestrator.data.addresses import is_off_this_machine
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.data.corpus.pairs import PAIR_FIELD, no_pair
 from orchestrator.data.digest import digest
@@ -41,11 +42,12 @@ from orchestrator.data.samples.leaks import Samples, is_enough, without_leaks
 from orchestrator.data.samples.microbatches import FirstSample as FirstSample
 from orchestrator.data.samples.mix import shares_of
 from orchestrator.data.samples.pairs import plan_pairs
+from orchestrator.data.samples.shard_split import ShardSplit, find_split, split_key
 from orchestrator.data.samples.steered import SteeredTokens
 from orchestrator.data.samples.windows import plan_windows
 from orchestrator.data.stored.kept_tokens import ValidationSet, find_kept
 from orchestrator.data.stored.opening import CorpusIds, leaving_out_copies, open_ids
-from orchestrator.data.stored.shards import find_shards
+from orchestrator.data.stored.shards import Shards, find_shards
 from orchestrator.data.stored.shared_tokens import shared_data
 from orchestrator.data.stored.source_digest import open_signed
 from orchestrator.data.tokens.tokenised import Tokenised, tokenise_like
@@ -88,6 +90,11 @@ class OpenTokens:
 
     def added_source(self, entry: Mapping[str, Any], on_build: Callable[[], None] = lambda: None) -> CorpusTokens:
         """Open an entry of a changed mix. It holds nothing out, as validation stays the same. Raises DataError."""
+        if self.data.urls_only and not is_off_this_machine(entry["source"]):
+            raise DataError(
+                f"the run's owner has added '{entry['source']}' to data.mix, which would be a file of this machine; "
+                "a machine that joins with a ticket reads only URLs."
+            )
         field = entry.get("field") or self.data.field
         data = replace(self.data, source=entry["source"], field=field, mix=[], validation="", holdout=0.0)
         if covers_blocks(signed := entry.get("fingerprint", "")):
@@ -206,8 +213,13 @@ class OpenTokens:
         corpus = open_ids(data, on_build)
         planned = self._planned(corpus, data)
         copies = Copies(corpus.record.copies)
-        open_once = leaving_out_copies(corpus, data)
-        if open_once is not None and not is_enough(without_leaks(planned, corpus.repeats), planned):
+        split = None if begin.held_out or held else self._split(corpus, data)
+        open_once = leaving_out_copies(corpus, data) if planned.validation and split is None else None
+        if split is not None and split.leaves_out_copies and isinstance(corpus, Shards):
+            corpus = corpus.without_copies(split.copies)
+            planned = self._planned(corpus, data)
+            copies = replace(copies, left_out=True)
+        elif open_once is not None and not is_enough(without_leaks(planned, corpus.repeats), planned):
             once = open_once()
             with suppress(DataError):  # too small
                 planned, corpus, copies = self._planned(once, data), once, replace(copies, left_out=True)
@@ -215,10 +227,13 @@ class OpenTokens:
             planned = with_held_out(planned, begin.held_out, corpus.record.tokens)
         if held and (ranges := CorpusTokens(corpus, planned, self.train, begin, data=data).locate(held)):
             planned = with_held_out(planned, ranges, corpus.record.tokens)
-        tokens = CorpusTokens(corpus, planned, self.train, begin, data=data, copies=copies)
+        tokens = CorpusTokens(corpus, planned, self.train, begin, data=data, copies=copies, split=split)
         if data.packing:
             tokens.pack()
         return tokens
+
+    def _split(self, corpus: CorpusIds, data: DataConfig) -> ShardSplit | None:
+        return find_split(data.splits, split_key(corpus.record.fingerprint, data.holdout, self.train))
 
     def _planned(self, corpus: CorpusIds, data: DataConfig) -> Samples:
         if corpus.index is None:

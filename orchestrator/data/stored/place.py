@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
+from http import HTTPStatus
 from typing import TypeVar
 
 from checkpoint.format.errors import StoreError
@@ -24,10 +25,25 @@ AT_ONCE = 16
 """Reads of one microbatch. More hide more of the store's latency, and take more threads."""
 _MAX_UNDER_WAY = 128
 """Reads of one place, including those that were given up and still hang."""
+_NETWORK_ERRORS = ("ConnectionError", "TimeoutError", "HTTPClientError", "ClientConnectionError", "TransportError")
+"""The base classes of Python, botocore, aiohttp and httpx. They are named, since those packages may be missing."""
 
 
 class NoAnswerError(DataError):
-    """A store has not answered by the deadline."""
+    """A store cannot be reached, reports a fault of its own, or has not answered by the deadline."""
+
+
+def _is_outage(error: BaseException | None) -> bool:
+    """Whether a failure, or one of its causes, is of the network or the server. No key would help then."""
+    while error is not None:
+        response = getattr(error, "response", None)
+        status = response.get("ResponseMetadata", {}).get("HTTPStatusCode") if isinstance(response, dict) else None
+        status = status or getattr(error, "status", None)
+        is_of_server = isinstance(status, int) and status >= HTTPStatus.INTERNAL_SERVER_ERROR
+        if is_of_server or any(kind.__name__ in _NETWORK_ERRORS for kind in type(error).__mro__):
+            return True
+        error = error.__cause__
+    return False
 
 
 def in_background(work: Callable[[], R]) -> Future[R]:
@@ -100,6 +116,11 @@ class Place:
         except TimeoutError:
             raise NoAnswerError(self._unreadable(f"reading {name} got no answer in {seconds:.0f} s")) from None
         except StoreError as error:
+            if not self.store.is_local and _is_outage(error):
+                raise NoAnswerError(
+                    f"data.source '{self.source}' cannot be read, because its server does not answer "
+                    f"({str(error).rstrip('.')}); check the connection and the address, or try again later."
+                ) from error
             raise DataError(self._unreadable(str(error).rstrip("."))) from error
 
     def _unreadable(self, why: str) -> str:

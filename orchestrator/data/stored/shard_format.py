@@ -34,6 +34,8 @@ BLOCK = 64
 """The tokens of a block of version 1."""
 TABLE_BYTES = 2**25
 """The bytes of each file of a table but the last."""
+GIVEN_IDS = "ids "
+"""The beginning of `Manifest.tokenizer_choice` if the source had token ids instead of text."""
 _CRC_BYTES = 4
 
 Hash = Annotated[str, Field(pattern="^[0-9a-f]{32}$")]

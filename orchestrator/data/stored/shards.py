@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import tempfile
+from collections.abc import Sequence
 from functools import cached_property, partial
 from typing import Any
 
@@ -14,6 +15,7 @@ from checkpoint.storage.retry import RetryPolicy
 from checkpoint.storage.s3 import SCHEMES, client_options
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
+from orchestrator.data.addresses import as_file_address
 from orchestrator.data.config import NAMED_SOURCES
 from orchestrator.data.corpus.selection import SHARDS_MANIFEST
 from orchestrator.data.digest import digest
@@ -24,6 +26,7 @@ from orchestrator.data.stored.merkle_blocks import BLOCK_TOKENS, block_type, che
 from orchestrator.data.stored.place import NoAnswerError, Place
 from orchestrator.data.stored.shard_format import (
     BLOCK,
+    GIVEN_IDS,
     TABLE_BYTES,
     Manifest,
     block_bytes,
@@ -47,9 +50,11 @@ class Shards:
         place: their folder.
         manifest: found there.
         once: leave out documents that are equal to an earlier one. The manifest must have `without_copies`.
+        copied: the result of `copied_ranges`, if it is known.
     """
 
-    def __init__(self, place: Place, manifest: Manifest, *, once: bool = False) -> None:
+    def __init__(self, place: Place, manifest: Manifest, *, once: bool = False, copied: Sequence[int] = ()) -> None:
+        self._copied = copied
         self._place = place
         self.manifest = manifest
         self._once = once
@@ -70,18 +75,28 @@ class Shards:
             check="",
             conversations=manifest.conversations,
             copies=0 if once else manifest.copies,
+            has_given_ids=manifest.tokenizer_choice.startswith(GIVEN_IDS),
         )
 
-    def without_copies(self) -> Shards:
-        """Return the same shards with only the first one of equal documents."""
-        return Shards(self._place, self.manifest, once=True)
+    def without_copies(self, copied: Sequence[int] = ()) -> Shards:
+        """Return the same shards with only the first one of equal documents. `copied` saves reading the table."""
+        return Shards(self._place, self.manifest, once=True, copied=copied)
+
+    @cached_property
+    def copied_ranges(self) -> Tokens:
+        """The first token and the end of each run of neighbouring copies, in one row."""
+        if self._copied:
+            return np.array(self._copied, np.int64)
+        edges, counts = np.unique(np.append(self._copies["start"], self._copies["end"]), return_counts=True)
+        ranges: Tokens = edges[counts % 2 == 1]
+        return ranges
 
     @cached_property
     def ids(self) -> TokenSequence:
         """Shape [tokens]."""
         lengths = [self.manifest.tokens_of(shard) for shard in range(len(self.manifest.shards))]
         ids = JoinedIds(lengths, self._read, self._dtype, overlap=1)
-        return without_ranges(ids, self._copies["start"], self._copies["end"]) if self._once else ids
+        return without_ranges(ids, self.copied_ranges[::2], self.copied_ranges[1::2]) if self._once else ids
 
     @cached_property
     def index(self) -> Tokens | None:
@@ -153,7 +168,7 @@ def find_shards(source: str) -> Shards | None:
 
     Raises DataError.
     """
-    folder = source.removesuffix(f"/{SHARDS_MANIFEST}").rstrip("/")
+    folder = as_file_address(source).removesuffix(f"/{SHARDS_MANIFEST}").rstrip("/")
     is_named = source in ("", *NAMED_SOURCES) or (source.startswith("hf:") and "://" not in source)
     is_remote = local_path(folder) is None
     if is_named or (is_remote and any(mark in folder for mark in "*?")):

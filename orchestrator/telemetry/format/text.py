@@ -127,7 +127,8 @@ def loss_unit(config: dict[str, object]) -> str:
     if isinstance(train := config.get("train"), dict) and train.get("objective") == "dpo":
         return "nats/pair"
     data = config.get("data")
-    tokenizer = data.get("tokenizer", "") if isinstance(data, dict) else ""
+    # Shards and token ids bring their own tokenizer, which only the hash shows.
+    tokenizer = (data.get("tokenizer_hash") or data.get("tokenizer", "")) if isinstance(data, dict) else ""
     return "nats/byte" if tokenizer == "bytes" else "nats/token"
 
 

@@ -1,0 +1,58 @@
+"""The launcher's side of `shard_split.py`: finds the splits of a run's shards, once on each machine."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+
+from actors.steps.core.setup import TrainConfig
+from checkpoint.storage.atomic_file import atomic_write
+from checkpoint.storage.urls import local_path
+from orchestrator.data.config import DataConfig
+from orchestrator.data.digest import digest
+from orchestrator.data.errors import DataError
+from orchestrator.data.samples.corpus_tokens import CorpusTokens
+from orchestrator.data.samples.shard_split import MAX_RANGES, ShardSplit, find_split, listed_samples, split_key
+from orchestrator.data.samples.source import OpenTokens
+from orchestrator.data.stored.shard_format import table_name
+from orchestrator.data.stored.shards import Shards, find_shards
+from orchestrator.data.tokens.tokenised import cache_folder
+
+
+def shard_splits(data: DataConfig, train: TrainConfig) -> list[str]:
+    """Return `data.splits`: an entry for each source that is shards at a URL and has repeated documents.
+
+    Raises DataError if a manifest cannot be read.
+    """
+    if data.validation or data.kept_tokens or train.teaches:  # then the shards hold nothing out
+        return []
+    splits = []
+    for source, _ in data.sources():
+        shards = find_shards(source.source) if local_path(source.source) is None else None
+        if shards is not None and table_name("repeats", 0) in shards.manifest.files:
+            with suppress(DataError):  # opening the data for the run says why, or goes on without a held-out part
+                splits.append(_cached_split(shards, source, train).to_text())
+    return splits
+
+
+def _cached_split(shards: Shards, data: DataConfig, train: TrainConfig) -> ShardSplit:
+    key = split_key(shards.record.fingerprint, data.holdout, train)
+    given = find_split(data.splits, key)
+    if given is not None and len(given.samples) >= min(given.clean, listed_samples(train)):
+        return given
+    path = cache_folder(data) / f"{digest(shards.record.fingerprint, key, str(listed_samples(train)))}.shards"
+    with suppress(OSError, ValueError):
+        if (known := find_split([path.read_text()], key)) is not None:
+            return known
+    tokens = OpenTokens(replace(data, splits=[]), train)()
+    assert isinstance(tokens, CorpusTokens)
+    assert isinstance(tokens.corpus, Shards)
+    clean, samples = tokens.clean_samples(listed_samples(train))
+    is_listed = tokens.leaves_out_copies and len(tokens.corpus.copied_ranges) <= 2 * MAX_RANGES
+    copies = tokens.corpus.copied_ranges.tolist() if is_listed else []
+    split = ShardSplit(key, tokens.leaves_out_copies, clean, tuple(samples), tuple(copies))
+    with suppress(OSError):  # the cache only saves time
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with atomic_write(path, 0o644) as file:
+            file.write(split.to_text().encode())
+    return split
