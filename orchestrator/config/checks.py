@@ -318,7 +318,7 @@ def _check_names(config: RunConfig) -> None:
         if config.run_id:
             checked_name(config.run_id, "run_id:")
         for name in config.mesh.participants:
-            checked_name(name, "mesh.participants:")
+            checked_name(name, "mesh.participants:", is_person=True)
     except ValueError as error:
         raise ConfigError(str(error)) from None
 
