@@ -200,10 +200,11 @@ def _add_tokenize(commands: Subcommands) -> None:
         _tokenize,
         "Write a corpus as shards of token ids, of which each participant reads only what it uses.",
         "tessera tokenize texts shards data.tokenizer=gpt2",
+        "tessera tokenize web_text_document.bin shards data.tokenizer=gpt2",
         "tessera tokenize 's3://bucket/texts/*.jsonl.zst' s3://bucket/shards data.tokenizer=bpe data.vocab_size=32768",
         "tessera tokenize s3://bucket/texts s3://bucket/shards data.tokenizer=gpt2 ray.address=auto",
     )
-    tokenize.add_argument("source", metavar="SOURCE", help="texts or conversations, as data.source")
+    tokenize.add_argument("source", metavar="SOURCE", help="texts, conversations or token ids, as data.source")
     tokenize.add_argument("url", metavar="URL", help="new folder or fsspec URL; the same again continues")
     add_config_arguments(tokenize)
 

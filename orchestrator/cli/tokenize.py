@@ -19,7 +19,7 @@ from orchestrator.config.loading import as_settings, as_yaml, load
 from orchestrator.config.paths import check_outside_job
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
-from orchestrator.data.stored.shard_writer import Progress, Written, write_shards
+from orchestrator.data.stored.shard_writer import COPYING, Progress, Written, write_shards
 from orchestrator.data.stored.workers import ThisProcess, Workers
 from orchestrator.export.text_stream import without_control_codes
 from orchestrator.run.data_summary import reading_lines
@@ -63,6 +63,8 @@ def tokenize_command(options: argparse.Namespace, console: Console) -> int:
     try:
         bar = progress.Progress(text, *columns, console=console, transient=True, disable=not console.is_terminal)
         data = prepared(config).data
+        if data.tokenizer == "bytes":  # token ids may come without a tokenizer
+            data = replace(data, num_ids=data.num_ids or config.model.vocab_size)
         with _workers(config) as workers, bar:
             if not isinstance(workers, ThisProcess):
                 say(f"Running as tasks of a Ray cluster with {workers.count:,} CPU{'s' * (workers.count != 1)}.")
@@ -70,7 +72,7 @@ def tokenize_command(options: argparse.Namespace, console: Console) -> int:
 
             def show(now: Progress) -> None:
                 nonlocal logged
-                line = f"{now.doing}: {now.documents:,} documents, {size(now.bytes)}" if now.documents else now.doing
+                line = f"{now.doing}: {now.documents:,} documents, {size(now.bytes)}" if now.bytes else now.doing
                 bar.update(task, description=line, completed=now.share, total=None if now.share is None else 1)
                 if not console.is_terminal and (now.doing != logged.doing or _is_due(now, logged)):
                     say(f"{now.doing} ..." if now.doing != logged.doing else _text_bar(now.share) + line)
@@ -104,7 +106,7 @@ def _is_due(now: Progress, logged: Progress) -> bool:
     """Whether a log gets another line: for each percent of a large corpus, or by bytes if its size is not known."""
     if now.share is None or logged.share is None:
         return now.bytes >= logged.bytes + LINE_BYTES
-    return now.bytes >= LINE_BYTES and int(100 * now.share) > int(100 * logged.share)
+    return (now.bytes >= LINE_BYTES or now.doing == COPYING) and int(100 * now.share) > int(100 * logged.share)
 
 
 def _text_bar(share: float | None) -> str:
@@ -115,10 +117,9 @@ def _result(written: Written, url: str) -> str:
     record = written.shards.record
     shards = len(written.shards.manifest.shards)
     kind = "conversation" if record.conversations else "document"
-    what = (
-        f"{record.documents:,} {kind}{'s' * (record.documents != 1)}, {size(record.bytes)}, as {count(record.tokens)} "
-        f"tokens in {shards:,} shard{'s' * (shards != 1)}"
-    )
+    what = f"{count(record.tokens)} tokens in {shards:,} shard{'s' * (shards != 1)}"
+    if not record.has_given_ids:
+        what = f"{record.documents:,} {kind}{'s' * (record.documents != 1)}, {size(record.bytes)}, as {what}"
     if written.was_complete:
         return f"Nothing to do: {url} has {what}."
     earlier = f" ({written.kept:,} from an earlier attempt)" if written.kept else ""

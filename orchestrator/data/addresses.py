@@ -7,9 +7,7 @@ from urllib.parse import unquote
 
 from orchestrator.data.config import NAMED_SOURCES
 
-_NETWORK_SCHEMES = frozenset(
-    "s3 s3a gs gcs az abfs abfss adl oss oci hf http https webdav ftp hdfs webhdfs lakefs memory".split()
-)
+_NETWORK_SCHEMES = re.compile(r"(s3a?|gc?s|az|abfss?|adl|oss|oci|hf|https?|webdav|ftp|(web)?hdfs|lakefs|memory)://")
 """Other protocols of fsspec, such as `zip` and `simplecache`, can open this machine's files."""
 _HUB_PAGE = re.compile(
     r"https://(?:huggingface\.co|hf\.co)/datasets/(?P<name>[\w.-]+/[\w.-]+)"
@@ -19,8 +17,7 @@ _HUB_PAGE = re.compile(
 
 def is_off_this_machine(source: str) -> bool:
     """Whether reading a source opens none of the user's files."""
-    scheme, separator, _ = source.partition("://")
-    return source in NAMED_SOURCES or (bool(separator) and scheme in _NETWORK_SCHEMES and "::" not in source)
+    return source in NAMED_SOURCES or (bool(_NETWORK_SCHEMES.match(source)) and "::" not in source)
 
 
 def as_file_address(source: str) -> str:

@@ -8,3 +8,7 @@ class DataError(ValueError):
 
     Examples: a glob that matches nothing, a JSON line without the field, a corpus shorter than one window.
     """
+
+
+class BadDocumentError(DataError):
+    """A PDF or Word file is damaged, encrypted, a scan or above a limit. Among other files, it is left out."""

@@ -10,7 +10,8 @@ from orchestrator.data.lessons.lesson import LessonPlan
 from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.row_lines import row_lines
 from orchestrator.data.samples.conversations import ConversationCounts
-from orchestrator.data.samples.source import Copies, DataDescription
+from orchestrator.data.samples.overlap import find_overlap
+from orchestrator.data.samples.source import Copies, DataDescription, OpenTokens
 from orchestrator.output.shareable import shareable
 from orchestrator.run.checkpoints.progress import Progress
 from orchestrator.run.data_sizes import longest_length
@@ -23,6 +24,8 @@ MANY_CUT = 0.05
 """Share of the rows."""
 MANY_UNKNOWN = 0.01
 """Share of the tokens."""
+MANY_SHARED = 0.05
+"""Share of the validation's passages."""
 
 
 def data_summary(found: DataDescription, seq_len: int) -> str:
@@ -69,6 +72,22 @@ def data_lines(
         after = f" after the {earlier:,} of the checkpoint" * bool(earlier)
         lines.append(f"train.epochs={asked.epochs:g} is {_many(train.steps - earlier, 'step')}{after}.")
     return lines
+
+
+def overlap_lines(found: DataDescription, config: RunConfig) -> list[str]:
+    """Return what plain text of `data.validation` the training data have, too. It reads both. Raises DataError."""
+    if found.validation is None or found.validation.conversations is not None or config.train.teaches:
+        return []
+    *trained, validation = OpenTokens(config.data, config.train).corpora(lambda: None)
+    overlap = find_overlap([corpus for corpus in trained if corpus.index is None], validation)
+    searched = f"the {overlap.compared * 100:.2g} % of the training data that were searched"
+    where = searched if 0 < overlap.compared < 1 else "the training data"
+    shared = [_many(overlap.documents, "document")] if overlap.documents else []
+    if overlap.passages >= MANY_SHARED:
+        shared.append(f"about {overlap.passages * 100:.0f} % of the text")
+    if shared:
+        return [f"Warning: {where} have {' and '.join(shared)} of the validation, too, so its loss will be too low."]
+    return [f"No document of the validation is in {searched}."] if where == searched else []
 
 
 def _lesson_lines(
@@ -200,7 +219,8 @@ def _size_line(found: DataDescription, limit: str) -> str:
     if found.has_given_ids:
         amount = f"{count(found.tokens)} token ids"
         if found.conversations is None:
-            return f"Training data: {amount}."
+            documents = f" in {_many(found.documents, 'document')}" * (found.documents > 1 and not found.bytes)
+            return f"Training data: {amount}{documents}."
     if found.conversations is None:
         return f"Training data: {_many(found.documents, 'document')}, {amount}."
     if found.has_pairs:

@@ -14,6 +14,7 @@ from actors.run_events.driver import DataFound
 from orchestrator.config.checks import check_model_share
 from orchestrator.config.local_checks import check_deepspeed
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.schedule import schedule_warnings
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
 from orchestrator.data.fingerprint import difference
 from orchestrator.data.samples.source import describe
@@ -22,7 +23,7 @@ from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.run.checkpoints.resume import earlier_progress, resumed_open_run, with_earlier_tokenizer
 from orchestrator.run.data_sizes import no_lesson_line, pair_lines, why_no_lesson, with_data_sizes
-from orchestrator.run.data_summary import beginning, data_lines
+from orchestrator.run.data_summary import beginning, data_lines, overlap_lines
 from orchestrator.run.local.ray_job import job_run_id
 from orchestrator.run.new_tokens import with_new_tokens
 from orchestrator.run.participants.invitations import (
@@ -117,6 +118,9 @@ def resolve_data(
     config, token_lines = with_new_tokens(_with_separator(config, found.separator))
     begun = earlier_progress(config, found.fingerprint)
     lines = [*data_lines(found, config, asked, begun), *pair_lines(config), *token_lines]
+    if console is not None and not config.mesh.has_ticket:  # only the run's owner can change these
+        lines += overlap_lines(found, dataclasses.replace(config, data=data))
+        lines += schedule_warnings(config.optimizer, config.train.steps)
     say("\n".join([f"{lines[0]} {beginning(found)}", *lines[1:]]))
     report_event(DataFound(tuple(lines)))
     for expected in (config.data.fingerprint, invited.fingerprint if invited else ""):

@@ -7,12 +7,13 @@ import copy
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import lru_cache
+from operator import attrgetter
 from typing import Any
 
 from omegaconf import OmegaConf
 
 from actors.run_events.driver import SettingChanged
-from checkpoint.format.manifest import Manifest
+from checkpoint.format.manifest import CHANGES, Manifest
 from orchestrator.compat.setting_names import with_new_names
 from orchestrator.config.added_settings import with_defaults
 from orchestrator.config.loading import as_dict
@@ -24,8 +25,10 @@ from orchestrator.output.shareable import shareable
 from orchestrator.saved import format_1
 from orchestrator.saved.saved_tokenizer import advice
 from sharding.architecture import parse_architecture
-from sharding.config import ModelConfig
+from sharding.config import ModelConfig, OptimizerConfig
+from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.presets import adapted_matrices
+from sharding.plan.steering import History, StepSettings
 
 Settings = dict[str, dict[str, Any]]
 """Section -> setting -> value."""
@@ -46,6 +49,8 @@ EQUAL = (
 )
 """Without these, the parameters do not fit the model, or the samples that were trained are unknown."""
 SCHEDULE = "the learning rate follows the schedule of these settings from now on"
+JUMP = 1.5
+"""The factor by which the learning rate may rise at a resume before a new warm-up is advised."""
 OTHER_VALUE = "the model computes with another value than it was trained with"
 POSITIONS = "the model sees positions otherwise than it was trained with, so the loss may rise until it has adapted"
 MEANINGS = {
@@ -70,6 +75,7 @@ MEANINGS = {
     ("optimizer", "schedule"): SCHEDULE,
     ("optimizer", "warmup_steps"): SCHEDULE,
     ("optimizer", "min_lr_ratio"): SCHEDULE,
+    ("optimizer", "decay_start"): SCHEDULE,
     ("optimizer", "schedule_start"): SCHEDULE,
     ("train", "seed"): "the samples come in another order, so some are repeated in this epoch and others left out",
 }
@@ -166,9 +172,32 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
         for key, old in before.get(section, {}).items():
             new = now[section].get(key, old)
             if new != old and (meaning := _meaning(section, key, before, now)):
+                meaning += _rates(manifest, before, config) if meaning == SCHEDULE else ""
                 yield SettingChanged(f"{section}.{key}", str(old), str(new), meaning)
     if not is_same_corpus(manifest, config):
         yield _changed_corpus(before.get("data", {}), now["data"], next_sample(manifest, config))
+
+
+def _rates(manifest: Manifest, before: Settings, config: RunConfig) -> str:
+    """Return the end of a sentence with the last learning rate before the checkpoint and the first one after it."""
+    try:
+        steered = History.from_text(str(manifest.data_position.get(CHANGES, ""))).values
+        stored = {key: value for key, value in before["optimizer"].items() if hasattr(config.optimizer, key)}
+        train = replace(config.train, steps=before["train"]["steps"])
+        old = StepSettings(OptimizerConfig(**stored), train, config.averaging)
+        new = StepSettings(config.optimizer, config.train, config.averaging)
+        # What `tessera set` has changed stays in force, unless the config has been edited there.
+        kept = {key: value for key, value in steered.items() if attrgetter(key)(old) == attrgetter(key)(new)}
+        old = old.with_values(steered)
+        new = new.with_values(kept)
+        updates = config.codec_steps.updates_before(manifest.id.commit)
+        was = learning_rate(old.optimizer, max(0, updates - 1), old.train.steps)
+        will_be = learning_rate(new.optimizer, updates, new.train.steps)
+    except (ValueError, LookupError, TypeError):  # the checkpoint's config is damaged
+        return ""
+    if will_be <= JUMP * was or new.optimizer.schedule_start == updates:
+        return f", and goes from {was:.3g} to {will_be:.3g}"
+    return f", and jumps from {was:.3g} to {will_be:.3g}; optimizer.schedule_start={updates} would warm it up again"
 
 
 def _has_other_tokens(manifest: Manifest, config: RunConfig) -> bool:
@@ -228,7 +257,7 @@ def _meaning(section: str, key: str, before: Settings, now: Settings) -> str:
     if (section, key) == ("model", "lora_alpha") and now["model"]["lora_rank"]:
         return f"what the adapters have learnt is multiplied by {now['model'][key] / before['model'][key]:.3g} at once"
     if (section, key) == ("train", "steps"):
-        return SCHEDULE if now["optimizer"]["schedule"] == "cosine" else ""
+        return SCHEDULE if now["optimizer"]["schedule"] != "constant" else ""
     if (section, key) in BOUNDARIES and (now["model"].get("pretrained") or now["model"].get("pretrained_hash")):
         return "with `transform` above 4x, new boundaries are calibrated first" if _transforms(now) else ""
     if (section, key) in BOUNDARIES and not now["model"].get("subspace") and (_transforms(before) or _transforms(now)):

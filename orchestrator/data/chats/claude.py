@@ -11,6 +11,8 @@ from orchestrator.data.chats.ratings import RATED_DOWN, is_rated_down
 
 MESSAGES = "chat_messages"
 _PARENT = "parent_message_uuid"
+_FILE_TOOLS = ("create_file", "str_replace", "present_files")
+_POINTS = "that only points at a changed artifact or a file"
 
 
 def is_claude(row: Mapping[Any, Any]) -> bool:
@@ -29,6 +31,8 @@ def claude_branch(row: Mapping[Any, Any]) -> Branch:
         if message["sender"] == "assistant":
             is_cut = message.get("stop_reason") in ("user_canceled", "max_tokens", "error")
             flaw = RATED_DOWN if is_rated_down(message) else UNFINISHED * is_cut
+            if not flaw and any(map(_makes_something_unseen, _blocks(message))):
+                flaw = _POINTS
             thoughts = (one.get("thinking") for one in _blocks(message) if one.get("type") == "thinking")
             branch.answer(branch.cleaned(text, without_claude_marks(text)), "\n\n".join(filter(None, thoughts)), flaw)
             continue
@@ -57,6 +61,15 @@ def _visible(row: Mapping[Any, Any]) -> list[Any]:
 def _blocks(message: Mapping[str, Any]) -> list[Any]:
     content = message.get("content") or []
     return [{"type": "text", "text": content}] if isinstance(content, str) else list(content)
+
+
+def _makes_something_unseen(block: Mapping[str, Any]) -> bool:
+    """Whether a step's result is the real answer, and the export has only a change of it, or keeps it out of the text."""
+    if block.get("type") != "tool_use":
+        return False
+    if block.get("name") == "artifacts":
+        return not (block.get("input") or {}).get("content")
+    return block.get("name") in _FILE_TOOLS
 
 
 def _text(message: Mapping[str, Any], branch: Branch) -> str:

@@ -38,6 +38,24 @@ class Message:
     is_forwarded: bool = False
     account: str = ""
     """Another name of the sender."""
+    opens_topic: bool = False
+    """Whether it is the notice to which the messages of a topic in a Telegram group reply."""
+
+
+def by_topic(messages: Sequence[Message]) -> list[list[Message]]:
+    """Return the messages of each topic of a group as a chat of its own. A reply is in the topic of what it quotes."""
+    if not any(message.opens_topic for message in messages):
+        return [list(messages)]
+    topic_of: dict[str, str] = {}
+    chats: dict[str, list[Message]] = {}
+    for message in messages:
+        # What is quoted and not in the export may be the beginning of an older topic.
+        topic = message.id if message.opens_topic else topic_of.get(message.replies_to, message.replies_to)
+        if message.id:
+            topic_of[message.id] = topic
+        # The notice is no question, although messages reply to it.
+        chats.setdefault(topic, []).append(Message() if message.opens_topic else message)
+    return list(chats.values())
 
 
 def without_direction_marks(text: str) -> str:

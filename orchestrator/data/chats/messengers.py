@@ -33,7 +33,8 @@ def messenger_of(message: object) -> str:
 
 def _telegram(message: Mapping[str, Any]) -> Message:
     if message.get("type") == "service":
-        return Message()
+        opens_topic = message.get("action") == "topic_created"
+        return Message(id=str(message.get("id", "")), opens_topic=True) if opens_topic else Message()
     text = message.get("text") or ""
     if isinstance(text, list):  # links and bold words are parts of their own
         text = "".join(part if isinstance(part, str) else part["text"] for part in text)

@@ -17,24 +17,48 @@ from orchestrator.data.chats.dialogues import Message, without_direction_marks
 
 _MARK = "\u200e"
 """An iPhone writes it before every notice and placeholder, in all languages."""
-_DATE = r"(?P<date>\d{1,4}[./-] ?\d{1,2}[./-] ?\d{1,4})\.?"
-_WORD = r"(?:[^\W\d_]|[.\s]){0,14}?"
-_TIME = rf"(?P<before>{_WORD})(?P<hour>\d\d?)[:.](?P<minute>\d\d)(?P<second>[:.]\d\d)?(?P<after>{_WORD})"
+_DATE = (
+    r"(?P<date>\d{1,4}(?:[./-] ?\d{1,2}[./-] ?|[年년] ?\d{1,2}[月월] ?|\.?[ /-][^\W\d_]{3,10}\.?[ /-])\d{1,4}"
+    r"|[^\W\d_]{3,9}\.? \d\d?, \d{4})"
+)
+_WORD = r"[^\d\[\]:<>()–-]{0,18}?"
+"""What a language has around its numbers, such as `klo`, `г.,` or a word for the time of day."""
+_TIME = rf"(?P<hour>\d\d?)(?:[:.]|\s?h\s?)(?P<minute>\d\d)(?P<second>(?:[:.]|\smin\s)\d\d)?(?P<after>{_WORD})"
+_DATE_FIRST = rf"{_DATE}(?=\D)(?P<before>{_WORD}){_TIME}"
+_TIME_FIRST = rf"(?P<before>[^\W\d_]{{0,2}}\s?){_TIME}\s{_DATE}\.?"
 _STAMPS = (
-    re.compile(rf"{_DATE}[,،]?\s{_TIME}\s[-–]\s"),
-    re.compile(rf"\[{_DATE}[,،]?\s{_TIME}\]\s"),
-    re.compile(rf"\[{_TIME},\s{_DATE}\]\s"),  # messages that were copied out of the program
+    re.compile(rf"{_DATE_FIRST}\s[-–]\s"),
+    re.compile(rf"\[{_DATE_FIRST}\]\s"),
+    re.compile(rf"{_TIME_FIRST}\s[-–]\s"),
+    re.compile(rf"\[{_TIME_FIRST}\]\s"),
 )
 _SENDER = re.compile(r'([^:"“”„«»]{1,60}):(?: |$)')
-_AFTERNOON = re.compile(r"p\.?\s?m|nachm|abends|下午|晚上|午後|오후|ÖS|م", re.IGNORECASE)
+_AFTERNOON = re.compile(r"p\.?\s?m|nachm|abends|tarde|noite|\bCH\b|下午|晚上|午後|오후|ÖS|م", re.IGNORECASE)
 _MORNING = re.compile(r"a\.?\s?m|vorm|nachts|上午|凌晨|午前|오전|ÖÖ|ص", re.IGNORECASE)
 _ATTACHMENT = re.compile(
     r"<(?=[^<>]*[ \x80-\U0010ffff])[^\W\d][^<>=/]{2,40}>|<\w+: [^<>]+\.\w{2,5}>"
     r"|[A-Z]{3}-\d{8}-WA\d+\.\w* \([^()]+\)|.+\.\w{2,5} \(file attached\)"
     r"|(?:image|video|audio|GIF|Contact card|(?:.+ )?document) omitted|\w+: https://maps\.google\.com/\?q=\S+"
 )
+_FILE = re.compile(
+    r"(?P<name>(?P<stem>[^/\\]+)\.(?i:pdf|docx?|xlsx?|pptx?|od[tsp]|txt|rtf|csv|epub|zip|rar|7z|apk|vcf|ics|gpx|jpe?g|png"
+    r"|webp|heic|gif|mp[34]|m4a|aac|opus|ogg|wav|mov|3gp))\s?[(（][^()（）\d]{2,30}[)）]"
+)
+"""Android's line for a file: its name, and the words for "file attached" in the phone's language."""
+_WORDS_FOR_ATTACHED = re.compile(
+    r"(?i)[(（].*(attach|angeh|adjunt|joint|anex|allegat|bijge|bifog|vedh|vedl|liit|załącz|прикре|добавлен|ekli|lampir"
+    r"|添付|附|첨부|مرفق|מצורף)"
+)
+_MISSED_CALL = re.compile(
+    r"(?i)(Missed (group )?(voice|video) call|Verpasster (Gruppen-?)?(Sprach|Video)anruf|Appel (vocal|vidéo)( de groupe)? manqué"
+    r"|(Llamada( de voz)?|Videollamada)( grupal)? perdida|(Chamada|Ligação) de (voz|vídeo)( em grupo)? (perdida|não atendida)"
+    r"|(Chiamata vocale|Videochiamata)( di gruppo)? persa|Gemiste? (spraak|video)(oproep|gesprek)"
+    r"|Пропущенный (аудио|видео)звонок|Nieodebrane połączenie (głosowe|wideo)|Cevapsız (sesli|görüntülü) arama"
+    r"|Panggilan (suara|video) tak terjawab|Missat (röst|video)samtal|مكالمة (صوتية|فيديو) فائتة"
+    r"|未接(语音|視訊|視頻|视频|語音)(通话|通話|来电|來電)|不在着信|부재중 (음성|영상) ?통화)\.?"
+)
 _NOTICE = re.compile(
-    r"(?:This message was deleted|You deleted this message|Waiting for this message|Missed (?:voice|video) call|null"
+    r"(?:This message was deleted|You deleted this message|Waiting for this message|null"
     r"|sticker omitted|POLL:|Diese Nachricht wurde gelöscht|Du hast diese Nachricht gelöscht|Se eliminó este mensaje"
     r"|Eliminaste este mensaje|Ce message a été supprimé|Vous avez supprimé ce message|Mensagem apagada"
     r"|Questo messaggio è stato eliminato|Hai eliminato questo messaggio|Dit bericht is verwijderd"
@@ -52,6 +76,11 @@ def _stamp(line: str) -> re.Match[str] | None:
     return next((found for pattern in _STAMPS if (found := pattern.match(plain))), None)
 
 
+def begins_with_stamp(text: str) -> bool:
+    """Whether a text begins with the time of a message."""
+    return _stamp(text.lstrip()) is not None
+
+
 def has_messages(beginning: str) -> bool:
     """Whether any line of a text is like a message."""
     stamps = filter(None, map(_stamp, beginning.splitlines()[:_EXAMINED_LINES]))
@@ -60,7 +89,7 @@ def has_messages(beginning: str) -> bool:
 
 def is_whatsapp(beginning: str, name: str) -> bool:
     """Whether a file is surely an export, and not a log or a diary, whose lines begin with a time as well."""
-    if _stamp(beginning.lstrip()) is None:
+    if not begins_with_stamp(beginning):
         return False
     stamps = list(filter(None, map(_stamp, beginning.splitlines()[:_EXAMINED_LINES])))
     said = [(found[1], one.string[found.end() :]) for one in stamps if (found := _SENDER.match(one.string, one.end()))]
@@ -104,8 +133,13 @@ def _message(lines: Sequence[str]) -> Message:
     if (edited := _EDITED.search(body)) and _EDITED_WORDS.search(edited[0]):
         body = body[: edited.start()]
     first, _, caption = without_direction_marks(body).partition("\n")
-    if _NOTICE.fullmatch(first):
+    if _NOTICE.fullmatch(first) or _MISSED_CALL.fullmatch(first):
         return Message(name)
+    if (file := _FILE.fullmatch(first)) is not None:
+        repeats_name = caption.strip() in (file["name"], file["stem"])
+        # A sentence may end with a file's name and a remark, too.
+        if repeats_name or " " not in file["stem"] or body.startswith(_MARK) or _WORDS_FOR_ATTACHED.search(first):
+            return Message(name, "" if repeats_name else caption.strip(), has_attachment=True)
     if _ATTACHMENT.fullmatch(first):
         return Message(name, caption.strip(), has_attachment=True)
     if lines[0].startswith(f"{_MARK}[") and _MARK in body:  # a caption, and the placeholder after it
@@ -131,7 +165,7 @@ def _days(dates: Sequence[str]) -> dict[str, int]:
     numbers = [[int(part) for part in re.findall(r"\d+", one)] for one in dates]
     readings = []
     for year, month, day in ((2, 1, 0), (2, 0, 1), (0, 1, 2)):
-        with suppress(ValueError):
+        with suppress(ValueError, IndexError):  # the second: months are written as words
             readings.append([date(2000 + one[year] % 100, one[month], one[day]).toordinal() for one in numbers])
     best = min(readings, key=lambda days: sum(abs(later - one) for one, later in pairwise(days)), default=[])
     return dict(zip(dates, best, strict=False))

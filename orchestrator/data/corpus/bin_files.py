@@ -1,26 +1,32 @@
-"""Recognises the `.bin` files of token ids that nanoGPT and llm.c write, and chooses those to train on."""
+"""Recognises the files of token ids that other trainers write, and chooses those to train on."""
 
 from __future__ import annotations
 
 import codecs
 import dataclasses
+import os
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 
+from checkpoint.storage.urls import local_path
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.file_search import Listing
 from orchestrator.data.corpus.files import readable
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.saved_dataset import has_ids_already
 from orchestrator.data.corpus.selection import HELD_OUT, SPLIT, TRAIN
+from orchestrator.data.corpus.splits import ROWS
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
 
+NUMPY_MAGIC = b"\x93NUMPY"
+_ENDINGS = (".bin", ".npy", ".ds")
 _PEEKED_BYTES = 4096
 _BYTE_ORDER_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 _PACKED = re.compile(rb"\x1f\x8b\x08|BZh[1-9]1AY|\xfd7zXZ|\x28\xb5\x2f\xfd|PAR1|PK\x03\x04")
-_BESIDE = re.compile(r".*\.(pkl|py|md|sh)")
+_BESIDE = re.compile(r".*\.(pkl|py|md|sh|idx|log|ya?ml|csv\.gz|ds\.(index|metadata|loss))|(.*/)?(meta|stats)\w*\.json")
 """What the scripts that write such files leave beside them."""
 
 
@@ -38,27 +44,51 @@ class BinFiles:
         """They are not cached."""
 
 
-def bin_files(listing: Listing, source: str, reading: Reading) -> BinFiles | None:
+def index_name(name: str) -> str:
+    """Return the name that the index of a file of ids would have: that of datatrove, or else that of Megatron."""
+    return f"{name}.index" if name.lower().endswith(".ds") else f"{os.path.splitext(name)[0]}.idx"
+
+
+def megatron_file(source: str) -> str:
+    """Return the `.bin` for the name of Megatron's index, or for the prefix of both on this machine; else the source."""
+    prefix = source.removesuffix(".idx")
+    path = local_path(prefix)
+    if path is None:
+        return source if prefix == source else f"{prefix}.bin"
+    is_pair = os.path.isfile(f"{path}.bin") and os.path.isfile(f"{path}.idx")
+    return f"{prefix}.bin" if is_pair and (prefix != source or not os.path.lexists(path)) else source
+
+
+def bin_files(listing: Listing, source: str, reading: Reading, id_type: str = "auto") -> BinFiles | None:
     """Return the files of token ids to train on; None if the source is not of that kind. Raises DataError.
 
     Other files, such as the text that the ids were made of, are left out. A stray `.bin` among texts is no corpus.
     """
-    found = [name for name in listing.names if name.lower().endswith(".bin")]
-    if not found or reading.format != "auto":
-        return None
-    trained = [name for name in found if TRAIN.search(_own_name(name)) and not HELD_OUT.search(_own_name(name))]
-    trained = trained or [name for name in found if TRAIN.search(name.lower()) and not HELD_OUT.search(name.lower())]
-    others = (name for name in listing.names if not name.lower().endswith(".bin"))
-    if not trained and not all(_BESIDE.fullmatch(name.lower()) for name in others):
-        return None
-    if _is_text(listing, (trained or found)[0], reading):
+    if reading.format != "auto":
         return None
     is_named = listing.folder == "" and len(listing.names) == 1
+    found = [name for name in listing.names if name.lower().endswith(_ENDINGS)]
+    may_be_ids = is_named and not found and not ROWS.fullmatch(source.lower()) and not source.lower().endswith(".txt")
+    if may_be_ids and (id_type != "auto" or _has_numpy_header(listing, listing.names[0])):
+        found = listing.names
+    if not found:
+        return None
+    names = set(listing.names)
+    indexed = {name for name in found if index_name(name) in names}
+    found = [name for name in found if name in indexed or not (indexed and name.lower().endswith(".npy"))]  # caches
+    trained = [name for name in found if TRAIN.search(_own_name(name)) and not HELD_OUT.search(_own_name(name))]
+    trained = trained or [name for name in found if TRAIN.search(name.lower()) and not HELD_OUT.search(name.lower())]
+    others = names.difference(found)
+    if not trained and not indexed and not all(_BESIDE.fullmatch(name.lower()) for name in others):
+        return None
+    first = (trained or found)[0]
+    if first not in indexed and not (is_named and id_type != "auto") and _is_text(listing, first, reading):
+        return None
     taken = trained or [name for name in found if is_named or not HELD_OUT.search(name.lower())]
     if not taken:
         raise DataError(f"data.source '{source}' has only a {SPLIT} ({found[0]}); name a file to read it.")
-    for name in sorted(set(listing.names) - set(taken)):
-        is_split = name.lower().endswith(".bin") and HELD_OUT.search(name.lower())
+    for name in sorted(names.difference(taken, map(index_name, taken))):
+        is_split = name.lower().endswith(_ENDINGS) and HELD_OUT.search(name.lower())
         reading.notes.add(Topic.LEFT, SPLIT if is_split else "beside token ids", name)
     return BinFiles(source, dataclasses.replace(listing, names=taken))
 
@@ -67,10 +97,22 @@ def _own_name(path: str) -> str:
     return path.rpartition("/")[2].lower()
 
 
+def _beginning(listing: Listing, name: str) -> bytes:
+    with readable(listing.folder + name):
+        return bytes(listing.file_system.cat_file(listing.folder + name, 0, _PEEKED_BYTES)[:_PEEKED_BYTES])
+
+
+def _has_numpy_header(listing: Listing, name: str) -> bool:
+    with suppress(DataError):  # reading it as text says why it cannot be read
+        return _beginning(listing, name).startswith(NUMPY_MAGIC)
+    return False
+
+
 def _is_text(listing: Listing, name: str, reading: Reading) -> bool:
     """Whether a file is one that the readers of text know, whatever its name says."""
-    with readable(listing.folder + name):
-        beginning = listing.file_system.cat_file(listing.folder + name, 0, _PEEKED_BYTES)[:_PEEKED_BYTES]
+    beginning = _beginning(listing, name)
+    if beginning.startswith(NUMPY_MAGIC):
+        return False
     if beginning.startswith(_BYTE_ORDER_MARKS) or _PACKED.match(beginning):
         return True
     text = beginning.decode(reading.encoding or "utf-8", "replace")

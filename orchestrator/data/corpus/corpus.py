@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Protocol
 
+from orchestrator.data.addresses import as_file_address
 from orchestrator.data.config import EXAMPLE_FACTS, EXAMPLE_ORDINARY, STANDARD_LIBRARY, DataConfig
-from orchestrator.data.corpus.bin_files import bin_files
+from orchestrator.data.corpus.bin_files import bin_files, megatron_file
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.files import TextFiles, selected_files
 from orchestrator.data.corpus.hub import HubDataset
@@ -43,12 +44,13 @@ def open_corpus(config: DataConfig, notes: Notes | None = None) -> Corpus:
         return TextFiles(str(FACTS), config.field, reading)
     if config.source == EXAMPLE_ORDINARY:
         return TextFiles(str(ORDINARY), config.field, reading)
-    if config.source.startswith("hf:"):
+    if config.source.startswith("hf:") and "://" not in config.source:
         return HubDataset.parse(config.source, config.field, notes)
-    listing = selected_files(config.source, reading)
+    listing = selected_files(megatron_file(as_file_address(config.source)), reading)
     if (saved := saved_files(listing, config.source, reading)) is not None:
         return SavedDataset(config.source, config.field, reading, saved)
-    return bin_files(listing, config.source, reading) or TextFiles(config.source, config.field, reading, listing)
+    ids = bin_files(listing, config.source, reading, config.id_type)
+    return ids or TextFiles(config.source, config.field, reading, listing)
 
 
 def content_hash(corpus: Corpus) -> str:

@@ -11,7 +11,7 @@ from typing import BinaryIO
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.streams import seekable
 from orchestrator.data.corpus.text import text_documents
-from orchestrator.data.errors import DataError
+from orchestrator.data.errors import BadDocumentError
 from orchestrator.data.notes import Topic
 
 MAX_BYTES = 512 * 2**20
@@ -25,7 +25,9 @@ def read_document(
     removed: Counter[str] = Counter()
     with seekable(stream) as file:
         if file.seek(0, os.SEEK_END) > MAX_BYTES:
-            raise DataError(f"{path} has more than {MAX_BYTES >> 20} MiB, which is the limit of a document; divide it.")
+            raise BadDocumentError(
+                f"{path} has more than {MAX_BYTES >> 20} MiB, which is the limit of a document; divide it."
+            )
         text = text_of(file, path, removed)
     for what, number in removed.items():
         reading.notes.add(Topic.REMOVED, what, name, number)

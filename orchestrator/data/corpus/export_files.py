@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import re
 import zipfile
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 
 from orchestrator.data.chats.ratings import RatedDown, rated_down_in
+from orchestrator.data.chats.whatsapp import begins_with_stamp
+from orchestrator.data.corpus.reading import MAX_ROW_BYTES, MAX_VALUES
 from orchestrator.data.errors import DataError
 
 BESIDE_CHATS = "beside the chats of an export"
@@ -22,7 +24,6 @@ _OF_TELEGRAM = re.compile(rb'"(date_unixtime|from_id|actor_id|personal_informati
 _TELEGRAM_MEDIA = re.compile(r"(photos|files|stickers|contacts|chats|profile_pictures|\w*(video|voice)_\w+)/.*")
 _WHATSAPP = re.compile(r"(.*/)?(_chat|[^/]*whatsapp[^/]*)\.txt", re.IGNORECASE)
 _WHATSAPP_MEDIA = re.compile(r"\d{8}-[^/]*\.(?!txt$)\w+|[A-Z]{3}-\d{8}-WA\d+[^/]*|[^/]*\.(vcf|opus)")
-_OF_WHATSAPP = re.compile(rb"\W{0,10}\d{1,4}[./-] ?\d\d?[./-] ?\d{1,4}\b[^\n]{1,20}\d[:.]\d\d")
 _ANY_CHATS = re.compile(f"{_CONVERSATIONS.pattern}|{_TELEGRAM.pattern}|{_WHATSAPP.pattern}", re.IGNORECASE)
 _PEEKED_BYTES = 2**13
 
@@ -33,26 +34,28 @@ def exports_in(paths: Collection[str], peek: Callable[[str], bytes]) -> tuple[se
     `peek` returns the beginning of a file.
     """
     chats = set()
+    paths = set(paths)
     companions: dict[str, re.Pattern[str]] = {}
-    for path in filter(_ANY_CHATS.fullmatch, paths):
+    for path in sorted(filter(_ANY_CHATS.fullmatch, paths)):
         folder = path[: path.rfind("/") + 1]
         if _CONVERSATIONS.fullmatch(path) and _OF_ASSISTANT.search(peek(path)):
             is_whole = any(folder + name in paths for name in _ACCOUNT_FILES)
             companions[folder] = re.compile(".*" if is_whole else re.escape(RATINGS))
         elif _TELEGRAM.fullmatch(path) and _OF_TELEGRAM.search(peek(path)):
             companions[folder] = _TELEGRAM_MEDIA
-        elif _WHATSAPP.fullmatch(path) and _OF_WHATSAPP.match(peek(path)):
+        elif _WHATSAPP.fullmatch(path) and begins_with_stamp(peek(path).decode("utf-8-sig", "replace")):
             companions.setdefault(folder, _WHATSAPP_MEDIA)
         else:
             continue
         chats.add(path)
-    beside = {
-        path
-        for folder, pattern in companions.items()
-        for path in paths
-        if path.startswith(folder) and pattern.fullmatch(path, len(folder))
-    }
+    beside = {path for path in paths if _is_companion(path, companions)} if companions else set()
     return chats, beside - chats
+
+
+def _is_companion(path: str, companions: Mapping[str, re.Pattern[str]]) -> bool:
+    """Whether a file matches the pattern of one of the folders above it."""
+    starts = (0, *(slash.end() for slash in re.finditer("/", path)))
+    return any(path[:at] in companions and companions[path[:at]].fullmatch(path, at) for at in starts)
 
 
 def chats_in(archive: zipfile.ZipFile) -> list[str]:
@@ -73,6 +76,11 @@ def ratings_path(path: str) -> str:
 
 def read_ratings(content: bytes, path: str) -> RatedDown:
     """Return the answers that a file of ratings rates down. Raises DataError."""
+    if len(content) > MAX_ROW_BYTES or sum(map(content.count, (b",", b"[", b"{"))) > MAX_VALUES:
+        raise DataError(
+            f"{path} has more than {MAX_ROW_BYTES >> 20} MiB or {MAX_VALUES // 2:,} values, which is the limit of "
+            "ratings; export it again, or remove it."
+        )
     try:
         return rated_down_in(json.loads(content) if content.strip() else [])
     except (ValueError, TypeError, AttributeError, RecursionError):

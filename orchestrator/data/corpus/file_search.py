@@ -18,7 +18,7 @@ from checkpoint.storage.urls import local_path, open_place
 from orchestrator.data.corpus.selection import Selection
 from orchestrator.data.errors import DataError
 
-_CONTENT_MARKS = ("ETag", "etag", "md5Hash", "content_md5")
+_CONTENT_MARKS = ("ETag", "etag", "md5Hash", "content_md5", "blob_id", "xet_hash")
 _EVERYTHING = ["**", "*"]
 
 

@@ -20,11 +20,11 @@ from orchestrator.data.corpus.export_files import ratings_path, read_ratings
 from orchestrator.data.corpus.file_search import Listing, find_files, list_files
 from orchestrator.data.corpus.formats import TEXT, check_archive, check_name, is_its_document, read_file
 from orchestrator.data.corpus.messenger_files import NoAnswersError
-from orchestrator.data.corpus.reading import Reading
+from orchestrator.data.corpus.reading import MAX_ROW_BYTES, Reading
 from orchestrator.data.corpus.selection import SHARD_FILE, SHARDS_MANIFEST, Selection
 from orchestrator.data.corpus.streams import seekable
 from orchestrator.data.digest import RunningDigest
-from orchestrator.data.errors import DataError
+from orchestrator.data.errors import BadDocumentError, DataError
 from orchestrator.data.notes import Topic
 from sharding.pretrained.wrong_files import WrongFileError, read_small
 
@@ -36,6 +36,9 @@ _SMALL_FILE = 2**16
 
 class TextFiles:
     """The files that a source names, sorted by path. `selection` says which, and `formats.FORMATS` how each is read."""
+
+    is_part = False
+    """Whether the source has further files, so that it is no error if all of these are left out."""
 
     def __init__(self, source: str, field: str, reading: Reading | None = None, listing: Listing | None = None) -> None:
         """Find the files, unless they are given. Raises DataError when there are none, or one cannot be read."""
@@ -53,7 +56,8 @@ class TextFiles:
 
     def __iter__(self) -> Iterator[Document]:
         """Yield the documents file by file. Raises DataError when a file cannot be read or parsed."""
-        unanswered: list[NoAnswersError] = []
+        refused: DataError | None = None
+        refusals = 0
         number = 0
         for number, name in enumerate(self._each_name()):
             path = self._listing.folder + name
@@ -67,13 +71,19 @@ class TextFiles:
                     self._position = number, stream
                     yield from read_file(stream, self._field, path, self._with_ratings(path))
             except NoAnswersError as error:
-                unanswered.append(error)
+                refused = refused or error
+                refusals += 1
                 self._reading.notes.add(Topic.LEFT, "without answers of that person", path.rpartition("/")[2])
+            except BadDocumentError as error:
+                refused = refused or error
+                refusals += 1
+                why = str(error).removeprefix(path).partition(";")[0].strip()
+                self._reading.notes.add_all([(Topic.LEFT, f"it {why}")], path.rpartition("/")[2])
             except Exception:
                 with readable(path):  # only now, as it would take a tenth of a small file's time
                     raise
-        if len(unanswered) > number:
-            raise unanswered[0]
+        if refused is not None and refusals > number and not self.is_part:
+            raise refused
 
     def stamp(self) -> str | None:
         """Hash path, size and content mark of every file; None if one has no mark (HTTP, memory)."""
@@ -115,7 +125,10 @@ class TextFiles:
     def _ratings(self, path: str) -> bytes:
         """Return the content of the file that has the ratings of ChatGPT's export, if this is one."""
         files = self._listing.file_system
-        return bytes(files.cat_file(beside)) if (beside := ratings_path(path)) and files.isfile(beside) else b""
+        beside = ratings_path(path)
+        if not (beside and files.isfile(beside) and files.size(beside)):
+            return b""
+        return bytes(files.cat_file(beside, 0, min(files.size(beside), MAX_ROW_BYTES + 1)))
 
     def _with_ratings(self, path: str) -> Reading:
         if not (ratings := self._ratings(path)):

@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, BinaryIO, cast
 
+from orchestrator.data.corpus import warc
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.document_files import read_document
 from orchestrator.data.corpus.embedded_pictures import may_have_pictures
@@ -30,14 +31,14 @@ from orchestrator.data.corpus.messenger_files import (
     read_whatsapp,
 )
 from orchestrator.data.corpus.parquet import read_parquet
-from orchestrator.data.corpus.reading import Reading
+from orchestrator.data.corpus.reading import MAX_ROW_BYTES, Reading
 from orchestrator.data.corpus.selection import OWN, OWN_BEGINNING
 from orchestrator.data.corpus.streams import seekable, split_beginning
 from orchestrator.data.corpus.tables import begins_like_table, table_documents
 from orchestrator.data.corpus.text import read_utf8_text
 from orchestrator.data.corpus.unpacking import Unpacking, check_growth
 from orchestrator.data.documents import pdf, word
-from orchestrator.data.errors import DataError
+from orchestrator.data.errors import BadDocumentError, DataError
 from orchestrator.data.notes import Topic
 
 _BEGINNING_BYTES = 2**16
@@ -70,7 +71,10 @@ def _begins(pattern: bytes) -> re.Pattern[bytes]:
 
 
 def _open_zstandard(stream: BinaryIO) -> Any:
-    return importlib.import_module(_ZSTANDARD).ZstdFile(stream)
+    """Accept the windows of `zstd --long=31`, in which Reddit's dumps come. The library's own limit is 128 MiB."""
+    zstd = importlib.import_module(_ZSTANDARD)
+    window = zstd.DecompressionParameter.window_log_max
+    return zstd.ZstdFile(stream, options={window: window.bounds()[1]})
 
 
 def _read_export(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
@@ -87,7 +91,9 @@ def _read_export(stream: BinaryIO, field: str, path: str, reading: Reading) -> I
                 rated = reading
                 if (ratings := ratings_path(name)) in sizes:
                     check_growth(path, *sizes[ratings])
-                    rated = replace(reading, rated_down=read_ratings(archive.read(ratings), f"{path}/{ratings}"))
+                    with archive.open(ratings) as member:
+                        content = member.read(MAX_ROW_BYTES + 1)
+                    rated = replace(reading, rated_down=read_ratings(content, f"{path}/{ratings}"))
                 with archive.open(name) as member:
                     yield from read_file(cast(BinaryIO, member), field, f"{path}/{name}", rated)
 
@@ -104,6 +110,7 @@ _ZSTANDARD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.z
 _ZSTANDARD_FRAME = _begins(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
 _UNPACK = "unpack it and name its folder in data.source"
 _DECOMPRESS = "decompress it, or compress it with gzip or zstd"
+_AS_ROWS = "save its records as Parquet or JSON Lines"
 _EXPORT = "save its text as a text file"
 _ZIP = _begins(rb"PK(\x03\x04|\x05\x06)")
 _OLD_OFFICE = _begins(rb"\xd0\xcf\x11\xe0")
@@ -118,6 +125,13 @@ WHATSAPP = Format("WhatsApp's export", (), read=read_whatsapp)
 ARCHIVE = Format("a zip archive", (".zip",), _ZIP, read=_read_export)
 PDF = Format(pdf.NAME, (".pdf",), _begins(rb"%PDF-"), read=partial(read_document, pdf.pdf_text))
 WORD = Format(word.NAME, (".docx",), _ZIP, read=partial(read_document, word.word_text))
+WARC = Format(warc.NAME, (".warc", ".wet"), _begins(rb"WARC/[01]\.\d+\r?\n"), read=warc.read_warc)
+WIKI = Format(
+    "a dump of a wiki",
+    (),
+    _begins(rb"(<\?xml[^>]*>\s*)?<mediawiki xmlns="),
+    advice="convert it with `wikiextractor --json FILE`",
+)
 FORMATS = (
     Format("gzip", (".gz",), _begins(rb"\x1f\x8b"), unpack=gzip.open),
     Format("bzip2", (".bz2",), _begins(rb"BZh[1-9](1AY&SY|\x17rE8P\x90)"), unpack=bz2.open),
@@ -139,6 +153,11 @@ FORMATS = (
     Format("compressed with lz4", (".lz4",), _begins(rb"\x04\x22\x4d\x18"), advice=_DECOMPRESS),
     Format("compressed with compress", (".z",), _begins(rb"\x1f\x9d"), advice=_DECOMPRESS),
     Format("compressed with brotli", (".br",), advice=_DECOMPRESS),
+    WARC,
+    WIKI,
+    Format("an Avro file", (".avro",), _begins(rb"Obj\x01"), advice=_AS_ROWS),
+    Format("a container of records", (".tfrecord", ".tfrecords", ".array_record", ".mds", ".orc"), advice=_AS_ROWS),
+    Format("a NumPy archive", (".npz",), _ZIP, advice="save its token ids with numpy.save"),
     Format("an Arrow file", (".arrow", ".feather"), _begins(rb"ARROW1"), advice="save its table as Parquet"),
 )  # fmt: skip
 _CHOSEN = {"text": TEXT, "json": JSON, "csv": TABLE}
@@ -171,6 +190,8 @@ def read_file(stream: BinaryIO, field: str, path: str, reading: Reading | None =
                 f"{path} is compressed with {found.name}, which needs the package `{_ZSTANDARD}`: pip install "
                 f"{_ZSTANDARD}."
             ) from error
+    if found in (WARC, WIKI) and reading.format == "text":
+        found = TEXT
     if found.read is not None and found.beginning is None:
         beginning, stream = split_beginning(as_utf8(stream, path, reading.encoding), _BEGINNING_BYTES)
         if found is TEXT and OWN_BEGINNING.match(beginning):
@@ -271,14 +292,15 @@ def _recognise(beginning: bytes, path: str, name: str) -> Format:
     check_pointer(beginning, path)
     named = _named(name)
     if named is WORD and _OLD_OFFICE.match(beginning):
-        raise DataError(f"{path} is encrypted, or in Word's old format; save a copy as .docx without a password.")
+        raise BadDocumentError(
+            f"{path} is encrypted, or in Word's old format; save a copy as .docx without a password."
+        )
     if _ANY_MARK.match(beginning):
         fitting = [each for each, mark in _MARKED if mark.match(beginning)]
         return named if named in fitting else fitting[0]
     if named is not None and named.beginning is not None:
-        raise DataError(
-            f"{path} cannot be read as {named.name}, which its name says; check its name and the file itself."
-        )
+        kind = BadDocumentError if named in (PDF, WORD) else DataError
+        raise kind(f"{path} cannot be read as {named.name}, which its name says; check its name and the file itself.")
     return named or TEXT
 
 

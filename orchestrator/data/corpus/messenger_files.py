@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import BinaryIO
 
-from orchestrator.data.chats.dialogues import ANSWERS_FROM, NOTICES, Message, answerers, dialogues
+from orchestrator.data.chats.dialogues import ANSWERS_FROM, NOTICES, Message, answerers, by_topic, dialogues
 from orchestrator.data.chats.messengers import READERS, messenger_of
 from orchestrator.data.chats.whatsapp import has_messages, is_whatsapp, whatsapp_messages
 from orchestrator.data.corpus.conversations import Document
@@ -84,7 +84,7 @@ def check_form(beginning: bytes, field: str, path: str) -> None:
 
 def read_messenger_json(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
     """Yield the conversations of each chat in a file. Raises DataError."""
-    chats = (_messages(elements) for elements in lists_of_messages(stream, path))
+    chats = (chat for elements in lists_of_messages(stream, path) for chat in by_topic(_messages(elements)))
     return _conversations(chats, field, path, reading)
 
 

@@ -13,6 +13,10 @@ from orchestrator.data.corpus.streams import seekable
 from orchestrator.data.errors import DataError
 
 _ROWS_AT_ONCE = 256
+_BUFFER_BYTES = 2**20
+"""Without a buffer, pyarrow reads whole columns of a row group, and with `pre_buffer` those of all groups."""
+_OF_THE_STACK = frozenset({"content", "hexsha"})
+"""The columns by which The Stack is known. Its text is in the first."""
 
 
 def read_parquet(
@@ -28,8 +32,10 @@ def read_parquet(
         raise DataError(f"{path} is a Parquet file, which needs the package `pyarrow`: pip install pyarrow.") from error
     notes = (reading or Reading()).notes
     with seekable(stream) as file:
-        table = parquet.ParquetFile(file)
+        table = parquet.ParquetFile(file, pre_buffer=False, buffer_size=_BUFFER_BYTES)
         names = table.schema_arrow.names
+        if field == "text" and not has_document(names, field) and _OF_THE_STACK.issubset(names):
+            field = "content"
         if not has_document(names, field):
             raise no_field(path, field, names)
         index, count = part
@@ -37,7 +43,7 @@ def read_parquet(
         before = sum(table.metadata.row_group(group).num_rows for group in range(groups.start))
 
         def rows(columns: list[str]) -> Iterator[tuple[str, dict[str, Any]]]:
-            batches = table.iter_batches(_ROWS_AT_ONCE, row_groups=list(groups), columns=columns) if groups else ()
+            batches = table.iter_batches(_ROWS_AT_ONCE, list(groups), columns, use_threads=False) if groups else ()
             read = (row for batch in batches for row in batch.to_pylist())
             return ((f"{path}, row {number}", row) for number, row in enumerate(read, start=before + 1))
 

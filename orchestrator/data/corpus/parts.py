@@ -57,7 +57,9 @@ class Part:
         if self.count > 1:
             return _FileRange(config, reading, self)
         kind = SavedDataset if self.is_saved_dataset else TextFiles
-        return kind(config.source, config.field, reading, self.listing)
+        files = kind(config.source, config.field, reading, self.listing)
+        files.is_part = True
+        return files
 
 
 def divide(corpus: Corpus, config: DataConfig, part_bytes: int) -> list[Part]:

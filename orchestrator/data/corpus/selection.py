@@ -9,14 +9,18 @@ import re
 from collections.abc import Callable, Collection
 from typing import Any
 
+from orchestrator.data.corpus.dataset_card import CARD, MAX_BYTES, default_files
 from orchestrator.data.corpus.export_files import BESIDE_CHATS, exports_in
+from orchestrator.data.corpus.side_files import is_about, side_files
+from orchestrator.data.corpus.splits import HELD_OUT as HELD_OUT
+from orchestrator.data.corpus.splits import HELD_OUT_SPLITS as HELD_OUT_SPLITS
+from orchestrator.data.corpus.splits import TRAIN as TRAIN
+from orchestrator.data.corpus.splits import held_out_files
 from orchestrator.data.notes import Notes, Topic
 
 OWN = "Tessera's own"
 OWN_BEGINNING = re.compile(rb"\s*tessera1-[\w-]{40}|Tokenising .*, once on this machine|Training data: [\d,]+ \w+, \d")
 """A ticket, which is a secret, or what a run has printed."""
-HELD_OUT_SPLITS = ("test", "testing", "validation", "valid", "val", "dev", "eval", "evaluation")
-"""The held-out splits, as the Hugging Face Hub names them."""
 
 SHARDS_MANIFEST = "tessera-shards.json"
 SHARD_FILE = re.compile(r"shard-\d{5,}\.(tokens|receipt)|(index|repeats)-\d{5,}\.table|work-[\w-]+\.(part|receipt)")
@@ -25,6 +29,8 @@ SHARD_FILE = re.compile(r"shard-\d{5,}\.(tokens|receipt)|(index|repeats)-\d{5,}\
 _LITTER = "system or backup file"
 _MODEL = "model file"
 _CARD = "about the dataset"
+_NOT_DEFAULT = "not in the default train split of the dataset's card"
+_OF_WRITER = "a writer's bookkeeping"
 SPLIT = "test or validation split"
 _FILES = {
     _LITTER: r".*(zone\.identifier|com\.dropbox\.attr\w+)(:\$data)?|(eh)?thumbs\.db"
@@ -33,6 +39,9 @@ _FILES = {
     r"|(conversations|held-out)-[0-9a-f]{32}\.(jinja|json)|.*\.addresses\.json",
     _MODEL: r"(tokenizer|tokenizer_config)(\.\d+|-[0-9a-f]{32})?\.json|(special_tokens_map|added_tokens)\.json"
     r"|(tokenizer|spiece)\.model|chat_template\.jinja|.*\.(safetensors|gguf|onnx|ckpt|pth?)",
+    _OF_WRITER: r"_(common_)?metadata|_(started|committed)_\w+",
+    "checksum or signature": r".*\.(md5|sha\d*|b3|crc32c?)(sums?)?(\.txt)?|.*\.(gz|zstd?|xz|bz2|parquet)\.(sig|asc)",
+    "unfinished download": r".*\.(incomplete|aria2)|.*\.(gz|zstd?|xz|bz2|parquet|jsonl)\.(part|partial)",
     "no text": r".*\.(png|jpe?g|gif|webp|bmp|ico|tiff?|heic|mp[34]|wav|flac|ogg|mov|woff2?|ttf|otf|so|dylib|dll|exe)",
 }
 """Reason -> names, in lower case."""
@@ -47,18 +56,10 @@ _SECTIONS = frozenset(
     b"telemetry limits ray".split()
 )
 _PEEKED_BYTES = 2**13
-_ROWS = re.compile(r".*\.(jsonl?|ndjson|jsonlines|csv|tsv|parquet|arrow)(\.\w{2,4})?", re.DOTALL)
-_PLAIN = re.compile(r"[^.]*|.*\.(txt|text|raw|tokens|train|valid|test|dev)(\.\w{2,4})?", re.DOTALL)
-_ABOUT = re.compile(
-    r"(readme|licen[cs]e|copying|notice|citation|changelog)([._-]\w+)?(\.(md|txt|rst))?|dataset_(infos?|dict)\.json"
-    r"|dataset-metadata\.json|(md5|sha\d*)sums(\.txt)?"
-)
 _CARD_BEGINNING = re.compile(
     rb"(\xef\xbb\xbf)?---\s.*?^(license|configs|dataset_info|task_categories|size_categories|pretty_name):",
     re.DOTALL | re.MULTILINE,
 )
-TRAIN = re.compile(r"(?<![a-z])train(ing)?(?![a-z])")
-HELD_OUT = re.compile(rf"(?<![a-z])({'|'.join(HELD_OUT_SPLITS)})(?![a-z])")
 
 
 class Selection:
@@ -67,6 +68,7 @@ class Selection:
     def __init__(self, file_system: Any, notes: Notes) -> None:
         self._file_system = file_system
         self._notes = notes
+        self._has_card = False
 
     def leave(self, path: str, reason: str) -> None:
         """Note that a file or folder is left out."""
@@ -75,7 +77,8 @@ class Selection:
     def of_file(self, root: str, path: str) -> str:
         """Return why a file is left out; nothing if it is taken."""
         name = path.rpartition("/")[2].lower()
-        if name.endswith(".txt") and not name.startswith("~$"):  # most files of a large corpus
+        self._has_card |= path == CARD
+        if name.endswith(".txt") and not name.startswith("~$") and name.count(".") == 1:  # most files of a large corpus
             return ""
         if found := _ANY_FILE.fullmatch(name):
             return list(_FILES)[int(str(found.lastgroup)[1:])]
@@ -92,6 +95,8 @@ class Selection:
         *above, name = (root + path)[:-1].split("/")
         if name.lower() in _LITTER_FOLDERS:
             return _LITTER
+        if name in ("_temporary", "_spark_metadata", "_delta_log"):
+            return _OF_WRITER
         if _CHECKPOINT.fullmatch(name):
             return OWN
         inside = set(entries())
@@ -123,59 +128,24 @@ class Selection:
         for path in sorted(beside):
             self.leave(path, BESIDE_CHATS)
         paths = [path for path in paths if path not in beside] if beside else paths
-        trained = {_shape(path, TRAIN) for path in map(str.lower, paths) if "train" in path and TRAIN.search(path)}
-        trained = {shape for shape in trained if _is_data(shape)}
-        others = (path for path in paths if not _is_about(path) and not _is_script(path))
-        only_rows = all(_ROWS.fullmatch(path.lower()) for path in others)
-        has_rows = only_rows and any(_ROWS.fullmatch(path.lower()) and not _is_about(path) for path in paths)
-        has_splits = bool(trained) and any(_is_held_out(path.lower(), trained) for path in paths)
-        if not (has_rows or has_splits):
-            return paths
+        side = side_files(paths, lambda path: self._peek(root + path))
+        held_out = held_out_files([path for path in paths if path not in side])
+        default = set(default_files(self._peek(root + CARD, MAX_BYTES), paths)) if self._has_card else set()
         taken = []
         for path in paths:
-            if _is_about(path) or (has_rows and _is_script(path)):
+            if path in side or (held_out and is_about(path)):
                 self.leave(path, _CARD)
-            elif has_splits and _is_held_out(path.lower(), trained):
+            elif path in held_out:
                 self.leave(path, SPLIT)
+            elif default and path not in default:
+                self.leave(path, _NOT_DEFAULT)
             else:
                 taken.append(path)
         return taken
 
-    def _peek(self, path: str) -> bytes:
+    def _peek(self, path: str, size: int = _PEEKED_BYTES) -> bytes:
         """Return the beginning of a file. Why one cannot be read is said when it is read."""
         try:
-            return bytes(self._file_system.cat_file(path, 0, _PEEKED_BYTES)) if self._file_system.isfile(path) else b""
+            return bytes(self._file_system.cat_file(path, 0, size)) if self._file_system.isfile(path) else b""
         except OSError:
             return b""
-
-
-def _is_about(path: str) -> bool:
-    return bool(_ABOUT.fullmatch(path.rpartition("/")[2].lower()))
-
-
-def _is_script(path: str) -> bool:
-    """Whether this may be the script that loads a dataset."""
-    return path.endswith(".py") and "/" not in path
-
-
-def _is_data(path: str) -> bool:
-    name = path.rpartition("/")[2]
-    return bool(_ROWS.fullmatch(name) or _PLAIN.fullmatch(name))
-
-
-def _shape(path: str, split: re.Pattern[str]) -> str:
-    """Return what the files of all splits have in common: `data/*-0-of-0.parquet`, or `data/*/.txt`."""
-    starred = split.sub("*", path)
-    folder, found, rest = f"/{starred}".partition("/*/")
-    if found:
-        return f"{folder}/*/{rest[rest.rfind('.') :] if '.' in rest else ''}"
-    return re.sub(r"[0-9a-f]{16}|\d+", "0", starred)
-
-
-def _is_held_out(path: str, trained: set[str]) -> bool:
-    """Whether a file is of another split. "test of time.txt" is not, even beside "train travel.txt"."""
-    if not HELD_OUT.search(path) or not _is_data(path):
-        return False
-    if _shape(path, HELD_OUT) in trained:
-        return True
-    return bool(_ROWS.fullmatch(path)) and not TRAIN.search(path) and any(map(_ROWS.fullmatch, trained))

@@ -50,11 +50,19 @@ class Unpacking:
             self._packed += len(block)
             yield block
 
+    def _whole(self, stream: BinaryIO) -> Iterator[bytes]:
+        try:
+            yield from blocks_of(stream)
+        except EOFError as error:
+            raise DataError(
+                f"{self._path} cannot be read (it is cut short); check its download and the file itself."
+            ) from error
+
     def _bounded(self, stream: BinaryIO) -> Iterator[bytes]:
         """Hold blocks back while the ratio is too high, so that the refusal does not wait until they are parsed."""
         held: list[bytes] = []
         held_bytes = size = 0
-        for block in blocks_of(stream):
+        for block in self._whole(stream):
             held.append(block)
             held_bytes = held_bytes + len(block)
             size = size + len(block)

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 import unicodedata
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from itertools import pairwise
 from typing import Any, BinaryIO
 
 from orchestrator.data.documents.libraries import library
+from orchestrator.data.documents.reader_process import read_isolated
+from orchestrator.data.documents.right_to_left import SCRIPTS, Glyph, in_reading_order
+from orchestrator.data.documents.running_heads import without_running_heads
 from orchestrator.data.errors import DataError
 
 NAME = "a PDF document"
@@ -25,12 +29,16 @@ _BROKEN_WORD = re.compile(r"(?<!\w)(\w*+)[\x02\ufffe]\n?(\w*)")
 _LIGATURE = re.compile("[\ufb00-\ufb06]")
 _NO_TEXT = re.compile("[\x00\x01\x03-\x08\x0b\x0c\x0e-\x1f\ue000-\uf8ff\ufffd]")
 """What a font gives that does not say which characters it shows."""
-_PAGE_NUMBERS = (re.compile(r"^\W*(\d+)\b"), re.compile(r"\b(\d+)(?: ?/ ?\d+| \w{2,3} \d+)?[\s)\]–-]*$"))
-_MAX_HEAD = 100
+_HYPHEN = "\x02"
 
 
 def pdf_text(file: BinaryIO, path: str, removed: Counter[str]) -> str:
     """Return the text of a file that can seek. `removed` counts what it lacks. Raises DataError."""
+    library("pypdfium2", path, NAME)
+    return read_isolated(_read, file, path, removed, MAX_PAGES)
+
+
+def _read(file: BinaryIO, path: str, removed: Counter[str], max_pages: int) -> str:
     pdfium = library("pypdfium2", path, NAME)
     file.seek(max(0, file.seek(0, os.SEEK_END) - _END_BYTES))
     if b"%%EOF" not in file.read():  # PDFium may return the first pages without a word
@@ -38,8 +46,8 @@ def pdf_text(file: BinaryIO, path: str, removed: Counter[str]) -> str:
     file.seek(0)
     try:
         with closing(pdfium.PdfDocument(file)) as document:
-            if len(document) > MAX_PAGES:
-                raise DataError(f"{path} has {len(document):,} pages, and the limit is {MAX_PAGES:,}; divide it.")
+            if len(document) > max_pages:
+                raise DataError(f"{path} has {len(document):,} pages, and the limit is {max_pages:,}; divide it.")
             pages = [_page(pdfium, document, number) for number in range(len(document))]
     except pdfium.PdfiumError as error:
         if error.err_code in (pdfium.raw.FPDF_ERR_PASSWORD, pdfium.raw.FPDF_ERR_SECURITY):
@@ -53,7 +61,7 @@ def pdf_text(file: BinaryIO, path: str, removed: Counter[str]) -> str:
             "its text, or leave it out."
         )
     removed["pages that are only pictures"] += scans
-    lines = _without_running_heads([_NO_TEXT.sub("", text).splitlines() for text, _ in pages], removed)
+    lines = _body_lines([text for text, _ in pages], removed)
     text = _LIGATURE.sub(lambda found: unicodedata.normalize("NFKC", found[0]), _unwrapped(lines))
     return _with_whole_words(text) + "\n"
 
@@ -62,32 +70,28 @@ def _page(pdfium: Any, document: Any, number: int) -> tuple[str, bool]:
     """Return the text of a page, and whether the page is a picture."""
     with closing(document[number]) as page, closing(page.get_textpage()) as characters:
         text = characters.get_text_bounded().strip()
+        if SCRIPTS.search(text):
+            halves = in_reading_order(_glyphs(pdfium, characters)).strip()  # PDFium may count in units of UTF-16
+            text = halves.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
         pictures = page.get_objects(filter=[pdfium.raw.FPDF_PAGEOBJ_IMAGE])
         return text, len(text) < _FEW_CHARACTERS and next(pictures, None) is not None
 
 
-def _without_running_heads(pages: Sequence[list[str]], removed: Counter[str]) -> list[str]:
-    """Return the lines of all pages, without first and last ones that most pages have but for their number."""
-    edges = [
-        {at: _head_forms(lines[at].strip(), page) for at in (0, len(lines) - 1)} if len(lines) > 2 else {}
-        for page, lines in enumerate(pages)
-    ]
-    counts = Counter(form for page in edges for form in set().union(*page.values()))
-    heads = {form for form, count in counts.items() if count >= 3 and 2 * count > sum(map(bool, pages))}
-    kept = []
-    for lines, page in zip(pages, edges, strict=True):
-        dropped = {at for at, forms in page.items() if forms & heads}
-        removed["running heads and page numbers"] += len(dropped)
-        kept += [line.strip() for at, line in enumerate(lines) if at not in dropped]
-    return kept
+def _glyphs(pdfium: Any, characters: Any) -> Iterator[Glyph]:
+    for index in range(characters.count_chars()):
+        left, bottom, right, top = characters.get_charbox(index)
+        code = pdfium.raw.FPDFText_GetUnicode(characters, index)
+        yield Glyph(chr(min(code, sys.maxunicode)), (left + right) / 2, (bottom + top) / 2)
 
 
-def _head_forms(line: str, page: int) -> set[str]:
-    """Return a line as it is, and with each number at its ends as the difference to that of the page."""
-    if len(line) > _MAX_HEAD:
-        return set()
-    numbers = (found for pattern in _PAGE_NUMBERS if (found := pattern.search(line)))
-    return {line, *(f"{line[: one.start(1)]}\0{int(one[1]) - page}{line[one.end(1) :]}" for one in numbers)}
+def _body_lines(texts: Sequence[str], removed: Counter[str]) -> list[str]:
+    """Return the lines of all pages without running heads. A broken word's line is joined with the next."""
+    # PDFium joins those itself, also where the next line is the page's number.
+    pages = [re.sub("[\x02\ufffe]\n?", f"{_HYPHEN}\n", _NO_TEXT.sub("", text)).splitlines() for text in texts]
+    bodies = without_running_heads(pages)
+    removed["running heads and page numbers"] += sum(map(len, pages)) - sum(map(len, bodies))
+    joined = "\n".join(re.sub(r"(?<=[^\W\d_])-\Z", _HYPHEN, "\n".join(lines)) for lines in bodies if lines)
+    return joined.replace(f"{_HYPHEN}\n", _HYPHEN).split("\n")
 
 
 def _unwrapped(lines: Sequence[str]) -> str:

@@ -8,9 +8,12 @@ import zlib
 from collections import Counter
 from html.parser import HTMLParser
 from typing import Any, BinaryIO
+from xml.etree.ElementTree import ParseError
 from xml.parsers.expat import ExpatError
 
 from orchestrator.data.documents.libraries import library
+from orchestrator.data.documents.reader_process import read_isolated
+from orchestrator.data.documents.word_parts import NUMBER, as_shown, parsed_parts
 from orchestrator.data.errors import DataError
 
 NAME = "a Word document"
@@ -18,7 +21,20 @@ MAX_XML_BYTES = 32 * 2**20
 """The maximum size of a document's XML: about 2,000 pages. The library holds all of it, in up to 40 times its size."""
 
 _PICTURES = "embedded pictures"
-_DAMAGE = (zipfile.BadZipFile, zlib.error, ExpatError, EOFError, OSError, ValueError, LookupError, RuntimeError)
+_DAMAGE = (
+    zipfile.BadZipFile,
+    zlib.error,
+    ExpatError,
+    ParseError,
+    EOFError,
+    OSError,
+    ValueError,
+    LookupError,
+    RuntimeError,
+)
+_IGNORED = re.compile(r"An unrecognised element was ignored: .*?(\w+)")
+_MAX_COLUMNS = 64
+"""Word's own limit is 63."""
 _HEADINGS = ("h1", "h2", "h3", "h4", "h5", "h6")
 
 
@@ -27,6 +43,11 @@ def word_text(file: BinaryIO, path: str, removed: Counter[str]) -> str:
 
     `removed` counts what it lacks.
     """
+    library("mammoth", path, NAME)
+    return read_isolated(_read, file, path, removed, MAX_XML_BYTES)
+
+
+def _read(file: BinaryIO, path: str, removed: Counter[str], max_xml_bytes: int) -> str:
     mammoth = library("mammoth", path, NAME)
 
     def no_picture(_: object) -> list[Any]:
@@ -35,18 +56,22 @@ def word_text(file: BinaryIO, path: str, removed: Counter[str]) -> str:
 
     try:
         with zipfile.ZipFile(file) as archive:
-            size = sum(one.file_size for one in archive.infolist() if one.filename.endswith((".xml", ".rels")))
-        if size > MAX_XML_BYTES:
-            raise DataError(
-                f"{path} has more than {MAX_XML_BYTES >> 20} MiB of text and formatting, which is the limit; divide "
-                "it, or save its text as a text file."
-            )
-        result = mammoth.convert_to_html(file, convert_image=no_picture, include_embedded_style_map=False)
+            if sum(part.file_size for part in parsed_parts(archive)) > max_xml_bytes:
+                raise DataError(
+                    f"{path} has more than {max_xml_bytes >> 20} MiB of text and formatting, which is the limit; "
+                    "divide it, or save its text as a text file."
+                )
+            shown, with_text = as_shown(archive, removed)
+        result = mammoth.convert_to_html(shown, convert_image=no_picture, include_embedded_style_map=False)
     except DataError:
         raise
     except _DAMAGE as error:
         raise DataError(f"{path} is a damaged Word document; save it again in Word, or leave it out.") from error
     removed["the formulas of a Word document"] += any("oMath" in one.message for one in result.messages)
+    for warning in result.messages:
+        ignored = _IGNORED.fullmatch(warning.message)
+        if ignored and ignored[1] in with_text and "oMath" not in ignored[1]:
+            removed[f"text in Word's element {ignored[1][:40]}"] += 1
     writer = _TextWriter()
     writer.feed(result.value)
     writer.close()
@@ -65,6 +90,13 @@ class _TextWriter(HTMLParser):
         """For each open list, the number of its latest item; None if it has bullets."""
         self._tables = 0
         self._is_link_back = False
+        self._marker: int | None = None
+        """The place in `_parts` of the marker of a list's item, until its text begins."""
+        self._column = 0
+        self._cell = (0, 1, 1)
+        """The open cell of the outermost table: its place in `_parts`, its rows and its columns."""
+        self._merged: dict[int, tuple[int, int, str]] = {}
+        """Column -> the further rows, the columns and the text of a cell that reaches down."""
 
     def text(self) -> str:
         lines = (line.rstrip() for line in "".join(self._parts).split("\n"))
@@ -78,10 +110,16 @@ class _TextWriter(HTMLParser):
         elif tag == "li":
             number = self._lists[-1] = None if self._lists[-1] is None else self._lists[-1] + 1
             start = "" if self._tables else "\n" + "  " * (len(self._lists) - 1)
-            self._parts.append(start + ("- " if number is None else f"{number}. "))
+            self._parts += [start, "- " if number is None else f"{number}. "]
+            self._marker = len(self._parts) - 1
         elif tag == "table":
             self._tables += 1
         elif tag in ("td", "th"):
+            if self._tables == 1:
+                self._repeat_merged()
+                spans = dict(attrs)
+                columns = min(_MAX_COLUMNS, max(1, int(spans.get("colspan") or 1)))
+                self._cell = len(self._parts), int(spans.get("rowspan") or 1), columns
             self._parts.append("| ")
         elif tag == "br":
             self._parts.append(" " if self._tables else "\n")
@@ -94,7 +132,12 @@ class _TextWriter(HTMLParser):
         if tag in ("ul", "ol"):
             self._lists.pop()
         self._tables -= tag == "table"
-        if tag == "tr":
+        if tag in ("td", "th") and self._tables == 1:
+            self._end_cell()
+        elif tag == "tr":
+            if self._tables == 1:
+                self._repeat_merged()
+                self._column = 0
             self._parts.append("|\n" if self._tables == 1 else "| ")
         elif tag in ("p", "ul", "ol", "table", *_HEADINGS):
             self._parts.append(" " if self._tables else "" if self._lists else "\n\n")
@@ -104,5 +147,24 @@ class _TextWriter(HTMLParser):
             self._is_link_back = False
 
     def handle_data(self, data: str) -> None:
+        if self._marker is not None and NUMBER.match(data):
+            self._parts[self._marker] = ""
+        self._marker = None
         if not self._is_link_back:
-            self._parts.append(data.replace("\xad", ""))
+            self._parts.append(NUMBER.sub(lambda number: number[1] and f"{number[1]} ", data).replace("\xad", ""))
+
+    def _end_cell(self) -> None:
+        start, rows, columns = self._cell
+        self._parts.append("| " * (columns - 1))
+        if rows > 1:
+            self._merged[self._column] = rows - 1, columns, "".join(self._parts[start:])
+        self._column += columns
+
+    def _repeat_merged(self) -> None:
+        """Write the cells that reach down into the row here, so that each value stays under its heading."""
+        while self._column in self._merged:
+            rows, columns, text = self._merged.pop(self._column)
+            if rows > 1:
+                self._merged[self._column] = rows - 1, columns, text
+            self._parts.append(text)
+            self._column += columns

@@ -1,36 +1,30 @@
-"""Reads the `.bin` files of nanoGPT and llm.c by ranges, where they are.
+"""Reads other trainers' files of token ids by ranges, where they are. `token_files.py` has their layouts.
 
-nanoGPT writes 16-bit ids and nothing else. llm.c begins with 256 integers: a magic number, a version and the number of
-ids. Neither has a hash, so the fingerprint of a large corpus is taken from its size and from samples of it.
+None has a hash, so the fingerprint of a large corpus is taken from its size and from samples of it.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
-from typing import Any
+from functools import cached_property
 
 import numpy as np
 
 from checkpoint.storage.store import Store
 from orchestrator.data.config import DataConfig
-from orchestrator.data.corpus.bin_files import BinFiles
+from orchestrator.data.corpus.bin_files import BinFiles, index_name
 from orchestrator.data.corpus.files import readable
 from orchestrator.data.digest import digest, digest_all
-from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import corpus_fingerprint
 from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.stored.given_ids import check_ids, tokenizer_of_ids
 from orchestrator.data.stored.joined_ids import JoinedIds
 from orchestrator.data.stored.place import Place, side_by_side
+from orchestrator.data.stored.token_files import TokenFile, open_token_file
 from orchestrator.data.tokens.id_store import CorpusRecord, Tokens
 from orchestrator.data.tokens.tokenised import Tokenised
+from orchestrator.data.tokens.tokenizer import SubwordTokenizer, Tokenizer
 
-_HEADER_BYTES = 1024
-_LLM_C = {(20240520, 1): "<u2", (20240801, 7): "<u4"}
-"""Magic number and version -> type of the ids: GPT-2's and Llama 3's."""
-_LLM_C_DATES = range(20240101, 20300101)
-"""The range of llm.c's magic numbers. Its other files, such as weights, begin with a date, too."""
 _HASHED_TOKENS = 2**20
 """Up to this many, the fingerprint is that of all."""
 _SAMPLES = 64
@@ -41,38 +35,95 @@ _TOKENS_AT_ONCE = 2**22
 
 
 @dataclass(frozen=True)
-class _File:
-    name: str
-    offset: int
-    dtype: np.dtype[Any]
-    tokens: int
+class FileIds:
+    """The ids of one file as a model gets them. Its methods raise DataError."""
+
+    place: Place
+    file: TokenFile
+    vocab_size: int
+    added_end: int | None
+    """The id that is put after each document, if only the file's index says where they end."""
+
+    @property
+    def tokens(self) -> int:
+        """The number of ids, with the added ones."""
+        return self.file.tokens + (0 if self.added_end is None else self.file.documents)
+
+    def stored(self, start: int, stop: int) -> Tokens:
+        """Return a range of the ids in the file, without added ones."""
+        where = f"{self.file.name} of '{self.place.source}'"
+        return check_ids(self.file.read(self.place, start, stop), self.vocab_size, where).astype("<u4")
+
+    def ends(self, first: int, stop: int) -> Tokens:
+        """Return the ends in the file of a range of its documents."""
+        assert self.file.ends is not None
+        ends = self.file.ends(first, stop)
+        if (np.diff(ends, prepend=0, append=self.file.tokens) < 0).any():
+            raise self.place.damaged(index_name(self.file.name))
+        return ends
+
+    def read(self, start: int, stop: int) -> Tokens:
+        """Return a range of the ids, with the added ones."""
+        if self.added_end is None:
+            return self.stored(start, stop)
+        before, until = np.searchsorted(self._added_at, (start, stop)).tolist()
+        places = self._added_at[before:until] - start - np.arange(until - before)
+        return np.insert(self.stored(start - before, stop - until), places, self.added_end)
+
+    @cached_property
+    def _added_at(self) -> Tokens:
+        places: Tokens = self.ends(0, self.file.documents) + np.arange(self.file.documents)
+        return places
+
+
+def open_files(corpus: BinFiles, config: DataConfig, tokenizer: Tokenizer, notes: Notes) -> list[FileIds]:
+    """Return the ids of each file. Raises DataError."""
+    listing = corpus.listing
+    folder, slash, _ = (listing.folder + listing.names[0]).rpartition("/")
+    root = listing.folder or (folder + slash if len(listing.names) == 1 else "")
+    place = Place(Store(listing.file_system, root), corpus.source)
+
+    def open_file(name: str) -> FileIds:
+        found = listing.describe(name)
+        file = open_token_file(place, found.path.removeprefix(root), found.size, config.id_type, tokenizer.vocab_size)
+        return FileIds(place, file, tokenizer.vocab_size, _missing_end(place, file, tokenizer))
+
+    with readable(f"data.source '{corpus.source}'"):
+        files = list(side_by_side(open_file, listing.names))
+    for ids in files:
+        writer = f" of {ids.file.writer}" if ids.file.writer else ""
+        added = "" if ids.added_end is None else f", with the id {ids.added_end} added after each document"
+        notes.add(Topic.TAKEN, f"{8 * ids.file.dtype.itemsize}-bit token ids{writer}{added}", ids.file.name)
+    return files
+
+
+def _missing_end(place: Place, file: TokenFile, tokenizer: Tokenizer) -> int | None:
+    """Return the tokenizer's end of a document if a file has none, as Megatron's without `--append-eod`."""
+    if not (file.documents and file.tokens and isinstance(tokenizer, SubwordTokenizer)):
+        return None
+    first = int(file.read(place, 0, 1)[0])
+    last = int(file.read(place, file.tokens - 1, file.tokens)[0])
+    has_ends = tokenizer.separator in (first, last) or (last in tokenizer.special_ids and last != tokenizer.unknown)
+    return None if has_ends else tokenizer.separator
 
 
 def open_bin_ids(corpus: BinFiles, config: DataConfig, notes: Notes) -> Tokenised:
     """Return the ids of the files, one after the other. Raises DataError."""
-    listing = corpus.listing
     tokenizer = tokenizer_of_ids(config)
-    folder, slash, _ = (listing.folder + listing.names[0]).rpartition("/")
-    root = listing.folder or (folder + slash if len(listing.names) == 1 else "")
-    place = Place(Store(listing.file_system, root), corpus.source)
-    with readable(f"data.source '{corpus.source}'"):
-        sizes = [(one.path.removeprefix(root), one.size) for one in map(listing.describe, listing.names)]
-    files = list(side_by_side(partial(_file, place), sizes))
-    for file in files:
-        notes.add(Topic.TAKEN, f"{8 * file.dtype.itemsize}-bit token ids", file.name)
+    files = open_files(corpus, config, tokenizer, notes)
+    is_local = files[0].place.store.is_local
 
     def read(piece: int, start: int, stop: int) -> Tokens:
-        file = files[piece]
-        content = place.part(file.name, *(file.offset + at * file.dtype.itemsize for at in (start, stop)))
-        return check_ids(np.frombuffer(content, file.dtype), tokenizer.vocab_size, root + file.name)
+        return files[piece].read(start, stop)
 
     ids = JoinedIds([file.tokens for file in files], read, np.dtype("<u4"))
-    if place.store.is_local and _HASHED_TOKENS < len(ids) <= _SCANNED_TOKENS:
+    if is_local and _HASHED_TOKENS < len(ids) <= _SCANNED_TOKENS:
         for start in range(0, len(ids), _TOKENS_AT_ONCE):
             ids[start : start + _TOKENS_AT_ONCE]
+    documents = [found.file.documents for found in files if found.tokens]
     record = CorpusRecord(
         tokens=len(ids),
-        documents=0,
+        documents=sum(documents) if all(documents) else 0,
         bytes=0,
         vocab_size=tokenizer.vocab_size,
         dtype=ids.dtype.str,
@@ -82,30 +133,7 @@ def open_bin_ids(corpus: BinFiles, config: DataConfig, notes: Notes) -> Tokenise
         tokenizer_settings=dict(tokenizer.settings),
         has_given_ids=True,
     )
-    return Tokenised(record, ids, notes=notes, is_remote=not place.store.is_local)
-
-
-def _file(place: Place, name_and_size: tuple[str, int]) -> _File:
-    name, size = name_and_size
-    beginning = place.part(name, 0, min(size, _HEADER_BYTES)) if size else b""
-    where = f"{name} of '{place.source}'"
-    magic, version, count = np.frombuffer(beginning[:12].ljust(12, b"\0"), "<i4").tolist()
-    if (magic, version) in _LLM_C:
-        file = _File(name, _HEADER_BYTES, np.dtype(_LLM_C[magic, version]), count)
-        if size != file.offset + count * file.dtype.itemsize:
-            raise DataError(f"{where} has {size:,} bytes, but its header says {count:,} token ids; write it again.")
-        return file
-    if magic in _LLM_C_DATES and 0 <= version < 256:
-        raise DataError(f"{where} is a file of llm.c, but not one of token ids to train on; leave it out.")
-    if size % 2:
-        raise DataError(f"{where} has an odd number of bytes, so it has no 16-bit token ids; write it again.")
-    halves = np.frombuffer(beginning, "<u2")
-    if len(halves) >= 64 and halves[1::2].max() <= 3 < halves[::2].max() and np.mean(halves[1::2] == 0) > 0.5:
-        raise DataError(
-            f"{where} seems to have ids of 32 or 64 bits and no header; write them as uint16 as nanoGPT does, or with "
-            "the header of llm.c."
-        )
-    return _File(name, 0, np.dtype("<u2"), size // 2)
+    return Tokenised(record, ids, notes=notes, is_remote=not is_local)
 
 
 def _sampled_hash(ids: JoinedIds) -> str:

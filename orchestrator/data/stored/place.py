@@ -80,6 +80,10 @@ class Place:
         self.source = source
         self._under_way = threading.BoundedSemaphore(_MAX_UNDER_WAY)
 
+    def __reduce__(self) -> tuple[type[Place], tuple[Store, str]]:
+        """Let a task of a cluster take it along, without the reads of this process."""
+        return Place, (self.store, self.source)
+
     def whole(self, name: str, size: int) -> bytes:
         """Return a file of about this size. Raises DataError, and FileNotFoundError."""
         return self._fetch(name, None, None, size)

@@ -1,7 +1,8 @@
 """Tokenises a corpus into shards at a URL, as tasks that this process or a cluster runs.
 
 Where a shard begins depends on the tokens of all text before it. So tasks first encode the corpus into working files
-(`segments.py`), then find its equal documents (`repeat_shuffle.py`), and last cut the shards (`shard_cutting.py`). The
+(`segments.py`; `id_segments.py` copies a source of token ids),
+then find its equal documents (`repeat_shuffle.py`), and last cut the shards (`shard_cutting.py`). The
 driver sees only counts and hashes, a few hundred bytes for each 32 MB of text. No file depends on who runs the tasks.
 
 Every attempt starts all tasks, and one that finds its receipt returns at once (`work_files.py`). The manifest is
@@ -24,6 +25,7 @@ from checkpoint.format.errors import StoreError
 from checkpoint.storage.retry import PATIENT
 from checkpoint.storage.store import TEMPORARY_PREFIX, Store
 from orchestrator.data.config import DataConfig
+from orchestrator.data.corpus.bin_files import BinFiles
 from orchestrator.data.corpus.conversations import Conversation, Document
 from orchestrator.data.corpus.corpus import Corpus, open_corpus
 from orchestrator.data.corpus.parts import Part, divide
@@ -31,6 +33,9 @@ from orchestrator.data.corpus.selection import SHARD_FILE, SHARDS_MANIFEST
 from orchestrator.data.digest import digest, digest_all
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
+from orchestrator.data.stored.bin_ids import open_files
+from orchestrator.data.stored.given_ids import tokenizer_of_ids
+from orchestrator.data.stored.id_segments import IdRange, copy_range, id_ranges, range_hash
 from orchestrator.data.stored.place import Place
 from orchestrator.data.stored.repeat_shuffle import RunRepeats, list_repeats, match_bucket, runs_of, sort_run
 from orchestrator.data.stored.segments import (
@@ -46,6 +51,7 @@ from orchestrator.data.stored.segments import (
 )
 from orchestrator.data.stored.shard_cutting import Cut, write_cut
 from orchestrator.data.stored.shard_format import (
+    GIVEN_IDS,
     TABLE_BYTES,
     VERSION,
     Counts,
@@ -72,6 +78,7 @@ ENOUGH_TOKENS = 2**26
 """With this many that no other document repeats, a run has enough to validate on without leaving out the copies."""
 MAX_LANES = 16
 """The tasks that share a file which cannot be divided. Each reads all of it, so more would mostly read."""
+COPYING = "Copying token ids"
 _PROGRESS_BYTES = 2**18
 
 
@@ -88,6 +95,10 @@ class _Sizes:
     @property
     def segment_bytes(self) -> int:
         return 2 * self.shard_tokens
+
+    @property
+    def range_tokens(self) -> int:
+        return self.shard_tokens // 2
 
     @property
     def run_documents(self) -> int:
@@ -184,6 +195,12 @@ class _Job:
         self._store.delete(name for name in self._store.sizes() if _is_working_file(name) and name not in needed)
         return Written(Shards(self._place, manifest), kept, was_complete, self._left + Notes(manifest.notes))
 
+    def _identity(self) -> str:
+        """Return `Manifest.tokenizer_choice`."""
+        if isinstance(self._corpus, BinFiles):
+            return f"{GIVEN_IDS}{self._config.num_ids} {self._choice.identity()}"
+        return self._choice.identity()
+
     def _manifest(self, files: dict[str, int]) -> Manifest:
         return parse_manifest(self._place.whole(SHARDS_MANIFEST, files[SHARDS_MANIFEST]), self._work.url)
 
@@ -205,7 +222,7 @@ class _Job:
 
     def _check_complete(self, manifest: Manifest, files: dict[str, int]) -> None:
         """Raise DataError unless the shards are all there, and are those of this source and tokenizer."""
-        if manifest.tokenizer_choice != self._choice.identity():
+        if manifest.tokenizer_choice != self._identity():
             raise self._taken("another tokenizer")
         wanted = {shard_name(shard): manifest.file_bytes(shard) for shard in range(len(manifest.shards))}
         for name, size in (wanted | {name: size for name, (size, _) in manifest.files.items()}).items():
@@ -221,6 +238,9 @@ class _Job:
         if manifest.version == 1:
             return digest_all(map(bytes, self._documents("Comparing", tokenizer)))
         sizes = _Sizes(manifest.shard_tokens)
+        if isinstance(self._corpus, BinFiles):
+            ranges = self._id_ranges(self._corpus, tokenizer, sizes, Notes())
+            return digest_all(self._map(range_hash, ranges, len(ranges), Progress("Comparing")))
         task = partial(_hash_part, self._config, self._work, begin_written(self._corpus, tokenizer))
         parts = divide(self._corpus, self._config, sizes.part_bytes)
         return digest_all(chain.from_iterable(self._map(task, parts, len(parts), Progress("Comparing"))))
@@ -247,9 +267,15 @@ class _Job:
 
     def _write(self, sizes: _Sizes) -> tuple[Manifest, int]:
         """Write all but the manifest. Return it, and the number of shards that were there."""
-        tokenizer, encoding = self._begin(sizes)
-        dtype = CONVERSATION_IDS if encoding.conversations else dtype_for(tokenizer.vocab_size)
-        segments, notes = self._encode(encoding, sizes)
+        if isinstance(self._corpus, BinFiles):
+            tokenizer = tokenizer_of_ids(self._config)
+            conversations = False
+            segments, notes = self._copy(self._corpus, tokenizer, sizes)
+        else:
+            tokenizer, encoding = self._begin(sizes)
+            conversations = encoding.conversations
+            segments, notes = self._encode(encoding, sizes)
+        dtype = CONVERSATION_IDS if conversations else dtype_for(tokenizer.vocab_size)
         tokens = sum(one.ids.stop - one.ids.start for one in segments) // dtype.itemsize
         if not tokens:
             raise empty_source(self._config, notes)
@@ -271,12 +297,12 @@ class _Job:
             whole=whole,
             without_copies=_without_copies(whole, repeats),
             copies=sum(one.copies for one in repeats),
-            conversations=encoding.conversations,
+            conversations=conversations,
             dtype=kind,
             vocab_size=tokenizer.vocab_size,
             separator=tokenizer.separator,
             tokenizer_hash=tokenizer.fingerprint,
-            tokenizer_choice=self._choice.identity(),
+            tokenizer_choice=self._identity(),
             content=digest_all(one.content for one in segments),
             shard_tokens=sizes.shard_tokens,
             shards=[one.hash for one, _ in written[:shards]],
@@ -324,6 +350,25 @@ class _Job:
         found = {(lanes[at].number, one.number): one for at, result in results.items() for one in result.segments}
         segments = [found[place] for place in sorted(found)]
         return segments, merged_notes((results[number].notes for number in range(len(lanes))), segments)
+
+    def _copy(self, corpus: BinFiles, tokenizer: Tokenizer, sizes: _Sizes) -> tuple[list[Segment], Notes]:
+        """Claim the folder, and return the segments of a source that has token ids, with its notes."""
+        notes = Notes()
+        ranges = self._id_ranges(corpus, tokenizer, sizes, notes)
+        if not ranges:
+            raise empty_source(self._config, notes)
+        record = JobRecord(self._identity(), tokenizer.dump(), dict(tokenizer.settings), range_hash(ranges[0]), None)
+        earlier = self._work.recall(JOB, JobRecord)
+        if earlier is None:
+            self._work.remember(JOB, record)
+        elif (earlier.key(), earlier.beginning) != (record.key(), record.beginning):
+            raise self._taken("another source" if earlier.choice == record.choice else "another tokenizer")
+        segments = self._map(partial(copy_range, self._work), ranges, len(ranges), Progress(COPYING))
+        return segments, notes
+
+    def _id_ranges(self, corpus: BinFiles, tokenizer: Tokenizer, sizes: _Sizes, notes: Notes) -> list[IdRange]:
+        files = open_files(corpus, self._config, tokenizer, notes)
+        return list(id_ranges(files, sizes.range_tokens, tokenizer.separator))
 
     def _settle(self, segments: Sequence[Segment]) -> None:
         """Bind the folder to these segments. The receipts of the later phases would be wrong for any others."""

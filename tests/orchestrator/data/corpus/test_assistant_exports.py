@@ -214,3 +214,26 @@ def test_the_rejected_answer_of_a_pair_counts_although_it_is_rated_down(learned)
 def test_a_data_set_that_has_an_export_beside_its_own_fields_is_read_by_those(learned):
     assert learned(chatgpt(*BEANS) | {"prompt": "When?", "completion": "May"}) == [["When?", "⟦May⟧"]]
     assert learned({"messages": [{"from": "Jo", "text": "Hi"}], "text": "A greeting"}) == ["A greeting"]
+
+
+@pytest.mark.parametrize(
+    ("tool", "given"), [("artifacts", {"command": "update", "new_str": "red"}), ("create_file", {})]
+)
+def test_an_answer_of_claude_that_only_points_at_its_work_is_not_learned(tmp_path, tool, given):
+    change = [
+        {"type": "tool_use", "name": tool, "input": given},
+        {"type": "text", "text": "I have changed the colour."},
+    ]
+    said = ["Beans?", "In May.", "Make it red.", change]
+    messages = [{"sender": ("human", "assistant")[at % 2], "content": content} for at, content in enumerate(said)]
+    documents, lines = read(write(tmp_path / "conversations.json", [{"chat_messages": messages}]))
+    assert documents == [["Beans?", "⟦In May.⟧"]] and "that only points at" in lines
+
+
+@pytest.mark.parametrize("is_zipped", [True, False])
+def test_ratings_have_the_limits_of_other_json(tmp_path, is_zipped):
+    chats = [chatgpt(gpt("user", "Beans?"), gpt("assistant", "In May."))]
+    files = {"conversations.json": chats, "message_feedback.json": "[" + "{}," * 1_500_000 + "{}]"}
+    for name, content in ({"export.zip": zipped(files)} if is_zipped else files).items():
+        write(tmp_path / name, content)
+    assert "1,000,000 values, which is the limit" in refusal(tmp_path)

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import gzip
 import sys
+from pathlib import Path
 
 import pytest
 
+from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus import document_files
 from orchestrator.data.documents import pdf as pdf_reader
+from orchestrator.data.documents import reader_process
 from orchestrator.data.documents import word as word_reader
+from orchestrator.data.stored.shard_writer import write_shards
 from tests.orchestrator.data.corpus.exports import paragraph, pdf, run, word
 from tests.orchestrator.data.corpus.reading import read, refusal, write, zipped
 
@@ -104,3 +108,138 @@ def test_without_the_extra_one_sentence_says_what_to_install(tmp_path, monkeypat
         assert refusal(write(tmp_path / name, content)).endswith(
             "the extra `documents`: pip install pypdfium2 mammoth."
         )
+
+
+def text_of(tmp_path, content):
+    documents, said = read(write(tmp_path / ("a.pdf" if content.startswith(b"%PDF") else "a.docx"), content))
+    return documents[0], said
+
+
+BODIES = [[f"The {boat} leaves at dawn.", f"It is back with the {boat}s."] for boat in "abcdefgh"]
+
+
+@pytest.mark.parametrize(
+    "around",
+    [
+        lambda page: ([f"Ferries and Tides {page}" if page % 2 else f"{page} The Harbour Book"], []),
+        lambda page: ([f"{'ABCDEFGHI'[page]}. Section {page + 10}" if page % 2 else f"{page + 10} CHAPTER"], []),
+        lambda page: (["Ferries and Tides" if page % 2 else "The Harbour Book"], [f"- {page} -"]),
+        lambda page: ([str(page), "Ferries" if page < 5 else "Tides"], ["The Harbour Press"]),
+        lambda page: ([], [str(page)]) if page in (1, 5) else ([f"Ferries {page}"], []),
+        lambda page: ([], [("i", "ii", "iii")[page - 1] if page < 4 else str(page - 3)]),
+    ],
+    ids=["alternating", "sections", "titles", "two lines", "chapters begin", "a preface"],
+)
+def test_the_heads_of_books_are_removed(tmp_path, around):
+    pages = [[*around(page)[0], *body, *around(page)[1]] for page, body in enumerate(BODIES, start=1)]
+    assert text_of(tmp_path, pdf(*pages))[0].splitlines() == [line for body in BODIES for line in body]
+
+
+@pytest.mark.parametrize("has_numbers", [True, False])
+def test_a_word_that_is_broken_between_pages_is_whole(tmp_path, has_numbers):
+    bodies = [["Boats rest.", "They lie in the har-"], ["bour at night.", "All is calm."], ["Gulls cry.", "Day comes."]]
+    pages = [[*body, *[str(page)] * has_numbers] for page, body in enumerate(bodies, start=1)]
+    assert "They lie in the harbour at night.\n" in text_of(tmp_path, pdf(*pages))[0]
+
+
+def test_arabic_and_hebrew_are_in_the_order_in_which_they_are_read():
+    """Chromium has printed the file, and draws some words backwards."""
+    assert read(Path(__file__).with_name("right_to_left.pdf"))[0][0].splitlines() == [
+        "ذهب الولد من البيت إلى المدرسة في الصباح ثم عاد مع أخيه لا",
+        "في عام 2024 كتب Tessera Mesh عن السلام (الله) بين الناس.",
+        "שלום עולם, זה ספר טוב.",
+        "The word سلام عليكم means peace.",
+    ]
+
+
+def test_word_shows_the_numbers_of_its_lists(tmp_path):
+    def item(text, level=0, use=1):
+        return paragraph(text, f'<w:numPr><w:ilvl w:val="{level}"/><w:numId w:val="{use}"/></w:numPr>')
+
+    numbering = (
+        '<w:abstractNum w:abstractNumId="0"><w:lvl w:ilvl="0"><w:numFmt w:val="decimal"/><w:lvlText w:val="%1."/>'
+        '</w:lvl><w:lvl w:ilvl="1"><w:numFmt w:val="lowerLetter"/><w:lvlText w:val="%1%2)"/></w:lvl></w:abstractNum>'
+        '<w:num w:numId="1"><w:abstractNumId w:val="0"/></w:num><w:num w:numId="2"><w:abstractNumId w:val="0"/>'
+        '<w:lvlOverride w:ilvl="0"><w:startOverride w:val="1"/></w:lvlOverride></w:num>'
+    )
+    blocks = item("Dig"), item("Sow"), paragraph("Note."), item("Water"), item("Daily", 1), paragraph("Later:")
+    text, _ = text_of(tmp_path, word(*blocks, item("Pick", use=2), item("Eat", use=2), numbering=numbering))
+    assert text == "1. Dig\n2. Sow\n\nNote.\n\n3. Water\n  3a) Daily\n\nLater:\n\n1. Pick\n2. Eat\n"
+
+
+def test_values_stay_under_their_headings_beside_merged_cells(tmp_path):
+    def cell(text, properties=""):
+        return f"<w:tc><w:tcPr>{properties}</w:tcPr>{paragraph(text)}</w:tc>"
+
+    rows = [
+        cell("Day") + cell("Boat") + cell("Price"),
+        cell("Monday", '<w:vMerge w:val="restart"/>') + cell("Anna") + cell("7", '<w:vMerge w:val="restart"/>'),
+        cell("", "<w:vMerge/>") + cell("Berta") + cell("", "<w:vMerge/>"),
+        cell("Sum", '<w:gridSpan w:val="2"/>') + cell("14"),
+    ]
+    text, _ = text_of(tmp_path, word(f"<w:tbl>{''.join(f'<w:tr>{row}</w:tr>' for row in rows)}</w:tbl>"))
+    assert text == "| Day | Boat | Price |\n| Monday | Anna | 7 |\n| Monday | Berta | 7 |\n| Sum | | 14 |\n"
+
+
+def test_word_gives_what_is_visible_and_names_what_is_lost(tmp_path):
+    ruby = f"<w:r><w:ruby><w:rt>{run('みなと')}</w:rt><w:rubyBase>{run('港')}</w:rubyBase></w:ruby></w:r>"
+    switches = ("<w:vanish/>", '<w:rStyle w:val="Secret"/>', '<w:rStyle w:val="Secret"/><w:vanish w:val="0"/>')
+    runs = (
+        f"<w:r><w:rPr>{switch}</w:rPr><w:t>{text}</w:t></w:r>" for switch, text in zip(switches, "甲乙へ", strict=True)
+    )
+    style = '<w:style w:type="character" w:styleId="Secret"><w:rPr><w:vanish/></w:rPr></w:style>'
+    text, said = text_of(tmp_path, word(paragraph(f"{ruby}{''.join(runs)}<w:novel>{run('x')}</w:novel>"), styles=style))
+    assert text == "港へ\n"
+    assert "hidden text (2," in said and "readings above words (1," in said and "Word's element novel" in said
+
+
+def test_a_note_is_there_once_however_often_it_is_referred_to(tmp_path):
+    references = paragraph('<w:r><w:footnoteReference w:id="2"/></w:r>' * 200)
+    text, _ = text_of(
+        tmp_path, word(references, footnotes=f'<w:footnote w:id="2">{paragraph("x" * 10**6)}</w:footnote>')
+    )
+    assert text.count("x") == 10**6 and text.count("^[1]") == 200
+
+
+def test_all_parts_of_a_word_file_count_whatever_their_names(tmp_path, monkeypatch):
+    monkeypatch.setattr(word_reader, "MAX_XML_BYTES", 1000)
+    assert "which is the limit" in refusal(write(tmp_path / "a.docx", zipped({"word/document.bin": "<a/>" * 999})))
+
+
+def nested_forms():
+    """Return a small PDF whose eight levels of forms each show the next one ten times."""
+
+    def stream(properties, drawn):
+        return f"<< {properties} /Length {len(drawn)} >>\nstream\n{drawn}\nendstream"
+
+    objects = ["<< /Type /Catalog /Pages 2 0 R >>", "<< /Type /Pages /Kids [3 0 R] /Count 1 >>"]
+    objects.append("<< /Type /Page /Parent 2 0 R /Resources << /XObject << /X 5 0 R >> >> /Contents 4 0 R >>")
+    objects.append(stream("", "/X Do"))
+    form = "/Type /XObject /Subtype /Form /BBox [0 0 99 99]"
+    objects += [stream(f"{form} /Resources << /XObject << /X {n} 0 R >> >>", "/X Do " * 10) for n in range(6, 14)]
+    objects.append(stream(form, "BT (a) Tj ET"))
+    body = "".join(f"{number} 0 obj\n{text}\nendobj\n" for number, text in enumerate(objects, start=1))
+    return f"%PDF-1.4\n{body}trailer\n<< /Root 1 0 R >>\n%%EOF\n"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("limit", "value", "says"), [("MAX_MEMORY", 2**28, "256 MiB"), ("MAX_SECONDS", 0.05, "0.05 s")]
+)
+def test_a_document_that_passes_a_limit_ends_only_its_own_reader(tmp_path, monkeypatch, limit, value, says):
+    with monkeypatch.context() as patch:
+        patch.setattr(reader_process, limit, value)
+        assert says in refusal(write(tmp_path / "a.pdf", nested_forms()))
+    assert read(write(tmp_path / "b.pdf", PDF))[0] == ["Die Größe der Beete.\n"]
+
+
+def test_one_bad_document_does_not_end_the_others(tmp_path):
+    for name, content in {"a.pdf": pdf(None), "b.pdf": PDF, "c.docx": WORD[:-30], "d.pdf": "<html>"}.items():
+        write(tmp_path / "all" / name, content)
+    documents, said = read(tmp_path / "all")
+    assert documents == ["Die Größe der Beete.\n"]
+    assert (
+        "a.pdf (it has no text that can be read" in said and "c.docx (it is a damaged Word" in said and "d.pdf" in said
+    )
+    config = DataConfig(str(tmp_path / "all"), cache=str(tmp_path / "cache"))
+    assert write_shards(config, str(tmp_path / "shards"), shard_tokens=64).shards.record.documents == 1

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import itertools
 import json
+import sys
 
 import pytest
 
 from orchestrator.config.loading import load
 from orchestrator.data.chats import dialogues
 from orchestrator.data.corpus import json_rows
+from orchestrator.data.corpus.export_files import exports_in
 from tests.orchestrator.data.corpus.exports import telegram
 from tests.orchestrator.data.corpus.reading import read, refusal, write, zipped
 
@@ -193,3 +196,77 @@ def test_a_folder_may_have_chats_without_that_person_their_files_and_other_conve
 )
 def test_a_form_that_is_not_read_is_named(tmp_path, name, content, says):
     assert says in refusal(write(tmp_path / name, content), MIRA)
+
+
+@pytest.mark.parametrize(
+    "stamp",
+    [
+        "2025-03-28 09 h 20 - ",
+        "[2025-03-28, 09 h 20 min 07 s] ",
+        "28.03.25 г., 9:20 ч. - ",
+        "09:20, 28/03/2025 - ",
+        "[09:20:07 28/3/25] ",
+        "2025. 3. 28. 오전 9:20 - ",
+        "2025年3月28日 上午9:20 - ",
+        "28/3/25, 9:20 पूर्वाह्न - ",
+        "٢٨\u200f/٣\u200f/٢٠٢٥، ٩:٢٠ ص - ",
+        "28 Mar 2025, 09:20 - ",
+        "28/03/2025 9:20 da manhã - ",
+    ],
+)
+def test_a_stamp_is_known_by_its_shape(learned, stamp):
+    chat = f"{stamp}Jo: Beans?\n{stamp}Mira: In May.\n"
+    assert learned(chat, name="a.txt") == learned(zipped({"_chat.txt": chat}), name="a.zip") == LEARNED
+
+
+@pytest.mark.parametrize(
+    "placeholder",
+    [
+        "Plan.pdf (Datei angehängt)",
+        "Mein Plan 2.pdf (Datei angehängt)\nMein Plan 2.pdf",
+        "\u200eA terv.docx (fájl csatolva)",
+        "Jo.vcf (súbor priložený)",
+        "Verpasster Sprachanruf",
+        "Appel vidéo manqué",
+    ],
+)
+def test_files_and_missed_calls_are_no_answers_in_any_language(learned, placeholder):
+    said = ["Jo: Beans?", f"Mira: {placeholder}", "Mira: Read my plan.pdf (the new one)"]
+    chat = "".join(f"28.03.25, 09:20 - {line}\n" for line in said)
+    assert learned(chat, name="a.txt") == [["Beans?", "⟦Read my plan.pdf (the new one)⟧"]]
+
+
+def test_each_of_telegrams_topics_is_a_chat(learned):
+    topic = ("Jo", "", {"type": "service", "action": "topic_created"})
+    chat = telegram(
+        topic,
+        topic,
+        ("Jo", "Beans?", {"reply_to_message_id": 1}),
+        ("Jo", "Ferry?", {"reply_to_message_id": 2}),
+        ("Jo", "Hello?"),
+        ("Mira", "In May.", {"reply_to_message_id": 1}),
+        ("Mira", "At nine.", {"reply_to_message_id": 4}),
+        ("Mira", "Hi."),
+    )
+    assert learned(chat) == [*LEARNED, ["Ferry?", "⟦At nine.⟧"], ["Hello?", "⟦Hi.⟧"]]
+
+
+def test_ten_times_the_folders_of_chats_take_ten_times_the_work():
+    def lines_run(chats):
+        paths = [f"chat {number}/{name}" for number in range(chats) for name in ("result.json", "photos/a.txt")]
+        count = itertools.count()
+
+        def trace(*_):
+            next(count)
+            return trace
+
+        before = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            found, beside = exports_in(paths, lambda path: b'{"from_id": 1}')
+        finally:
+            sys.settrace(before)
+        assert len(found) == len(beside) == chats
+        return next(count)
+
+    assert lines_run(400) <= 12 * lines_run(40)
