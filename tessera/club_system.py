@@ -1,4 +1,4 @@
-"""The real machine under a club's runner: signals, the member's page, Ray, and the start of the next process."""
+"""The real machine of a club's member: what every command has, and the member's page."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import json
 import logging
 import os
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
@@ -18,45 +17,23 @@ from actors.limits.allowance import LEAVE
 from orchestrator.config.run_config import RunConfig
 from orchestrator.hosting.life.events import RunEnded
 from orchestrator.hosting.system import CommandSystem, Run
-from orchestrator.joining.background import comes_back, start_again, start_other
+from orchestrator.joining.background import comes_back, start_other
 from orchestrator.member_page.command_routes import HandOver
 from orchestrator.member_page.page import MemberPage
 from orchestrator.member_page.server import RunNow
 from orchestrator.output.standard_streams import finish_output
 from orchestrator.run.driver import EXIT_CODES
 from orchestrator.run.errors import TerminatedError
-from orchestrator.run.interrupts import INTERRUPTED, end_with_terminal, sigterm_raises
-from orchestrator.run.local.sleep import WorkClock
+from orchestrator.run.interrupts import INTERRUPTED
 from orchestrator.telemetry.terminal.mesh_map import HANDSHAKE
 from tessera import runs
-from tessera.consent import check_consent
 from tessera.errors import StartAgainError
+from tessera.process_system import ProcessSystem
 
 VERSION_FLAGS = ("--continue", "--serve", "--abandon")
 COMMAND_BEFORE = "TESSERA_COMMAND_BEFORE"
 """The variable that gives a command that the page has started the arguments to go back to, if it fails before it has a
 run."""
-
-
-@dataclass(frozen=True)
-class _Run:
-    kind: str
-    command_line: str
-    console: Console
-    watcher: runs.Watcher
-
-    @property
-    def steps(self) -> int:
-        return self.watcher.steps
-
-    def stop(self) -> None:
-        self.watcher.stop()
-
-    def until_ended(self, config: RunConfig) -> RunEnded:
-        watcher = self.watcher
-        code = runs.run(self.kind, config, self.command_line, self.console, watcher)
-        failure = "" if watcher.trains else watcher.failure
-        return RunEnded(runs.OUTCOMES[code], INTERRUPTED.is_set(), watcher.damaged, failure)
 
 
 @contextlib.contextmanager
@@ -74,17 +51,16 @@ def _quiet_handshakes(config: RunConfig) -> Iterator[None]:
         transport.removeFilter(is_shown)
 
 
-class ThisMachine(CommandSystem):
-    """That of `tessera host` and `tessera join`.
+class ThisMachine(ProcessSystem, CommandSystem):
+    """The machine of `tessera host` and `tessera join` in a club.
 
     Args:
         command_line: for the report.
     """
 
     def __init__(self, command_line: str) -> None:
-        self._command_line = command_line
+        super().__init__(command_line)
         self._page: MemberPage | None = None
-        self._work = WorkClock()
         self._next: Sequence[str] = ()
         """The arguments of the command that the page has asked for in place of this one."""
         self._before: list[str] = json.loads(os.environ.pop(COMMAND_BEFORE, "[]"))
@@ -122,33 +98,18 @@ class ThisMachine(CommandSystem):
             os.environ[COMMAND_BEFORE] = json.dumps(list(unchanged))
             start_other(self._next)
 
-    def _signals(self) -> contextlib.AbstractContextManager[object]:
-        end_with_terminal()
-        return sigterm_raises()
-
-    def _watcher(self, config: RunConfig, console: Console) -> runs.Watcher:
-        return runs.command_watcher(config, console)
-
     def run(self, kind: str, config: RunConfig, console: Console) -> Run:
         """Return a run under Ray, which the page shows from now on."""
         self._before = []
-        watcher = self._watcher(config, console)
-        self._work = WorkClock()
+        run = self._new_run(kind, config, console)
         if self._page is not None:
-            self._page.run_now = lambda: RunNow.of(watcher.telemetry)
-        return _Run(kind, self._command_line, console, watcher)
+            self._page.run_now = lambda: RunNow.of(run.watcher.telemetry)
+        return run
 
     def ended(self, folder: Path, end: RunEnded, console: Console, *, restarts: bool) -> int:
         """Return the exit code, or replace this process."""
         self._start_next(console)
-        if restarts or comes_back(folder, end.outcome, self._work.awake_s, has_slept=self._work.has_slept):
-            finish_output(console)
-            start_again()
-        return EXIT_CODES[end.outcome]
-
-    def check_block(self, config: RunConfig, folder: Path, allowed: str, console: Console) -> None:
-        """Ask the person once whether the run may use its custom block."""
-        check_consent(config.model, folder, allowed, console)
+        return super().ended(folder, end, console, restarts=restarts)
 
 
 class CalledMachine(ThisMachine):

@@ -30,6 +30,7 @@ MODULES = {
     "orchestrator.cli.joining.packages": "orchestrator.joining.packages",
     "orchestrator.cli.joining.join_lock": "orchestrator.run.local.join_lock",
     "orchestrator.cli.reference": "orchestrator.run.reference_driver",
+    "orchestrator.hosting.folder.clock": "orchestrator.joining.clock",
     "orchestrator.ledger.chain": "orchestrator.verification.proven_run",
     "orchestrator.planning.layouts.configured": "orchestrator.planning.run_plan",
     "orchestrator.run.checkpoints.changed_settings": "orchestrator.saved.changed_settings",
@@ -190,6 +191,21 @@ LIFE = {
 NAMES |= {
     f"orchestrator.simulation.life.{old}": f"orchestrator.simulation.life.{new}.{old.partition('.')[2]}"
     for old, new in LIFE.items()
+}
+JOINING = {
+    "cli.joining.former_contributor": "Contributor END_S",
+    "joining.contributor": "MAX_FAILURES NEWS_S STEADY_S",
+    "joining.door_queue": "LOW_RATES MAX_SILENCE_S MEASUREMENTS RETRY_S",
+}
+"""Module of `orchestrator` -> its names that `orchestrator.cli.joining.contributor` had."""
+NAMES |= {
+    f"orchestrator.cli.joining.contributor.{name}": f"orchestrator.{new}.{name}"
+    for new, names in JOINING.items()
+    for name in names.split()
+}
+NAMES |= {
+    f"orchestrator.hosting.life.driver.{name}": f"orchestrator.joining.clock.{name}"
+    for name in ("Given", "JOIN_S", "logging_failures")
 }
 RETIRED = {
     "actors.accounting.messages": "VocabularyPart",

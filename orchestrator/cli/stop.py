@@ -17,6 +17,7 @@ from actors.interface.status import MeshStatus, RunPhase
 from actors.limits.allowance import LEAVE
 from actors.participant.storage.state_dir import NOTICE
 from actors.run_events.run_end import RunStopping
+from actors.steps.consensus.contributors import public_name
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.folder.host_record import Training, hosted_here
@@ -212,7 +213,7 @@ def leave_run(run_id: str, names: Sequence[str], address: str, console: Console)
     Raises ConfigError if one of them is not on this cluster.
     """
     for name in list(names):
-        if (join := _settled_command(joined_folder(run_id, name))) is not None:
+        if (join := _settled_command(joined_folder(run_id, public_name(name)))) is not None:
             (join.folder / LEAVE).touch()
             is_free = join.why_waiting or (join.folder / NOTICE).exists()
             when = "now" if is_free else "when its work is done and its stage has another replica"

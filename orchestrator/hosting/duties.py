@@ -24,7 +24,6 @@ from checkpoint.storage.bundles import Bundle, keep_only
 from checkpoint.storage.holding_marks import marked_holdings, stored_marks
 from checkpoint.storage.store import Store
 from orchestrator.doctor.greeting import Greeter
-from orchestrator.hosting.folder.clock import CLOCK, Clock
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import REVOKED
 from orchestrator.hosting.folder.settings import kept_url
@@ -33,7 +32,6 @@ from orchestrator.hosting.folder.stored_state import RESTORED, newest_timeline, 
 from orchestrator.hosting.folder.version_results import delete_rival_manifests
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import pinned_checkpoints
-from orchestrator.hosting.life.driver import repeating
 from orchestrator.hosting.log.club_log import ClubLog
 from orchestrator.hosting.log.first_entry import EarlierClub
 from orchestrator.hosting.log.head import stored_head
@@ -47,6 +45,7 @@ from orchestrator.hosting.versions.contributions import Contributions
 from orchestrator.hosting.versions.room import delete_forgotten
 from orchestrator.hosting.versions.shared_text import DISK_SHARE, has_room, tokens_of, unpack_tokens
 from orchestrator.hosting.versions.version_data import DATA
+from orchestrator.joining.clock import CLOCK, Clock, repeating
 from orchestrator.trustee.dealer import Dealer
 from orchestrator.trustee.key_folder import local_keys
 from orchestrator.trustee.rules import Policy

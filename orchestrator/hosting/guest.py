@@ -28,7 +28,7 @@ from orchestrator.hosting.folder.stored_state import (
 )
 from orchestrator.hosting.formats.notice import Application, Correction, Notice, write_founders
 from orchestrator.hosting.life import events as life
-from orchestrator.hosting.life.driver import LifeDriver, logging_failures
+from orchestrator.hosting.life.driver import LifeDriver
 from orchestrator.hosting.life.events import Answer
 from orchestrator.hosting.life.guest_life import REMOVED, GuestLife
 from orchestrator.hosting.log.club_log import ClubLog
@@ -41,6 +41,7 @@ from orchestrator.hosting.system import SYSTEM, System
 from orchestrator.hosting.versions.room import room_for_training
 from orchestrator.hosting.versions.shared_text import with_shared_tokens
 from orchestrator.joining.background import Waiting
+from orchestrator.joining.clock import logging_failures
 from orchestrator.joining.ticket_config import WHAT_IS_SENT, greeter, is_void, known_addresses, with_corpus_if_there
 from orchestrator.run.participants.guest_store import RESUME, URL, with_store_if_there
 from orchestrator.run.participants.tickets import Settings, Ticket

@@ -44,7 +44,7 @@ from orchestrator.hosting.host_drafts import RunDrafter
 from orchestrator.hosting.host_lobby import HostLobby, awaited_after_restore
 from orchestrator.hosting.host_site import inspect_folder, prepare_site
 from orchestrator.hosting.life import events as life
-from orchestrator.hosting.life.driver import LifeDriver, logging_failures
+from orchestrator.hosting.life.driver import LifeDriver
 from orchestrator.hosting.life.events import Present
 from orchestrator.hosting.life.goals import Goal, HostRequest, Refusal, next_goal
 from orchestrator.hosting.life.host_life import HostLife
@@ -61,6 +61,7 @@ from orchestrator.hosting.versions.version_data import (
     data_name,
     text_hash,
 )
+from orchestrator.joining.clock import logging_failures
 from orchestrator.planning.offers import Shortfall
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.report import check_report_folder, report_folder

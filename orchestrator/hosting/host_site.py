@@ -35,10 +35,11 @@ from orchestrator.hosting.versions.version_data import (
     drop_old_data,
     with_version_data,
 )
+from orchestrator.joining.role import StartOverError
 from orchestrator.trustee.stored_runs import StoredRuns
 
 
-class SucceededError(ConfigError):
+class SucceededError(ConfigError, StartOverError):
     """The machine of a former host can only be a guest."""
 
 

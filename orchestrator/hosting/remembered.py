@@ -18,6 +18,7 @@ from orchestrator.config.given import from_file
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.backup import COMMAND, HOST_CONFIG, HOST_FILES
 from orchestrator.hosting.folder.host_record import FILE
+from orchestrator.joining.last_join import last_join
 
 SOURCES = {"data.source", "data.mix"}
 _SETTINGS = TypeAdapter(dict[str, Any])
@@ -85,6 +86,8 @@ class RememberedHost:
 def remembered_join(run_id: str, settings: Sequence[str]) -> tuple[str, list[str]]:
     """Return the ticket with which this machine takes part in a club, and its settings. Raises ConfigError.
 
+    If it is a guest of no such club, return the ticket or the public line of the run that it has joined last.
+
     Args:
         run_id: of the club, or `club/Ada`. It may be empty if this machine is a guest of only one.
         settings: as `key=value`. They replace the remembered ones with the same keys.
@@ -94,11 +97,15 @@ def remembered_join(run_id: str, settings: Sequence[str]) -> tuple[str, list[str
     if len(guests) > 1:
         choices = (shlex.join(["tessera", "join", f"{one.parent.name}/{one.name}"]) for one in guests)
         raise ConfigError(f"This machine is in several clubs. Choose one: `{'` or `'.join(choices)}`.")
-    if not guests and any(words[:1] == ["host"] for words in commands.values()):
+    words = next(iter(guests.values()), None) or last_join(run_id)
+    if not words and any(command[:1] == ["host"] for command in commands.values()):
         raise ConfigError("This machine is the club's host, and `tessera host` starts it.")
-    if not guests:
-        raise ConfigError("This machine has not joined a club yet. Paste the whole command that you were sent.")
-    _, ticket, *earlier = next(iter(guests.values()))
+    if not words:
+        raise ConfigError(
+            "This machine has not joined a club yet, nor another run. Paste the whole command that you were sent, or "
+            "the one on the run's page."
+        )
+    _, ticket, *earlier = words
     keys = {one.partition("=")[0] for one in settings}
     return ticket, [*(one for one in earlier if one.partition("=")[0] not in keys), *settings]
 

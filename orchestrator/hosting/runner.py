@@ -1,19 +1,12 @@
-"""The one loop around the state machines, for `tessera host`, `tessera join`, `tessera.host` and the simulation.
-
-A command takes part in one run. For the next one it starts again, since Ray cannot be started twice in one process.
-"""
+"""`tessera host` and `tessera join` for a club: makes the role of this machine, and hands it to the one runner."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
-from pathlib import Path
-from typing import Protocol
+from collections.abc import Sequence
 
 from rich.console import Console
 
-from actors.limits.allowance import Allowance
 from actors.transport.security.identity import chain_as_der
 from actors.transport.security.vouchers import Voucher
 from orchestrator.config.loading import as_settings
@@ -22,80 +15,19 @@ from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.hosting.folder.host_record import FILE, Training
 from orchestrator.hosting.guest import HOSTED, GuestCommand
 from orchestrator.hosting.host import HostCommand, HostOptions, replace_command
-from orchestrator.hosting.host_site import SucceededError
-from orchestrator.hosting.life.events import RunEnded
 from orchestrator.hosting.succession import is_succeeded
-from orchestrator.hosting.system import CommandSystem, Run
+from orchestrator.hosting.system import CommandSystem
 from orchestrator.joining.background import Waiting
+from orchestrator.joining.role import Role as Role
+from orchestrator.joining.runner import take_part as take_part
+from orchestrator.joining.runner import take_part_in_locked as take_part_in_locked
 from orchestrator.joining.ticket_config import prepare
-from orchestrator.run.local.join_lock import only_join
 from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.run_settings import flat
 from orchestrator.run.participants.tickets import Ticket
 
 OF_A_MACHINE = ("local.", "limits.", "telemetry.", "serve.listen", "serve.lan", "model.pretrained")
 """The settings of a former host that its machine keeps as a guest."""
-
-
-class Role(Protocol):
-    """`HostCommand` or `GuestCommand`: carries out the effects of its state machine."""
-
-    def site(self) -> AbstractContextManager[RunConfig]:
-        """Wait until a run can start, and yield its config."""
-
-    def watching(self, stop: Callable[[], None], steps: Callable[[], int]) -> AbstractContextManager[None]:
-        """Do the member's duties beside the block, and call `stop` if the club turns out to be in another run."""
-
-    def ended(self, end: RunEnded) -> bool:
-        """Store how the run has ended, and return whether the command has to start again."""
-
-
-def take_part(
-    kind: str, folder: Path, own: RunConfig, role: Callable[[Waiting], Role], console: Console, system: CommandSystem
-) -> int:
-    """Lock a member's folder, wait for the club's run, take part until it ends here, and return the exit code.
-
-    `host` and `join` below call it, for the commands, the API and the simulation alike. One call is one run. If the
-    club goes on with another, `system.ended` starts the command again and this does not return. So whatever the next
-    run needs has to be in the folder by then.
-
-    Raises ConfigError if another command has the folder, other ValueErrors and OSError, and KeyboardInterrupt while it
-    waits.
-
-    Args:
-        kind: `host` or `join`.
-        folder: the member's state directory for this club.
-        own: has the settings of this machine.
-        role: makes the host's or the guest's side, once the folder is locked and work is allowed.
-        console: gets what the person is told.
-        system: this machine's clock, network, threads and participants.
-    """
-    with only_join(folder, by_user=not system.is_restarted) as note:
-        if not system.is_restarted:
-            system.check_machine(own, console, is_guest=kind == "join")
-        return take_part_in_locked(kind, Waiting(folder, note, console, system.clock.sleep), own, role, system)
-
-
-def take_part_in_locked(
-    kind: str, waiting: Waiting, own: RunConfig, role: Callable[[Waiting], Role], system: CommandSystem
-) -> int:
-    """The same for a caller that has locked the folder."""
-    with system.command(waiting.folder, own, waiting.console):
-        waiting.until_allowed(Allowance(own.limits, waiting.folder))
-        end, restarts = _one_run(kind, role(waiting), waiting.console, system)
-    return system.ended(waiting.folder, end, waiting.console, restarts=restarts)
-
-
-def _one_run(kind: str, member: Role, console: Console, system: CommandSystem) -> tuple[RunEnded, bool]:
-    try:
-        with member.site() as config:
-            run: Run = system.run(kind, config, console)
-            with member.watching(run.stop, lambda: run.steps):
-                end = run.until_ended(config)
-    except SucceededError:  # this machine starts again as a guest
-        return RunEnded("stopped"), True
-    is_unservable = end.outcome == "finished" and bool(config.model.block)
-    return end, member.ended(end) and not is_unservable
 
 
 def host(

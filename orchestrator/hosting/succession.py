@@ -25,11 +25,11 @@ from orchestrator.hosting.folder.host_record import FILE, REVOKED, TICKETS, Trai
 from orchestrator.hosting.folder.settings import asked_settings, is_in_recipe
 from orchestrator.hosting.folder.start import end_command
 from orchestrator.hosting.formats.charters import install_succession
-from orchestrator.hosting.life.driver import logging_failures
 from orchestrator.hosting.log.club_log import upgrade_sentence
 from orchestrator.hosting.network.port import bound_host, with_port
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.system import SYSTEM, System
+from orchestrator.joining.clock import logging_failures
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.run_settings import SOURCE
 

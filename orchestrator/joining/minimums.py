@@ -73,6 +73,17 @@ def shortfalls(config: RunConfig, terms: Terms, machine: Machine) -> Iterator[st
         )
 
 
+def costs(config: RunConfig, terms: Terms) -> str:
+    """Return what taking part costs this machine, and how to limit it; empty if the run does not say."""
+    if not terms.gb_per_day:
+        return ""
+    traffic = f"sends and receives up to about {size(terms.gb_per_day * 1e9)} a day each"
+    disk = f", and keeps {size(terms.disk_gb * 1e9)} on its disk" if terms.disk_gb else ""
+    if config.limits.gb_per_day:
+        return f"A machine in this run {traffic}{disk}. This one stops at {config.limits.gb_per_day:g} GB a day."
+    return f"A machine in this run {traffic}{disk}. --gb-per-day, --hours and --up limit that."
+
+
 def _least_shortage(config: RunConfig, free: FreeMemory) -> Shortage | None:
     if config.local.ignore_memory_estimate:
         return None

@@ -28,7 +28,10 @@ def end_with_terminal() -> None:
 
 @contextlib.contextmanager
 def sigterm_raises() -> Iterator[None]:
-    """Raise TerminatedError on SIGTERM."""
+    """Raise TerminatedError on SIGTERM. Only the main thread gets signals, so in any other this does nothing."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
     previous = signal.getsignal(signal.SIGTERM)
     install_sigterm_handler()
     try:

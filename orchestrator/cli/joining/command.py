@@ -41,12 +41,6 @@ def join_command(options: argparse.Namespace, console: Console) -> int:
         if text:  # argparse has taken the first setting for the ticket
             settings.insert(len(given), text)
         text = read_ticket(ticket_file)
-    if is_public_line(text):
-        from orchestrator.cli.joining.contributor import contribute
-
-        return contribute(PublicLine.decode(text), name, account, settings, how, console, options.allow_block)
-    if name or account:
-        raise ConfigError("--name and --account are for a public line. A ticket has its name already.")
     if _SETTING.match(text):
         settings.insert(len(given), text)
         text = ""
@@ -54,6 +48,12 @@ def join_command(options: argparse.Namespace, console: Console) -> int:
         from orchestrator.hosting.remembered import remembered_join
 
         text, settings = remembered_join(text, settings)
+    if is_public_line(text):
+        from orchestrator.cli.joining.contributor import contribute
+
+        return contribute(PublicLine.decode(text), name, account, settings, how, console, options.allow_block)
+    if name or account:
+        raise ConfigError("--name and --account are for a public line. A ticket has its name already.")
     public = options.command_line.replace(text, "TICKET")  # users share their reports
     ticket = Ticket.decode(text, is_renewed)
     with contextlib.suppress(OSError):

@@ -10,11 +10,11 @@ from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
 from actors.participant.storage.participant_folder import LOCK
 from checkpoint.sealing.charter import Charter
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.hosting.folder.clock import CLOCK, Clock
 from orchestrator.hosting.folder.stored_state import RESTORED, last_members
 from orchestrator.hosting.formats.charters import trustee_name, with_charter
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import Version, is_worse, loss_before, version_of
+from orchestrator.joining.clock import CLOCK, Clock
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.local.run_claim import is_locked
 from orchestrator.telemetry.incidents.incident import names

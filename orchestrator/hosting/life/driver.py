@@ -2,58 +2,22 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
-from typing import ParamSpec, Protocol
+from functools import partial
+from typing import Protocol
 
+from checkpoint.compat.moved import moved_name
 from orchestrator.hosting.life.events import Effect, Event
+from orchestrator.joining.clock import repeating
 
 log = logging.getLogger("tessera.hosting")
-Given = ParamSpec("Given")
 TICK_S = 1.0
-JOIN_S = 6.0
-"""A thread that has not ended after this time waits for an address that does not answer."""
 Repeat = Callable[[Callable[[], object], float, str], AbstractContextManager[None]]
 """A function with the arguments of `repeating`."""
-
-
-def logging_failures(work: Callable[Given, object], name: str) -> Callable[Given, None]:
-    """Return `work` with its OSError and ValueError logged, each once. A later call may succeed."""
-    problem = ""
-
-    def logged(*given: Given.args, **options: Given.kwargs) -> None:
-        nonlocal problem
-        try:
-            work(*given, **options)
-        except (OSError, ValueError) as error:
-            if str(error) != problem:
-                log.warning("The club's %s cannot be followed now: %s", name, error)
-            problem = str(error)
-
-    return logged
-
-
-@contextlib.contextmanager
-def repeating(work: Callable[[], object], every_s: float, name: str) -> Iterator[None]:
-    """Call `work` again and again in a thread while the block lasts; see `logging_failures`."""
-    is_over = threading.Event()
-    logged = logging_failures(work, name)
-
-    def repeat() -> None:
-        while not is_over.wait(every_s):
-            logged()
-
-    thread = threading.Thread(target=repeat, name=name, daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        is_over.set()
-        thread.join(JOIN_S)
 
 
 class Life(Protocol):
@@ -98,3 +62,6 @@ class LifeDriver:
                 self.tell(event)
 
         return repeat(watch, TICK_S, "notices")
+
+
+__getattr__ = partial(moved_name, __name__)

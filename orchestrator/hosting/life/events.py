@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from orchestrator.hosting.folder.stored_state import StoredState
 from orchestrator.hosting.formats.notice import Application, Notice
 from orchestrator.hosting.life.goals import Goal
+from orchestrator.joining.role import RunEnded as RunEnded
 from orchestrator.planning.offers import Shortfall
 
 Present = Mapping[str, Application]
@@ -39,20 +40,6 @@ class Derived:
 
     notice: Notice
     signed: bytes
-
-
-@dataclass(frozen=True)
-class RunEnded:
-    """The run of `StartRun` has ended on this machine."""
-
-    outcome: str
-    """`finished`, `stopped` or `failed`."""
-    is_interrupted: bool = False
-    """Whether the machine's person, or its shutdown, has ended the command."""
-    damaged: str = ""
-    """The folder of the checkpoint for lack of which the run has failed."""
-    failure: str = ""
-    """Why a guest's run has failed before it has committed any step."""
 
 
 @dataclass(frozen=True)

@@ -9,11 +9,11 @@ import threading
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Self
 
 from actors.keeping.courier import MAIL, PostOffice, read_call
 from actors.messaging.receiver import Receiver
 from actors.participant.storage.state_dir import CORRECTION, CORRECTIONS, HEARD, mail_folder, removed_machines
+from actors.transport.connections.listener_thread import ListenerThread
 from actors.transport.connections.profile import PROFILES
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.tcp import TcpTransport
@@ -22,11 +22,11 @@ from checkpoint.compat.moved import deprecated
 from checkpoint.format.names import PARTICIPANT_NAME
 from checkpoint.sealing.charter import Charter
 from checkpoint.sealing.keys import PublicKey
-from orchestrator.hosting.folder.clock import CLOCK, Clock
 from orchestrator.hosting.folder.host_record import Training
 from orchestrator.hosting.formats.notice import Application, Correction, Notice, store_notice
 from orchestrator.hosting.life import events as life
 from orchestrator.hosting.life.events import Present as Present
+from orchestrator.joining.clock import CLOCK, Clock
 from orchestrator.planning.offers import Shortfall
 
 log = logging.getLogger("tessera.hosting")
@@ -95,7 +95,7 @@ class Lobby:
         return name in self.revoked or name.partition("_")[0] in self.revoked
 
 
-class LobbyPort:
+class LobbyPort(ListenerThread):
     """Listens at the training's port, in a thread, while the block lasts. Entering it raises OSError.
 
     Args:
@@ -109,6 +109,7 @@ class LobbyPort:
     def __init__(
         self, training: Training, host: str, signed: bytes, charters: Sequence[Charter] = (), clock: Clock = CLOCK
     ) -> None:
+        super().__init__("lobby")
         self._clock = clock
         self._entry = 0
         """The number of the log entry with the notice that names the run's founders; 0 if there is none."""
@@ -127,24 +128,7 @@ class LobbyPort:
         self._news: dict[str, life.Event] = {}
         """The newest event of each peer, so that no peer can fill the host's memory."""
         self._present: Present | None = None
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="lobby", daemon=True)
         self._transport: TcpTransport | None = None
-
-    def __enter__(self) -> Self:
-        self._thread.start()
-        try:
-            asyncio.run_coroutine_threadsafe(self._listen(), self._loop).result()
-        except BaseException:
-            self.__exit__()
-            raise
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        asyncio.run_coroutine_threadsafe(self._close(), self._loop).result()
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
-        self._loop.close()
 
     async def _listen(self) -> None:
         training = self._training
@@ -157,13 +141,9 @@ class LobbyPort:
         for relay in training.relays:
             transport.listen_at_relay(relay)
 
-    async def _close(self) -> None:
+    async def _stop_listening(self) -> None:
         if self._transport is not None:
             await self._transport.close()
-        left = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in left:
-            task.cancel()
-        await asyncio.gather(*left, return_exceptions=True)
 
     def answer(self, peer_id: str, request: bytes) -> bytes:
         """Return what an authenticated member gets for a request."""

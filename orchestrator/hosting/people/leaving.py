@@ -15,11 +15,11 @@ from checkpoint.sealing.charter import Charter
 from checkpoint.sealing.resealing import has_trustees_of
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.folder.clock import CLOCK, Clock
 from orchestrator.hosting.folder.club_folder import ClubFolder, club_named
 from orchestrator.hosting.folder.start import end_command
 from orchestrator.hosting.formats.versions import pinned_checkpoints
 from orchestrator.hosting.people.governance import Governance
+from orchestrator.joining.clock import CLOCK, Clock
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.trustee.members import FURTHER_MACHINE
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 import socket
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
@@ -24,6 +25,20 @@ class NoDoorError(Exception):
     """No door of the run answers. The message says why."""
 
 
+def exchange_over_tcp(door: str, request: bytes, padding: int) -> bytes:
+    """Send a request's frame and its padding to a door, and return the answer. Raises OSError and ValueError."""
+    with socket.create_connection(split_address(door), TIMEOUT_S) as connection:
+        deadline = time.monotonic() + TIMEOUT_S * (7 if padding else 2)
+        connection.sendall(request)
+        if padding and _read(connection, 1, deadline) == b"\1":
+            connection.settimeout(deadline - time.monotonic())
+            connection.sendall(secrets.token_bytes(padding))
+        length = int.from_bytes(_read(connection, 4, deadline), "big")
+        if length > MAX_ANSWER_BYTES:
+            raise ValueError("what answers there is no door")
+        return _read(connection, length, deadline)
+
+
 @dataclass
 class DoorClient:
     """Asks the door that has answered last, since each has a queue of its own, and the others if it is silent."""
@@ -34,6 +49,8 @@ class DoorClient:
     machine: Identity
     door: str = ""
     """The address that is asked first. Without one, the machine's key chooses it, which spreads the machines."""
+    exchange: Callable[[str, bytes, int], bytes] = exchange_over_tcp
+    """How a request reaches a door. The simulation hands in its own."""
 
     def ask(self, wants: Literal["terms", "ticket", "news"], padding: int = 0) -> Answer:
         """Return a door's answer. Raises NoDoorError."""
@@ -71,16 +88,8 @@ class DoorClient:
             padding=padding,
         )
         body = request.model_dump_json().encode()
-        with socket.create_connection(split_address(door), TIMEOUT_S) as connection:
-            deadline = time.monotonic() + TIMEOUT_S * (7 if padding else 2)
-            connection.sendall(frame(body, self.account.sign(REQUEST + body)))
-            if padding and _read(connection, 1, deadline) == b"\1":
-                connection.settimeout(deadline - time.monotonic())
-                connection.sendall(secrets.token_bytes(padding))
-            length = int.from_bytes(_read(connection, 4, deadline), "big")
-            if length > MAX_ANSWER_BYTES:
-                raise ValueError("what answers there is no door")
-            return read_answer(_read(connection, length, deadline), self.line.owner, request.nonce)
+        answer = self.exchange(door, frame(body, self.account.sign(REQUEST + body)), padding)
+        return read_answer(answer, self.line.owner, request.nonce)
 
 
 def _read(connection: socket.socket, size: int, deadline: float) -> bytes:

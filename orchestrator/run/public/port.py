@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import threading
 from collections import Counter
 from collections.abc import Callable
-from typing import Self
 
 from actors.transport.connections.acceptor import FairPlaces, FairRate, MemberSources, source_of
+from actors.transport.connections.listener_thread import ListenerThread
 from orchestrator.run.public.messages import MAX_REQUEST_BYTES, Request, read_request
 
 log = logging.getLogger("tessera.door")
@@ -27,36 +26,19 @@ Respond = Callable[[Request, str, float], bytes]
 """Takes a request, its source and its measured uplink in Mbit/s, and returns the frame of the answer."""
 
 
-class DoorPort:
+class DoorPort(ListenerThread):
     """Listens in a thread while the block lasts, and calls `respond` there. Entering it raises OSError."""
 
     def __init__(self, host: str, port: int, respond: Respond) -> None:
+        super().__init__("door")
         self._address = host, port
         self._respond = respond
         self._rate = FairRate(REQUESTS_PER_S, MemberSources())
         self._places = FairPlaces[asyncio.StreamWriter](MAX_CONNECTIONS, MemberSources())
         self._measured: set[str] = set()
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="door", daemon=True)
         self._server: asyncio.Server | None = None
         self.refused: Counter[str] = Counter()
         """The connections that got no answer, by reason."""
-
-    def __enter__(self) -> Self:
-        self._thread.start()
-        try:
-            listening = asyncio.start_server(self._serve, *self._address, limit=CHUNK)
-            self._server = asyncio.run_coroutine_threadsafe(listening, self._loop).result()
-        except BaseException:
-            self.__exit__()
-            raise
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        asyncio.run_coroutine_threadsafe(self._close(), self._loop).result()
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
-        self._loop.close()
 
     @property
     def port(self) -> int:
@@ -64,13 +46,12 @@ class DoorPort:
         assert self._server is not None
         return int(self._server.sockets[0].getsockname()[1])
 
-    async def _close(self) -> None:
+    async def _listen(self) -> None:
+        self._server = await asyncio.start_server(self._serve, *self._address, limit=CHUNK)
+
+    async def _stop_listening(self) -> None:
         if self._server is not None:
             self._server.close()
-        left = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in left:
-            task.cancel()
-        await asyncio.gather(*left, return_exceptions=True)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer = writer.get_extra_info("peername")

@@ -15,12 +15,12 @@ from actors.interface.config import MeshConfig
 from checkpoint.sealing.charter import Charter
 from orchestrator.config.run_config import RunConfig
 from orchestrator.doctor.greeting import Greeter
-from orchestrator.hosting.folder.clock import Clock
 from orchestrator.hosting.folder.host_record import Training
 from orchestrator.hosting.life.events import RunEnded
 from orchestrator.hosting.network.asking import Network, Result
 from orchestrator.hosting.network.lobby import LobbyPort
 from orchestrator.hosting.system import CommandSystem, Run
+from orchestrator.joining.clock import Clock
 from orchestrator.joining.ticket_config import joining_config
 from orchestrator.planning.offers import Offer
 from orchestrator.run.driver import EXIT_CODES

@@ -1,0 +1,123 @@
+"""A contributor's waits at the doors of an open run: for its terms, and for a ticket."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Literal
+
+from orchestrator.config.run_config import ConfigError
+from orchestrator.joining.background import Waiting
+from orchestrator.joining.clock import Clock
+from orchestrator.output.files import write_atomic
+from orchestrator.run.public.client import DoorClient, NoDoorError
+from orchestrator.run.public.door import ask_again_s
+from orchestrator.run.public.messages import Answer, Terms
+from orchestrator.telemetry.format.text import duration
+from orchestrator.telemetry.terminal.contributor import Standing
+
+RETRY_S = 10.0
+"""The seconds between two requests while no door answers."""
+MAX_SILENCE_S = 14 * 86400.0
+LOW_RATES = 4
+MEASUREMENTS = 24
+"""An uplink is too slow after `LOW_RATES`. Without any rate it counts as enough: others could keep a door busy."""
+LAST_DOOR = "door"
+"""The file that names the door in whose queue this machine stands."""
+MAX_TEXT = 500
+
+
+class RunFinishedError(Exception):
+    """The run has trained its last step."""
+
+
+class DoorQueue:
+    """Asks a run's doors, however long they are closed.
+
+    Its waits raise RunFinishedError, ConfigError if the run refuses this machine for good, and KeyboardInterrupt.
+    """
+
+    def __init__(self, client: DoorClient, waiting: Waiting, clock: Clock) -> None:
+        self.client = client
+        self._run_id = client.line.run_id
+        self._waiting = waiting
+        self._clock = clock
+        with contextlib.suppress(OSError):
+            client.door = (waiting.folder / LAST_DOOR).read_text()
+
+    def terms(self) -> Terms:
+        """Wait for the run's minimums and settings."""
+        while (terms := self._ask("terms").terms) is None:
+            self._waiting.wait("the run has not named its terms yet", RETRY_S)
+        return terms
+
+    def uplink_mbps(self, least: float) -> float:
+        """Return the best of a few rates, since other traffic only lowers them; 0 if no door has time to measure."""
+        rates: list[float] = []
+        for attempt in range(MEASUREMENTS):
+            if attempt:
+                self._waiting.wait("it measures its uplink again", RETRY_S / 2)
+                self._ask("news")
+            with contextlib.suppress(NoDoorError):
+                rates += filter(None, [self.client.uplink_mbps()])
+            if max(rates, default=0.0) >= least or len(rates) >= LOW_RATES:
+                break
+        return max(rates, default=0.0)
+
+    def admission(self) -> Answer:
+        """Stand in the queue, and return the answer with a ticket."""
+        place = 0
+        reason = ""
+        while not (answer := self._ask("ticket")).ticket:
+            if answer.place != place:  # the estimate changes with every answer, and would fill the terminal
+                place = answer.place
+                reason = f"it is number {place:,} in the queue, and the wait may be about {duration(answer.wait_s)}"
+                write_atomic(self._waiting.folder / LAST_DOOR, self.client.door)
+            self._waiting.wait(reason, ask_again_s(place))
+        self._waiting.note("")
+        return answer
+
+    def is_resumed(self, start: str) -> bool:
+        """Ask once for news, and return whether the run has another start than this one. It never waits or raises."""
+        try:
+            answer = self.client.ask("news")
+        except NoDoorError:
+            return False
+        self._keep_standing(answer)
+        return answer.start not in ("", start)
+
+    def _ask(self, wants: Literal["terms", "ticket", "news"]) -> Answer:
+        """Return an answer that is no refusal."""
+        heard_at = self._clock.monotonic()
+        while True:
+            try:
+                answer = self.client.ask(wants)
+            except NoDoorError as error:
+                if self._clock.monotonic() - heard_at > MAX_SILENCE_S:
+                    raise ConfigError(f"Run {self._run_id} has not answered for two weeks ({error}).") from None
+                self._waiting.wait(f"run {self._run_id} does not answer ({error})", RETRY_S)
+                continue
+            heard_at = self._clock.monotonic()
+            self._keep_standing(answer)
+            if answer.finished:
+                raise RunFinishedError
+            if answer.final:
+                raise ConfigError(f"Run {self._run_id} does not take this machine: {_printable(answer.refusal)}.")
+            if not answer.refusal:
+                return answer
+            self._waiting.wait(_printable(answer.refusal), RETRY_S)
+
+    def _keep_standing(self, answer: Answer) -> None:
+        """Store what an answer says of credit and page. A door that has not counted yet takes nothing away."""
+        known = Standing.read(self._waiting.folder)
+        page = _printable(answer.page) or known.page
+        if answer.ranked:
+            standing = Standing(answer.credit, answer.rank, answer.ranked, page)
+        else:
+            standing = Standing(known.credit, known.rank, known.ranked, page)
+        if standing != known:
+            with contextlib.suppress(OSError):  # the next answer has it again
+                standing.write(self._waiting.folder)
+
+
+def _printable(text: str) -> str:
+    return "".join(filter(str.isprintable, text[:MAX_TEXT]))
