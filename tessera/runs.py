@@ -22,6 +22,7 @@ from orchestrator.config.checks import check_not_emulated
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.final_checkpoint import final_commit, has_store, why_not_saved
 from orchestrator.run.local.local_cluster import use_token
+from orchestrator.run.local.orphans import orphaned_run
 from orchestrator.run.local.sleep import kept_awake
 from tessera.callbacks import CallbackList, Event, Result, Step
 from tessera.registry import named_callback
@@ -69,8 +70,12 @@ def run(
         code = run_reference_command(config, command_line, console, watcher.watch, routes)
     else:
         starts_cluster = command != "train" and not (config.ray.address or os.environ.get("RAY_ADDRESS"))
+        # Ray reads its token when it is imported.
+        orphan = orphaned_run(config)
+        if orphan is not None and (starts_cluster or "RAY_AUTH_TOKEN" not in os.environ):
+            orphan.prepare_connection()
         if starts_cluster:
-            use_token()  # before Ray is imported
+            use_token()
         from orchestrator.run import driver
 
         with kept_awake(console.print) if starts_cluster else contextlib.nullcontext():

@@ -259,3 +259,5 @@ class MeshStatus:
     """In an open run: those that are present, and those that are convicted."""
     revoked: tuple[str, ...] = ()
     """In an open run: the names that the owner has revoked."""
+    without_driver_s: float = 0.0
+    """The seconds since a driver has last polled the observer; 0 while it has one."""

@@ -44,12 +44,14 @@ class Allowance:
     Args:
         limits: of this machine.
         folder: of the run on this machine, which keeps what was sent today; None to keep nothing.
+        always_counts: keep the day's traffic also without a limit on it, for its owner to see.
     """
 
     limits: LimitsConfig
     folder: Path | None
     _counted: int = 0
     """Bytes that `spend` has counted already."""
+    always_counts: bool = False
 
     def reason(self, now: datetime) -> str:
         """Return why this participant may not work at this local time; empty if it may."""
@@ -62,20 +64,20 @@ class Allowance:
             inside = begin <= now.hour < end if begin < end else now.hour >= begin or now.hour < end
             if not inside:
                 return f"it works from {begin} to {end} o'clock only"
-        if self.limits.gb_per_day and self._sent(now) >= self.limits.gb_per_day * 1e9:
+        if self.limits.gb_per_day and self.sent_today(now) >= self.limits.gb_per_day * 1e9:
             return f"it has sent {self.limits.gb_per_day:g} GB today"
         return ""
 
     def spend(self, now: datetime, sent: int) -> None:
         """Count what this process has sent so far, in bytes. Raises OSError if it cannot be written."""
-        if self.folder is None or not self.limits.gb_per_day or sent == self._counted:
+        if self.folder is None or not (self.limits.gb_per_day or self.always_counts) or sent == self._counted:
             return
-        total = self._sent(now) + sent - self._counted
+        total = self.sent_today(now) + sent - self._counted
         with atomic_write(self.folder / USAGE, 0o644) as file:
             file.write(json.dumps({"day": f"{now:%Y-%m-%d}", "sent": total}).encode())
         self._counted = sent
 
-    def _sent(self, now: datetime) -> int:
+    def sent_today(self, now: datetime) -> int:
         """Return the bytes that were sent today, also by earlier processes. A damaged file counts as nothing."""
         try:
             usage = json.loads((self.folder / USAGE).read_text()) if self.folder is not None else {}

@@ -197,6 +197,10 @@ class MeshActor:
         """Return the run's config as YAML, for tickets."""
         return self._spec.config_text
 
+    def spec(self) -> ParticipantSpec:
+        """Return what this participant was created with, for a driver that takes the place of its first one."""
+        return self._spec
+
     def audit(self) -> dict[str, Any]:
         """Deprecated: see `ParticipantProcess.audit`."""
         return dict(self._wait(self._process.audit()))

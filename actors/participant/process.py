@@ -49,6 +49,7 @@ from actors.shards.memory_fit import free_memory, stage_capacity
 from actors.shards.processors import shared_device
 from actors.shards.ray_group import RayShardGroup, ShardRoom
 from actors.steps.consensus.change_order import ChangeOrder
+from actors.steps.consensus.contributors import MachineName
 from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.consensus.pardon import Pardon
@@ -299,7 +300,8 @@ class ParticipantProcess:
             self._tasks.append(asyncio.create_task(self._follow_into_lan(runtime)))
         if self._spec.preemption_notice != "none":
             self._tasks.append(asyncio.create_task(self._leave_on_notice()))
-        allowance = Allowance(spec.limits, self._folder.path.parent)
+        is_contributor = MachineName.parse(spec.name) is not None
+        allowance = Allowance(spec.limits, self._folder.path.parent, always_counts=is_contributor)
         self._tasks.append(asyncio.create_task(keep_limits(allowance, self._sent_bytes, self.leave)))
         if self._uploads is not None and self._own_mbps and "://" in spec.checkpoint.url:
             self._tasks.append(asyncio.create_task(share_uplink(self._uploads, _opened(self._tcp).charge_uplink)))
@@ -428,7 +430,8 @@ class ParticipantProcess:
 
     def status(self) -> MeshStatus:
         """Return what `tessera status` prints."""
-        return replace(_opened(self._runtime).status(), authority=self._authority)
+        unwatched_s = time.monotonic() - self._polled_at if self._driver_is_gone else 0.0
+        return replace(_opened(self._runtime).status(), authority=self._authority, without_driver_s=unwatched_s)
 
     def stop(self, reason: str, *, save: bool = False, failed: bool = False) -> bool:
         """End the whole run; see `ParticipantRuntime.stop`. Returns False for a guest, which may not."""

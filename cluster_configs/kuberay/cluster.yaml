@@ -1,6 +1,6 @@
 # A Ray cluster for Tessera on Kubernetes: a head, and a worker with one GPU for each participant.
 #
-#   kubectl apply -f cluster_configs/kuberay/cluster.yaml
+#   kubectl apply -f cluster_configs/kuberay/state.yaml -f cluster_configs/kuberay/cluster.yaml
 #
 # It needs the KubeRay operator 1.6 or newer, and the image of ../Dockerfile, under a name that the cluster can pull.
 apiVersion: ray.io/v1
@@ -25,11 +25,17 @@ spec:
           runAsUser: 1000
           runAsGroup: 100
           fsGroup: 100
+          fsGroupChangePolicy: OnRootMismatch # otherwise each mount would open the keys to the group
           seccompProfile:
             type: RuntimeDefault
         containers:
           - name: ray-head
             image: tessera:ray2.61.0-cpu
+            env:
+              - {name: XDG_STATE_HOME, value: /home/ray/state}
+            volumeMounts: # keys and reports outlive the pod
+              - {name: state, mountPath: /home/ray/state, subPath: state}
+              - {name: state, mountPath: /home/ray/tessera, subPath: reports}
             envFrom: &bucket # the key for checkpoint.url; see docs/howto/kubernetes.md
               - secretRef: {name: tessera-bucket, optional: true}
             securityContext: &no-privileges
@@ -40,10 +46,14 @@ spec:
               - {name: gcs-server, containerPort: 6379}
               - {name: dashboard, containerPort: 8265}
               - {name: client, containerPort: 10001}
+              - {name: door, containerPort: 7480} # of an open run; see door.yaml
               - {name: metrics, containerPort: 8080}
             resources:
               requests: {cpu: "2", memory: 8Gi}
               limits: {memory: 8Gi}
+        volumes:
+          - name: state
+            persistentVolumeClaim: {claimName: tessera-state}
   workerGroupSpecs:
     - groupName: gpu
       # One for each participant: layout.stages x layout.replicas. Workers that are added later do not join a run.

@@ -5,19 +5,25 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
+import os
 import sys
 import time
 from collections.abc import Sequence
 
-from rich.console import Console
+from rich.console import Console, Group, RenderableType
 from rich.live import Live
+from rich.text import Text
 
 from actors.interface.status import MeshStatus
-from orchestrator.config.run_config import ConfigError
+from orchestrator.config.loading import from_yaml
+from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.output.standard_streams import has_reader
 from orchestrator.run.local.active_runs import find_run
 from orchestrator.run.local.join_lock import RunningJoin, present_joins, waiting_joins
+from orchestrator.run.local.orphans import command_settings
 from orchestrator.run.run_connection import RunConnection, connect
+from orchestrator.telemetry.incidents.incident import about
+from orchestrator.telemetry.terminal.contributor import standing_line
 from orchestrator.telemetry.terminal.mesh_map import render_status, status_json
 
 WATCH_INTERVAL_S = 1.0
@@ -29,7 +35,7 @@ def show_status(
     """Print the status of a run, once or every second until the run ends; return the exit code.
 
     Args:
-        run_id: empty for the newest run.
+        run_id: empty for the newest run. With the URL of a public page, the exit code says whether the run is healthy.
         address: of the run's Ray cluster; empty to look it up by the run id.
         via: name of the participant to ask; empty for the first one that answers.
         as_json: print JSON instead of tables.
@@ -39,9 +45,16 @@ def show_status(
 
     Raises ConfigError if the run cannot be reached.
     """
+    if _may_be_page(run_id):
+        from orchestrator.public_page.health import is_page, page_status
+
+        if is_page(run_id):
+            return page_status(run_id, console, as_json)
     joins = [] if address else present_joins(run_id)
     for one in () if address or as_json else waiting_joins(run_id):
         console.print(one.sentence, highlight=False, markup=False, soft_wrap=True)
+    for line in filter(None, (standing_line(join.folder) for join in joins if not as_json)):
+        console.print(line, highlight=False, markup=False, soft_wrap=True)
     asked = run_id
     try:
         asked = find_run(run_id, address)[1] if joins else run_id
@@ -52,6 +65,11 @@ def show_status(
             raise
         _show_joins(joins, as_json=as_json)
     return 0
+
+
+def _may_be_page(text: str) -> bool:
+    """A run id needs none of the page's modules, which take a second to load."""
+    return "/" in text or os.path.exists(text)
 
 
 def _show_joins(joins: Sequence[RunningJoin], *, as_json: bool) -> None:
@@ -73,7 +91,38 @@ def _show(run_id: str, address: str, via: str, *, as_json: bool, watch: bool, co
             sys.stdout.write(json.dumps(status_json(_status(connection)), indent=1) + "\n")
         else:
             status = _status(connection)
-            console.print(render_status(status, is_plain=status.hosted and not verbose))
+            console.print(_picture(connection, status, verbose=verbose))
+
+
+def _picture(connection: RunConnection, status: MeshStatus, *, verbose: bool) -> RenderableType:
+    tables = render_status(status, is_plain=status.hosted and not verbose)
+    if not status.without_driver_s or status.phase in ("finished", "failed", "stopped"):
+        return tables
+    warning = missing_without_driver(from_yaml(connection.config_text()), status.without_driver_s)
+    return Group(tables, Text(warning, "yellow"))
+
+
+def missing_without_driver(config: RunConfig, seconds: float) -> str:
+    """Say what a run lacks while this site has no driver, and how to bring that back."""
+    text = f"This site has had no driver for {about(seconds)}. The run goes on"
+    if config.site.returns:
+        return f"{text}."
+    losses = {
+        "nobody can join through its door": bool(config.layout.reserved_stages),
+        "the public page is not updated": bool(config.public.page),
+        "no evaluation runs": bool(config.telemetry.eval_tasks),
+        "no trustee here answers for a rollback": config.checkpoint.is_sealed,
+        "its API does not answer": config.serve.answers,
+        "wandb gets no curves": config.telemetry.wandb != "disabled",
+    }
+    missing = [loss for loss, applies in losses.items() if applies]
+    if len(missing) > 1:
+        text += f", but {', '.join(missing[:-1])}, and {missing[-1]}"
+    elif missing:
+        text += f", but {missing[0]}"
+    if not command_settings(config):
+        return f"{text}."
+    return f"{text}. Run the line that started it again: it attaches, and no step is lost."
 
 
 def _status(connection: RunConnection) -> MeshStatus:
@@ -88,7 +137,7 @@ def _watch(connection: RunConnection, *, as_json: bool, console: Console, verbos
                 sys.stdout.write(json.dumps(status_json(status)) + "\n")
                 sys.stdout.flush()
             else:
-                live.update(render_status(status, is_plain=status.hosted and not verbose), refresh=True)
+                live.update(_picture(connection, status, verbose=verbose), refresh=True)
             if status.phase in ("finished", "failed", "stopped") or not has_reader(console):
                 return
             time.sleep(WATCH_INTERVAL_S)

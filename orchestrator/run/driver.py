@@ -10,9 +10,8 @@ import dataclasses
 import functools
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import ray
 from rich.console import Console
@@ -23,28 +22,30 @@ from actors.interface.site import OnSignal
 from actors.interface.status import MeshStatus
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
 from actors.participant.storage.state_dir import delete_owner, owner_folder_at
+from actors.run_events.attachment import DriverAttached
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import StoreNotShared
-from actors.run_events.driver import CheckpointSkipped, StartedByJob, TelemetryOutputDelayed
+from actors.run_events.driver import CheckpointSkipped, StartedByJob
 from actors.steps.consensus.commit_record import CommitRecord
-from actors.transport.security.identity import Owner
 from checkpoint.catalog import is_far_above
 from checkpoint.format.names import CheckpointId
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.installation.import_path import ROOT
-from orchestrator.output.shareable import shareable
+from orchestrator.ledger.genesis import Genesis
 from orchestrator.output.standard_streams import can_ask, finish_output, others_write_to, write_in_background
-from orchestrator.run.averaging_advice import AveragingWatch, expected_slow_averaging
+from orchestrator.run.attach import LivingSite, find_living_site
+from orchestrator.run.averaging_advice import expected_slow_averaging
 from orchestrator.run.checkpoints.final_checkpoint import has_store, is_saved, show_checkpoint
 from orchestrator.run.checkpoints.old_snapshots import delete_dead_runs, delete_snapshots, earlier_runs
 from orchestrator.run.checkpoints.resume import resolve_checkpoint, resumed_loss
 from orchestrator.run.checkpoints.store_choice import with_store
-from orchestrator.run.checkpoints.store_claim import claimed_store
+from orchestrator.run.checkpoints.store_claim import claimed_store, continued_claim
 from orchestrator.run.cluster.connection import ClusterUnreachableError, connect_to_ray
 from orchestrator.run.cluster.shard_resources import share_cluster
 from orchestrator.run.driver_faults import DriverFaults
 from orchestrator.run.errors import RunFailedError, StopRequestedError, TerminatedError
-from orchestrator.run.evaluations import ScheduledEvaluations, evaluation_job
+from orchestrator.run.features.choice import features_of
+from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.interrupts import (
     INTERRUPTED,
     ignore_sigterm,
@@ -54,9 +55,9 @@ from orchestrator.run.interrupts import (
 )
 from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.local_cluster import LocalCluster, has_this_project, worker_environment
+from orchestrator.run.local.orphans import command_settings, orphaned_run
 from orchestrator.run.local.ray_job import stop_grace_s, submission_id
 from orchestrator.run.local.run_claim import claim_name, claimed_run
-from orchestrator.run.missed_records import MissedRecords
 from orchestrator.run.monitor import SERVING_POLL_INTERVAL_S, RunMonitor
 from orchestrator.run.participants.invitations import first_participants
 from orchestrator.run.participants.launcher import (
@@ -75,25 +76,23 @@ from orchestrator.run.participants.report import (
     check_not_finished,
     check_report_folder,
     continues_report,
+    is_contributor,
     open_telemetry,
     report_folder,
     show_report,
     show_scores,
 )
 from orchestrator.run.participants.specs import churn_schedule, fault_schedule, initial_participants, participants_here
-from orchestrator.run.participants.voter_removal import removal_by_setting, removal_without_driver
+from orchestrator.run.participants.voter_removal import removal_without_driver
 from orchestrator.run.pretrained_start import check_libraries, fetch_weights
 from orchestrator.run.resolve import resolve_config
 from orchestrator.run.scheduled_churn import ScheduledChurn
 from orchestrator.run.stopping import last_checkpoint_limit_s, wait_for_stop
 from orchestrator.run.trying_out import show_model_in_use
+from orchestrator.telemetry.report.history import carry_history
 from orchestrator.trustee.members import member_key, member_trustee
 from orchestrator.trustee.sealed_run import owner_key, played_trustees, readers, without_driver
 from sharding.parts import REGISTERED
-
-if TYPE_CHECKING:
-    from orchestrator.run.answering.run_gateway import RunGateway
-    from orchestrator.run.public.service import DoorService
 
 EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 130}
 STOP_REASON = "stopped by the run's owner"
@@ -102,7 +101,7 @@ CLEAN_UP_S = 2.0
 
 
 def run(config: RunConfig, command_line: str, *, local: bool, console: Console, watch: Watch | None = None) -> int:
-    """Train and return the exit code.
+    """Train and return the exit code. If the driver of the same command has died, attach to its participants.
 
     Args:
         config: of the run.
@@ -114,10 +113,17 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console, 
     Raises ValueError for a config that cannot be used, or if the run is already under way.
     """
     say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    note = orphaned_run(config)
+    living = None if note is None else find_living_site(note, config, _connect_at)
+    if living is not None:
+        return _attach(config, living, command_line, console, watch)
+    settings = command_settings(config)
     news: list[RunEvent] = []
     # A club's host has seen the model and the data of a training run while she has gathered its members.
-    is_known = config.mesh.hosted and config.site.trains and not config.telemetry.verbose
-    config = with_store(resolve_config(config, None if is_known else console, news.append), say)
+    # To a contributor, warnings about them would be advice for the lab.
+    is_known = (config.mesh.hosted and config.site.trains) or is_contributor(config)
+    is_quiet = is_known and not config.telemetry.verbose
+    config = with_store(resolve_config(config, None if is_quiet else console, news.append), say)
     start = resolve_checkpoint(config, news.append, say=say)
     config = dataclasses.replace(config, codec=start.codec)  # with the steps that calibrate, for the run's length
     if local:
@@ -133,15 +139,47 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console, 
         if config.site.chooses_start:
             say(readers(start.checkpoint))
         delete_dead_runs(earlier)
-        write_in_background(console)
-        with others_write_to(folder / LIBRARY_LOG) as terminal:
-            driver = Driver(config, folder, command_line, console)
+        with _library_log(folder, console) as terminal:
+            driver = Driver(config, folder, command_line, console, settings)
             if watch is not None:
                 watch(config, folder, driver.telemetry)
             code = driver.run(start, news, terminal if local else None)
-        if code == EXIT_CODES["finished"]:
-            (folder / LIBRARY_LOG).unlink(missing_ok=True)
-        return code
+        return _without_log_if_finished(code, folder)
+
+
+def _attach(given: RunConfig, living: LivingSite, command_line: str, console: Console, watch: Watch | None) -> int:
+    """Take the place of a dead driver, and return the exit code. Raises ConfigError if another one was faster."""
+    start = living.config
+    asked = given.checkpoint
+    # As for a first driver, `config` names a checkpoint only if the user has. Trustees ask who has chosen it.
+    named = dataclasses.replace(
+        start.checkpoint, resume_timeline=asked.resume_timeline, resume_commit=asked.resume_commit
+    )
+    config = dataclasses.replace(start, checkpoint=named)
+    folder = report_folder(config)
+    driver: Driver | None = None
+    with (
+        claimed_run(config, folder, attaches=True),
+        continued_claim(start, lambda: driver is None or driver.is_outlived),
+    ):
+        check_report_folder(folder)
+        with _library_log(folder, console):
+            driver = Driver(config, folder, command_line, console, living.note.settings, living)
+            if watch is not None:
+                watch(config, folder, driver.telemetry)
+            code = driver.run(start, [DriverAttached(len(living.participants))], None)
+        return _without_log_if_finished(code, folder)
+
+
+def _library_log(folder: Path, console: Console) -> contextlib.AbstractContextManager[int]:
+    write_in_background(console)
+    return others_write_to(folder / LIBRARY_LOG)
+
+
+def _without_log_if_finished(code: int, folder: Path) -> int:
+    if code == EXIT_CODES["finished"]:
+        (folder / LIBRARY_LOG).unlink(missing_ok=True)
+    return code
 
 
 class Driver:
@@ -154,22 +192,34 @@ class Driver:
 
     A failure of the run, of Ray or of the disk becomes exit code 1 and a sentence in the report. `Driver.run` raises
     RunIdTakenError and ClusterUnreachableError, which leave no report, and passes on the exception of a bug.
+
+    A driver with a `living` site launches nothing, and goes on where the site's dead driver has stopped. `settings` are
+    the `command_settings` by which a later command is known to be the same. Everything beside launching and watching
+    is a `Feature`.
     """
 
-    def __init__(self, config: RunConfig, folder: Path, command_line: str, console: Console) -> None:
+    def __init__(
+        self,
+        config: RunConfig,
+        folder: Path,
+        command_line: str,
+        console: Console,
+        settings: Mapping[str, str] | None = None,
+        living: LivingSite | None = None,
+    ) -> None:
         self._config = config
         self._site = config.site
         self._folder = folder
         self._command_line = command_line
         self._console = console
+        self._settings = dict(settings or {})
+        self._living = living
         self._say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
         self._started: list[LaunchedParticipant] = []
-        self._gateway: RunGateway | None = None
-        self._missed: MissedRecords | None = None
-        self._door: DoorService | None = None
-        self._evaluations: ScheduledEvaluations | None = None
-        self.is_outlived = False
-        """Whether all participants of this driver have left, and others continue the run."""
+        self._features: list[Feature] = []
+        self._has_report = False
+        self.is_outlived = living is not None
+        """Whether the run goes on without this driver: its participants have left, or it has not taken them over."""
         self.telemetry = open_telemetry(
             config, folder, command_line, console, participants=first_participants(config), record=False
         )
@@ -187,34 +237,30 @@ class Driver:
         telemetry = self.telemetry
         outcome = "failed"
         failure = ""
-        resumes = continues_report(start)
+        resumes = self._living is not None or continues_report(start)
         cluster: LocalCluster | None = None
         note: Path | None = None
         try:
-            with sigterm_raises(), self._opened_door(start):
-                self._schedule_evaluations(start)
-                self._open_gateway(start)
+            with sigterm_raises(), contextlib.ExitStack() as opened:
+                is_named = config.checkpoint.resumed is not None
+                context = DriverContext(start, folder, telemetry, self._say, self._started, is_named)
+                for feature in features_of(context):
+                    self._features.append(feature)
+                    opened.enter_context(feature.opened())
                 if config.mesh.hosted:  # its command has locked the folder, so the last known step can be shown at once
                     telemetry.record(folder, resume=resumes)
                     telemetry.show_past()
-                telemetry.phase("starting" if config.mesh.hosted else "starting Ray")
-                cluster = None if terminal is None else _start_cluster(config, terminal)
-                _connect(config, cluster)
-                install_sigterm_handler()
-                check_unused(config)
-                telemetry.record(folder, resume=resumes)
-                note = _write_note(config, cluster)
-                self._open_page(start)
-                if job := submission_id():
-                    telemetry.report(StartedByJob(job, ray.get_runtime_context().get_job_id()))
-                here = participants_here(config)
-                devices = own_devices(config)
-                start = share_cluster(start, here, telemetry.report, own=cluster is not None, devices=devices)
-                for event in news:
-                    telemetry.report(event)
-                can_adapt = self._site.manages and self._site.trains
-                if can_adapt and (slow := expected_slow_averaging(start, local=cluster is not None)):
-                    telemetry.report(slow)
+                if self._living is None:
+                    telemetry.phase("starting" if config.mesh.hosted else "starting Ray")
+                    cluster = None if terminal is None else _start_cluster(config, terminal)
+                    _connect(config, cluster)
+                    install_sigterm_handler()
+                    check_unused(config)
+                self._open_report(start, resumes)
+                note = _write_note(config, cluster, self._settings)
+                for feature in self._features:
+                    feature.connected()
+                start = self._prepare(start, news, is_local=cluster is not None)
                 outcome = self._train(start)
                 failure = self._why_stopped() if outcome == "stopped" else ""
         except StopRequestedError:
@@ -240,12 +286,13 @@ class Driver:
             raise
         finally:
             with ignored_interrupts():
-                if self._evaluations is not None:
-                    self._evaluations.close()
-                self._close_gateway()
+                for feature in self._features:
+                    feature.close()
                 self._end_for_guests(outcome, failure)
                 _end_participants(self._started, quick=outcome == "stopped")
-                if note is not None:  # the run id was free on this cluster, so its files are those of this run
+                if self._living is not None and self.is_outlived and not self._started:
+                    telemetry.detach()  # the site was not taken over: it keeps its files, and writes the report
+                elif note is not None:  # the run id was free on this cluster, so its files are those of this run
                     _delete_files(config, note)
                 ray.shutdown()
                 if cluster is not None:
@@ -253,75 +300,34 @@ class Driver:
                         with contextlib.suppress(OSError):
                             cluster.save_errors(folder / LIBRARY_LOG)
                     cluster.close()
-                telemetry.record(folder, resume=resumes)
-                if self._missed is not None:
-                    self._missed.close()
+                self._open_report(start, resumes)
+                for feature in self._features:
+                    feature.ended()
                 telemetry.finish(outcome, failure)
         return self._show_end(outcome, failure)
 
-    def _opened_door(self, start: RunConfig) -> contextlib.AbstractContextManager[object]:
-        """Return the block in which a founding site of an open run admits strangers. Raises ConfigError."""
-        if not (start.layout.reserved_stages and self._site.founds and self._site.trains):
-            return contextlib.nullcontext()
-        from orchestrator.public_page.publisher import public_install_command
-        from orchestrator.run.public.service import DoorService
+    def _open_report(self, start: RunConfig, resumes: bool) -> None:
+        """Open the report files, once. A start with new journals first keeps the steps of the old ones."""
+        if not (resumes or self._has_report or self.telemetry.has_ended):
+            with contextlib.suppress(OSError):  # the report says what is wrong with its folder
+                carry_history(self._folder, start.checkpoint.first_commit)
+        self._has_report = True
+        self.telemetry.record(self._folder, resume=resumes)
 
-        public_install_command(start.public.install)
-        self._door = DoorService(start, self._say)
-        return self._door.opened()
-
-    @property
-    def _is_owner(self) -> bool:
-        """Whether this site has the owner's key. Of sites with one config, only that one publishes and evaluates."""
-        return self._site.starts_all or (owner_folder_at(self._site, self._config.run_id) / "owner.key").exists()
-
-    def _open_page(self, start: RunConfig) -> None:
-        """Begin to write the public page. The report files are open, so the newest ledger is that of this start."""
-        door = self._door
-        if not start.public.page or door is None:
-            return
-        if not self._is_owner:
-            self._say("The site with the owner's key writes public.page, and this one does not.")
-            return
-        from orchestrator.public_page.publisher import PagePublisher
-
-        def news() -> tuple[int, str]:
-            found = door.news
-            return found.waiting, found.line
-
-        def on_problem(problem: str) -> None:
-            if self.telemetry.has_ended:  # the display is closed
-                self._say(f"The public page is not up to date: {problem}.")
-            self.telemetry.report(TelemetryOutputDelayed("the public page", problem))
-
-        owner = Owner.load(owner_folder_at(self._site, start.run_id))
-        self.telemetry.add("the public page", lambda: PagePublisher(start, self._folder, owner, news, on_problem))
-        self._say(f"Public page: {shareable(page) if '://' in (page := start.public.page) else page}")
-
-    def _schedule_evaluations(self, start: RunConfig) -> None:
-        """Raises ConfigError."""
-        if start.telemetry.eval_tasks and self._is_owner:
-            schedule = (start.telemetry.eval_every, start.checkpoint.first_commit)
-            report = self.telemetry.report
-            self._evaluations = ScheduledEvaluations(evaluation_job(start), *schedule, self._folder, report)
-        elif start.telemetry.eval_tasks:
-            self._say("The site with the owner's key runs telemetry.eval_tasks, and this one does not.")
-
-    def _open_gateway(self, start: RunConfig) -> None:
-        """Listen for requests if the run answers any. Raises ConfigError."""
-        if not start.serve.answers:
-            return
-        from orchestrator.run.answering.run_gateway import RunGateway
-
-        self._gateway = RunGateway(start, self._folder, lambda: [one.actor for one in self._started], self._say)
-        if start.mesh.hosted:
-            self._gateway.awaited = lambda: self.telemetry.awaited
-        if self._gateway.proxy is not None:
-            self.telemetry.talk_to(self._gateway.proxy)
-
-    def _close_gateway(self) -> None:
-        if self._gateway is not None:
-            self._gateway.close()
+    def _prepare(self, start: RunConfig, news: Sequence[RunEvent], *, is_local: bool) -> RunConfig:
+        """Report what is known before the launch, and return the config with this site's part of the cluster."""
+        report = self.telemetry.report
+        if job := submission_id():
+            report(StartedByJob(job, ray.get_runtime_context().get_job_id()))
+        if self._living is None:
+            here = participants_here(self._config)
+            start = share_cluster(start, here, report, own=is_local, devices=own_devices(self._config))
+        for event in news:
+            report(event)
+        can_adapt = self._site.manages and self._site.trains and self._living is None
+        if can_adapt and (slow := expected_slow_averaging(start, local=is_local)):
+            report(slow)
+        return start
 
     def _why_stopped(self) -> str:
         """A guest that leaves does not stop the run."""
@@ -344,6 +350,8 @@ class Driver:
             self._say(failure if failure.startswith(outcome) else f"{outcome}: {failure}" if failure else outcome)
         if outcome == "failed" and (log := self._folder / LIBRARY_LOG).exists() and log.stat().st_size:
             self._say(f"Log of Ray and the participants: {log}")
+        if is_contributor(config):  # reports, curves and checkpoints are the lab's business
+            return EXIT_CODES[outcome]
         is_complete = show_report(telemetry, self._folder, console, has_curves=self._site.trains)
         events = telemetry.events()
         last = telemetry.last_commit
@@ -410,17 +418,11 @@ class Driver:
         telemetry = self.telemetry
         started = self._started
         report = ReportOpener(config, self._command_line, str(self._folder))
-        if (genesis := launch(config, report, telemetry.phase, started, telemetry.report)) is not None:
+        genesis = self._participants(config, report)
+        if genesis is not None:
             telemetry.begin(genesis)
-        if config.mesh.hosted:
-            self._missed = MissedRecords(config, telemetry.recovered)
-            self._missed.look()
-        if self._gateway is not None:
-            self._gateway.begin(genesis)
-        if self._door is not None:
-            self._door.begin(config, [one.peer_id for one in genesis.members] if genesis else [])
-            for participant in started if self._door.is_public else ():
-                participant.actor.listen_in_lan.remote()
+        for feature in self._features:
+            feature.begin(config, genesis)
         churn = ScheduledChurn(config, report, started, churn_schedule(config))
         log = FaultLog(fault_folder(report.folder))
         faults = DriverFaults(fault_schedule(config), initial_participants(config), log)
@@ -428,24 +430,15 @@ class Driver:
         renewal = PeriodicRenewal(config)
         is_told_to_leave = (self._site.folder / LEAVE).exists if self._site.returns else lambda: False
         grace_s = last_checkpoint_limit_s(config)
-        averaging = AveragingWatch(config, telemetry.report)
 
         def on_commit(record: CommitRecord) -> None:
             check_commit(record)
-            if self._site.manages:  # a guest cannot change the settings
-                averaging.commit(record)
-
-        removal = removal_by_setting(config, lambda: [one.actor for one in started], telemetry.report)
+            for feature in self._features:
+                feature.commit(record)
 
         def on_status(status: MeshStatus) -> None:
-            removal(status)
-            if self._door is not None and (revocations := self._door.look(status)):
-                for participant in started:
-                    participant.actor.revoke.remote(revocations)
-            if self._evaluations is not None:
-                self._evaluations.look(status)
-            if self._missed is not None:
-                self._missed.look()
+            for feature in self._features:
+                feature.status(status)
 
         monitor = RunMonitor(
             started,
@@ -458,7 +451,7 @@ class Driver:
             is_told_to_leave,
             grace_s,
             on_status,
-            after=telemetry.newest if self._site.returns else None,
+            after=telemetry.newest if self._site.returns or self._living is not None else None,
             is_patient=config.mesh.hosted,
         )
         try:
@@ -475,6 +468,8 @@ class Driver:
                     self._say("This machine saves its state and goes away. Ctrl+C again ends at once.")
                 self._go_away(config, monitor, is_job=is_job)
                 return "stopped"
+            if is_contributor(config) and isinstance(interrupt, StopRequestedError):
+                return "stopped"  # the run has been resumed, so nobody is there who could let it leave
             if choice is OnSignal.LEAVE:
                 self.is_outlived = self._site.manages
                 self._leave(monitor)
@@ -492,9 +487,18 @@ class Driver:
         if outcome == "finished":
             faults.check_complete()
             churn.check_complete()
-            if self._door is not None:
-                self._door.finish()
+            for feature in self._features:
+                feature.finish()
         return outcome
+
+    def _participants(self, config: RunConfig, report: ReportOpener) -> Genesis | None:
+        """Launch this site's participants, or take over the living ones. Return how the run has begun."""
+        living = self._living
+        if living is None or config is not living.config:  # the second: a start again, after a damaged checkpoint
+            return launch(config, report, self.telemetry.phase, self._started, self.telemetry.report)
+        self._started.extend(living.participants)
+        self.is_outlived = False
+        return living.genesis
 
     def _hand_over(self, config: RunConfig) -> None:
         for line in (*without_driver(config.checkpoint), *removal_without_driver(config)):
@@ -517,10 +521,8 @@ class Driver:
 
     def _detach(self, config: RunConfig, code: int) -> None:
         """End this process without any cleanup: the participants and their Ray cluster need no driver."""
-        if self._gateway is not None and self._gateway.proxy is not None:
-            still = " `tessera generate --run` still asks it." * (code == 0)  # otherwise its participants end, too
-            self._say(f"Its API here ends with this command.{still}")
-        self._close_gateway()
+        for feature in self._features:
+            feature.detach(run_continues=code == 0)
         show_checkpoint(config, self.telemetry.events(), finished=False, console=self._console, continues=True)
         finish_output(self._console)
         os._exit(code)
@@ -531,6 +533,8 @@ class Driver:
         is_job: `ray job stop` soon kills this process. Participants outlive it, and finish by themselves.
         """
         ignore_sigterm()  # some senders repeat it
+        for feature in self._features:
+            feature.stopping()
         for participant in self._started:
             participant.actor.stop.remote(self._stop_reason)
         if self._console.is_terminal and config.checkpoint.url:
@@ -556,7 +560,7 @@ class Driver:
     @property
     def _stop_reason(self) -> str:
         """Says who has stopped the run. Any invited site may do that."""
-        if self._is_owner:
+        if DriverContext(self._config, self._folder, self.telemetry, self._say).is_owner:
             return STOP_REASON
         return f"stopped at the site of {', '.join(one.spec.name for one in self._started[:3])}"
 
@@ -575,10 +579,10 @@ class Driver:
 
     def _leave(self, monitor: RunMonitor) -> None:
         """Let this site's participants finish their work and leave; the run continues without them."""
-        self._say(
-            "Finishing the work under way, then leaving the run. If nobody else has this part of the model, this "
-            "machine stays until somebody takes its place. Ctrl+C again ends at once."
-        )
+        stays = " If nobody else has this part of the model, this machine stays until somebody takes its place."
+        if is_contributor(self._config):  # founders have every stage
+            stays = ""
+        self._say(f"Finishing the work under way, then leaving the run.{stays} Ctrl+C again ends at once.")
         for participant in self._started:
             participant.actor.leave.remote("its command was ended, by Ctrl+C or a signal")
         monitor.wait_until_left()
@@ -624,22 +628,26 @@ def _connect(config: RunConfig, cluster: LocalCluster | None) -> None:
     else:
         source = "RAY_ADDRESS"
         address = os.environ.get("RAY_ADDRESS") or "auto"
+    _connect_at(address, source, is_own=cluster is not None)
+
+
+def _connect_at(address: str, source: str, *, is_own: bool = False) -> None:
+    """Connect so that Ray's workers find this project. `source` says where the address comes from, for messages."""
     os.environ["RAY_OVERRIDE_JOB_RUNTIME_ENV"] = "1"  # accept a Ray job with a PYTHONPATH; the one below includes it
-    is_prepared = cluster or (has_this_project(address) and REGISTERED not in os.environ)
+    is_prepared = is_own or (has_this_project(address) and REGISTERED not in os.environ)
     runtime_env = None if is_prepared else {"env_vars": worker_environment()}
     with contextlib.chdir(ROOT):  # Ray's workers import from the driver's working directory first
         connect_to_ray(address, source, runtime_env=runtime_env)
 
 
-def _write_note(config: RunConfig, cluster: LocalCluster | None) -> Path:
-    """Leave the note from which `tessera status` finds the run's Ray cluster."""
+def _write_note(config: RunConfig, cluster: LocalCluster | None, settings: dict[str, str]) -> Path:
+    """Leave the note from which `tessera status`, and a driver that replaces this one, find the run's Ray cluster."""
     address = cluster.address if cluster else ray.get_runtime_context().gcs_address
     token = cluster.token if cluster else os.environ.get("RAY_AUTH_TOKEN", "")
     owner = str(owner_folder_at(config.site, config.run_id))
     report = str(report_folder(config).absolute())
-    return ActiveRun(config.run_id, address, token, os.getpid(), not config.site.manages, owner, report).write(
-        claim_name(config)
-    )
+    note = ActiveRun(config.run_id, address, token, os.getpid(), not config.site.manages, owner, report, settings)
+    return note.write(claim_name(config))
 
 
 def _delete_files(config: RunConfig, note: Path) -> None:

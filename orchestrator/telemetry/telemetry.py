@@ -81,6 +81,7 @@ class Telemetry:
         resume: bool = False,
         record: bool = True,
         clock: Callable[[], float] = time.time,
+        display: Callable[[], Sink] | None = None,
     ) -> Telemetry:
         """Open the outputs that the config enables.
 
@@ -96,6 +97,7 @@ class Telemetry:
             resume: continue the files in the folder instead of beginning new ones.
             record: open the report files, too. Otherwise `record` does it later.
             clock: Unix time in seconds.
+            display: makes the terminal's display, in place of the one that the config names.
         """
         report = Report(
             run_id, command, resolved_config, participants=len(participants), clock=clock, total_steps=total_steps
@@ -108,12 +110,14 @@ class Telemetry:
             page = partial(LivePage, report, config.live_page_port)
             telemetry.add("live page", page if is_plain else lambda: _announced(page(), console))
         codec = codec_of(resolved_config)
-        telemetry.add(
-            "progress",
-            lambda: make_progress(
-                config.progress, console, run_id, total_steps, verbose=config.verbose, codec=codec, is_plain=is_plain
-            ),
-        )
+
+        def progress() -> Sink:
+            verbose = config.verbose
+            return make_progress(
+                config.progress, console, run_id, total_steps, verbose=verbose, codec=codec, is_plain=is_plain
+            )
+
+        telemetry.add("progress", display or progress)
         if config.ray_metrics:
             telemetry.add("ray metrics", lambda: RayMetrics(run_id))
         if config.wandb != "disabled":
@@ -253,6 +257,8 @@ class Telemetry:
         self._tell(self._report.incidents.finish)
         self._report.finish(outcome, failure)
         recorder = self._sinks.pop("report", None)
+        if "wandb" in self._sinks:  # it may wait for its server, and a job that is stopped has only seconds
+            self._sinks["wandb"] = self._sinks.pop("wandb")
         self._each(lambda sink: sink.close(outcome, failure))
         if recorder is not None:  # last, so that it includes outputs that failed while closing
             self._sinks = {"report": recorder}

@@ -7,7 +7,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from lightkube.models.core_v1 import Container
+from lightkube.models.batch_v1 import Job
+from lightkube.models.core_v1 import Container, PersistentVolumeClaim, Service
 
 from actors.participant.mesh_actor import MeshActor
 from orchestrator.cli.arguments import argument_parser
@@ -56,6 +57,37 @@ def test_the_job_starts_a_run_with_a_config_that_is_in_the_image() -> None:
     assert config.parent == CONFIGS / "runs"
     layout = load(str(config), parsed.set).layout
     assert WORKERS.replicas == layout.stages * layout.replicas, "one worker for each participant"
+
+
+def standard(name: str, kind: type):
+    """Return a resource of Kubernetes itself, after checking that it has no unknown field."""
+    resource = kind.from_dict(document(name), lazy=False)
+    assert resource.to_dict() == document(name)
+    return resource
+
+
+def test_the_heads_keys_and_the_reports_are_on_a_volume() -> None:
+    pod = HEAD.template.spec
+    (head,) = pod.containers
+    (volume,) = pod.volumes
+    assert volume.persistentVolumeClaim.claimName == standard("kuberay/state.yaml", PersistentVolumeClaim).metadata.name
+    (state,) = (variable.value for variable in head.env if variable.name == "XDG_STATE_HOME")
+    mounted = {mount.mountPath for mount in head.volumeMounts if mount.name == volume.name}
+    assert mounted == {state, "/home/ray/tessera"}
+
+
+def test_an_open_run_is_submitted_again_with_the_same_id_and_its_door_is_public() -> None:
+    job = standard("kuberay/open_run.yaml", Job).spec
+    (submitter,) = job.template.spec.containers
+    assert job.backoffLimit > 100 and f"//{CLUSTER.metadata.name}-head-svc:" in " ".join(submitter.command)
+    parsed = argument_parser().parse_args(submitter.args[1:])
+    config = load(str(CONFIGS / "runs" / Path(parsed.config).name), parsed.set)
+    assert config.run_id and config.checkpoint.resume == config.checkpoint.url
+    door = standard("kuberay/door.yaml", Service).spec
+    (port,) = door.ports
+    (target,) = (own.containerPort for own in containers()[0].ports if own.name == port.targetPort)
+    assert door.selector["ray.io/cluster"] == CLUSTER.metadata.name
+    assert config.public.listen.endswith(f":{target}") and config.public.doors[0].endswith(f":{port.port}")
 
 
 def test_a_pod_ends_after_its_participants_have_left(tmp_path: Path) -> None:

@@ -72,6 +72,26 @@ def claimed_store(
         raise ConfigError(
             f"checkpoint.url={config.checkpoint.url} cannot hold checkpoints: {error} Choose another folder."
         ) from None
+    with _held(store, claim, config, goes_on):
+        yield
+
+
+@contextlib.contextmanager
+def continued_claim(config: RunConfig, goes_on: Callable[[], bool]) -> Iterator[None]:
+    """Keep the claim that a dead driver has made, and that its participants have renewed since. See `claimed_store`.
+
+    Nothing is read at first, so a driver can attach while the store is away.
+    """
+    if not config.checkpoint.url:
+        yield
+        return
+    store = Store.open(config.checkpoint.url)
+    with _held(store, _claim(config), config, goes_on):
+        yield
+
+
+@contextlib.contextmanager
+def _held(store: Store, claim: RunClaim, config: RunConfig, goes_on: Callable[[], bool]) -> Iterator[None]:
     try:
         with renewed(store, claim.run, claim.first_timeline):
             yield

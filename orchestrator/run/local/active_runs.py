@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import socket
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from actors.participant.storage.state_dir import joined_folders, owner_folder, state_folder
@@ -32,6 +32,8 @@ class ActiveRun:
     """The folder in which its site would have the owner's key."""
     report: str = ""
     """The folder of its report."""
+    settings: dict[str, str] = field(default_factory=dict)
+    """The `command_settings` of its driver; empty if no other driver can take its place."""
 
     def write(self, name: str = "") -> Path:
         """Write the note, readable by this user only; return its path.
@@ -51,7 +53,7 @@ class ActiveRun:
         try:
             run = cls(**json.loads(path.read_bytes()))
             split_address(run.address)
-            valid = bool(run.run_id) and (run.run_id + run.token).isprintable()
+            valid = bool(run.run_id) and (run.run_id + run.token).isprintable() and isinstance(run.settings, dict)
         except (OSError, ValueError, TypeError, AttributeError, RecursionError):
             return None
         return run if valid else None
@@ -59,6 +61,13 @@ class ActiveRun:
     def check_reachable(self) -> None:
         """Connect to its Ray cluster. Raises ConnectionRefusedError if that has ended, else OSError or UnicodeError."""
         socket.create_connection(split_address(self.address), timeout=3.0).close()
+
+    def prepare_connection(self) -> None:
+        """Give this process the token and the network settings of its Ray cluster. Call this before Ray is imported."""
+        if self.token:
+            use_token(self.token)
+        if is_loopback(split_address(self.address)[0]):
+            use_loopback()
 
 
 def find_run(run_id: str, address: str, *, as_owner: bool = False) -> tuple[str, str]:
@@ -79,10 +88,7 @@ def find_run(run_id: str, address: str, *, as_owner: bool = False) -> tuple[str,
         raise ConfigError(f"{what}. Use --address to name its Ray cluster.")
     if as_owner:
         runs = sorted((run for run in runs if run.run_id == runs[0].run_id), key=lambda run: bool(run.is_guest))
-    if runs[0].token:
-        use_token(runs[0].token)
-    if is_loopback(split_address(runs[0].address)[0]):
-        use_loopback()
+    runs[0].prepare_connection()
     return runs[0].address, runs[0].run_id
 
 

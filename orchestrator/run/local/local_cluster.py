@@ -49,6 +49,8 @@ DRIVER_ENDED = (
     "tessera: The driver has ended, and the run continues without it. `tessera status` shows the run and "
     "`tessera stop` stops it.\n"
 )
+ATTACHED_DRIVER = "tessera-attached-driver"
+"""The name of the placement group by which a driver keeps a cluster that another one has started."""
 
 
 class LocalCluster:
@@ -176,6 +178,17 @@ def is_local_cluster(address: str) -> bool:
     return address.startswith("127.0.0.1:") and _sources_at(address) is not None
 
 
+def keep_local_cluster(address: str) -> None:
+    """Keep a `LocalCluster` whose own driver has died for as long as this process is connected to it.
+
+    It would end with its last participant, and take this process along before the report is written.
+    """
+    from ray.util import placement_group
+
+    if is_local_cluster(address):
+        placement_group([{"CPU": 0.001}], name=f"{ATTACHED_DRIVER}-{os.getpid()}")  # Ray removes it with its creator
+
+
 def _sources_at(address: str) -> str | None:
     """Return the PYTHONPATH of the `LocalCluster` at an address; None if there is none."""
     for process in psutil.process_iter(["name"]):
@@ -254,13 +267,16 @@ def main() -> None:
 
 
 def _wait_for_participants(terminated: threading.Event) -> None:
-    """Return when no participant is left, or on SIGTERM."""
+    """Return when neither a participant nor an attached driver is left, or on SIGTERM."""
     import ray
-    from ray.util import list_named_actors
+    from ray.util import list_named_actors, placement_group_table
 
     while not terminated.wait(1.0):
         with contextlib.suppress(ray.exceptions.RayError):
-            if not [actor for actor in list_named_actors(all_namespaces=True) if actor["namespace"] == "tessera"]:
+            if any(actor["namespace"] == "tessera" for actor in list_named_actors(all_namespaces=True)):
+                continue
+            groups = placement_group_table().values()
+            if not any(group["name"].startswith(ATTACHED_DRIVER) and group["state"] != "REMOVED" for group in groups):
                 return
 
 

@@ -27,16 +27,22 @@ def claim_name(config: RunConfig) -> str:
 
     Several sites of one run may be on one machine.
     """
+    return site_claim_name(config.run_id, config)
+
+
+def site_claim_name(run_id: str, config: RunConfig) -> str:
+    """Return `claim_name` for a config whose run id may not be resolved yet."""
     if config.site.starts_all:
-        return config.run_id
-    return f"{config.run_id}@{_short_hash(','.join(sorted(config.mesh.participants)))}"
+        return run_id
+    return f"{run_id}@{_short_hash(','.join(sorted(config.mesh.participants)))}"
 
 
 @contextlib.contextmanager
-def claimed_run(config: RunConfig, report_folder: Path) -> Iterator[None]:
+def claimed_run(config: RunConfig, report_folder: Path, *, attaches: bool = False) -> Iterator[None]:
     """Claim the run id and the folder of its report until this process ends. Nothing of them may be touched before.
 
-    Raises ConfigError, which says who holds them.
+    Participants of the run may only live if the driver `attaches` to them. Raises ConfigError, which says who holds
+    the id or the folder.
     """
     run_id = config.run_id
     advice = f"Choose another run_id, or stop that run with `tessera stop {run_id}`."
@@ -48,7 +54,7 @@ def claimed_run(config: RunConfig, report_folder: Path) -> Iterator[None]:
             "Choose another folder with telemetry.output.",
         ),
     ):
-        if config.site.starts_all and (names := _running_participants(run_id)):
+        if config.site.starts_all and not attaches and (names := _running_participants(run_id)):
             raise ConfigError(f"Run {run_id} continues without its driver: {', '.join(names)} still run. {advice}")
         yield
 

@@ -9,6 +9,7 @@ import shlex
 import tempfile
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from rich.console import Console
@@ -18,6 +19,7 @@ from actors.accounting.tallies import Tally
 from actors.interface.report_sink import ReportSink
 from actors.interface.status import Event
 from actors.participant.storage.stable_storage import has_begun
+from actors.steps.consensus.contributors import MachineName
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.lessons.scores import reported_scores
@@ -25,6 +27,7 @@ from orchestrator.ledger.serving_file import add_tallies
 from orchestrator.output.files import Journal
 from orchestrator.run.participants.invitations import first_participants
 from orchestrator.telemetry.telemetry import Telemetry
+from orchestrator.telemetry.terminal.contributor import ContributorDisplay
 
 LIBRARY_LOG = "libraries.log"
 """The file in the report's folder with what Ray and other libraries of the driver print."""
@@ -38,6 +41,12 @@ def report_folder(config: RunConfig, suffix: str = "") -> Path:
     """Return the folder for the report files of a run. All runs of a club have the same id."""
     suffix += config.telemetry.folder_suffix or "-serve" * (config.mesh.hosted and not config.site.trains)
     return Path(config.telemetry.output) / f"{config.run_id}{suffix}"
+
+
+def is_contributor(config: RunConfig) -> bool:
+    """Whether this site is a stranger's machine that has come through the door of an open run."""
+    site = config.site
+    return not site.manages and len(site.names) == 1 and MachineName.parse(site.names[0]) is not None
 
 
 def continues_report(config: RunConfig) -> bool:
@@ -118,6 +127,11 @@ def open_telemetry(
     record: bool = True,
 ) -> Telemetry:
     """Open the telemetry of a run, or of its reference. See `Telemetry.open` for `resume` and `record`."""
+    display = None
+    if is_contributor(config) and not config.telemetry.verbose:
+        is_live = config.telemetry.progress != "lines" and console.is_terminal and not console.is_dumb_terminal
+        site = config.site
+        display = partial(ContributorDisplay, console, site.names[0], site.folder, config.limits, is_live=is_live)
     return Telemetry.open(
         config.telemetry,
         run_id=config.run_id,
@@ -129,6 +143,7 @@ def open_telemetry(
         console=console,
         resume=resume,
         record=record,
+        display=display,
     )
 
 

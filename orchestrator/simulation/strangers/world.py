@@ -71,14 +71,14 @@ class OpenWorld(RuntimeWorld):
         """The newest decision that any participant knows."""
         return self.invariants.decisions[max(self.invariants.decisions)]
 
-    def contribute(self, name: str, *, wish: int = -1) -> Home:
-        """Let a machine join through a founder. Each has an account of its own, as false names would."""
+    def contribute(self, name: str, *, wish: int = -1, ticket: str = "") -> Home:
+        """Let a machine join through a founder. Without a door's `ticket`, it has an account of its own."""
         changes = self.founders[0].participant
         known = changes.context.proofs.view_changes if changes is not None else ()
         trusted = known[-1].decision.reference if known else ""
         mesh = replace(self.spec.mesh, joins=True, has_ticket=True, stage=wish, trusted_decision=trusted)
         home = self._add(name, -1, 0, mesh=mesh, checkpoint=replace(self.spec.checkpoint, url=""))
-        self._tickets[home.peer] = f"{home.peer[:16]}/{home.peer[16:48]}"
+        self._tickets[home.peer] = ticket or f"{home.peer[:16]}/{home.peer[16:48]}"
         self.contributors.append(home)
         self.say(home, "arrives")
         self._start(home, self.founder_addresses())

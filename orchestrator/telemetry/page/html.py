@@ -6,8 +6,10 @@ import json
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from typing import Any
 
+from actors.steps.consensus.contributors import public_name
 from orchestrator.output.evaluations import COLUMNS, Figure
 from orchestrator.telemetry.format.changes import ShownChange
 from orchestrator.telemetry.format.states import look_of
@@ -97,7 +99,12 @@ def _coverage(report: Mapping[str, Any]) -> list[str]:
     series = report.get("series", {})
     steps = report["steps"]
     sentences = []
-    if steps and steps[0]["step"] > 0:
+    if steps and report.get("history"):
+        sentences.append(
+            f"The run was resumed with step {steps[0]['step'] + 1:,}. The curves of loss and throughput, and the "
+            "trained tokens, include its earlier starts. The other figures begin there."
+        )
+    elif steps and steps[0]["step"] > 0:
         sentences.append(f"This report and its totals begin with step {steps[0]['step'] + 1:,}.")
     if missing := series.get("steps_missing"):
         ranges = [f"{a + 1:,}" if a == b else f"{a + 1:,} to {b + 1:,}" for a, b in series["missing_ranges"]]
@@ -114,6 +121,12 @@ def _coverage(report: Mapping[str, Any]) -> list[str]:
 
 def _every(report: Mapping[str, Any]) -> int:
     return int(report.get("series", {}).get("steps_every", 1))
+
+
+def _every_with_history(report: Mapping[str, Any]) -> int:
+    """Return the distance between two points up to which a curve over all starts has no gap."""
+    steps = [point["step"] for point in report.get("history", ())]
+    return max([_every(report), *(later - earlier for earlier, later in pairwise(steps))])
 
 
 def _section(title: str, hint: str, *content: str) -> Markup:
@@ -164,10 +177,12 @@ def _changes(report: Mapping[str, Any]) -> list[ShownChange]:
 
 
 def _loss(report: Mapping[str, Any]) -> Markup:
-    training = [(step["step"] + 1, step["loss"]) for step in report["steps"] if step["loss"] is not None]
-    held_out = [(point["step"], point["loss"]) for point in report["validation"] if point["loss"] is not None]
+    history = report.get("history", [])
+    training = [(step["step"] + 1, step["loss"]) for step in (*history, *report["steps"]) if step["loss"] is not None]
+    held_out = [(step["step"], step["validation_loss"]) for step in history if step["validation_loss"] is not None]
+    held_out += [(point["step"], point["loss"]) for point in report["validation"] if point["loss"] is not None]
     series = [
-        Series("training", "loss", training, every=_every(report)),
+        Series("training", "loss", training, every=_every_with_history(report)),
         Series("validation", "held", held_out, dots=True),
     ]
     write = "{:.3g}".format
@@ -199,12 +214,13 @@ def _evaluations(figures: Sequence[Figure]) -> Markup:
 
 
 def _throughput(report: Mapping[str, Any]) -> Markup:
-    points = [
+    points = [(step["step"] + 1, step["tokens_per_s"]) for step in report.get("history", ()) if step["tokens_per_s"]]
+    points += [
         (step["step"] + 1, step["tokens"] / step["seconds"])
         for step in report["steps"]
         if step["seconds"] is not None and step["seconds"] > 0
     ]
-    series = [Series("tokens/s", "speed", points, every=_every(report))] if points else []
+    series = [Series("tokens/s", "speed", points, every=_every_with_history(report))] if points else []
     chart = line_chart(series, "Tokens per second over steps", count, zero=True, changes=_changes(report))
     legend = _legend([("trained tokens / duration of the step", "speed")])
     return _section("Throughput, tokens/s", "", legend, tag("div", chart, class_="chart"))
@@ -224,7 +240,7 @@ def _counted(report: Mapping[str, Any]) -> Markup:
     rows = [
         tag(
             "div",
-            tag("b", name),
+            tag("b", public_name(name)),
             tag("div", tag("div", class_="full", style=f"width:{sums[name] / most * 100:.1f}%")),
             tag("span", f"{sums[name]:,}"),
             class_=f"tally {stage_class(stage.get(name, 0))}",

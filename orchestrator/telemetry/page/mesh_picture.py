@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from actors.steps.consensus.contributors import public_name
 from orchestrator.telemetry.format.text import count, layers, share, shorten, size, split
 from orchestrator.telemetry.page.markup import Markup, join, svg, tag, text, tooltip
 
@@ -152,7 +153,7 @@ def _node(member: Mapping[str, Any], place: tuple[float, float], speed: Mapping[
         tooltip("\n".join(lines)),
         tag("rect", x=x, y=y, width=NODE_W, height=NODE_H, rx=9, class_="box"),
         tag("rect", x=x, y=y + 9, width=4, height=NODE_H - 18, rx=2, class_="mark"),
-        tag("text", shorten(name, 16), x=x + 14, y=y + 20, class_="name"),
+        tag("text", shorten(public_name(name), 16), x=x + 14, y=y + 20, class_="name"),
         tag("text", second, x=x + 14, y=y + 36, class_="tick"),
         class_=css,
     )

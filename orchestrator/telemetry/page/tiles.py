@@ -172,8 +172,11 @@ def _tokens(report: Mapping[str, Any]) -> Markup:
     dropped = report["totals"].get("dropped_tokens", 0)
     if dropped:
         more += f"; {dropped / (dropped + report['totals']['tokens']):.1%} of the planned tokens dropped"
-    in_steps = f"in {steps} step{'' if steps == 1 else 's'}{more}"
-    return _tile("Trained", count(report["totals"]["tokens"]), "tokens", in_steps)
+    tokens = report["totals"]["tokens"]
+    if history := report.get("history"):
+        steps += history[-1]["steps_so_far"]
+        tokens += history[-1]["tokens_so_far"]
+    return _tile("Trained", count(tokens), "tokens", f"in {steps} step{'' if steps == 1 else 's'}{more}")
 
 
 def _participants(report: Mapping[str, Any]) -> Markup | None:

@@ -36,6 +36,7 @@ from orchestrator.telemetry.incidents.log import IncidentLog
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.profile.bottleneck import codec_of
 from orchestrator.telemetry.profile.run_profile import RunProfile, newest_timeline, profile_dict
+from orchestrator.telemetry.report.history import EarlierStep, read_history
 from orchestrator.telemetry.report.pace import Pace
 from orchestrator.telemetry.report.step_series import StepSeries
 from orchestrator.telemetry.report.totals import StepSums, totals
@@ -240,6 +241,7 @@ class Report:
         self._outcome: str | None = None
         self._failure = ""
         self._evaluations: list[dict[str, Any]] = []
+        self._history: list[EarlierStep] = []
         self._changes = []
 
     def restore(self, earlier: Mapping[str, Any]) -> None:
@@ -419,6 +421,7 @@ class Report:
             },
             "steps": steps,
             "validation": validation,
+            "history": [vars(point) for point in self._history if not steps or point.step < steps[0]["step"]],
             "evaluations": self._evaluations,
             "changes": [dataclasses.asdict(one) for one in self._changes],
             "events": [{key: getattr(event, key) for key in EVENT_KEYS} for event in self.events()],
@@ -432,6 +435,7 @@ class Report:
     def write(self, folder: Path | str) -> None:
         """Write report.json and report.html atomically."""
         self._evaluations = [vars(figure) for figure in read_figures(Path(folder))]
+        self._history = self._history or read_history(Path(folder))
         document = self.to_dict()
         write_atomic(Path(folder) / "report.json", dump(document | {"config": with_old_names(document["config"])}))
         write_atomic(Path(folder) / "report.html", render_page(document))

@@ -25,7 +25,7 @@ from orchestrator.cli.main import main
 from orchestrator.config.loading import given_keys, load
 from orchestrator.hosting import host
 from orchestrator.hosting.duties import Duties
-from orchestrator.hosting.folder.clock import Clock
+from orchestrator.joining.clock import Clock
 from orchestrator.hosting.guest import GuestCommand
 from orchestrator.hosting.host_config import loaded_for_host
 from orchestrator.hosting.life import host_life

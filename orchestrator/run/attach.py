@@ -1,0 +1,96 @@
+"""A driver that takes the place of a dead one: it finds the living participants, and continues with their config.
+
+The note of the dead driver names the Ray cluster and the settings of its command. The participants know everything
+that was decided at their start, such as the checkpoint and the timeline, so nothing of that is chosen again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import ray
+
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.ledger.genesis import Genesis, LedgerError
+from orchestrator.ledger.ledger_file import Ledger
+from orchestrator.run.cluster.connection import ClusterUnreachableError
+from orchestrator.run.local.active_runs import ActiveRun
+from orchestrator.run.local.local_cluster import keep_local_cluster
+from orchestrator.run.local.orphans import differing_settings
+from orchestrator.run.participants.calls import answers_in_time
+from orchestrator.run.participants.launcher import LaunchedParticipant
+from orchestrator.run.participants.report import ReportOpener
+from orchestrator.run.run_connection import RunConnection
+
+ANSWER_S = 60.0
+"""The time that the participants have to answer. Ray needs a part of it to restart one that was killed."""
+MAX_NAMED = 3
+
+
+@dataclass(frozen=True)
+class LivingSite:
+    """The participants that a dead driver has left. This process is connected to their Ray cluster."""
+
+    note: ActiveRun
+    config: RunConfig
+    """The config with which they have started, with the new command's page and outputs."""
+    participants: tuple[LaunchedParticipant, ...]
+    genesis: Genesis
+
+
+def find_living_site(note: ActiveRun, given: RunConfig, connect: Callable[[str, str], None]) -> LivingSite | None:
+    """Connect to the participants of a dead driver's note. If they have all ended, disconnect and return None.
+
+    Args:
+        note: from `orphaned_run`.
+        given: the config of the new command, before anything is resolved.
+        connect: connects to Ray, given an address and where that comes from. Raises ClusterUnreachableError.
+
+    Raises ConfigError if they live but cannot be taken over.
+    """
+    try:
+        connect(note.address, "from this machine's list of runs")
+    except ClusterUnreachableError:  # another cluster has the address now, or this one is just ending
+        return None
+    with contextlib.ExitStack() as connection:
+        connection.callback(ray.shutdown)
+        actors = RunConnection(note.run_id, note.address, "").actors()
+        own = {name: actor for name, actor in actors.items() if name in (given.site.names or actors)}
+        if not own:
+            return None
+        _check_same_command(note, given)
+        specs = answers_in_time([actor.spec.remote() for actor in own.values()], ANSWER_S)
+        if not specs:
+            raise _refusal(note, "none of its participants answers. Try again in a minute")
+        opener = specs[0].sink
+        assert isinstance(opener, ReportOpener), "the launcher gives one to every participant"
+        try:
+            genesis = Ledger(Path(opener.folder)).genesis
+        except LedgerError:
+            raise _refusal(note, f"its records are missing from {opener.folder}. Put that folder back") from None
+        keep_local_cluster(note.address)
+        connection.pop_all()
+    participants = tuple(LaunchedParticipant(spec, own[spec.name]) for spec in specs)
+    return LivingSite(note, _with_own_sections(opener.config, given), participants, genesis)
+
+
+def _check_same_command(note: ActiveRun, given: RunConfig) -> None:
+    keys = differing_settings(note, given)
+    if keys:
+        named = ", ".join(keys[:MAX_NAMED]) + (" and more" if len(keys) > MAX_NAMED else "")
+        raise _refusal(note, f"this command differs in {named}. Attach to it with the line that has started it")
+
+
+def _refusal(note: ActiveRun, reason: str) -> ConfigError:
+    stop = f"stop it with `tessera stop {note.run_id}`"
+    return ConfigError(f"Run {note.run_id} continues without its driver, but {reason}, or {stop}.")
+
+
+def _with_own_sections(running: RunConfig, given: RunConfig) -> RunConfig:
+    """Take the settings that only the driver reads from the new command. The report stays where participants write."""
+    before = running.telemetry
+    telemetry = replace(given.telemetry, output=before.output, folder_suffix=before.folder_suffix)
+    return replace(running, public=given.public, telemetry=telemetry)

@@ -1,0 +1,139 @@
+"""Which features a driver has, and the adapters of those that need only one or two hooks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from actors.interface.status import MeshStatus
+from actors.participant.storage.state_dir import owner_folder_at
+from actors.steps.consensus.commit_record import CommitRecord
+from actors.transport.security.identity import Owner
+from orchestrator.config.run_config import RunConfig
+from orchestrator.ledger.genesis import Genesis
+from orchestrator.run.averaging_advice import AveragingWatch
+from orchestrator.run.evaluations import ScheduledEvaluations, evaluation_job
+from orchestrator.run.features.feature import DriverContext, Feature
+from orchestrator.run.kept_changes import ChangeKeeper
+from orchestrator.run.missed_records import MissedRecords
+from orchestrator.run.participants.voter_removal import removal_by_setting
+
+
+def features_of(context: DriverContext) -> Iterator[Feature]:
+    """Make the features that a run's settings ask for. Raises ConfigError.
+
+    They come one by one, so that the driver can close the earlier ones if a later one is refused. Doors and gateways
+    are imported only if they are needed, since their libraries take seconds to load.
+    """
+    config = context.config
+    site = config.site
+    yield VoterRemoval(context)
+    if config.layout.reserved_stages and site.founds and site.trains:
+        from orchestrator.run.features.door import DoorAndPage
+
+        yield DoorAndPage(context)
+    if config.telemetry.eval_tasks and context.is_owner:
+        yield Evaluations(context)
+    elif config.telemetry.eval_tasks:
+        context.notify("The site with the owner's key runs telemetry.eval_tasks, and this one does not.")
+    if config.serve.answers:
+        from orchestrator.run.features.gateway import Gateway
+
+        yield Gateway(context)
+    if config.mesh.hosted:
+        yield ClubRecords(context)
+    if site.manages:  # a guest cannot change the settings
+        yield AveragingAdvice(context)
+    if config.checkpoint.url and site.trains and context.is_owner and not config.mesh.hosted:
+        yield KeptChanges(context)
+
+
+class VoterRemoval(Feature):
+    """Removes lost voters, if a setting allows that."""
+
+    def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
+        """Start the clock of the lost voters."""
+        self._remove_lost = removal_by_setting(config, self.context.actors, self.context.telemetry.report)
+
+    def status(self, status: MeshStatus) -> None:
+        """Remove those that are due."""
+        self._remove_lost(status)
+
+
+class Evaluations(Feature):
+    """Runs `telemetry.eval_tasks` on their schedule. Raises ConfigError."""
+
+    def __init__(self, context: DriverContext) -> None:
+        super().__init__(context)
+        self._job = evaluation_job(context.config)
+        self._schedule: ScheduledEvaluations | None = None
+
+    def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
+        """Count from the newest step, so that a replaced driver does not repeat an evaluation."""
+        context = self.context
+        first = max(config.checkpoint.first_commit, context.telemetry.last_commit)
+        every = config.telemetry.eval_every
+        self.close()
+        self._schedule = ScheduledEvaluations(self._job, every, first, context.folder, context.telemetry.report)
+
+    def status(self, status: MeshStatus) -> None:
+        """Report an evaluation that has ended, and start one that is due."""
+        if self._schedule is not None:
+            self._schedule.look(status)
+
+    def close(self) -> None:
+        """End the evaluation under way."""
+        if self._schedule is not None:
+            self._schedule.close()
+
+
+class ClubRecords(Feature):
+    """Completes a club member's records with what has happened while its machine was off."""
+
+    _missed: MissedRecords | None = None
+
+    def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
+        """Fetch what was missed before the first poll."""
+        self._missed = MissedRecords(config, self.context.telemetry.recovered)
+        self._missed.look()
+
+    def status(self, status: MeshStatus) -> None:
+        """Look into the store if that is due."""
+        if self._missed is not None:
+            self._missed.look()
+
+    def ended(self) -> None:
+        """Fetch what the participants have stored last."""
+        if self._missed is not None:
+            self._missed.close()
+
+
+class KeptChanges(Feature):
+    """Orders a change of `tessera set` again if the run has ended before a checkpoint had it."""
+
+    _keeper: ChangeKeeper | None = None
+
+    def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
+        """Load the owner's key. A launch without a genesis has had none."""
+        context = self.context
+        if genesis is not None:
+            owner = Owner.load(owner_folder_at(config.site, config.run_id))
+            self._keeper = ChangeKeeper(config, owner, context.notify, is_chosen=context.is_checkpoint_named)
+
+    def status(self, status: MeshStatus) -> None:
+        """Keep new changes, and repeat a lost one."""
+        order = None if self._keeper is None else self._keeper.look(status)
+        if order is not None:
+            for actor in self.context.actors():
+                actor.change_settings.remote(order)
+
+
+class AveragingAdvice(Feature):
+    """Tells the user if averaging takes too much of each step."""
+
+    def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
+        """Begin to measure."""
+        self._watch = AveragingWatch(config, self.context.telemetry.report)
+
+    def commit(self, record: CommitRecord) -> None:
+        """Take the times of a step."""
+        self._watch.commit(record)

@@ -1,0 +1,85 @@
+"""The hooks through which a feature takes part in a driver's life."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from actors.interface.status import MeshStatus
+from actors.participant.storage.state_dir import owner_folder_at
+from actors.steps.consensus.commit_record import CommitRecord
+from orchestrator.config.run_config import RunConfig
+from orchestrator.ledger.genesis import Genesis
+from orchestrator.run.participants.launcher import LaunchedParticipant
+from orchestrator.telemetry.telemetry import Telemetry
+
+
+@dataclass(frozen=True)
+class DriverContext:
+    """What a driver shares with its features."""
+
+    config: RunConfig
+    """The run's config, with the exact checkpoint that it begins with."""
+    folder: Path
+    """The folder of the report."""
+    telemetry: Telemetry
+    notify: Callable[[str], None]
+    """Called with each line that the user should see."""
+    participants: list[LaunchedParticipant] = field(default_factory=list)
+    """The participants of this site. The driver keeps the list up to date."""
+    is_checkpoint_named: bool = False
+    """Whether the user has named the checkpoint to resume from."""
+
+    @property
+    def is_owner(self) -> bool:
+        """Whether this site has the owner's key. Of sites with one config, only that one publishes and evaluates."""
+        site = self.config.site
+        return site.starts_all or (owner_folder_at(site, self.config.run_id) / "owner.key").exists()
+
+    def actors(self) -> list[Any]:
+        """Return the MeshActors of this site."""
+        return [participant.actor for participant in self.participants]
+
+
+class Feature:
+    """Something that lives in a driver. The hooks stand in the order in which the driver's main thread calls them.
+
+    A feature keeps whatever has to last in files, because a replaced driver makes it anew while the run goes on.
+    """
+
+    def __init__(self, context: DriverContext) -> None:
+        self.context = context
+
+    def opened(self) -> contextlib.AbstractContextManager[object]:
+        """Return a block that begins before Ray starts, and lasts while the run is watched. Raises ConfigError."""
+        return contextlib.nullcontext()
+
+    def connected(self) -> None:
+        """Ray is connected, and the report files are open."""
+
+    def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
+        """The participants run with this config. After a damaged checkpoint, this is called again with another one."""
+
+    def commit(self, record: CommitRecord) -> None:
+        """Take a committed step."""
+
+    def status(self, status: MeshStatus) -> None:
+        """Take the state of the run, about once a second."""
+
+    def stopping(self) -> None:
+        """The driver begins to stop the run, and may be killed before it has ended."""
+
+    def finish(self) -> None:
+        """The run has trained its last step."""
+
+    def detach(self, *, run_continues: bool) -> None:
+        """The driver is about to end without any cleanup, and calls no further hook."""
+
+    def close(self) -> None:
+        """The driver is about to end its participants. This is also called if an earlier hook has failed."""
+
+    def ended(self) -> None:
+        """The participants have ended, and the report is about to be closed."""

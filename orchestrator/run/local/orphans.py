@@ -1,0 +1,59 @@
+"""Finds the run of a command whose driver has died. Ray reads its token on import, so this does not import Ray."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+
+from orchestrator.config.loading import as_dict
+from orchestrator.config.run_config import RunConfig
+from orchestrator.run.local.active_runs import ActiveRun, runs_folder
+from orchestrator.run.local.run_claim import is_locked, site_claim_name
+
+DRIVER_SECTIONS = ("public", "telemetry")
+"""Only the driver reads these sections, so its replacement may have other values there."""
+
+
+def command_settings(config: RunConfig) -> dict[str, str]:
+    """Return a hash of each setting that the same command repeats. Values may have secrets, which notes must not show.
+
+    Returns nothing for a command that cannot attach: guests and clubs come back through their runner, and the faults
+    of a simulation would be injected twice.
+    """
+    site = config.site
+    if site.returns or not site.trains or config.faults or config.churn:
+        return {}
+    hashes = {}
+    for section, values in as_dict(config).items():
+        if section in DRIVER_SECTIONS or not isinstance(values, dict):
+            continue
+        for name, value in values.items():
+            text = json.dumps(value, sort_keys=True, default=str)
+            hashes[f"{section}.{name}"] = hashlib.blake2b(text.encode(), digest_size=4).hexdigest()
+    return hashes
+
+
+def differing_settings(note: ActiveRun, config: RunConfig) -> list[str]:
+    """Return the settings in which a command differs from the one that has left a note."""
+    given = command_settings(config)
+    return [key for key, value in note.settings.items() if given.get(key) != value]
+
+
+def orphaned_run(config: RunConfig) -> ActiveRun | None:
+    """Return the note of a dead driver whose place this command would take, if its Ray cluster still answers.
+
+    With a `run_id`, that is the run of this id. Without one, it is a run that the same settings have started.
+    """
+    if not command_settings(config):
+        return None
+    for path in sorted(runs_folder().glob("*.json")):
+        note = ActiveRun.read(path)
+        if note is None or not note.settings or path.stem != site_claim_name(note.run_id, config):
+            continue
+        is_same_run = note.run_id == config.run_id if config.run_id else not differing_settings(note, config)
+        if is_same_run and not is_locked(path.with_suffix(".lock")):
+            with contextlib.suppress(OSError, UnicodeError):  # its cluster has ended, too
+                note.check_reachable()
+                return note
+    return None

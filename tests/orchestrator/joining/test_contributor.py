@@ -1,0 +1,256 @@
+"""A contributor's command at a real door on loopback. Its participants are stand-ins that end as a test says."""
+
+# The fixtures come from the tests of the door.
+# ruff: noqa: F811
+import contextlib
+import importlib
+import subprocess
+from dataclasses import replace
+from datetime import datetime
+from io import StringIO
+from types import SimpleNamespace
+
+import pytest
+from rich.console import Console
+
+from actors.limits.allowance import LEAVE, PAUSE, USAGE
+from actors.participant.storage.state_dir import delete_owner, joined_folder, joined_folders
+from actors.steps.consensus.contributors import is_contributor_ticket
+from actors.transport.security.credentials import RunCrypto
+from actors.transport.security.identity import Identity
+from orchestrator.cli.joining import contributor as command
+from orchestrator.cli.joining.join import How
+from orchestrator.cli.main import main
+from orchestrator.config.run_config import ConfigError
+from orchestrator.joining import minimums
+from orchestrator.joining.account import own_account
+from orchestrator.joining.background import Waiting
+from orchestrator.joining.clock import Clock
+from orchestrator.joining.contributor import MAX_FAILURES
+from orchestrator.joining.door_queue import DoorQueue
+from orchestrator.joining.role import RunEnded
+from orchestrator.run.participants.tickets import Ticket
+from orchestrator.run.public.messages import Answer
+from orchestrator.telemetry.terminal.contributor import Standing
+from tessera.process_system import ProcessSystem
+from tests.orchestrator.run.public.test_service import client_of, config, line_of, opened, own_state  # noqa: F401
+
+FINISHED = RunEnded("finished")
+
+
+class StartsAgainError(Exception):
+    pass
+
+
+class Home(ProcessSystem):
+    """`ends` are what its participants do, one after the other: a result, or a function that returns one."""
+
+    is_restarted = False
+
+    def __init__(self, *ends, sleep=lambda seconds: None):
+        super().__init__("")
+        self.ends = list(ends)
+        self.clock = SimpleNamespace(monotonic=lambda: 0.0, sleep=sleep)
+        self.configs = []
+        self.free = 64 << 30
+        self.terminal = StringIO()
+        self.was_stopped = False
+
+    def check_machine(self, config, console, *, is_guest):
+        pass
+
+    def measure(self, config, up_mbps):
+        up_mbps = min(up_mbps, config.limits.up_mbps or up_mbps)
+        return minimums.Machine("CPU", 2.0, up_mbps, minimums.FreeMemory(self.free, (), False))
+
+    def accepting(self, ticket, folder, mesh):
+        return []
+
+    def repeating(self, work, every_s, name):
+        self.ask_for_news = work
+        return contextlib.nullcontext()
+
+    def run(self, kind, config, console):
+        return SimpleNamespace(steps=0, stop=lambda: setattr(self, "was_stopped", True), until_ended=self._participant)
+
+    def _participant(self, config):
+        self.configs.append(config)
+        end = self.ends.pop(0)
+        return end(config) if callable(end) else end
+
+    def ended(self, folder, end, console, *, restarts):
+        if restarts:
+            raise StartsAgainError
+        return int(end.outcome != "finished")
+
+    def join(self, *settings, name="Ada"):
+        self.is_restarted = False
+        console = Console(file=self.terminal, width=300)
+        while True:
+            with contextlib.suppress(StartsAgainError):
+                return command.contribute(line_of(), name, "", settings, How.HERE, console, system=self)
+            self.is_restarted = True
+
+
+def identity_in(config):
+    return Identity.load_or_create(config.site.folder / config.site.names[0])
+
+
+def resumed(config):
+    return replace(config, checkpoint=replace(config.checkpoint, first_timeline=1))
+
+
+def test_a_ticket_of_the_door_makes_a_contributor_of_her_account_in_her_one_folder(config):
+    home = Home(FINISHED)
+    with opened(config):
+        assert home.join(name="Zoë") == 0
+    (started,) = home.configs
+    crypto = RunCrypto(identity_in(started), "lab")
+    assert is_contributor_ticket(crypto.ticket(crypto.credential), crypto.group(crypto.credential))
+    assert crypto.ticket(crypto.credential).startswith(f"{own_account().id}/")
+    assert joined_folders("lab") == [started.site.folder] == [joined_folder("lab", "Zoë")]
+    assert (started.checkpoint.url, started.telemetry.wandb) == ("", "disabled")
+    said = home.terminal.getvalue()
+    assert "Joining run lab as Zoë." in said and "--gb-per-day" in said and "door_" not in said
+
+
+def test_after_a_resume_she_joins_anew_with_her_key_and_traffic_but_without_her_old_files(config):
+    keys = []
+
+    def until_the_resume(started):
+        keys.append(identity_in(started).peer_id)
+        (started.site.folder / USAGE).write_text("{}")
+        home.ask_for_news()
+        assert not home.was_stopped
+        lab.close()
+        delete_owner("lab")
+        lab.enter_context(opened(resumed(config)))
+        home.ask_for_news()
+        assert home.was_stopped
+        return RunEnded("stopped")
+
+    home = Home(until_the_resume, FINISHED)
+    with contextlib.ExitStack() as lab:
+        lab.enter_context(opened(config))
+        assert home.join() == 0
+    names = [started.site.names[0] for started in home.configs]
+    assert [name[:11] for name in names] == ["door_Ada-0-", "door_Ada-1-"]
+    assert [(joined_folder("lab", "Ada") / name).exists() for name in (*names, USAGE)] == [False, True, True]
+    assert keys == [identity_in(home.configs[1]).peer_id]
+
+
+def test_the_snapshot_that_version_0_7_has_kept_beside_her_folder_is_taken_over(config):
+    with opened(config) as service:
+        first = Home(RunEnded("stopped", is_interrupted=True))
+        first.join()
+        name = first.configs[0].site.names[0]
+        for former, start in ((name, service._start), ("door_Ada-7-abcd", "earlier")):
+            (joined_folder("lab", former) / former).mkdir(parents=True)
+            (joined_folder("lab", former) / former / "snapshot").touch()
+            (joined_folder("lab", former) / "start").write_text(start)
+        (joined_folder("lab", "Ada") / "attempts.json").unlink()
+        Home(FINISHED).join()
+    assert joined_folders("lab") == [joined_folder("lab", "Ada")]
+    assert (joined_folder("lab", "Ada") / name / "snapshot").exists()
+
+
+@pytest.mark.parametrize("limit", ["pause", "hours"])
+def test_a_machine_that_may_not_work_takes_no_seat(config, tmp_path, limit):
+
+    folder = joined_folder("lab", "Ada")
+    folder.mkdir(parents=True)
+    hour = datetime.now().hour
+    settings = [f"limits.hours={(hour + 2) % 24}-{(hour + 3) % 24}"] if limit == "hours" else []
+    if limit == "pause":
+        (folder / PAUSE).touch()
+    with opened(config):
+        assert Home(sleep=lambda seconds: (folder / LEAVE).touch()).join(*settings) == 130
+        assert client_of(tmp_path, "Bo").ask("ticket").ticket
+
+
+def test_a_wrong_limit_is_refused_before_any_door_is_asked(config):
+    with opened(config):
+        pass
+    with pytest.raises(ConfigError, match="hours"):
+        Home(sleep=pytest.fail).join("limits.hours=always")
+
+
+def port_is_taken(config):
+    raise OSError("the port is taken")
+
+
+@pytest.mark.parametrize("end", [RunEnded("failed"), port_is_taken])
+def test_a_machine_that_fails_again_and_again_waits_longer_each_time_and_then_ends(config, end):
+    waited = []
+    home = Home(*[end] * MAX_FAILURES, sleep=lambda seconds: waited.append(len(home.configs)))
+    with opened(config), pytest.raises(ConfigError, match="failed 5 times"):
+        home.join()
+    assert [waited.count(failures) for failures in range(1, MAX_FAILURES)] == [5, 10, 20, 40]
+
+
+def test_those_who_wait_hear_their_place_and_the_end_of_the_run(config, tmp_path, monkeypatch):
+    monkeypatch.setattr("orchestrator.run.public.service.time.sleep", lambda seconds: None)
+    with opened(config) as service:
+        assert client_of(tmp_path, "Bo").ask("ticket").ticket
+        home = Home(sleep=lambda seconds: service.finish())
+        assert home.join() == 0
+    said = home.terminal.getvalue()
+    assert "number 2 in the queue, and the wait may be about 1 min" in said and "has finished. Thank you" in said
+
+
+def test_a_machine_that_falls_short_is_told_by_how_much(config):
+    home = Home()
+    home.free = 1 << 20
+    with opened(replace(config, public=replace(config.public, min_tflops=5, min_up_mbps=10))) as service:
+        with pytest.raises(ConfigError, match=r"more than is free.*is 3 more than.*is 6.0 Mbit/s more than"):
+            home.join("limits.up_mbps=4")
+        assert service.news.waiting == 0
+
+
+def waiting_in(folder):
+    folder.mkdir(parents=True, exist_ok=True)
+    return Waiting(folder, lambda why: None, Console(quiet=True), lambda seconds: None)
+
+
+@pytest.mark.parametrize(("rates", "found"), [([2, 0, 20], 20), ([2, 3, 2, 1], 3), ([0] * 24, 0)])
+def test_an_uplink_is_measured_again_before_it_counts_as_too_slow(config, tmp_path, rates, found):
+    with opened(config):
+        client = client_of(tmp_path, "Ada")
+        client.uplink_mbps = iter(rates).__next__
+        assert DoorQueue(client, waiting_in(tmp_path), Clock()).uplink_mbps(5) == found
+
+
+def test_a_door_that_has_not_counted_yet_takes_no_credit_away(tmp_path):
+    answers = iter([Answer(credit=70, rank=2, ranked=9, page="https://lab.example/\x1b[2J"), Answer()])
+    client = SimpleNamespace(line=SimpleNamespace(run_id="lab"), ask=lambda wants: next(answers))
+    queue = DoorQueue(client, waiting_in(tmp_path), Clock())
+    for _ in range(2):
+        assert not queue.is_resumed("start")
+        assert Standing.read(tmp_path) == Standing(70, 2, 9, "https://lab.example/[2J")
+
+
+def test_after_the_first_time_the_command_needs_no_argument(config, monkeypatch):
+    with opened(config):
+        Home(RunEnded("stopped", is_interrupted=True)).join("limits.gb_per_day=50", "limits.up_mbps=9")
+    given = []
+    monkeypatch.setattr(command, "contribute", lambda *arguments: given.append(arguments) or 0)
+    assert main(["join"]) == main(["join", "lab", "--up", "30"]) == 0
+    assert [arguments[0] for arguments in given] == [line_of()] * 2
+    assert given[0][3] == ["limits.gb_per_day=50", "limits.up_mbps=9"]
+    assert given[1][3] == ["limits.gb_per_day=50", "limits.up_mbps=30"]
+
+
+def test_the_former_class_still_works_in_child_processes_whose_arguments_have_no_key(config, tmp_path):
+    commands = []
+
+    def start(arguments):
+        commands.append(arguments)
+        return subprocess.Popen(["true"])
+
+    with pytest.warns(FutureWarning, match="former_contributor"):
+        former = importlib.import_module(command.__name__).Contributor
+    with opened(config):
+        assert former(client_of(tmp_path, "Ada"), [], "", waiting_in(joined_folder("lab", "Ada")), start).run() == 0
+    ticket = Ticket.decode(commands[0][-1])
+    assert ticket.voucher.key == b""
+    assert Identity.load_or_create(joined_folder("lab", ticket.name) / ticket.name).has_certificate

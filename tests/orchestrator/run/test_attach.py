@@ -1,0 +1,97 @@
+"""Which command takes the place of a dead driver, and what is said meanwhile. A system test really attaches."""
+
+import json
+import socket
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from orchestrator.cli.status import missing_without_driver
+from orchestrator.config.loading import load
+from orchestrator.config.run_config import ConfigError
+from orchestrator.run import attach, driver
+from orchestrator.run.interrupts import INTERRUPTED
+from orchestrator.run.local.active_runs import ActiveRun
+from orchestrator.run.local.orphans import command_settings, orphaned_run
+from orchestrator.run.local.ray_job import DESCRIPTION, job_exit_code
+from orchestrator.run.local.run_claim import claimed_run
+from tests.orchestrator.run.test_driver import Participant, Scene
+
+LINE = ["train.steps=50", "checkpoint.url=s3://user:secret@lab/model"]
+
+
+@pytest.fixture
+def note(tmp_path, monkeypatch):
+    """That of a dead driver, whose cluster answers."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    with socket.create_server(("127.0.0.1", 0)) as cluster:
+        address = f"127.0.0.1:{cluster.getsockname()[1]}"
+        left = ActiveRun("night", address, "", 1, settings=command_settings(load(None, LINE)))
+        assert "secret" not in left.write().read_text()
+        yield left
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_found"),
+    [
+        ([], True),
+        (["run_id=night"], True),
+        (["telemetry.wandb=disabled"], True),
+        (["run_id=night", "train.steps=60"], True),
+        (["train.steps=60"], False),
+        (["run_id=day"], False),
+        (["run_id=night", "faults=[kill stage-1/1 at step 3]"], False),
+    ],
+)
+def test_a_command_finds_the_run_of_its_id_or_else_of_its_settings(note, settings, is_found):
+    assert orphaned_run(load(None, [*LINE, *settings])) == (note if is_found else None)
+
+
+def test_a_living_driver_is_not_replaced(note, tmp_path):
+    config = load(None, [*LINE, "run_id=night"])
+    with claimed_run(config, tmp_path):
+        assert orphaned_run(config) is None
+
+
+def test_other_settings_are_refused_by_name_and_ended_participants_are_no_obstacle(note, monkeypatch):
+    actors = {"amber-bear": object()}
+    monkeypatch.setattr(attach, "ray", SimpleNamespace(shutdown=lambda: None))
+    monkeypatch.setattr(attach, "RunConnection", lambda *_: SimpleNamespace(actors=lambda: actors))
+    other = load(None, [*LINE, "run_id=night", "train.steps=60"])
+    with pytest.raises(ConfigError, match=r"without its driver, but this command differs in train\.steps\..* stop"):
+        attach.find_living_site(note, other, lambda address, source: None)
+    actors.clear()
+    assert attach.find_living_site(note, other, lambda address, source: None) is None
+
+
+def test_a_driver_that_cannot_take_over_leaves_the_run_its_participants_note_and_claim(note, tmp_path, monkeypatch):
+    scene = Scene(tmp_path, monkeypatch)
+    note = replace(note, run_id="x")
+    path = note.write()
+    settings = ["run_id=x", f"telemetry.output={tmp_path}", f"checkpoint.url={tmp_path}/store", "model.vocab_size=256"]
+    running = load(None, [*settings, "telemetry.wandb=disabled", "telemetry.eval_tasks=[piqa]"])
+    claim = tmp_path / "store" / "runs" / "x.json"
+    claim.parent.mkdir(parents=True)
+    claim.touch()
+    participant = Participant()
+    monkeypatch.setattr(driver, "find_living_site", lambda *_: attach.LivingSite(note, running, (participant,), None))
+    assert scene.start() == 1
+    assert not (participant.killed or participant.stops or scene.launched)
+    assert path.exists() and claim.exists() and not (tmp_path / "x" / "report.json").exists()
+
+
+def test_the_status_says_what_is_missing_and_how_it_comes_back():
+    settings = ["layout.stages=2", "layout.reserved_stages=[-1]", "public.page=page", "telemetry.wandb=disabled"]
+    said = missing_without_driver(load(None, settings), 130.0)
+    assert "no driver for 2 min" in said and "its door, and the public page is not updated. Run the line" in said
+
+
+@pytest.mark.parametrize(
+    ("is_job", "has_signal", "code", "result"),
+    [(True, False, 130, 0), (True, True, 130, 130), (True, False, 1, 1), (False, False, 130, 130)],
+)
+def test_only_a_stop_by_the_owner_is_a_successful_job(monkeypatch, is_job, has_signal, code, result):
+    monkeypatch.setenv(DESCRIPTION, json.dumps({"metadata": {"job_submission_id": "night"}}) if is_job else "")
+    monkeypatch.setattr(INTERRUPTED, "is_set", lambda: has_signal)
+    assert job_exit_code(code) == result
