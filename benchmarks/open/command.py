@@ -1,11 +1,11 @@
-"""scripts/bench open [--only predicted|messages|virtual|rough|losses|garbage|journey ...] [--json PATH]"""
+"""scripts/bench open [--only predicted|messages|virtual|rough|losses|garbage|journey|unattended ...] [--json PATH]"""
 
 from __future__ import annotations
 
 import argparse
 import sys
 
-from benchmarks.open import garbage, journey, losses, predicted, rough, virtual_homes
+from benchmarks.open import garbage, journey, losses, predicted, rough, unattended, virtual_homes
 from benchmarks.open.long_round import LongRound
 
 ROUNDS = {"": (300, 8, 2048, 128), "_1000_members": (1000, 8, 2048, 32)}
@@ -34,6 +34,7 @@ PARTS = {
     "losses": losses.figures,
     "garbage": garbage.figures,
     "journey": journey.figures,
+    "unattended": unattended.figures,
 }
 
 

@@ -121,14 +121,16 @@ class Story:
     def give_nan(self, stranger: Friend) -> None:
         """Let a `FLAKY` card compute one NaN, and wait until both terminals name its machine."""
         (stranger.folder / "card-nan").touch()
-        warning = re.compile(rf"door_{stranger.name}-.* has computed a value that is not finite")
+        warning = re.compile(
+            rf"(door_{stranger.name}-|{stranger.name}'s machine).* has computed a value that is not finite"
+        )
         self.wait(lambda: warning.search(stranger.said()) and warning.search(self.owner.said()), "the NaN")
 
     @contextlib.contextmanager
     def frozen(self, stranger: Friend) -> Iterator[None]:
         """Freeze a `FLAKY` card in a pass, and its participant as soon as the terminal says why it is left out."""
         known = len(stranger.said())
-        reason = re.compile(rf"goes on without door_{stranger.name}-\S+: \w")
+        reason = re.compile(rf"goes on without {stranger.name}'s machine: \w")
         (stranger.folder / "card-hangs").touch()
         self.wait(lambda: reason.search(stranger.said(), known), f"the reason why {stranger.name} is left out")
         process = _participant(stranger, "door_")
@@ -146,6 +148,31 @@ class Story:
         holders = set(decision.spares) - decision.contributors
         self._killed = next(member.name for member in decision.members if member.peer_id in holders)
         _participant(self.owner, self._killed).kill()
+
+    def replace_driver(self, away_s: float = 0.0) -> int:
+        """Kill the lab's driver, and repeat its line once `tessera status` misses it. Return the steps that are lost.
+
+        A step is lost if the run has trained it twice, or if the report lacks it.
+        """
+        owner = self.owner
+        (note,) = (owner.folder / ".local/state/tessera/runs").glob("*.json")
+        psutil.Process(json.loads(note.read_text())["driver"]).kill()
+        killed_at = time.monotonic()
+        assert owner.process is not None
+        owner.process.wait(HANGS_S)
+        owner.process = None
+        known = len(owner.steps(RUN))
+        self.wait(lambda: len(owner.steps(RUN)) > known + 8, "steps without a driver")
+        self.wait(lambda: "nobody can join through its door" in " ".join(owner.run("status").split()), "its warning")
+        time.sleep(max(0.0, killed_at + away_s - time.monotonic()))
+        printed = len(owner.said())
+        owner.switch_on()
+        self.wait(
+            lambda: re.search(r"attaches to its participants[\s\S]*\nstep ", owner.said()[printed:]), "the new driver"
+        )
+        trained = {(line["era"], line["step"]) for line in owner.steps(RUN)}
+        steps = {step for _, step in trained}
+        return len(trained) - len(steps) + len(set(range(max(steps))) - steps)
 
     def pauses(self) -> list[str]:
         """Return the pauses since the first round. That a killed holder restarts without a quorum stops nobody."""
@@ -304,12 +331,12 @@ def figures() -> dict[str, float]:
     """Return the figures of `bench open --only journey`."""
     if why := unavailable(nat=True):
         raise SystemExit(f"The journey {why}.")
-    began = _busy_s()
+    began = busy_s()
     with tempfile.TemporaryDirectory(prefix="tessera-open-") as folder:
-        return play(Path(folder)) | {"core_minutes": (_busy_s() - began) / 60}
+        return play(Path(folder)) | {"core_minutes": (busy_s() - began) / 60}
 
 
-def _busy_s() -> float:
+def busy_s() -> float:
     """Return the processor time of this whole machine, since killed processes report none."""
     times = psutil.cpu_times()
     return float(times.user + times.nice + times.system)

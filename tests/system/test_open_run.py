@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from benchmarks.open.journey import FLAKY, PACE, Story, settings_in, steps_lost_by_steering
@@ -26,7 +28,7 @@ NARROW = "model.subspace=16"
 
 
 def test_a_stranger_types_one_line_and_stays_through_faults_changes_and_a_resume(tmp_path, forking):
-    """The short form of `bench open --only journey`, with a lab and two strangers."""
+    """The short form of `bench open --only journey unattended`, with a lab and two strangers."""
     with loopback_club({name: tmp_path / name for name in ("lab", "Slow", "Ada")}, forking | FLAKY) as machines:
         lab, slow, ada = machines.friends
         story = Story(lab)
@@ -49,11 +51,18 @@ def test_a_stranger_types_one_line_and_stays_through_faults_changes_and_a_resume
         assert any(step["dropped_tokens"] for step in lab.steps("open"))
         assert not story.decisions()[-1].convicted
         assert not steps_lost_by_steering(story.decisions())
+        assert story.replace_driver() == 0
+        story.wait(lambda: main(["status", str(lab.folder / "page")]) == 0, "a healthy page")
+        story.wait(lambda: "rank 1 of 1" in ada.said(), "her credit")
         lab.cut_power()
         lab.switch_on()
         story.wait(lambda: story.has_joined(ada, 2), "the contributor's return")
         story.finish([ada])
         assert ada.commands == 1
+        assert not any(word in ada.said() for word in ("door_Ada", "wandb", "another replica", "waiting for a machine"))
+        report = json.loads(lab.said("outputs/open/report.json"))
+        steps = [step["step"] for step in (*report["history"], *report["steps"])]
+        assert report["history"] and steps == list(range(len(steps))), "the report has the steps of both starts"
         assert story.verified_rows(ada) == (2, 2)
 
 
