@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 
 @dataclass(frozen=True)
@@ -22,6 +22,12 @@ class RetryPolicy:
     """Replaced by tests."""
     jitter: float = 0.25
     """Each wait is longer or shorter by up to this share, so that all who failed together do not retry together."""
+    bucket_attempts: int = 0
+    """If positive, the number of attempts in a bucket, whose service may be away or whose key is being replaced."""
+
+    def for_bucket(self) -> RetryPolicy:
+        """Return the policy for an object store."""
+        return replace(self, max_attempts=max(self.max_attempts, self.bucket_attempts))
 
     def wait(self, failures: int) -> bool:
         """Wait after the given number of failures; return False, without waiting, when there is no attempt left."""
@@ -32,5 +38,6 @@ class RetryPolicy:
         return True
 
 
-PATIENT = RetryPolicy(max_attempts=12)
-"""The policy for writing checkpoints: half a minute without the store costs none. Training goes on meanwhile."""
+PATIENT = RetryPolicy(max_attempts=12, bucket_attempts=65)
+"""The policy for writing checkpoints. Half a minute without a disk costs none, nor do five minutes without a bucket or
+without a valid key for it. Training goes on meanwhile."""

@@ -19,7 +19,8 @@ from checkpoint.format.errors import StoreError
 from checkpoint.storage.atomic_file import fsync_folder, fsync_handle
 from checkpoint.storage.free_space import free_bytes
 from checkpoint.storage.retry import RetryPolicy
-from checkpoint.storage.urls import open_place
+from checkpoint.storage.s3_keys import error_code, is_refused_key, renew_key
+from checkpoint.storage.urls import open_place, open_public_place
 
 Answer = TypeVar("Answer")
 TEMPORARY_PREFIX = ".writing-"
@@ -28,6 +29,8 @@ NOT_FOUND = (FileNotFoundError, NotADirectoryError, IsADirectoryError)
 """Errors of a missing file."""
 PERMANENT_ERRORS = (PermissionError, NotImplementedError)
 """Errors that are not retried."""
+BUCKETS = {"s3", "gs", "abfs"}
+"""The protocols of object stores."""
 DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
 _NO_CONDITIONS = "tessera_has_no_conditional_writes"
 """The attribute that marks a file system whose service has refused one. fsspec gives the same object to the next store
@@ -63,21 +66,28 @@ class Store:
 
     def __init__(self, fs: Any, root: str, retry: RetryPolicy | None = None, meter: Meter | None = None) -> None:
         protocol = (fs.protocol,) if isinstance(fs.protocol, str) else tuple(fs.protocol)
+        self.protocols: tuple[str, ...] = protocol
+        """The names of its file system in fsspec."""
         self._fs = fs
         self._root = root.rstrip("/")
         self._retry = retry or RetryPolicy()
+        if BUCKETS.intersection(protocol):
+            self._retry = self._retry.for_bucket()
         self._local = "file" in protocol
         self._is_s3 = "s3" in protocol
         self._meter = meter
 
     @classmethod
-    def open(cls, url: str, retry: RetryPolicy | None = None, meter: Meter | None = None) -> Store:
+    def open(
+        cls, url: str, retry: RetryPolicy | None = None, meter: Meter | None = None, *, anonymous: bool = False
+    ) -> Store:
         """Open the folder at `url`, a path or any fsspec URL (`file://`, `memory://`, `s3://`). It need not exist yet.
 
+        With `anonymous`, requests carry no credentials.
         Raises StoreError when the URL is invalid or the package for its filesystem is not installed.
         """
         try:
-            fs, root = open_place(url)
+            fs, root = open_public_place(url) if anonymous else open_place(url)
         except ImportError as error:
             hint = "; pip install s3fs" if url.startswith(("s3:", "s3a:")) else ""
             raise StoreError(f"{url!r} needs a package that is not installed ({error}){hint}.") from None
@@ -101,6 +111,13 @@ class Store:
                 raise OSError(_first_line(error)) from error
 
         self._repeat(f"writing {path}", write)
+
+    def upload(self, path: str, data: bytes, **options: Any) -> None:
+        """Write or replace a file of a bucket, with options of its file system. Raises StoreError."""
+        try:
+            self._repeat(f"writing {path}", lambda: self._put_object(path, data, **options))
+        except NOT_FOUND as error:
+            raise StoreError(f"writing {path} failed: {_first_line(error)}.") from error
 
     def create(self, path: str, data: bytes | bytearray | memoryview) -> None:
         """Write a file atomically, unless it exists. That needs no right to overwrite or delete. Raises StoreError."""
@@ -224,6 +241,13 @@ class Store:
     def _read(self, full: str, start: int, stop: int) -> bytes:
         if start >= stop:
             return b""
+        if self._is_s3:  # an opened file would have the size and the ETag of the last listing
+            try:
+                return bytes(self._fs.cat_file(full, start=start, end=stop))
+            except OSError as error:
+                if error_code(error) == "InvalidRange":  # it begins after the end of the file
+                    return b""
+                raise
         with self._fs.open(full, "rb", **({} if self._local else {"cache_type": "none"})) as file:
             file.seek(start)
             data: bytes = file.read(stop - start)
@@ -241,7 +265,7 @@ class Store:
             except (OSError, NotImplementedError) as error:
                 if isinstance(error, OSError) and error.errno != errno.ENOSYS:
                     with contextlib.suppress(StoreError):  # only the error of the write names the cause
-                        if self.exists(path):
+                        if Store(self._fs, self._root, RetryPolicy(max_attempts=1)).exists(path):
                             return
                     raise
             setattr(self._fs, _NO_CONDITIONS, True)
@@ -277,12 +301,18 @@ class Store:
         failures = 0
         while True:
             try:
+                if failures:
+                    self._fs.invalidate_cache()  # another writer may have replaced the file
+                if self._is_s3:
+                    renew_key(self._fs)
                 return operation()
             except NOT_FOUND:
                 raise
             except Exception as error:
                 failures += 1
                 permanent = isinstance(error, PERMANENT_ERRORS) or getattr(error, "errno", None) in DISK_FULL
+                if self._retry.bucket_attempts and is_refused_key(error):  # somebody may be replacing it
+                    permanent = False
                 if permanent or not self._retry.wait(failures):
                     attempts = "" if permanent else f" after {failures} attempts"
                     raise StoreError(f"{doing} failed{attempts}: {_first_line(error)}.") from error

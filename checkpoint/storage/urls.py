@@ -6,6 +6,13 @@ import os
 from typing import Any
 
 from checkpoint.storage.s3 import SCHEMES, client_options
+from checkpoint.storage.s3_keys import renew_key
+
+_WITHOUT_CREDENTIALS: dict[str, dict[str, Any]] = {
+    **{scheme: {"anon": True} for scheme in ("s3", "s3a", "az", "abfs")},
+    **{scheme: {"token": "anon"} for scheme in ("gs", "gcs")},
+    "hf": {"token": False},
+}
 
 
 def local_path(text: str) -> str | None:
@@ -27,4 +34,18 @@ def open_place(text: str) -> tuple[Any, str]:
     if (path := local_path(text)) is not None:
         return fsspec.filesystem("file"), os.path.abspath(path)
     place: tuple[Any, str] = fsspec.core.url_to_fs(text, **(client_options() if text.startswith(SCHEMES) else {}))
+    if text.startswith(SCHEMES):
+        renew_key(place[0])
+    return place
+
+
+def open_public_place(text: str) -> tuple[Any, str]:
+    """Return the same for requests without credentials, as a stranger would make them. None is looked for."""
+    import fsspec
+
+    scheme = text.partition("://")[0]
+    if scheme not in _WITHOUT_CREDENTIALS:
+        return open_place(text)
+    options = _WITHOUT_CREDENTIALS[scheme] | (client_options() if text.startswith(SCHEMES) else {})
+    place: tuple[Any, str] = fsspec.core.url_to_fs(text, **options)
     return place
