@@ -8,6 +8,7 @@ import logging
 import math
 import os
 import queue
+import re
 import secrets
 import threading
 from collections.abc import Mapping
@@ -28,6 +29,12 @@ MODES = ("offline", "online", "disabled")
 CLOSE_S = 10.0
 """How long the end of a run waits for wandb to finish."""
 INIT_S = 20
+RETRY_S = 5.0
+MAX_RETRY_S = 600.0
+"""The wait after a failure doubles from the first up to this."""
+ATTEMPTS_PER_ID = 10
+"""Of this many attempts in a row, the last one asks for a new run."""
+_DELETED = re.compile(r"\bdeleted\b|\b(409|410)\b", re.IGNORECASE)
 MAX_QUEUED_STEPS = 10_000
 """Steps beyond this are dropped; their number is logged at the end."""
 IDS = ".wandb-ids"
@@ -38,7 +45,7 @@ class WandbSink:
     """Logs commits to wandb from a daemon thread behind a bounded queue. Its files go to `<folder>/wandb`.
 
     Online mode takes the key from `wandb login` or WANDB_API_KEY, and never asks for it. A run that resumes in its
-    checkpoint folder, or joins again, continues the curves.
+    checkpoint folder, or joins again, continues the curves. After a failure, it connects again.
     """
 
     def __init__(self, mode: str, project: str, run_id: str, folder: Path, config: Mapping[str, Any]) -> None:
@@ -59,6 +66,11 @@ class WandbSink:
         self._closing = threading.Event()
         self._exit_code = 0
         self._dropped = 0
+        self._id = ""
+        """wandb's id of the run that is continued; empty for a new one."""
+        self._failures = 0
+        self._unlogged: dict[str, Any] | None = None
+        """The step that was taken from the queue, and that wandb has not accepted yet."""
         self._changes = 0
         """The number of the run's changes that were logged."""
         self._thread = threading.Thread(target=self._work, name="tessera-wandb", daemon=True)
@@ -103,20 +115,54 @@ class WandbSink:
             log.warning("wandb was too slow: %d steps were not logged", self._dropped)
 
     def _work(self) -> None:
+        """Connect, and do so again after each failure, until the run ends. Steps wait in the queue meanwhile."""
         try:
-            first = self._next() if self._id_file.exists() else None
-            run = self._start(continues=first is not None and first["step"] > 0)
-            run.define_metric("*", step_metric="step")  # after a rollback, steps repeat
-            if first is not None:
-                run.log(first)
-            while (waiting := self._next()) is not None:
-                run.log(waiting)
-            run.finish(exit_code=self._exit_code)
-        except BaseException as error:  # wandb also raises SystemExit and KeyboardInterrupt
-            log.warning("wandb is disabled: %s: %s", type(error).__name__, error)
-            _remove_exit_hook()
+            self._unlogged = self._next() if self._id_file.exists() else None
+            id_ = self._id_file.read_text() if self._unlogged is not None and self._unlogged["step"] > 0 else ""
+        except (OSError, ValueError):  # the curves begin anew
+            id_ = ""
+        self._id = id_
+        while True:
+            try:
+                self._log_all()
+                return
+            except BaseException as error:  # wandb also raises SystemExit and KeyboardInterrupt
+                _remove_exit_hook()
+                if not self._tries_again(error):
+                    log.warning("wandb is disabled: %s: %s", type(error).__name__, error)
+                    return
 
-    def _start(self, *, continues: bool) -> Any:
+    def _log_all(self) -> None:
+        # wandb may answer for a deleted run only by a timeout, as it does in an outage.
+        doubts_id = self._failures % ATTEMPTS_PER_ID == ATTEMPTS_PER_ID - 1
+        run = self._start("" if doubts_id else self._id)
+        run.define_metric("*", step_metric="step")  # after a rollback, steps repeat
+        while (figures := self._unlogged or self._next()) is not None:
+            self._unlogged = figures
+            run.log(figures)
+            self._unlogged = None
+            self._failures = 0
+        run.finish(exit_code=self._exit_code)
+
+    def _tries_again(self, error: BaseException) -> bool:
+        """Wait for the next attempt; return False if there is none."""
+        if self._arguments["mode"] != "online" or isinstance(error, ImportError):
+            return False
+        if self._id and _DELETED.search(str(error)):
+            log.warning("The run %s of wandb was deleted, so a new one begins", self._id)
+            self._id = ""
+            return True
+        if self._closing.is_set():
+            return False
+        if not self._failures:
+            log.warning("wandb cannot be reached, and is tried again: %s: %s", type(error).__name__, error)
+        wait_s = min(MAX_RETRY_S, RETRY_S * 2 ** min(self._failures, 20))
+        self._failures += 1
+        self._closing.wait(wait_s)  # the end of the run gets a last attempt
+        return True
+
+    def _start(self, earlier: str) -> Any:
+        """Return wandb's run with this id, or a new one for an empty id."""
         import wandb
 
         settings = wandb.Settings(
@@ -130,13 +176,18 @@ class WandbSink:
             save_code=False,
         )
         self._folder.mkdir(parents=True, exist_ok=True)
-        id_ = (continues and self._id_file.read_text()) or secrets.token_hex(8)
+        id_ = earlier or secrets.token_hex(8)
+        resume: dict[str, Any] = {}
+        if earlier or self._arguments["mode"] == "online":
+            resume = {"resume": "allow", "allow_val_change": True}
+        run = wandb.init(
+            **self._arguments, **resume, id=id_, dir=str(self._folder), settings=settings, reinit="create_new"
+        )
+        self._id = id_
         with contextlib.suppress(OSError):  # the next run then begins new curves
             self._id_file.parent.mkdir(exist_ok=True)
             self._id_file.write_text(id_)
-        if self._arguments["mode"] == "online":
-            self._arguments |= {"resume": "allow", "allow_val_change": True}
-        return wandb.init(**self._arguments, id=id_, dir=str(self._folder), settings=settings, reinit="create_new")
+        return run
 
     def _next(self) -> dict[str, Any] | None:
         """Return the next step to log; None once the run has ended and the queue is empty."""

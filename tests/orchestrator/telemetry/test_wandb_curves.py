@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import threading
 from unittest import mock
 
 import pytest
@@ -47,3 +48,53 @@ sink._thread.join()
     subprocess.run([sys.executable, "-c", program, "join", "tessera1-secret"], cwd=tmp_path, check=True)
     assert any(b"a-run" in path.read_bytes() for path in tmp_path.rglob("*.wandb"))
     assert not [path for path in tmp_path.rglob("*") if path.is_file() and b"tessera1-secret" in path.read_bytes()]
+
+
+@pytest.fixture
+def wandb(monkeypatch):
+    module = mock.Mock()
+    monkeypatch.setitem(sys.modules, "wandb", module)
+    monkeypatch.setattr(wandb_sink, "values", lambda step: {"step": step})
+    monkeypatch.setattr(wandb_sink, "RETRY_S", 0.0)
+    return module
+
+
+def log_until_accepted(wandb, folder, step, failures=0):
+    """Return the ids that were asked for."""
+    accepted = threading.Event()
+    errors = [OSError("its service has ended")] * failures
+
+    def log(figures):
+        if errors:
+            raise errors.pop()
+        assert figures == {"step": step}
+        accepted.set()
+
+    wandb.init.reset_mock()
+    wandb.init.return_value.log = log
+    sink = wandb_sink.WandbSink("online", "tessera", "lab", folder / "lab", {})
+    sink.commit(step)
+    assert accepted.wait(120)
+    sink.close()
+    return [call.kwargs["id"] for call in wandb.init.call_args_list]
+
+
+def test_after_an_outage_the_same_curves_get_the_steps_that_have_waited(wandb, tmp_path):
+    (first,) = log_until_accepted(wandb, tmp_path, 0)
+    wandb.init.side_effect = [TimeoutError("no answer")] * 3 + [mock.DEFAULT] * 2
+    assert log_until_accepted(wandb, tmp_path, 20, failures=1) == [first] * 5
+
+
+@pytest.mark.parametrize("message", ["run x was previously created and deleted; try a new run name", "timed out"])
+def test_a_deleted_run_is_replaced_once(wandb, tmp_path, message):
+    (deleted,) = log_until_accepted(wandb, tmp_path, 0)
+
+    def init(id, **options):
+        if id == deleted:
+            raise RuntimeError(message)
+        return mock.DEFAULT
+
+    wandb.init.side_effect = init
+    *refused, new = log_until_accepted(wandb, tmp_path, 20)
+    assert set(refused) == {deleted}
+    assert log_until_accepted(wandb, tmp_path, 40) == [new]
