@@ -17,6 +17,16 @@ layout:
 public:
   min_up_mbps: 10
   min_tflops: 20
+  # The page that people share, and what it says of you:
+  # page: s3://public-bucket/open-8b
+  # url: https://example.org/open-8b/
+  # title: An open model of 8 billion parameters
+  # description: What the model is for, and why people should help.
+  # lab: Who you are, https://example.org
+  # contact: open-8b@example.org
+  # data: What it is trained on
+  # license: Apache-2.0
+  # reward: The weights at the end, and your name in the model card
 local:
   dtype: auto
   activation_checkpointing: true

@@ -8,6 +8,7 @@ from typing import Annotated
 from annotated_types import Interval, Unit
 
 DOOR_PORT = 7480
+NO_INSTALL = "none"
 
 
 @dataclass(frozen=True)
@@ -33,4 +34,21 @@ class PublicConfig:
     """A folder or fsspec URL to which the owner's site writes the public page, with the signed records. Keep it when
     the run is resumed, since it has the history."""
     install: str = ""
-    """The public URL of Tessera's git repository or wheel. The page then has a line that installs it."""
+    """The public URL of Tessera's git repository or wheel, from which the page's line installs it. Empty: the page has
+    a wheel of the Tessera that runs here. `none`: the page has no such line."""
+    url: str = ""
+    """The URL at which people read the page. Empty: that of its bucket, if `page` is in one."""
+    title: str = ""
+    """The heading of the page and of previews of its link. Empty: the run's id."""
+    description: str = ""
+    """What the model is for, and why people should help. Plain text, in which an empty line begins a paragraph."""
+    lab: str = ""
+    """Who runs it. In this and the following texts, URLs and email addresses become links."""
+    contact: str = ""
+    """How contributors reach the lab and each other."""
+    data: str = ""
+    """What the model is trained on."""
+    license: str = ""
+    """The licence under which the model will be published."""
+    reward: str = ""
+    """What contributors get, such as the weights at the end, or their names in the model card."""

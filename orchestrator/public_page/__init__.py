@@ -1,11 +1,13 @@
 """The public page of an open run: a static folder, with the signed records from which anybody can check it.
 
     index.html, run.json        what people and programs read (`html.py`, `summary.py`)
+    now.json                    the state and its time, which open pages poll (`run_state.py`)
+    preview.png, install/       the picture for links, and the wheel of the lab's release
     records/START.json          the genesis of each start of the run (`public_genesis.py`)
     records/START-N.jsonl       its decisions, in segments that only grow (`segments.py`)
     state.json                  what the writer needs to go on without reading the records again
     accounts/N.json             the part of that state that has stopped changing (`account_files.py`)
 
 `publisher.py` is the driver's thread, which calls `writer.py`. `check.py` is `tessera verify` for such a folder. Both
-count credit with `standings.py`.
+count credit with `standings.py`. `health.py` is `tessera status` for it.
 """

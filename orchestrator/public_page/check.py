@@ -18,8 +18,8 @@ from rich.console import Console
 from actors.transport.security.identity import authority_id
 from orchestrator.ledger.genesis import Genesis, LedgerError
 from orchestrator.output.plain_names import visible
-from orchestrator.public_page.folder import INDEX, SUMMARY, PageFolder, page_url
-from orchestrator.public_page.html import MAX_ROWS, UPDATED, row_cells
+from orchestrator.public_page.folder import INDEX, SUMMARY, UPDATED, PageFolder, page_url
+from orchestrator.public_page.html import MAX_ROWS, row_cells
 from orchestrator.public_page.public_genesis import read_genesis
 from orchestrator.public_page.segments import SegmentReader, genesis_name, segment_name, start_id
 from orchestrator.public_page.standings import Standings
@@ -70,7 +70,7 @@ def is_page(target: str) -> bool:
 
 def check_page(url: str, is_owner: IsOwner) -> PageCheck:
     """Check all rows of a page. Raises ValueError if there is nothing to check."""
-    folder = PageFolder(page_url(url))
+    folder = PageFolder.for_reader(url)
     summary, shown = _read_page(folder, url)
     found = PageCheck(summary)
     expected = is_owner(summary.run_id, summary.owner)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from actors.steps.consensus.decision import Decision
 from orchestrator.output.evaluations import Figure
 from orchestrator.public_page.standings import Standings
 from orchestrator.public_page.summary import Evaluation, Point
 from orchestrator.telemetry.format.changes import ShownChange, shown_changes
+from sharding.plan.steering import Steering
 
 MAX_INTERVALS = 600
 MAX_FIGURES = 5000
@@ -56,10 +58,13 @@ class Curves:
     figures: list[tuple[int, Figure]] = field(default_factory=list)
     """The results of evaluations, each after the number of its branch."""
 
-    def add(self, decision: Decision, standings: Standings) -> None:
-        """Take the next decision."""
+    def add(self, decision: Decision, standings: Standings, steering: Steering | None = None) -> None:
+        """Take the next decision. With the run's `steering`, changes show numbers in place of `+500`."""
         branch = len(standings.branches) - 1
-        self.changes[len(standings.starts) - 1] = shown_changes(decision.changes[-MAX_CHANGES:])
+        changes = decision.changes[-MAX_CHANGES:]
+        if steering is not None:
+            changes = tuple(replace(change, settings=json.dumps(steering.resolved(change))) for change in changes)
+        self.changes[len(standings.starts) - 1] = shown_changes(changes)
         if (record := decision.record) is None:
             return
         if record.validation_loss is not None and math.isfinite(record.validation_loss):

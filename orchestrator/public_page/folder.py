@@ -3,17 +3,28 @@
 from __future__ import annotations
 
 import posixpath
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.retry import RetryPolicy
+from checkpoint.storage.s3 import SCHEMES, S3Service
+from checkpoint.storage.s3_keys import error_code
 from checkpoint.storage.store import Store
-from checkpoint.storage.urls import open_place
 
 INDEX = "index.html"
 SUMMARY = "run.json"
 STATE = "state.json"
-CONTENT_TYPES = {".html": "text/html; charset=utf-8", ".json": "application/json", ".jsonl": "application/x-ndjson"}
+NOW = "now.json"
+PREVIEW = "preview.png"
+UPDATED = "tessera-updated"
+"""The name of the meta tag that tells to which `run.json` a page belongs."""
+CONTENT_TYPES = {
+    ".html": "text/html; charset=utf-8",
+    ".json": "application/json",
+    ".jsonl": "application/x-ndjson",
+    ".png": "image/png",
+    ".whl": "application/zip",
+}
 
 
 def page_url(address: str) -> str:
@@ -40,12 +51,59 @@ def upload_options(protocols: tuple[str, ...], name: str) -> dict[str, object]:
     return {}
 
 
-class PageFolder:
-    """Reads and writes whole files, and never lists any. Raises StoreError, like its methods."""
+def readers_url(page: str, url: str) -> str:
+    """Return where people read a page, given `public.page` and `public.url`; empty if that is not known."""
+    if url or not page:
+        return url if not url or url.endswith(("/", ".html")) else f"{url}/"
+    scheme, _, place = page.rstrip("/").partition("://")
+    if scheme in ("gs", "gcs"):
+        return f"https://storage.googleapis.com/{quote(place)}/{INDEX}"
+    if not page.startswith(SCHEMES):
+        return ""
+    service = S3Service.configured()
+    if service.endpoint:
+        endpoint = service.shareable().endpoint.rstrip("/")
+        return endpoint and f"{endpoint}/{quote(place)}/{INDEX}"
+    return f"https://s3.{service.region or 'us-east-1'}.amazonaws.com/{quote(place)}/{INDEX}"
 
-    def __init__(self, url: str) -> None:
-        self._store = Store.open(url, RetryPolicy(max_attempts=3))
-        self._fs, self._root = open_place(url)
+
+def file_url(page: str, name: str) -> str:
+    """Return the URL of a file beside a page."""
+    return f"{page_url(page).rstrip('/')}/{name}"
+
+
+class ForeignPageError(ValueError):
+    """A folder has files of something else, which a page would replace."""
+
+
+class PageFolder:
+    """Reads and writes whole files, and never lists any. Raises StoreError, like its methods.
+
+    Args:
+        url: of the folder.
+        anonymous: make requests without credentials.
+    """
+
+    def __init__(self, url: str, *, anonymous: bool = False) -> None:
+        self._store = Store.open(url, RetryPolicy(max_attempts=3), anonymous=anonymous)
+        self._protocols = self._store.protocols
+
+    @classmethod
+    def for_reader(cls, address: str) -> PageFolder:
+        """Open what a user has named. Credentials are only used for a bucket that refuses strangers."""
+        url = page_url(address)
+        public = cls(url, anonymous=True)
+        if upload_options(public._protocols, SUMMARY):  # it is a bucket
+            try:
+                public._store.fetch(SUMMARY, 0, 1)
+            except FileNotFoundError:
+                return public
+            except StoreError as error:
+                is_refused = isinstance(error.__cause__, PermissionError) or error_code(error.__cause__ or error)
+                if not is_refused:
+                    raise
+                return cls(url)
+        return public
 
     def read(self, name: str) -> bytes | None:
         """Return a file; None if there is none."""
@@ -56,12 +114,14 @@ class PageFolder:
 
     def write(self, name: str, data: bytes) -> None:
         """Write or replace a file atomically."""
-        protocol = self._fs.protocol
-        options = upload_options((protocol,) if isinstance(protocol, str) else tuple(protocol), name)
-        if not options:
+        if options := upload_options(self._protocols, name):
+            self._store.upload(name, data, **options)
+        else:
             self._store.put(name, data)
-            return
-        try:
-            self._fs.pipe_file(f"{self._root.rstrip('/')}/{name}", data, **options)
-        except Exception as error:  # each file system has errors of its own
-            raise StoreError(f"writing {name} failed: {str(error).partition(chr(10))[0]}") from error
+
+    def check_not_foreign(self) -> None:
+        """Raise ForeignPageError if writing a page would replace a file that Tessera has not written."""
+        for name, mark in ((INDEX, UPDATED.encode()), (SUMMARY, b"tessera.page/")):
+            content = self.read(name)
+            if content and mark not in content:
+                raise ForeignPageError(f"its {name} is not Tessera's, and would be lost. Choose an empty folder")

@@ -1,24 +1,26 @@
-"""`index.html`: the public page. It loads nothing, and all but its buttons work without scripts."""
+"""`index.html`: the public page. It loads only its own state, and all but its buttons work without scripts."""
 
 from __future__ import annotations
 
+import re
+import textwrap
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
+from orchestrator.installation.install_line import install_command
 from orchestrator.output.plain_names import visible
-from orchestrator.public_page.folder import SUMMARY
+from orchestrator.public_page.folder import PREVIEW, SUMMARY, UPDATED, file_url
+from orchestrator.public_page.preview import HEIGHT, WIDTH
 from orchestrator.public_page.style import PUBLIC_SCRIPT, PUBLIC_STYLE
-from orchestrator.public_page.summary import Evaluation, Point, Row, Stage, Summary
+from orchestrator.public_page.summary import NO_NEWS_S, Evaluation, Joining, Point, Row, Stage, Summary
 from orchestrator.shares.lineage import ranges_text
 from orchestrator.telemetry.format.text import count, scaled, size
 from orchestrator.telemetry.incidents.incident import about
 from orchestrator.telemetry.page.charts import Series, change_legend, line_chart
-from orchestrator.telemetry.page.markup import Markup, svg, tag
+from orchestrator.telemetry.page.markup import Markup, join, svg, tag
 from orchestrator.telemetry.page.mesh_picture import stage_class
 from orchestrator.telemetry.page.page_style import SCRIPT, STYLE
 
-UPDATED = "tessera-updated"
-"""The name of the meta tag that tells to which `run.json` a page belongs."""
 MAX_ROWS = 1000
 """The page shows no later rows. `run.json` has those of accounts that compute now, and all once the run has ended."""
 FIRST_ROWS = 15
@@ -28,13 +30,16 @@ MAIN_METRICS = ("acc_norm", "acc", "exact_match", "loss")
 """A task's chart shows the first of these that it has."""
 WARM_UP = 0.02
 """The part of a long run whose losses may lie above the chart, which they would flatten."""
-POLICY = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; img-src data:"
+POLICY = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; img-src data:; connect-src 'self'"
+UNKNOWN_URL = "https://PAGE"
+_LINK = re.compile(r"""(https?://[^\s<>"]*[^\s<>".,;:!?)]|\b[\w.+-]{1,64}@[\w-]+(?:\.[\w-]+)+)""")
 
 
 def render_public_page(run: Summary) -> str:
     """Return the page."""
-    title = f"{run.run_id}: an open training run"
+    title = _plain(run.about.title) or f"{run.run_id}: an open training run"
     description = f"{_headline(run)} {_large(run.tokens)} tokens so far, step {run.step:,} of {run.total_steps:,}."
+    description = textwrap.shorten(_plain(run.about.description), 300, placeholder=" …") or description
     head = tag(
         "head",
         tag("meta", charset="utf-8"),
@@ -46,17 +51,22 @@ def render_public_page(run: Summary) -> str:
         tag("meta", property="og:site_name", content="Tessera"),
         tag("meta", property="og:title", content=title),
         tag("meta", property="og:description", content=description),
-        tag("meta", name="twitter:card", content="summary"),
+        tag("meta", property="og:url", content=run.url) if run.url else "",
+        tag("meta", property="og:image", content=file_url(run.url, PREVIEW) if run.url else PREVIEW),
+        tag("meta", property="og:image:width", content=WIDTH),
+        tag("meta", property="og:image:height", content=HEIGHT),
+        tag("meta", property="og:image:alt", content=_headline(run)),
+        tag("meta", name="twitter:card", content="summary_large_image"),
         tag("meta", name=UPDATED, content=str(run.updated)),
         Markup('<link rel="icon" href="data:,">'),
         tag("style", Markup(STYLE + PUBLIC_STYLE)),
     )
     main = tag(
         "main",
-        tag("div", _loss(run), _speed(run), class_="pair"),
+        tag("div", _join(run), tag("div", _about(run), _loss(run)), class_="pair people"),
         _pipeline(run),
         _evaluations(run.evaluations),
-        tag("div", _leaderboard(run), tag("div", _join(run), _changes(run)), class_="pair people"),
+        tag("div", _leaderboard(run), tag("div", _speed(run), _changes(run)), class_="pair people"),
         tag("footer", "Trained with Tessera · all figures: ", tag("a", SUMMARY, href=SUMMARY)),
     )
     body = tag("body", _hero(run), main, tag("script", Markup(SCRIPT + PUBLIC_SCRIPT)))
@@ -96,12 +106,18 @@ def _hero(run: Summary) -> Markup:
         "div",
         svg(31, 31, "Tessera", *squares),
         tag("b", "Open training run"),
-        tag("span", run.state, id="state", class_=f"state {run.state}"),
+        tag("span", run.state, id="state", class_=f"state {run.state}", data_limit=NO_NEWS_S),
+        tag("span", run.reason, id="reason"),
         tag("span", updated, id="updated"),
         class_="top",
     )
     button = tag("a", "Contribute your GPU", href="#join", class_="action") if run.joining.line else ""
-    name = tag("div", tag("div", tag("h1", run.run_id), tag("p", _headline(run))), button, class_="lead")
+    name = tag(
+        "div",
+        tag("div", tag("h1", _plain(run.about.title) or run.run_id), tag("p", _headline(run))),
+        button,
+        class_="lead",
+    )
     trains = run.state == "training"
     done = min(1.0, run.step / max(1, run.total_steps))
     left = f"about {about(run.remaining_s)} to go" if trains and run.remaining_s else ""
@@ -183,7 +199,8 @@ def _evaluations(evaluations: Sequence[Evaluation]) -> Markup:
     for metrics in list(tasks.values())[:MAX_TASKS]:
         main = next((one for name in MAIN_METRICS for one in metrics if one.metric == name), metrics[0])
         write = ("{:.1%}" if main.metric.startswith(("acc", "exact_match")) else "{:.4g}").format
-        chart = line_chart([Series(main.metric, "score", main.points, dots=True)], f"{main.task} over steps", write)
+        series = Series(visible(main.metric), "score", main.points, dots=True)
+        chart = line_chart([series], f"{visible(main.task)} over steps", write)
         title = tag("h3", visible(main.task), tag("small", visible(main.metric)), tag("b", write(main.points[-1][1])))
         cards.append(tag("div", title, chart))
     hint = "Scored through the stages while they train."
@@ -250,22 +267,21 @@ def _join(run: Summary) -> Markup:
     joining = run.joining
     if run.state == "finished":
         return _section("The run has finished", "", tag("p", "Thank you to all who have contributed."), id="join")
-    needs = {
-        "memory on your GPU": f"about {size(joining.memory_gib * 2**30)}",
-        "speed": f"{joining.min_tflops:g} TFLOP/s" if joining.min_tflops else "any",
-        "uplink": f"{joining.min_up_mbps:g} Mbit/s" if joining.min_up_mbps else "any",
-    }
-    parts = [tag("div", *(tag("div", tag("b", value), label) for label, value in needs.items()), class_="needs")]
-    if joining.install:
-        parts += [tag("h3", "Install Tessera on Linux, macOS or WSL2"), _command(joining.install, css="copy long")]
+    parts = [_needs(joining), *_installation(joining)]
     if joining.line:
         parts += [tag("h3", "Join the run"), _command(f"tessera join {joining.line}")]
     else:
         parts.append(tag("p", "The run admits nobody new at the moment.", class_="closed"))
+    flags = {
+        "--name Ada": "your name on the leaderboard",
+        "--gb-per-day 50": "pause until midnight after sending 50 GB",
+        "--hours 22-7": "work only at night",
+        f"--up {max(10.0, joining.min_up_mbps):g}mbit": "upload no faster than this",
+    }
+    parts += [tag("h3", "Add what suits you"), _definitions(flags, "flags")]
     queue = f"{_number(joining.queue, 'machine')} in the queue." if joining.queue else "The queue is empty."
     notes = [
-        "With --name, you choose your name on the leaderboard.",
-        "The command measures your machine before any large download.",
+        "The command measures your machine before it downloads any of the model.",
         f"{queue} It shows your place and the wait.",
         "It comes back by itself after a pause or a restart of the run. Ctrl+C leaves, and your credit stays.",
         "Work is checked at random, and other members see your IP address.",
@@ -274,9 +290,77 @@ def _join(run: Summary) -> Markup:
     return _section("Contribute", "", *parts, tag("ul", *(tag("li", note) for note in notes)), id="join")
 
 
+def _needs(joining: Joining) -> Markup:
+    estimates = {
+        "GPU memory": joining.memory_gib * 2**30,
+        "main memory": joining.main_memory_gib * 2**30,
+        "disk": joining.disk_gb * 1e9,
+        "a day, each way": joining.gb_per_day * 1e9,
+    }
+    needs = {label: size(value) for label, value in estimates.items() if value}
+    needs["speed, at least"] = f"{joining.min_tflops:g} TFLOP/s" if joining.min_tflops else "any"
+    needs["uplink, at least"] = f"{joining.min_up_mbps:g} Mbit/s" if joining.min_up_mbps else "any"
+    tiles = tag("div", *(tag("div", tag("b", value), label) for label, value in needs.items()), class_="needs")
+    hint = "Estimates, with the memory of the smallest stage. PyTorch needs disk, too. WSL2 gets half of a PC's RAM."
+    if joining.gb_per_day:
+        hint += f" The traffic is that of a fast card with an uplink of {joining.assumed_up_mbps:g} Mbit/s."
+    return join([tiles, tag("p", hint, class_="hint")])
+
+
+def _installation(joining: Joining) -> list[Markup]:
+    title = tag("h3", "Install Tessera on Linux, macOS or WSL2")
+    warning = "The package “tessera” on PyPI is another program."
+    if not joining.wheel:
+        if joining.install:
+            return [title, _command(joining.install, css="copy long"), tag("p", warning, class_="hint")]
+        return [tag("p", f"Ask the lab how to install Tessera. {warning}", class_="hint")]
+    # The script puts in the address at which the reader has found the page.
+    command = joining.install or install_command(file_url(UNKNOWN_URL, joining.wheel))
+    parts = [title, _command(command, id="install", css="copy long")]
+    if not joining.install:
+        parts.append(tag("noscript", f"Replace {UNKNOWN_URL} by the address of this page."))
+    release = tag("a", "the lab's own release", href=joining.wheel, id="wheel")
+    return [*parts, tag("p", "This installs ", release, f". {warning}", class_="hint")]
+
+
+def _definitions(entries: Mapping[str, str], css: str) -> Markup:
+    return tag("dl", *(join([tag("dt", term), tag("dd", text)]) for term, text in entries.items()), class_=css)
+
+
+def _about(run: Summary) -> Markup:
+    told = run.about
+    facts = {
+        "Run by": told.lab,
+        "Data": told.data,
+        "Licence": told.license,
+        "You get": told.reward,
+        "Contact": told.contact,
+    }
+    paragraphs = [tag("p", _linked(text)) for text in re.split(r"\n\s*\n", told.description) if text.strip()]
+    listed = {term: _linked(text) for term, text in facts.items() if text.strip()}
+    return (
+        _section("About this run", "", *paragraphs, _definitions(listed, "facts"), id="about")
+        if paragraphs or listed
+        else Markup()
+    )
+
+
+def _plain(text: str) -> str:
+    return visible(" ".join(text.split()))
+
+
+def _linked(text: str) -> Markup:
+    """Return a text of the lab, in which only URLs and email addresses are more than text."""
+    parts = _LINK.split(_plain(text))
+    for number in range(1, len(parts), 2):
+        target = parts[number] if parts[number].startswith(("http://", "https://")) else f"mailto:{parts[number]}"
+        parts[number] = tag("a", parts[number], href=target, rel="noopener")
+    return join(parts)
+
+
 def _changes(run: Summary) -> Markup:
     rows = [
-        tag("li", tag("b", f"step {one.step + 1:,}"), visible(one.sentence), class_=change_legend([one])[0][1])
+        tag("li", tag("b", f"after step {one.step:,}"), visible(one.sentence), class_=change_legend([one])[0][1])
         for one in reversed(run.changes)
     ]
     return _section("Changes", "", tag("ol", *rows, class_="log")) if rows else Markup()

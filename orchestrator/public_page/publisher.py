@@ -7,7 +7,7 @@ import threading
 import time
 from collections import Counter, deque
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import fields, replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -15,14 +15,17 @@ from actors.interface.status import Event, MeshStatus, RunPhase
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.contributors import MachineName
 from actors.transport.security.identity import Owner, authority_id
+from orchestrator.config.public import NO_INSTALL
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.installation.install_line import install_command
+from orchestrator.installation.own_wheel import Wheel, own_wheel
 from orchestrator.output.evaluations import Figure
 from orchestrator.output.shareable import shareable
-from orchestrator.planning.layouts.stage_costs import StageCosts
+from orchestrator.public_page.costs import joining_costs
 from orchestrator.public_page.curves import MAX_FIGURES
-from orchestrator.public_page.folder import PageFolder
-from orchestrator.public_page.summary import Joining, Stage, Summary
+from orchestrator.public_page.folder import PageFolder, file_url, readers_url
+from orchestrator.public_page.run_state import RunState, bottleneck_of, problems_of
+from orchestrator.public_page.summary import About, Joining, Stage, Summary
 from orchestrator.public_page.writer import PageWriter
 from orchestrator.telemetry.format.text import layers
 from orchestrator.telemetry.incidents.evaluations import Evaluated
@@ -32,11 +35,15 @@ from sharding.plan.presets import parameter_count
 
 log = logging.getLogger("tessera.page")
 FIRST_INTERVAL_S = 5.0
-INTERVAL_S = 60.0
+INTERVAL_S = 15.0
 """The time between two versions of the page doubles from the first one up to this."""
 MAX_SHARE = 0.05
 """The part of a core that the thread may take. With more work, it waits longer."""
-STUCK_S = 20 * INTERVAL_S
+MAX_INTERVAL_S = 25.0
+"""The longest such wait. It leaves time to write a version before readers are told that there is no news."""
+LOOK_S = 1.0
+"""How often the thread looks for a change of the state."""
+STUCK_S = 300.0
 """The owner is told when no attempt has ended for this long."""
 CLOSE_S = 20.0
 """How long the end of a run waits for the last version."""
@@ -45,6 +52,8 @@ STATES = {RunPhase.STARTING: "starting", RunPhase.TRAINING: "training", RunPhase
 
 def public_install_command(source: str) -> str:
     """Return the command for `public.install`; empty without one. Raises ConfigError."""
+    if source == NO_INSTALL:
+        return ""
     try:
         if source and (urlsplit(source).scheme.removeprefix("git+") != "https" or "@" in urlsplit(source).netloc):
             raise ValueError("everybody sees it, so it must be an https:// URL without credentials")
@@ -79,13 +88,16 @@ class PagePublisher:
         self._on_problem = on_problem
         self._writer: PageWriter | None = None
         self._terms: Joining | None = None
-        self._status: MeshStatus | None = None
+        self._wheel: Wheel | None = None
+        self._url = ""
+        self._state = RunState()
         self._figures: deque[Figure] = deque(maxlen=MAX_FIGURES)
         self._outcome = ""
         self._problem = ""
         self._is_told = False
         self._answered_at = time.monotonic()
         self._closing = threading.Event()
+        self._wake = threading.Event()
         self._thread = threading.Thread(target=self._work, name="tessera-page", daemon=True)
         self._thread.start()
 
@@ -99,23 +111,32 @@ class PagePublisher:
         """Show nothing: incidents name machines and addresses."""
 
     def event(self, event: Event) -> None:
-        """Take the figures of a scheduled evaluation."""
+        """Take pauses, a stop, and the figures of a scheduled evaluation."""
+        self._state.take_event(time.monotonic(), event)
+        if self._state.is_stopping:
+            self._wake.set()
         if event.name == Evaluated.__name__:
             self._figures.extend(Figure(**one) for one in event.data["figures"])
 
     def status(self, status: MeshStatus) -> None:
         """Take the members, and tell of a new outage."""
-        self._status = status
+        self._state.take_status(time.monotonic(), status)
         is_stuck = time.monotonic() > self._answered_at + STUCK_S
         problem = "its store does not answer" if is_stuck else self._problem
         if problem and not self._is_told:
             self._on_problem(problem)
         self._is_told = bool(problem)
 
+    def stopping(self) -> None:
+        """Let the page say "stopped" now: a driver that is told to stop may be killed before it can `close`."""
+        self._state.is_stopping = True
+        self._wake.set()
+
     def close(self, outcome: str = "", failure: str = "") -> None:
         """Write the last version, for CLOSE_S seconds at most."""
         self._outcome = outcome and ("finished" if outcome == "finished" else "stopped")
         self._closing.set()
+        self._wake.set()
         self._thread.join(CLOSE_S)
         if problem := "its store is too slow" if self._thread.is_alive() else self._problem:
             self._on_problem(problem)
@@ -124,18 +145,29 @@ class PagePublisher:
         interval_s = FIRST_INTERVAL_S
         while not self._closing.is_set():
             began = time.thread_time()
+            shown = self._shown()
             self._publish(is_last=False)
             self._answered_at = time.monotonic()
-            self._closing.wait(max(interval_s, min((time.thread_time() - began) / MAX_SHARE, 10 * INTERVAL_S)))
+            wait_s = max(interval_s, min((time.thread_time() - began) / MAX_SHARE, MAX_INTERVAL_S))
+            due_at = self._answered_at + (FIRST_INTERVAL_S if self._writer is None else wait_s)
+            while time.monotonic() < due_at and self._shown() == shown and not self._closing.is_set():
+                self._wake.wait(LOOK_S)
+                self._wake.clear()
             interval_s = min(2 * interval_s, INTERVAL_S)
         self._publish(is_last=True)
+
+    def _shown(self) -> tuple[str, str]:
+        """Return what the page shows at once when it changes: the state and the line."""
+        return self._state.at(time.monotonic())[0], self._door()[1]
 
     def _publish(self, *, is_last: bool) -> None:
         config = self._config
         figures = list(self._figures.copy())
         try:
             if self._writer is None:
-                self._writer = PageWriter(PageFolder(config.public.page), self._report, config.run_id, self._owner)
+                folder = PageFolder(config.public.page)
+                self._writer = PageWriter(folder, self._report, config.run_id, self._owner, config.steering)
+                self._prepare(folder)
             self._writer.publish(self._now(), figures, is_last=is_last)
         except Exception as error:  # the page never stops a run
             log.debug("The public page cannot be written", exc_info=True)
@@ -146,13 +178,23 @@ class PagePublisher:
             for _ in figures:
                 self._figures.popleft()
 
+    def _prepare(self, folder: PageFolder) -> None:
+        """Find what newcomers need, and put the wheel beside the page. A store that has failed may have lost it."""
+        public = self._config.public
+        if self._terms is None:
+            self._url = readers_url(public.page, public.url)
+            self._wheel = None if public.install else own_wheel()
+            self._terms = _terms(self._config, self._url, self._wheel)
+        if self._wheel is not None:
+            folder.write(self._wheel.path, self._wheel.content)
+
     def _now(self) -> Summary:
         """Return the part of the page that no record has."""
+        assert self._terms is not None
         config = self._config
-        status = self._status
-        state = self._outcome or ("starting" if status is None else STATES.get(status.phase, "paused"))
+        status = self._state.status
+        state, reason = (self._outcome, "") if self._outcome else self._state.at(time.monotonic())
         queue, line = (0, "") if state == "finished" else self._door()
-        self._terms = self._terms or _terms(config)
         here = None if state == "stopped" else status
         members = [one for one in here.contributors if one.is_member and not one.is_convicted] if here else []
         return Summary(
@@ -161,26 +203,36 @@ class PagePublisher:
             updated=round(time.time(), 3),
             state=state,
             parameters=parameter_count(config.model),
-            total_steps=(status.total_steps if status else 0) or config.total_steps,
+            total_steps=(status.total_steps if status else 0) or config.steering.total_steps,
             stages=_stages(config, here),
             online={} if state == "finished" else dict(Counter(one.account for one in members)),
             joining=replace(self._terms, line=line, queue=queue),
+            about=About(**{text.name: getattr(config.public, text.name) for text in fields(About)}),
+            url=self._url,
+            reason=reason,
+            problems=problems_of(config, here) if here else [],
+            bottleneck=bottleneck_of(here) if here else "",
+            checkpoint=here.checkpoint[1] if here and here.checkpoint else None,
         )
 
 
-def _terms(config: RunConfig) -> Joining:
-    layout = config.layout
+def _terms(config: RunConfig, url: str, wheel: Wheel | None) -> Joining:
     public = config.public
-    costs = StageCosts(config)
-    stages = partition(costs.model, layout.stages, layout.layers_per_stage)
-    opened = (one for one in stages if one.index not in layout.reserved)
-    memory = min(costs.memory(one, config.train, max(2, layout.replicas), on_gpu=True) for one in opened)
+    costs = joining_costs(config)
+    install = public_install_command(public.install)
+    if wheel is not None and url:
+        install = install_command(file_url(url, wheel.path))
     return Joining(
-        install=public_install_command(public.install),
-        memory_gib=round(memory / 2**30, 3),
+        install=install,
+        memory_gib=costs.card_gib,
         min_tflops=public.min_tflops,
         min_up_mbps=public.min_up_mbps,
         needs_account=bool(public.accounts),
+        main_memory_gib=costs.memory_gib,
+        disk_gb=costs.disk_gb,
+        gb_per_day=costs.gb_per_day,
+        assumed_up_mbps=costs.up_mbps,
+        wheel="" if wheel is None else wheel.path,
     )
 
 

@@ -13,6 +13,8 @@ from orchestrator.telemetry.format.changes import ShownChange
 
 Point = tuple[int, float]
 """A step and a value."""
+NO_NEWS_S = 50
+"""Readers no longer believe a page that is older than this."""
 
 
 @dataclass(frozen=True)
@@ -86,14 +88,36 @@ class Joining:
     line: str = ""
     """Empty while none is open."""
     install: str = ""
-    """A shell command that installs Tessera; empty if the owner has named no source."""
+    """A shell command that installs Tessera; empty if there is no source, or its URL is not known."""
     queue: int = 0
     """The machines that wait at the owner's door."""
     memory_gib: float = 0.0
-    """The memory that the smallest open stage takes."""
+    """The memory that the smallest open stage takes on a GPU."""
     min_tflops: float = 0.0
     min_up_mbps: float = 0.0
     needs_account: bool = False
+    main_memory_gib: float = 0.0
+    """The main memory that it takes besides."""
+    disk_gb: float = 0.0
+    gb_per_day: float = 0.0
+    """The estimated traffic in each direction."""
+    assumed_up_mbps: float = 0.0
+    """The uplink for which that is estimated."""
+    wheel: str = ""
+    """The path of the lab's release in the page's folder; empty if the page installs from elsewhere."""
+
+
+@dataclass(frozen=True)
+class About:
+    """What the lab says of its run. The fields are settings of `public`."""
+
+    title: str = ""
+    description: str = ""
+    lab: str = ""
+    contact: str = ""
+    data: str = ""
+    license: str = ""
+    reward: str = ""
 
 
 @dataclass(frozen=True)
@@ -131,3 +155,14 @@ class Summary:
     """In format 2, segments of the records may continue each other, and the leaderboard may omit rows."""
     omitted_rows: int = 0
     """The number of contributors with credit whom `leaderboard` leaves out while the run trains."""
+    about: About = field(default_factory=About)
+    url: str = ""
+    """Where people read the page; empty if that is not known."""
+    reason: str = ""
+    """Why the run is paused."""
+    problems: list[str] = field(default_factory=list)
+    """What else is wrong with the run."""
+    bottleneck: str = ""
+    """A sentence on what limits its speed."""
+    checkpoint: int | None = None
+    """The step of its newest checkpoint."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import math
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -17,8 +19,9 @@ from orchestrator.ledger.ledger_tail import LedgerTail, ledgers_in
 from orchestrator.output.evaluations import Figure
 from orchestrator.public_page.account_files import AccountChanges, AccountFiles
 from orchestrator.public_page.curves import Curves
-from orchestrator.public_page.folder import INDEX, STATE, SUMMARY, PageFolder
+from orchestrator.public_page.folder import INDEX, NOW, PREVIEW, STATE, SUMMARY, PageFolder
 from orchestrator.public_page.html import MAX_ROWS, render_public_page
+from orchestrator.public_page.preview import render_preview
 from orchestrator.public_page.public_genesis import genesis_file
 from orchestrator.public_page.segments import (
     ROSTER_BYTES,
@@ -31,6 +34,10 @@ from orchestrator.public_page.segments import (
 )
 from orchestrator.public_page.standings import Standings
 from orchestrator.public_page.summary import Records, Summary, rows_of
+from sharding.plan.steering import Steering
+
+PREVIEW_S = 900.0
+"""The time between two versions of the picture for links."""
 
 
 @dataclass
@@ -70,9 +77,15 @@ class PageWriter:
         report: the folder with the ledgers of this start and of earlier ones.
         run_id: of the run.
         owner: the key of its owner.
+        steering: of the run, by which changes such as `+500` are shown as numbers.
     """
 
-    def __init__(self, folder: PageFolder, report: Path, run_id: str, owner: Owner) -> None:
+    def __init__(
+        self, folder: PageFolder, report: Path, run_id: str, owner: Owner, steering: Steering | None = None
+    ) -> None:
+        folder.check_not_foreign()
+        self._steering = steering
+        self._previewed_at = -math.inf
         self._owner = owner
         key = authority_id(owner.ca_pem)
         self._folder = folder
@@ -132,6 +145,10 @@ class PageWriter:
             summary = replace(summary, format="tessera.page/2")  # or version 0.7.0 would call the page wrong
         self._folder.write(SUMMARY, _SUMMARY.dump_json(summary))
         self._folder.write(INDEX, render_public_page(summary).encode())
+        self._folder.write(NOW, json.dumps({"state": summary.state, "updated": summary.updated}).encode())
+        if is_last or summary.updated > self._previewed_at + PREVIEW_S:
+            self._folder.write(PREVIEW, render_preview(summary))
+            self._previewed_at = summary.updated
 
     def _follow(self, tail: LedgerTail, *, is_complete: bool) -> None:
         genesis = tail.genesis
@@ -168,7 +185,7 @@ class PageWriter:
         self._segment.add(proven)
         self._state.view = proven.decision.view_number
         self._standings.add(proven.decision, self._number, self._read)
-        self._state.curves.add(proven.decision, self._standings)
+        self._state.curves.add(proven.decision, self._standings, self._steering)
         self._is_saved = False
 
     def _next_segment(self) -> None:

@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from orchestrator.output.plain_names import visible
 from orchestrator.telemetry.format.changes import ShownChange
 from orchestrator.telemetry.format.text import split, trimmed
 from orchestrator.telemetry.page.markup import Markup, join, svg, tag, tooltip
@@ -129,7 +130,7 @@ def _marks(changes: Sequence[ShownChange], across: Scale) -> Markup:
         marks.append(
             tag(
                 "g",
-                tooltip("\n".join([f"from step {step}", *(one.sentence for one in same)])),
+                tooltip("\n".join([f"after step {step - 1}", *(visible(change.sentence) for change in same)])),
                 tag("line", x1=x, x2=x, y1=TOP, y2=HEIGHT - BOTTOM),
                 tag("path", d=f"M{x - 5:.1f} {TOP - 8:g}h10l-5 9z"),
                 tag("rect", x=x - 4, y=0, width=8, height=HEIGHT - BOTTOM, class_="band"),

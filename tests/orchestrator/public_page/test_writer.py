@@ -190,7 +190,7 @@ def test_the_sources_of_a_changed_mix_stay_private_and_the_signatures_still_fit(
     run.start(1, resumed=(0, 6), changes=json.dumps({"mixes": [[48, mix]]}))
     run.train(1)
     run.publish()
-    texts = [repr(published), *(path.read_text() for path in run.page.rglob("*.*"))]
+    texts = [repr(published), *(path.read_text(errors="replace") for path in run.page.rglob("*.*"))]
     assert not [text for text in texts if re.search("/home/lab|nas.lab", text)]
     assert summary(run)["changes"][0]["settings"] == "data.mix=75% web + 25% code"
     assert is_proven(run)

@@ -26,8 +26,8 @@ def test_the_plots_of_loss_and_speed_have_a_mark_for_each_change():
     report = runs.report(2, 2, 12)
     Telemetry(report).status(STATUS)
     page = render_page(report.to_dict())
-    assert page.count('class="change steered"><title>from step 5\noptimizer.lr=0.001<') == 2
-    assert page.count('class="change spiked"><title>from step 9\nrollback after a loss spike, 96 samples') == 2
+    assert page.count('class="change steered"><title>after step 4\noptimizer.lr=0.001<') == 2
+    assert page.count('class="change spiked"><title>after step 8\nrollback after a loss spike, 96 samples') == 2
 
 
 def test_a_change_that_all_participants_report_is_told_once():
