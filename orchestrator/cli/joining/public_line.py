@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import socket
 import sys
 
-from actors.transport.connections.address import on_loopback
 from orchestrator.config.run_config import ConfigError
 from orchestrator.installation.install_line import install_command
 from orchestrator.run.local.active_runs import find_run
+from orchestrator.run.public import preflight
 from orchestrator.run.public.files import OwnerFiles
+from orchestrator.run.public.line import PublicLine
 from orchestrator.run.run_connection import load_owner
 
 
@@ -41,9 +43,25 @@ def print_public_line(
     if closes:
         return 0
     line = files.line_for(key, run_id)
-    sys.stderr.write(f"Anybody can contribute to {run_id} with this line, also after a resume. It has no secret.\n")
-    if all(map(on_loopback, line.doors)):
-        sys.stderr.write("It works only on this machine. For the internet, start the run with mesh.profile=wan.\n")
+    sys.stderr.writelines(f"{sentence}\n" for sentence in _verdict(files, line))
     join = f"tessera join {line.encode()}\n"
     sys.stdout.write(f"{join}{install} && {join}" if install else join)
     return 0
+
+
+def _verdict(files: OwnerFiles, line: PublicLine) -> list[str]:
+    """Return whether strangers can use a line, and what they would meet."""
+    note = files.note()
+    obstacles = preflight.door_warnings(line.doors)
+    is_open = preflight.is_listening([note.address] if note.machine == socket.gethostname() else line.doors)
+    if not is_open:
+        obstacles.append(
+            "The door is shut, since the run is stopped or has lost its driver. The command that has started the run "
+            "opens it again, and those who use the line wait until then."
+        )
+    warnings = [*obstacles, *note.warnings, *preflight.site_warnings(note.page, is_written=is_open)]
+    if obstacles:
+        first = f"This is the line of {line.run_id}, also after a resume. It has no secret. Before you publish it:"
+    else:
+        first = f"Anybody can contribute to {line.run_id} with this line, also after a resume. It has no secret."
+    return [first, *(f"Warning: {warning}" for warning in warnings), *([f"Page: {note.page}"] if note.page else [])]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import unicodedata
 from collections import Counter, deque
 from collections.abc import Collection
 from dataclasses import dataclass, field
@@ -11,6 +10,7 @@ from itertools import count
 from operator import attrgetter
 
 from actors.steps.consensus.contributors import MachineName
+from orchestrator.run.public.look_alikes import plain, skeletons
 
 MAX_WAITING = 10_000
 MAX_PER_SOURCE = 8
@@ -35,8 +35,8 @@ def account_id(key: str) -> str:
 
 
 def folded(name: str) -> str:
-    """Return the form in which two names are compared."""
-    return unicodedata.normalize("NFKC", name).casefold()
+    """Return the form in which two names are compared. Look-alikes differ in it, so that a ban hits only one."""
+    return plain(name).casefold()
 
 
 def ask_again_s(place: int) -> float:
@@ -85,6 +85,8 @@ class DoorState:
     entries: list[Entry] = field(default_factory=list)
     names: dict[str, str] = field(default_factory=dict)
     """`folded` name -> the account that was first admitted with it."""
+    spellings: dict[str, str] = field(default_factory=dict)
+    """`folded` name -> how that account writes it. Capitals have other look-alikes than small letters."""
 
 
 @dataclass(frozen=True)
@@ -130,7 +132,12 @@ class Door:
         self._timeline = timeline
         self._start = start
         self._opened_at = now
-        self._names = state.names
+        self._names: dict[str, str] = {}
+        self._spellings: dict[str, str] = {}
+        self._look_alikes: dict[str, str] = {}
+        """Each skeleton of the known names -> the first of them that has it."""
+        for name_known, account in state.names.items():
+            self._remember(state.spellings.get(name_known, name_known), account)
         self._entries = {_key(one.applicant): one for one in state.entries}
         self._next_number = 1 + max((one.number for one in state.entries), default=0)
         self._seats: set[str] = set()
@@ -150,7 +157,12 @@ class Door:
     @property
     def state(self) -> DoorState:
         """What a later door continues with."""
-        return DoorState(self._start, list(self._entries.values()), self._names)
+        return DoorState(self._start, list(self._entries.values()), self._names, self._spellings)
+
+    @property
+    def names(self) -> dict[str, str]:
+        """The account of each `folded` name. The caller must not change it."""
+        return self._names
 
     def knows(self, applicant: Applicant) -> bool:
         """Whether a machine was admitted before. It needs no open line to return."""
@@ -163,9 +175,9 @@ class Door:
 
     def ask(self, now: float, applicant: Applicant) -> Admitted | Queued | Refused:
         """Answer a machine that wants a ticket."""
-        if self.account_named(applicant.name) not in ("", applicant.account):
+        if taken := self._taken_as(applicant):
             return Refused(
-                f"somebody else is called {applicant.name} here. Choose another --name, or name the key file of that "
+                f"somebody else is called {taken} here. Choose another --name, or name the key file of that "
                 "account with --account"
             )
         entry = self._entries.get(_key(applicant))
@@ -189,6 +201,31 @@ class Door:
             return Queued(entry.place, (entry.place - self._free) * self._turn_s(now))
         return self._admit(now, entry, applicant)
 
+    def _taken_as(self, applicant: Applicant) -> str:
+        """Return another account's name that is or looks like the applicant's; empty if there is none."""
+        if holder := self.account_named(applicant.name):
+            return "" if holder == applicant.account else applicant.name
+        for skeleton in skeletons(applicant.name):
+            name = self._look_alikes.get(skeleton, "")
+            if self._names.get(name, applicant.account) != applicant.account:
+                return self._spellings[name]
+        return ""
+
+    def _remember(self, name: str, account: str) -> None:
+        key = folded(name)
+        if key in self._names:
+            return
+        self._names[key] = account
+        self._spellings[key] = name
+        for skeleton in skeletons(name):
+            self._look_alikes.setdefault(skeleton, key)
+        if len(self._names) > MAX_REMEMBERED:
+            oldest = next(iter(self._names))
+            del self._names[oldest]
+            for skeleton in skeletons(self._spellings.pop(oldest)):
+                if self._look_alikes.get(skeleton) == oldest:
+                    del self._look_alikes[skeleton]
+
     def _admit(self, now: float, entry: Entry, applicant: Applicant) -> Admitted:
         tags = (hashlib.blake2b(f"{applicant.machine}{turn}".encode(), digest_size=2).hexdigest() for turn in count())
         names = (str(MachineName(self._name, applicant.name, self._timeline, tag)) for tag in tags)
@@ -196,9 +233,7 @@ class Door:
         entry.was_admitted = True
         entry.has_come = False
         self._seats.add(entry.seat)
-        self._names.setdefault(folded(applicant.name), applicant.account)
-        if len(self._names) > MAX_REMEMBERED:
-            del self._names[next(iter(self._names))]
+        self._remember(applicant.name, applicant.account)
         self._admissions.append(now)
         self.changed = True
         return Admitted(entry.seat)

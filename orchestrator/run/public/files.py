@@ -19,6 +19,32 @@ from orchestrator.run.public.line import PublicLine
 _STATE = TypeAdapter(DoorState)
 
 
+def decoded(data: bytes) -> str:
+    """Return the text of a file that any editor has saved. Windows' may write UTF-16."""
+    return data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig", "replace")
+
+
+def edited_text(path: Path) -> str:
+    """Return the text of a file that people may edit; empty without the file. Raises OSError."""
+    with contextlib.suppress(FileNotFoundError):
+        return decoded(path.read_bytes())
+    return ""
+
+
+@dataclass(frozen=True)
+class DoorNote:
+    """What the owner's driver has found at its start, for `tessera ticket --public`."""
+
+    machine: str = ""
+    """The host name of the driver."""
+    address: str = ""
+    """Where that machine reaches its own door. Many routers do not let it use the public address."""
+    page: str = ""
+    """The URL at which people read the page."""
+    warnings: tuple[str, ...] = ()
+    """What is wrong with the settings."""
+
+
 @dataclass(frozen=True)
 class WordFile:
     """A text file with one entry on each line, and a remark after it. People may edit it."""
@@ -27,10 +53,8 @@ class WordFile:
 
     def read(self) -> dict[str, str]:
         """Return entry -> remark; nothing without the file."""
-        with contextlib.suppress(FileNotFoundError):
-            lines = (line.split(None, 1) for line in self.path.read_text("utf-8-sig", "replace").splitlines())
-            return {words[0]: "".join(words[1:]) for words in lines if words}
-        return {}
+        lines = (line.split(None, 1) for line in edited_text(self.path).splitlines())
+        return {words[0]: "".join(words[1:]) for words in lines if words}
 
     def write(self, entries: dict[str, str]) -> None:
         """Replace all entries."""
@@ -58,6 +82,16 @@ class OwnerFiles:
     def revoked(self) -> WordFile:
         """The lines and names that the owner's driver revokes at each start."""
         return WordFile(self.folder / "revoked.txt")
+
+    def note(self) -> DoorNote:
+        """Return the note of the last start; an empty one if there is none."""
+        with contextlib.suppress(OSError, ValueError):
+            return TypeAdapter(DoorNote).validate_json((self.folder / "door.json").read_bytes())
+        return DoorNote()
+
+    def write_note(self, note: DoorNote) -> None:
+        """Replace that note."""
+        write_atomic(self.folder / "door.json", TypeAdapter(DoorNote).dump_json(note).decode())
 
     def newest_line(self) -> PublicLine | None:
         """Return the line that was printed last, if any. Raises ConfigError."""

@@ -15,6 +15,7 @@ from pydantic import BaseModel, Field
 
 from actors.transport.security.identity import CERTIFICATE_ERRORS, authority_id, is_signed, read_chain
 from checkpoint.format.names import PARTICIPANT_NAME
+from orchestrator.run.public.look_alikes import plain
 
 MAX_REQUEST_BYTES = 4 << 10
 MAX_ANSWER_BYTES = 1 << 20
@@ -28,7 +29,7 @@ Key = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 
 def name_error(name: str) -> str:
     """Return why a text cannot be a public name; empty if it can."""
-    is_name = PARTICIPANT_NAME.fullmatch(name) and re.match(r"[^\W_]", name)
+    is_name = PARTICIPANT_NAME.fullmatch(name) and re.match(r"[^\W_]", name) and re.match(r"[^\W_]", plain(name))
     if is_name and len(name.encode()) <= MAX_NAME_BYTES:
         return ""
     return (
@@ -65,7 +66,7 @@ class Terms(BaseModel, frozen=True):
     min_up_mbps: float
     min_tflops: float
     gb_per_day: float = 0.0
-    """The traffic of a contributor's machine, in each direction. This and the next figures are estimates; 0: unknown."""
+    """The traffic of a contributor's machine, in each direction. This and the next are estimates; 0: unknown."""
     memory_gib: float = 0.0
     """The main memory that a machine with a GPU needs for a stage."""
     card_gib: float = 0.0

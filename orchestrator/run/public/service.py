@@ -6,8 +6,10 @@ import contextlib
 import hashlib
 import logging
 import re
+import socket
 import threading
 import time
+from collections import ChainMap
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -28,15 +30,23 @@ from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.stored.source_digest import unchecked_sources
 from orchestrator.installation.versions import VERSION
 from orchestrator.output.shareable import shareable
+from orchestrator.public_page.costs import joining_costs
+from orchestrator.public_page.credit import CreditWatch
+from orchestrator.public_page.folder import readers_url
+from orchestrator.public_page.run_state import RunState
 from orchestrator.run.participants.guest_store import shared_service
 from orchestrator.run.participants.invitations import RunData, read_invitation
+from orchestrator.run.participants.report import report_folder
 from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.participants.tickets import Ticket, reachable_addresses
+from orchestrator.run.public import preflight
 from orchestrator.run.public.accounts import account_check
+from orchestrator.run.public.bans import BanList
 from orchestrator.run.public.capacity import joining, present, room
 from orchestrator.run.public.door import Admitted, Applicant, Door, Queued, Refused, account_id, ask_again_s, folded
-from orchestrator.run.public.files import DoorFiles, OwnerFiles
+from orchestrator.run.public.files import DoorFiles, DoorNote, OwnerFiles
 from orchestrator.run.public.line import PublicLine
+from orchestrator.run.public.look_alikes import skeletons
 from orchestrator.run.public.messages import ANSWER, Answer, Request, Terms, frame, name_error
 from orchestrator.run.public.port import DoorPort
 
@@ -50,6 +60,8 @@ REVOCATIONS_PER_LOOK = 500
 """A resume repeats the revocations of months, and a participant answers no probe while it checks their signatures."""
 CONVICTED = "convicted"
 """Marks a ban that a pardon lifts."""
+_RESERVED = re.compile(rf"{DOOR}[0-9lo]*(_.+-[0-9lo]+-[0-9a-flo]{{4}})?|founders")
+"""The skeletons of the names of doors, of contributors' machines and of the founders' row. 0 is o, and 1 is l."""
 
 
 @dataclass(frozen=True)
@@ -73,7 +85,7 @@ class DoorService:
         self._config = config
         self._say = say
         self._clock = clock
-        self._check_account = account_check(config.public.accounts)
+        self._check_account = account_check(config.public.accounts, self._warn)
         owner = owner_folder_at(config.site, config.run_id)
         is_owner = config.site.starts_all or (owner / "owner.key").exists()
         self._owner = Owner.load_or_create(owner) if is_owner else None
@@ -87,10 +99,15 @@ class DoorService:
         }
         self._owner_key = authority_id(self._delegate.ca_pem)
         self._state = self._files.load()
-        self._bans = self._files.bans.read()
+        self._ban_list = BanList(self._files.bans.path, self._warn)
+        self._bans = self._ban_list.read(self._state.names)
+        self._run_state = RunState()
+        self._page = readers_url(config.public.page, config.public.url)
+        self.credit = CreditWatch(config.run_id, self._owner_key, config.public.page, report_folder(config))
         self._revoked = set(map(folded, self._files.revoked.read()))
         self._founders: set[str] = set()
         """The `folded` names of all founders that the run has shown."""
+        self._founder_skeletons: set[str] = set()
         self._joining_since: dict[str, float] = {}
         self._lock = threading.Lock()
         self._door: Door | None = None
@@ -104,7 +121,7 @@ class DoorService:
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[None]:
-        """Listen while the block lasts."""
+        """Listen while the block lasts. Before, tell the lab what would keep strangers away."""
         host, port = split_address(self._config.public.listen)
         host = _bound_host(self._config) if host == AUTO else host
         self.is_public = not is_loopback(host)
@@ -117,20 +134,46 @@ class DoorService:
                     "address with public.listen."
                 ) from None
             if self._owner is not None:
-                self._owner_files.doors.write(dict.fromkeys(_addresses(self._config, host, port), ""))
+                self._announce(host, port)
             stack.callback(self._save)
+            stack.enter_context(self.credit.following())
             yield
+
+    def _announce(self, host: str, port: int) -> None:
+        """Check the run as a stranger would meet it, and leave what `tessera ticket --public` needs."""
+        config = self._config
+        doors = _addresses(config, host, port)
+        warnings = preflight.page_warnings(config) + preflight.founder_warnings(config, doors)
+        warnings += preflight.data_warnings(config)
+        own = join_address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port)
+        self._owner_files.doors.write(dict.fromkeys(doors, ""))
+        self._owner_files.write_note(DoorNote(socket.gethostname(), own, self._page, tuple(warnings)))
+        if self.is_public or config.mesh.profile != "local":  # a trial on one machine is no mistake
+            warnings = preflight.door_warnings(doors) + warnings
+        for warning in warnings + preflight.site_warnings(self._page, is_written=False):
+            self._say(f"Warning: {warning}")
+        if config.public.page and not config.public.install:
+            self._say("The page offers the Tessera that runs here as a wheel. public.install names another source.")
+
+    def _warn(self, problem: str) -> None:
+        log.warning("%s", problem)
+        self._say(problem)
 
     def begin(self, config: RunConfig, founders: list[str]) -> None:
         """Take the config with which the participants have started, and the peer ids of the run's founders."""
         timeline = config.checkpoint.first_timeline
         start = hashlib.blake2b(" ".join([str(timeline), *sorted(founders)]).encode(), digest_size=8).hexdigest()
+        costs = joining_costs(config)
         terms = Terms(
             settings=contributors_settings(config, self._say),
             data=(config.data.fingerprint, config.model.vocab_size, config.data.tokenizer_hash),
             adapts=config.local.dtype == "auto",
             min_up_mbps=config.public.min_up_mbps,
             min_tflops=config.public.min_tflops,
+            gb_per_day=costs.gb_per_day,
+            memory_gib=costs.memory_gib,
+            card_gib=costs.card_gib,
+            disk_gb=costs.disk_gb,
         )
         with self._lock:
             state = self._state if self._door is None else self._door.state
@@ -139,11 +182,16 @@ class DoorService:
             self._start = start
             self._terms = terms
             self._status = None
+            self._run_state = RunState()
 
     def look(self, status: MeshStatus) -> list[bytes]:
         """Take the state of the run; return the revocations that the driver has to give its participants."""
         revoked = set(status.revoked)
-        self._founders |= {folded(one.name) for one in _founders(status)}
+        self._run_state.take_status(self._clock(), status)
+        for founder in _founders(status):
+            if folded(founder.name) not in self._founders:
+                self._founders.add(folded(founder.name))
+                self._founder_skeletons |= skeletons(founder.name)
         try:
             revoked |= self._owner_files.revoked.read().keys() if self._owner is not None else set()
             with self._lock:
@@ -169,7 +217,9 @@ class DoorService:
 
     def _note_bans(self, status: MeshStatus, revoked: set[str]) -> None:
         """Ban the accounts of convicted machines and of revoked names, and lift the ban after a pardon."""
-        bans = self._files.bans.read()
+        members = {folded(public_name(machine.name)): machine.account for machine in status.contributors}
+        admitted = self._state.names if self._door is None else self._door.names
+        bans = self._ban_list.read(ChainMap(admitted, members))
         before = dict(bans)
         names = {folded(public_name(name)) for name in revoked}
         convicted = {one.account: public_name(one.name) for one in status.contributors if one.is_convicted}
@@ -190,7 +240,7 @@ class DoorService:
         lasting = {name for name in revoked if MachineName.parse(name) is None and folded(name) not in known}
         self._revoked |= set(map(folded, lasting))
         if bans != before:
-            self._files.bans.write(bans)
+            self._ban_list.write(bans)
         if lasting:
             self._files.revoked.add(sorted(lasting))
             if self._owner is not None:
@@ -232,6 +282,18 @@ class DoorService:
 
     def answer(self, request: Request, source: str) -> Answer:
         """Return the answer to a request that its account has signed."""
+        leaderboard = self.credit.leaderboard
+        row = leaderboard.rows.get(account_id(request.key))
+        news = {
+            "page": self._page,
+            "credit": row.credit if row else 0,
+            "rank": row.rank if row else 0,
+            "ranked": leaderboard.ranked,
+            "state": "finished" if self._is_finished else self._run_state.at(self._clock())[0],
+        }
+        return self._verdict(request, source).model_copy(update=news)
+
+    def _verdict(self, request: Request, source: str) -> Answer:
         status = self._status
         if self._is_finished:
             return Answer(finished=True)
@@ -256,7 +318,7 @@ class DoorService:
             return f"it needs a release of protocol level {status.level}, such as Tessera {VERSION}. Install that one"
         if wrong := name_error(request.name):
             return wrong
-        if folded(request.name) in self._founders or re.fullmatch(f"{DOOR}[0-9]*|founders", folded(request.name)):
+        if any(form in self._founder_skeletons or _RESERVED.fullmatch(form) for form in skeletons(request.name)):
             return f"{request.name} names a part of the run itself. Choose another --name"  # a ban would hit that, too
         try:
             line = PublicLine.decode(request.line)
@@ -264,7 +326,8 @@ class DoorService:
             return "this line is damaged"
         if (line.owner, line.run_id) != (self._owner_key, status.run_id):
             return "this line is for another run"
-        if applicant.account in self._bans or folded(request.name) in self._revoked:
+        name = folded(request.name)
+        if applicant.account in self._bans or name in self._revoked or name in self._ban_list.names:
             is_convicted = self._bans.get(applicant.account, "").endswith(CONVICTED)
             return "a machine of this account has sent wrong work" if is_convicted else "its owner has banned this name"
         if line.revoked_as in self._revoked and not door.knows(applicant):

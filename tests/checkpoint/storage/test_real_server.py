@@ -4,17 +4,27 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import io
+import json
 import os
+import time
+from dataclasses import replace
 
 import pytest
+from rich.console import Console
 
 from actors.limits.upload_meter import UploadMeter
 from checkpoint.format.errors import StoreError
 from checkpoint.format.names import CheckpointId
+from checkpoint.storage.retry import PATIENT
 from checkpoint.storage.rights import Rights, probe_rights
 from checkpoint.storage.store import Store
 from orchestrator.cli.main import main
-from tests.checkpoint.support.seaweed import URL, guide_documents
+from orchestrator.public_page.folder import PageFolder, readers_url
+from orchestrator.public_page.health import page_status
+from orchestrator.run.public.preflight import site_warnings, source_warning
+from tests.checkpoint.support.seaweed import URL, guide_documents, write_key
+from tests.orchestrator.public_page.open_run import OpenRun
 
 pytestmark = [pytest.mark.slow, pytest.mark.connected]
 
@@ -90,3 +100,87 @@ def test_only_the_owner_removes_versions_and_so_restores_an_overwritten_file(sea
         assert store.fetch("versioned") == b"bad"
         owner.delete_object(**place, VersionId=newest["VersionId"])
         assert store.fetch("versioned") == b"good"
+
+
+def test_a_file_is_read_as_it_is_now_and_not_as_it_was_listed(seaweed, monkeypatch):
+    seaweed.use(monkeypatch, "owner")
+    store = Store.open(URL)
+    store.put("listed/claim", b"one")
+    store.put("listed/empty", b"")
+    store.files("listed")
+    assert store.read("listed/empty", 0, 100) == b""
+    with contextlib.closing(seaweed.client()) as other:
+        for name in ("claim", "empty", "new"):
+            other.put_object(Bucket="bucket", Key=f"run/listed/{name}", Body=b"another")
+    assert [store.read(f"listed/{name}", 0, 100) for name in ("claim", "empty", "new")] == [b"another"] * 3
+    assert (store.read("listed/new", 2, 4), store.read("listed/new", 7, 9)) == (b"ot", b"")
+    with pytest.raises(FileNotFoundError):
+        store.read("listed/none", 0, 1)
+
+
+def test_a_renewed_key_is_used_by_open_stores_and_by_new_ones(seaweed, monkeypatch, tmp_path):
+    seaweed.use_file(monkeypatch, tmp_path / "credentials", "withdrawn")
+    store = Store.open(URL)
+    page = PageFolder(f"{URL}/page")
+    with pytest.raises(StoreError, match="writing renewed failed: "):
+        store.put("renewed", b"x")
+    write_key(tmp_path / "credentials", "owner")
+    page.write("run.json", b"{}")
+    store.put("renewed", b"x")
+    assert Store.open(URL).fetch("renewed") == b"x"
+
+
+@pytest.mark.parametrize("operation", [lambda store: store.create("late-key", b"x"), lambda store: store.info("ready")])
+def test_a_checkpoint_waits_for_the_new_key(seaweed, monkeypatch, tmp_path, operation):
+    seaweed.use_file(monkeypatch, tmp_path / "credentials", "withdrawn")
+    waits = []
+
+    def sleep(seconds):
+        waits.append(seconds)
+        if sum(waits) > 60:
+            write_key(tmp_path / "credentials", "owner")
+
+    operation(Store.open(URL, replace(PATIENT, sleep=sleep)))
+    assert sum(waits) > 60
+
+
+def test_a_checkpoint_waits_for_a_bucket_that_is_away_but_not_for_a_right_that_it_lacks(seaweed, monkeypatch):
+    seaweed.use(monkeypatch, "reader")
+    waits = []
+    with pytest.raises(StoreError):
+        Store.open(URL, replace(PATIENT, sleep=waits.append)).create("refused", b"x")
+    assert not waits
+    seaweed.use(monkeypatch, "owner")
+    store = Store.open(URL, replace(PATIENT, sleep=waits.append))
+    pipe_file = store._fs.pipe_file
+
+    def away(*arguments, **options):
+        if sum(waits) < 200:
+            raise ConnectionRefusedError
+        pipe_file(*arguments, **options)
+
+    monkeypatch.setattr(store._fs, "pipe_file", away)
+    store.create("patient", b"x")
+    assert store.fetch("patient") == b"x"
+
+
+def test_a_public_page_and_public_data_need_no_key_and_private_ones_are_named(seaweed, monkeypatch, tmp_path, capsys):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    seaweed.use(monkeypatch, "owner")
+    with contextlib.closing(OpenRun(tmp_path)) as run:
+        run.train(2)
+        for bucket in ("public", "bucket"):
+            run.writer(PageFolder(f"s3://{bucket}/site")).publish(replace(run.now, updated=time.time() + 3600))
+            Store.open(f"s3://{bucket}/web").put("tessera-shards.json", b"{}")
+    console = Console(file=io.StringIO())
+    assert page_status("s3://bucket/site", console, False) == 0, "the lab reads its private page with its key"
+    assert "without credentials" in source_warning("s3://bucket/web")
+    assert "cannot reach 127.0.0.1" in source_warning("s3://public/web")
+    assert site_warnings(readers_url("s3://public/site", ""), is_written=True) == []
+    assert "cannot read the page" in site_warnings(readers_url("s3://bucket/site", ""), is_written=True)[0]
+
+    seaweed.use(monkeypatch, "of-another-service")
+    assert page_status("s3://public/site", console, False) == 0
+    assert page_status("s3://bucket/site", console, False) == 2
+    assert main(["verify", "s3://public/site", "--all", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["rows_verified"] == 3

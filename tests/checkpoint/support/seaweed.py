@@ -48,7 +48,12 @@ def _access() -> tuple[dict, dict]:
         {"name": name, "credentials": [{"accessKey": name, "secretKey": "nothing"}], "actions": [action]}
         for name, action in actions.items()
     ]
+    identities.append({"name": "anonymous", "actions": ["Read:public"]})
     return {"identities": identities}, policy | {"Statement": rules}
+
+
+def write_key(path: Path, key: str) -> None:
+    path.write_text(f"[default]\naws_access_key_id = {key}\naws_secret_access_key = nothing\n")
 
 
 @dataclass(frozen=True)
@@ -60,6 +65,14 @@ class Seaweed:
 
         keys = {"aws_access_key_id": key, "aws_secret_access_key": "nothing"}
         return boto3.client("s3", endpoint_url=self.endpoint, region_name=REGION, **keys)
+
+    def use_file(self, patch: pytest.MonkeyPatch, path: Path, key: str) -> None:
+        """The same with a key that is in a file of credentials."""
+        self.use(patch, key)
+        patch.delenv("AWS_ACCESS_KEY_ID")
+        patch.delenv("AWS_SECRET_ACCESS_KEY")
+        patch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(path))
+        write_key(path, key)
 
     def use(self, patch: pytest.MonkeyPatch, key: str) -> None:
         """Let stores that are opened from now on, and new processes, use this server with a key."""
@@ -96,6 +109,7 @@ def seaweed() -> Iterator[Seaweed]:
                 server = Seaweed(f"http://127.0.0.1:{ports['s3.port']}")
                 with contextlib.closing(server.client()) as client:
                     client.create_bucket(Bucket="bucket")
+                    client.create_bucket(Bucket="public")
                     client.put_bucket_policy(Bucket="bucket", Policy=json.dumps(policy))
                 with contextlib.closing(server.client("guest")) as client:
                     while not _takes_data(client):
