@@ -205,15 +205,20 @@ class SlowAveraging(RunEvent):
     bits: int
     up_mbps: float = 0.0
     """The uplinks that a prediction has assumed; 0 if it knows them."""
+    keeps_bits: bool = False
+    """Whether the run has the advised bits already."""
+    is_steerable: bool = False
+    """Whether `tessera set` can follow the advice while the run trains."""
 
     @property
     def sentence(self) -> str:
-        """Name the share and the two settings."""
+        """Name the share and the settings that have to change."""
+        settings = f"averaging.interval={self.interval}" + ("" if self.keeps_bits else f" averaging.bits={self.bits}")
+        advice = f"Run `tessera set {settings}`" if self.is_steerable else f"Start or resume the run with {settings}"
         links = f" with uplinks of {self.up_mbps:g} Mbit/s" if self.up_mbps else ""
         return (
             f"averaging {'takes' if self.measured else 'will take about'} {100 * self.share:.0f} % of the time{links}. "
-            f"Set averaging.interval={self.interval} averaging.bits={self.bits}; `tessera plan` says what that costs "
-            "in loss"
+            f"{advice}; `tessera plan` says what that costs in loss"
         )
 
 

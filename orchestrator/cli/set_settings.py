@@ -2,25 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
+import json
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from rich.console import Console
 
 from actors.interface.status import MeshStatus
-from actors.steps.consensus.change_order import ChangeOrder
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError
+from orchestrator.output.plain_names import visible
+from orchestrator.output.standard_streams import can_ask
+from orchestrator.run.change_effects import effect_of
+from orchestrator.run.kept_changes import ChangeJournal, owners_changes, signed_order
 from orchestrator.run.owner_orders import give_order
 from orchestrator.run.run_connection import connect, load_owner
 from orchestrator.run.setting_orders import given_values, ordered_settings
 from sharding.plan.steering import Change, described
 
 
-def set_settings(run_id: str, arguments: Sequence[str], address: str, owner: str, console: Console) -> int:
-    """Give the voters a change, or list the changes so far. Return 1 if it is not decided in time.
+def set_settings(
+    run_id: str, arguments: Sequence[str], address: str, owner: str, console: Console, *, asks: bool = True
+) -> int:
+    """Give the voters a change, or list the changes so far. Return 1 if it is declined, or not decided in time.
 
+    With `asks`, a person at a terminal has to confirm a large jump. A script is only warned.
     Raises ValueError with one sentence for a value that cannot be used, or without the owner's key.
     """
     say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
@@ -33,31 +39,48 @@ def set_settings(run_id: str, arguments: Sequence[str], address: str, owner: str
         run_id = connection.run_id
         config = from_yaml(connection.config_text())
         steering = config.steering.after(status.changes)
+        journal = ChangeJournal(config)
         if not values:
-            for one in status.changes:
-                what = described(steering.resolved(one)) or f"{one.skipped:,} samples are skipped"
-                say(f"From step {one.step}: {what}")
+            for line in journal.listing(status):
+                say(visible(line))
             say(f"Run {run_id} is at step {status.step} of {status.total_steps}. Add key=value to change a setting.")
             return 0
         key = load_owner(run_id, owner, "change its settings", status)
-        order = ChangeOrder(len(_signed(status)), ordered_settings(config, status, values, say))
-        order = replace(order, signature=key.sign(order.text(run_id, status.config_hash)))
+        settings = ordered_settings(config, status, values, say)
+        effect = effect_of(steering, Change(status.step, settings))
+        for line in (*effect.lines, *(f"Warning: {jump}." for jump in effect.jumps)):
+            say(visible(line))
+        if effect.jumps and asks and can_ask(console) and not _is_confirmed(console):
+            say("Nothing was changed.")
+            return 1
+        order = signed_order(key, status, settings)
 
         def is_over(now: MeshStatus) -> bool:
-            return len(_signed(now)) > order.number or now.step >= now.total_steps
+            return len(owners_changes(now)) > order.number or now.step >= now.total_steps
 
         if not give_order(connection, lambda actor: actor.change_settings.remote(order), is_over):
+            _keep(say, partial(journal.add_due, status, json.loads(settings)))
             say(f"The change is given, and waits for the round to end. Check with `tessera set {run_id}`.")
             return 1
-        decided = _signed(connection.status())[order.number :]
+        status = connection.status()
+        decided = owners_changes(status)[order.number :]
         if not decided or decided[0].signature != order.signature:
             why = "another change came first" if decided else "the run has trained its last step"
             raise ConfigError(f"Nothing was changed, because {why}. See `tessera set {run_id}`.")
-    say(f"From step {decided[0].step} on, run {run_id} has {described(steering.resolved(decided[0]))}.")
-    if config.checkpoint.url:
-        say("A checkpoint follows this round. If you stop the run before that, give the change again.")
+        _keep(say, partial(journal.record, status))
+    say(visible(f"From step {decided[0].step} on, run {run_id} has {described(steering.resolved(decided[0]))}."))
     return 0
 
 
-def _signed(status: MeshStatus) -> list[Change]:
-    return [one for one in status.changes if one.signature]
+def _is_confirmed(console: Console) -> bool:
+    try:
+        return console.input("Change it nevertheless (y/N)? ").strip().lower() in ("y", "yes")
+    except EOFError:
+        return False
+
+
+def _keep(say: Callable[[str], None], write: Callable[[], object]) -> None:
+    try:
+        write()
+    except OSError as error:
+        say(f"The change cannot be noted on this machine ({error}). After a stop without a checkpoint, give it again.")

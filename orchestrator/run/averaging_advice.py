@@ -77,10 +77,12 @@ class AveragingWatch:
 def _advice(config: RunConfig, share: float, *, measured: bool, up_mbps: float = 0.0) -> SlowAveraging | None:
     if share <= MOST_SHARE:
         return None
-    now = config.averaging
+    now = config.steering.newest.averaging
     fewer_bytes = share / max(1 - share, 1e-9) * (1 - ADVISED_SHARE) / ADVISED_SHARE
     bits = min(ADVISED_BITS, now.bits)
     needed = now.interval * fewer_bytes * bits / now.bits
     longer = [one for one in INTERVALS if one > now.interval] or [min(1000, 2 * now.interval)]
     interval = next((one for one in longer if one >= needed), longer[-1])
-    return SlowAveraging(round(share, 2), measured, interval, bits, up_mbps)
+    keeps_bits = bits == now.bits
+    can_change = now.has_local_steps and not config.mesh.hosted and config.train.objective == "next-token"
+    return SlowAveraging(round(share, 2), measured, interval, bits, up_mbps, keeps_bits, keeps_bits and can_change)

@@ -22,7 +22,7 @@ from orchestrator.data.samples.steered import identity
 from orchestrator.output.shareable import shareable
 from sharding.plan.steering import COUNTS_UPDATES, DECAY_START, LAST_STEP, MIX, STEERABLE, Change, Mix, StepSettings
 
-_RELATIVE = re.compile(r"now|\+[0-9]{1,9}")
+_RELATIVE = re.compile(r"now|\+[0-9](_?[0-9]){0,8}")
 
 
 def given_values(arguments: Sequence[str]) -> dict[str, Any]:
@@ -31,8 +31,13 @@ def given_values(arguments: Sequence[str]) -> dict[str, Any]:
     relative: dict[str, Any] = {}
     for argument in arguments:
         key, _, text = argument.partition("=")
+        text = text.strip(" \t'\"")
         if key in COUNTS_UPDATES and _RELATIVE.fullmatch(text):
-            relative[key] = "+0" if text == "now" else text
+            relative[key] = "+0" if text == "now" else f"+{int(text)}"
+        elif key in STEERABLE and text.startswith("+"):  # YAML would read it as the new value
+            if key in COUNTS_UPDATES:
+                raise ConfigError(f"{key} needs a whole number of steps after the plus, such as +5000.")
+            raise ConfigError(f"{key} cannot be increased by a plus. Give its new value.")
         else:
             given |= from_argument(argument)
     typed = validated(given)

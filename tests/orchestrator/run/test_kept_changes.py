@@ -1,0 +1,160 @@
+"""`tessera set` shows what it does, asks before a jump, and outlives any stop."""
+
+import contextlib
+import io
+import json
+from dataclasses import replace
+from unittest import mock
+
+import pytest
+from rich.console import Console
+
+from actors.interface.status import MeshStatus, RunPhase
+from actors.transport.security.identity import Owner
+from orchestrator.cli import set_settings as command
+from orchestrator.config.loading import load
+from orchestrator.config.run_config import ConfigError
+from orchestrator.run.averaging_advice import _advice
+from orchestrator.run.kept_changes import ChangeJournal, ChangeKeeper
+from orchestrator.run.setting_orders import given_values
+from sharding.plan.steering import Change, History
+
+SETTINGS = ["run_id=lab", "train.steps=60000", "optimizer.schedule=wsd", "optimizer.lr=3e-4"]
+SETTINGS += ["optimizer.min_lr_ratio=0", "checkpoint.url=memory://lab", "checkpoint.resume=memory://lab"]
+
+
+class Lab:
+    """A run whose voters decide each order at once, unless its round is long."""
+
+    run_id = "lab"
+
+    def __init__(self, folder, patch):
+        self.owner = Owner.create(folder / "owner")
+        self.has_long_round = False
+        self.starts = 0
+        self.start(None)
+        patch.setenv("XDG_STATE_HOME", str(folder))
+        patch.setattr(command, "connect", lambda *arguments, **options: contextlib.nullcontext(self))
+        patch.setattr(command, "from_yaml", lambda text: self.config)
+        patch.setattr(command, "load_owner", lambda *arguments: self.owner)
+        patch.setattr(command, "give_order", self._give)
+
+    def start(self, commit, *edits, saved=None):
+        config = load(None, [*SETTINGS, *edits])
+        resumed = {"resume_commit": commit, "resume_timeline": 0, "resumed_changes": History(saved or {}).to_text()}
+        self.config = replace(config, checkpoint=replace(config.checkpoint, **resumed)) if commit else config
+        self.starts += 1
+        step = commit or 40_000
+        self.now = MeshStatus("lab", RunPhase.TRAINING, step, 60_000, step, "", "", (), (), (), {})
+        self.now = replace(self.now, config_hash=str(self.starts))
+
+    def status(self):
+        return self.now
+
+    def config_text(self):
+        return ""
+
+    def decide(self, order):
+        self.now = replace(
+            self.now, changes=(*self.now.changes, Change(self.now.step, order.settings, order.signature))
+        )
+
+    def _give(self, connection, send, is_decided):
+        if not self.has_long_round:
+            send(mock.Mock(**{"change_settings.remote": self.decide}))
+        return is_decided(self.now)
+
+    def set(self, *arguments, answer=None, **options):
+        console = Console(file=io.StringIO())
+        console.input = lambda question: answer
+        with mock.patch.object(command, "can_ask", lambda console: answer is not None):
+            self.code = command.set_settings("lab", arguments, "", "", console, **options)
+        return console.file.getvalue()
+
+    def keeper(self, **options):
+        return ChangeKeeper(self.config, self.owner, print, **options)
+
+
+@pytest.fixture
+def lab(tmp_path, monkeypatch):
+    return Lab(tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize("text", ["+5_000", "'+5000'", " +5000"])
+def test_a_plus_adds(text):
+    assert given_values([f"train.steps={text}"]) == {"train.steps": "+5000"}
+
+
+@pytest.mark.parametrize("argument", ["train.num_microbatches=+512", "optimizer.lr=+1e-4", "train.steps=+5e3"])
+def test_a_plus_that_cannot_add_is_refused(argument):
+    with pytest.raises(ConfigError, match="plus"):
+        given_values([argument])
+
+
+@pytest.mark.parametrize(
+    ("argument", "words"),
+    [
+        ("optimizer.lr=3", "rises to 10,000 times"),
+        ("optimizer.decay_start=5", "falls by 66.7 %"),
+        ("train.steps=+10", "ends after 10 more steps, and not after 20,000"),
+        ("train.num_microbatches=1", "train.num_microbatches falls"),
+    ],
+)
+def test_a_large_jump_needs_a_yes_from_a_person_and_none_from_a_script(lab, argument, words):
+    assert words in lab.set(argument, answer="")
+    assert (lab.code, lab.now.changes) == (1, ())
+    for options in ({"answer": "y"}, {}, {"answer": "", "asks": False}):
+        lab.start(None)
+        assert words in lab.set(argument, **options)
+        assert (lab.code, len(lab.now.changes)) == (0, 1)
+
+
+def test_a_small_change_shows_both_values_and_asks_nothing(lab):
+    assert "optimizer.lr: 0.0003 -> 0.0002" in lab.set("optimizer.lr=2e-4", answer="n")
+    assert lab.code == 0
+
+
+def test_a_change_after_the_last_checkpoint_is_given_again_once_and_stays_listed(lab):
+    lab.set("optimizer.lr=2e-4", "train.steps=+30000")
+    values = {"optimizer.lr": 2e-4, "train.steps": 70_000}
+    for _ in range(2):  # the power fails again before the voters decide
+        lab.start(39_000)
+        keeper = lab.keeper()
+        order = keeper.look(lab.now)
+        assert json.loads(order.settings) == values
+    assert order.signature == lab.owner.sign(order.text("lab", lab.now.config_hash))
+    assert "Waiting for the round to end: optimizer.lr=0.0002" in lab.set()
+    lab.decide(order)
+    assert keeper.look(lab.now) is None
+    for commit in (39_500, 45_000):
+        lab.start(commit, saved=values)
+        assert lab.keeper().look(lab.now) is None
+        assert lab.set().splitlines()[:-1] == ["From step 39000: optimizer.lr=0.0002, train.steps=70000"]
+
+
+def test_a_change_that_waits_for_its_round_outlives_a_stop(lab):
+    lab.has_long_round = True
+    lab.set("optimizer.lr=2e-4")
+    lab.start(40_000)
+    assert json.loads(lab.keeper().look(lab.now).settings) == {"optimizer.lr": 2e-4}
+
+
+@pytest.mark.parametrize("how", ["chosen", "edited", "emptied"])
+def test_a_change_that_the_owner_has_given_up_does_not_return(lab, how):
+    lab.now = replace(lab.now, checkpoint=(0, 39_000))
+    lab.set("optimizer.lr=3")
+    lab.start(None if how == "emptied" else 39_000, *["optimizer.lr=1e-4"] * (how == "edited"))
+    assert lab.keeper(is_chosen=how == "chosen").look(lab.now) is None
+
+
+def test_without_a_journal_the_checkpoint_tells_what_is_in_force(lab):
+    lab.start(100, saved={"train.steps": 70_000})
+    assert ChangeJournal(lab.config).listing(lab.now) == ["Before step 100: train.steps=70000"]
+
+
+def test_advice_names_tessera_set_only_with_what_that_accepts():
+    steerable = _advice(load(None, ["averaging.interval=8", "averaging.bits=4"]), 0.3, measured=True)
+    assert given_values(steerable.sentence.split("`")[1].split()[2:]) == {"averaging.interval": steerable.interval}
+    exact = _advice(load(None, []), 0.3, measured=True)
+    assert "tessera set" not in exact.sentence
+    assert "averaging.bits=4" in exact.sentence
