@@ -29,8 +29,10 @@ def _add_status(commands: Subcommands) -> None:
         "Show a run's progress, participants and links.",
         "tessera status",
         "tessera status 1217-093000-otter --watch",
+        "tessera status https://lab.example/open-8b",
     )
-    complete_with(status.add_argument("run", nargs="?", default="", help=RUN_HELP), complete_run)
+    run_help = f"{RUN_HELP}; or the URL of a public page, with exit code 1 if that run is not healthy"
+    complete_with(status.add_argument("run", nargs="?", default="", help=run_help), complete_run)
     status.add_argument("--address", default="", help=ADDRESS_HELP)
     status.add_argument("--via", default="", metavar="NAME", help="ask this participant (default: the first to answer)")
     status.add_argument("--verbose", action="store_true", help="in a club: also show connections, speeds and events")
@@ -183,6 +185,7 @@ def _add_set(commands: Subcommands) -> None:
     )
     complete_with(change.add_argument("run", nargs="?", default="", help=RUN_HELP), complete_run)
     change.add_argument("set", nargs="*", metavar="section.key=value", help="new values; without any, list the changes")
+    change.add_argument("--yes", action="store_true", help="do not ask before a large jump")
     change.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
     change.add_argument("--address", default="", help=ADDRESS_HELP)
 
@@ -190,4 +193,4 @@ def _add_set(commands: Subcommands) -> None:
 def _set(options: argparse.Namespace, console: Console) -> int:
     from orchestrator.cli.set_settings import set_settings
 
-    return set_settings(options.run, options.set, options.address, options.owner, console)
+    return set_settings(options.run, options.set, options.address, options.owner, console, asks=not options.yes)
