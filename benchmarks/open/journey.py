@@ -22,6 +22,7 @@ from typing import Any
 
 import psutil
 
+from actors.steps.consensus.contributors import public_name
 from actors.steps.consensus.decision import Decision
 from benchmarks.testbed.netlab.club import HANGS_S, Friend, say
 from benchmarks.testbed.netlab.lab import ROOT, inside, lab, unavailable
@@ -32,6 +33,7 @@ from orchestrator.ledger.ledger_file import Ledger
 from orchestrator.run.local.ray_privacy import private_environment
 
 RUN = "open"
+SHARDS_PORT = 8000
 SETTINGS = (
     f"run_id={RUN}",
     "layout.replicas=1",
@@ -99,7 +101,7 @@ class Story:
 
     def has_joined(self, stranger: Friend, times: int = 1) -> bool:
         """Whether the lab has announced a stranger in so many starts of the run."""
-        return len(set(re.findall(rf"door_{stranger.name}-(\d+)-\w+[^\n]* joined", self.owner.said()))) >= times
+        return len(set(re.findall(rf"door\d*_{stranger.name}-(\d+)-\w+[^\n]* joined", self.owner.said()))) >= times
 
     def await_refusal(self, stranger: Friend) -> None:
         """Wait until a stranger's command has ended."""
@@ -114,7 +116,7 @@ class Story:
 
         def has_worked() -> bool:
             names = (name for step in self.owner.steps(RUN)[known:] for name, work in step["counted"].items() if work)
-            return any(name.startswith(f"door_{stranger.name}-") for name in names)
+            return any(public_name(name) == stranger.name for name in names)
 
         self.wait(has_worked, f"work of {stranger.name}")
 
@@ -181,6 +183,15 @@ class Story:
             for event in self._lines("events.jsonl")
             if event["kind"] == "paused" and event["time"] > self._opened_at and event["participant"] != self._killed
         ]
+
+    def publish(self, port: int) -> str:
+        """Serve the folder `shards` of the lab, and return its URL. A power cut ends that, too."""
+        owner = self.owner
+        printed = len(owner.said("server.txt"))
+        arguments = [str(owner.folder / "shards"), owner.site.address, str(port)]
+        owner.spawn(arguments, "server.txt", module="benchmarks.testbed.file_server")
+        self.wait(lambda: "Running on" in owner.said("server.txt")[printed:], "the server of the shards")
+        return f"http://{owner.site.address}:{port}"
 
     def steer(self, source: str) -> None:
         """Change the mix, begin the decay, and wait for the checkpoint that has both."""
@@ -302,13 +313,14 @@ def play(folder: Path) -> dict[str, float]:
         story.give_nan(ada)
         story.kill_holder()
         with story.frozen(bo):
-            story.steer(shards)
+            story.steer(story.publish(SHARDS_PORT))
         story.await_work(ada)
         story.await_work(bo)
         pauses = story.pauses()
         decisions = story.decisions()
         owner.cut_power()
         owner.start_ray(story)
+        story.publish(SHARDS_PORT)
         owner.submit(*train)
         story.wait(lambda: all(story.has_joined(one, 2) for one in (ada, bo, di)), "their return")
         story.finish([ada, bo, di])

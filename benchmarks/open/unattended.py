@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 import re
 import shutil
@@ -34,15 +35,17 @@ from orchestrator.public_page.health import state_at
 from orchestrator.public_page.summary import Summary
 from orchestrator.run.local.ray_privacy import private_environment
 
-INTERVAL = 96
+STEP_S = 4.0
+INTERVAL = 32
 """The steps between two checkpoints. As in a real run, they are further apart than an outage lasts."""
-LEAD = 8
+LEAD = 4
 """An outage of the bucket begins this many steps before a checkpoint."""
 OUTAGE_S = 60.0
 WITHOUT_KEY_S = 30.0
 """The time between the end of the old key and the arrival of the new one."""
 OFF_S = 75.0
 """The time for which the driver and the second site are away. It exceeds the minute in which the page has to say so."""
+MICROBATCHES = 6
 SETTINGS = (
     f"run_id={RUN}",
     "layout.stages=3",
@@ -51,11 +54,11 @@ SETTINGS = (
     "layout.max_model_share=0.8",
     "mesh.profile=lan",
     "train.steps=100000",
-    "train.num_microbatches=6",
+    f"train.num_microbatches={MICROBATCHES}",
     "train.seq_len=32",
     "train.validate_every=0",
     "averaging.interval=4",
-    "limits.compute_share=0.1",
+    "limits.compute_share=0.15",
     f"checkpoint.interval={INTERVAL}",
     "checkpoint.keep_last=100",
     "checkpoint.url=s3://lab/model",
@@ -179,6 +182,12 @@ class Unattended(Story):
             text = f"[default]\naws_access_key_id = {self._key}\naws_secret_access_key = {s3_server.SECRET}\n"
             (site.folder / ".aws" / "credentials").write_text(text)
 
+    def slow_down(self) -> None:
+        """Make the batch large enough that a step takes `STEP_S`, however fast this machine is."""
+        seconds = min(float(line["seconds"]) for line in self.owner.steps(RUN))
+        if seconds < STEP_S:
+            self.owner.run("set", RUN, f"train.num_microbatches={math.ceil(MICROBATCHES * STEP_S / seconds)}")
+
     def _before_checkpoint(self) -> int:
         """Wait until a checkpoint is about to be due, and return its step."""
         due = (self.step + LEAD) // INTERVAL * INTERVAL + INTERVAL
@@ -243,6 +252,8 @@ def play(folder: Path) -> dict[str, float]:
         story.open()
         story.come(ada)
         story.wait(lambda: story.has_joined(ada), "the contributor")
+        story.wait(lambda: story.step, "the first round")
+        story.slow_down()
         visitor = story.visitor
         with visitor.watching():
             visitor.true_states = {"training", "no news"}

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from actors.steps.consensus.decision import Decision
 from orchestrator.output.evaluations import Figure
 from orchestrator.public_page.standings import Standings
 from orchestrator.public_page.summary import Evaluation, Point
-from orchestrator.telemetry.format.changes import ShownChange, shown_changes
+from orchestrator.telemetry.format.changes import ShownChange, resolved_changes, shown_changes
 from sharding.plan.steering import Steering
 
 MAX_INTERVALS = 600
@@ -63,7 +62,7 @@ class Curves:
         branch = len(standings.branches) - 1
         changes = decision.changes[-MAX_CHANGES:]
         if steering is not None:
-            changes = tuple(replace(change, settings=json.dumps(steering.resolved(change))) for change in changes)
+            changes = resolved_changes(changes, steering)
         self.changes[len(standings.starts) - 1] = shown_changes(changes)
         if (record := decision.record) is None:
             return

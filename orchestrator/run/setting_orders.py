@@ -10,7 +10,7 @@ from typing import Any
 
 from actors.interface.status import MeshStatus
 from actors.steps.consensus.change_order import MAX_SETTINGS_BYTES
-from orchestrator.config.checks import run_shape
+from orchestrator.config.checks import check_changed_mix, run_shape
 from orchestrator.config.given import from_argument
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -20,6 +20,7 @@ from orchestrator.data.fingerprint import covers_blocks
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.samples.steered import identity
 from orchestrator.output.shareable import shareable
+from orchestrator.run.participants.run_settings import shared_settings_of
 from sharding.plan.steering import COUNTS_UPDATES, DECAY_START, LAST_STEP, MIX, STEERABLE, Change, Mix, StepSettings
 
 _RELATIVE = re.compile(r"now|\+[0-9](_?[0-9]){0,8}")
@@ -98,6 +99,8 @@ def _check(config: RunConfig, status: MeshStatus, after: StepSettings) -> None:
 def _mix(config: RunConfig, sources: Sequence[MixedSource], say: Callable[[str], None]) -> Mix:
     if not sources or any(one.source in ("", NO_CORPUS) for one in sources):
         raise ConfigError("data.mix needs its sources, as in 'data.mix=[{source: web, weight: 3}, {source: code}]'.")
+    if shared_settings_of(config).get("data.source") != NO_CORPUS:  # otherwise only founders read the data
+        check_changed_mix(config, [entry.source for entry in sources])
     opener = OpenTokens(config.data, config.train)
     mix: Mix = []
     for one in with_absolute_paths(

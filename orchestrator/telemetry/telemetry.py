@@ -19,6 +19,7 @@ from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.proof import ProvenDecision
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.telemetry.config import TelemetryConfig
+from orchestrator.telemetry.format.changes import resolved_changes
 from orchestrator.telemetry.incidents.arrivals import awaited
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.incidents.rising_validation import RisingValidation
@@ -32,6 +33,7 @@ from orchestrator.telemetry.sinks.ray_metrics import RayMetrics
 from orchestrator.telemetry.sinks.recorder import Recorder
 from orchestrator.telemetry.sinks.wandb_sink import WandbSink
 from orchestrator.telemetry.terminal.progress import LineProgress, LiveProgress, make_progress
+from sharding.plan.steering import Steering
 
 log = logging.getLogger("tessera.telemetry")
 
@@ -65,6 +67,8 @@ class Telemetry:
         """How this process reaches the run's API, if it has one."""
         self.report_problem = ""
         """Why the report files are not complete; empty if nothing is wrong."""
+        self.steering: Steering | None = None
+        """The run's settings over its steps. With them, changes are shown with numbers in place of `+500`."""
 
     @classmethod
     def open(
@@ -204,6 +208,8 @@ class Telemetry:
     def status(self, status: MeshStatus) -> None:
         """Take a snapshot of the mesh, with the events in it."""
         status = _as_at_the_end(status)
+        if self.steering is not None and status.changes:
+            status = replace(status, changes=resolved_changes(status.changes, self.steering))
         starting = ""
         if self._expected is not None and status.phase == RunPhase.STARTING:
             starting = awaited(status, self._expected)

@@ -33,7 +33,8 @@ def test_a_stranger_types_one_line_and_stays_through_faults_changes_and_a_resume
         lab, slow, ada = machines.friends
         story = Story(lab)
         lab.command = ["simulate", "--config", TWIN, *settings_in(lab.folder), PACE]
-        lab.command += [f"public.listen=127.0.0.1:{free_ports(1)[0]}"]
+        door_port, shards_port = free_ports(2)
+        lab.command += [f"public.listen=127.0.0.1:{door_port}"]
         lab.switch_on()
         story.open()
         story.come(slow, "--up", "2")
@@ -42,10 +43,12 @@ def test_a_stranger_types_one_line_and_stays_through_faults_changes_and_a_resume
         assert slow.has_said("it needs an uplink of 5.0 Mbit/s, which is 3.0 Mbit/s more")
         story.wait(lambda: story.has_joined(ada), "the contributor")
         (lab.folder / "more.txt").write_text("A stranger joins the run. " * 4000)
+        lab.run("tokenize", "more.txt", "shards")
+        source = story.publish(shards_port)
         story.give_nan(ada)
         story.kill_holder()
         with story.frozen(ada):
-            story.steer(str(lab.folder / "more.txt"))
+            story.steer(source)
         story.await_work(ada)
         assert not story.pauses()
         assert any(step["dropped_tokens"] for step in lab.steps("open"))
@@ -55,11 +58,15 @@ def test_a_stranger_types_one_line_and_stays_through_faults_changes_and_a_resume
         story.wait(lambda: main(["status", str(lab.folder / "page")]) == 0, "a healthy page")
         story.wait(lambda: "rank 1 of 1" in ada.said(), "her credit")
         lab.cut_power()
+        story.publish(shards_port)
         lab.switch_on()
         story.wait(lambda: story.has_joined(ada, 2), "the contributor's return")
         story.finish([ada])
         assert ada.commands == 1
-        assert not any(word in ada.said() for word in ("door_Ada", "wandb", "another replica", "waiting for a machine"))
+        assert not any(
+            word in ada.said()
+            for word in ("door_Ada", "wandb", "another replica", "waiting for a machine", "cannot read")
+        )
         report = json.loads(lab.said("outputs/open/report.json"))
         steps = [step["step"] for step in (*report["history"], *report["steps"])]
         assert report["history"] and steps == list(range(len(steps))), "the report has the steps of both starts"

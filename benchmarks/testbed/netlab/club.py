@@ -62,9 +62,9 @@ class Friend:
         """Let later commands use the sources in this folder."""
         self._environment["PYTHONPATH"] = str(tree)
 
-    def spawn(self, arguments: Sequence[str], output: str) -> subprocess.Popen[bytes]:
-        """Start a `tessera` command, which adds what it prints to a file of this name."""
-        command = self._python("-m", "orchestrator", *arguments)
+    def spawn(self, arguments: Sequence[str], output: str, module: str = "orchestrator") -> subprocess.Popen[bytes]:
+        """Start a `tessera` command or another module, which adds what it prints to a file of this name."""
+        command = self._python("-m", module, *arguments)
         with (self.folder / output).open("ab") as file:
             streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
             self._started.append(subprocess.Popen(command, cwd=self.folder, env=self._environment, **streams))

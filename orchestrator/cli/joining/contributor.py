@@ -49,7 +49,7 @@ def contribute(
     if how is How.SERVICE:
         sys.stdout.write(service_unit(line.run_id, final_code=2))
         return 0
-    machine = system or ProcessSystem("tessera join LINE")
+    machine = system or ProcessSystem("tessera join")
     folder = joined_folder(line.run_id, account.name)
 
     def role(waiting: Waiting) -> ContributorRole:

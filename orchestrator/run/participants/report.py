@@ -132,7 +132,7 @@ def open_telemetry(
         is_live = config.telemetry.progress != "lines" and console.is_terminal and not console.is_dumb_terminal
         site = config.site
         display = partial(ContributorDisplay, console, site.names[0], site.folder, config.limits, is_live=is_live)
-    return Telemetry.open(
+    telemetry = Telemetry.open(
         config.telemetry,
         run_id=config.run_id,
         folder=folder,
@@ -145,6 +145,8 @@ def open_telemetry(
         record=record,
         display=display,
     )
+    telemetry.steering = config.steering
+    return telemetry
 
 
 @dataclass(frozen=True)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from orchestrator.output.shareable import shareable
-from sharding.plan.steering import Change, described
+from sharding.plan.steering import Change, Steering, described
 
 
 @dataclass(frozen=True)
@@ -24,6 +25,11 @@ class ShownChange:
     def sentence(self) -> str:
         """What has happened."""
         return self.settings or f"rollback after a loss spike, {self.skipped:,} samples skipped"
+
+
+def resolved_changes(changes: Iterable[Change], steering: Steering) -> tuple[Change, ...]:
+    """Return changes with the numbers that `now` and `+500` have stood for."""
+    return tuple(replace(change, settings=json.dumps(steering.resolved(change))) for change in changes)
 
 
 def shown_changes(changes: Iterable[Change]) -> list[ShownChange]:

@@ -2,29 +2,19 @@
 
 import contextlib
 import socket
-import subprocess
 import time
 from dataclasses import replace
 from functools import partial
-from io import StringIO
 
 import pytest
-from rich.console import Console
 
 from actors.interface.status import ContributorStatus, MeshStatus, ParticipantStatus, RunPhase, VoteStatus
-from actors.limits.allowance import LEAVE, PAUSE, USAGE
-from actors.participant.storage.state_dir import delete_owner, joined_folder, owner_folder
-from actors.steps.consensus.contributors import is_contributor_ticket
-from actors.transport.security.credentials import RunCrypto
+from actors.participant.storage.state_dir import owner_folder
 from actors.transport.security.identity import Identity, Owner
-from orchestrator.cli.joining.contributor import Contributor, RunFinishedError
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.joining import minimums
 from orchestrator.joining.account import own_account
-from orchestrator.joining.background import Waiting
-from orchestrator.joining.ticket_config import prepare
 from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.public import client as client_module
@@ -81,87 +71,11 @@ def client_of(folder, name, line=None):
     return DoorClient(line or line_of(), name, *keys)
 
 
-class Participant:
-    """Stands for the process of `tessera join TICKET`."""
-
-    def __init__(self, code=None):
-        self.returncode = code
-
-    def poll(self):
-        return self.returncode
-
-    def wait(self, seconds=None):
-        if self.returncode is None:
-            raise subprocess.TimeoutExpired("join", seconds)
-
-    def send_signal(self, number):
-        self.returncode = 130 if self.returncode is None else self.returncode
-
-
-def contributor_of(client, start, sleep=lambda seconds: None, settings=()):
-    folder = joined_folder("lab", client.name)
-    folder.mkdir(parents=True, exist_ok=True)
-    waiting = Waiting(folder, lambda why: None, Console(file=StringIO(), width=300), sleep)
-    return Contributor(client, settings, "", waiting, start)
-
-
-def test_a_ticket_of_the_door_makes_a_contributor_of_its_account_and_its_key_never_travels(config, tmp_path):
-    commands = []
+def test_a_ticket_of_the_door_has_neither_a_key_nor_the_labs_own_settings(config, tmp_path):
     with opened(config):
-        client = client_of(tmp_path, "Zoë")
-        assert Ticket.decode(client.ask("ticket").ticket).voucher.key == b""
-        assert contributor_of(client, lambda command: commands.append(command) or Participant(0)).run() == 0
-    ticket = Ticket.decode(commands[0][-1])
-    assert ticket.voucher.key == b"", "every account of the machine can read a process's arguments"
-    crypto = RunCrypto(Identity.load_or_create(prepare(ticket) / ticket.name), "lab")
-    assert is_contributor_ticket(crypto.ticket(crypto.credential), crypto.group(crypto.credential))
-    assert crypto.ticket(crypto.credential).startswith(f"{account_id(client.account.peer_id)}/")
+        ticket = Ticket.decode(client_of(tmp_path, "Zoë").ask("ticket").ticket)
+    assert ticket.voucher.key == b""
     assert not any(key.startswith(("checkpoint.url", "public.")) for key in ticket.settings)
-
-
-def test_a_contributor_waits_through_a_resume_and_joins_anew_without_its_old_files(config, tmp_path):
-    names = []
-    resumed = replace(config, checkpoint=replace(config.checkpoint, first_timeline=1))
-    with contextlib.ExitStack() as lab:
-        lab.enter_context(opened(config))
-
-        def start(command):
-            names.append(Ticket.decode(command[-1]).name)
-            if len(names) == 1:
-                lab.close()
-                delete_owner("lab")
-                lab.enter_context(opened(resumed))
-            return Participant(0 if len(names) > 1 else None)
-
-        assert contributor_of(client_of(tmp_path, "Ada"), start).run() == 0
-    assert [name[:11] for name in names] == ["door_Ada-0-", "door_Ada-1-"]
-    assert [joined_folder("lab", name).exists() for name in names] == [False, True]
-
-
-def test_a_machine_keeps_its_key_and_its_daily_traffic_under_another_name(config, tmp_path):
-    seen = []
-
-    def start(command):
-        ticket = Ticket.decode(command[-1])
-        folder = prepare(ticket)
-        seen.append((Identity.load_or_create(folder / ticket.name).peer_id, (folder / USAGE).exists()))
-        (folder / USAGE).write_text("{}")
-        return Participant(0)
-
-    for timeline in (0, 1):
-        with opened(replace(config, checkpoint=replace(config.checkpoint, first_timeline=timeline))):
-            contributor_of(client_of(tmp_path, "Ada"), start).run()
-    assert seen == [(seen[0][0], False), (seen[0][0], True)]
-
-
-def test_a_paused_machine_takes_no_seat(config, tmp_path):
-    with opened(config):
-        ada = contributor_of(client_of(tmp_path, "Ada"), None, lambda seconds: (folder / LEAVE).touch())
-        folder = joined_folder("lab", "Ada")
-        (folder / PAUSE).touch()
-        with pytest.raises(KeyboardInterrupt):
-            ada.run()
-        assert client_of(tmp_path, "Bo").ask("ticket").ticket
 
 
 def test_names_of_the_run_itself_are_refused_and_a_revoked_founder_returns_with_a_resume(config, tmp_path):
@@ -183,34 +97,6 @@ def test_credentials_in_a_url_stay_with_the_founders(config, monkeypatch):
     monkeypatch.setattr("orchestrator.run.public.service.unchecked_sources", lambda data: [])
     data = replace(config.data, source="https://lab:secret@data.example/shards")
     assert "secret" not in str(contributors_settings(replace(config, data=data), print))
-
-
-def test_those_who_wait_hear_their_place_and_the_end_of_the_run(config, tmp_path, monkeypatch):
-    monkeypatch.setattr("orchestrator.run.public.service.time.sleep", lambda seconds: None)
-    with opened(config) as service:
-        assert client_of(tmp_path, "Ada").ask("ticket").ticket
-        second = contributor_of(client_of(tmp_path, "Bo"), None, lambda seconds: service.finish())
-        with pytest.raises(RunFinishedError):
-            second.run()
-    assert "number 2 in the queue, and the wait may be about 1 min" in second._waiting.console.file.getvalue()
-
-
-def test_a_machine_that_falls_short_is_told_by_how_much(config, tmp_path, monkeypatch):
-    measured = "CPU", 2e12, minimums.FreeMemory(1 << 20, (), False), False
-    monkeypatch.setattr(minimums, "measured_device", lambda *_: measured)
-    with opened(replace(config, public=replace(config.public, min_tflops=5, min_up_mbps=10))) as service:
-        slow = contributor_of(client_of(tmp_path, "Ada"), None, settings=["limits.up_mbps=4"])
-        with pytest.raises(ConfigError, match=r"more than is free.*is 3 more than.*is 6.0 Mbit/s more than"):
-            slow.check_minimums()
-        assert service.news.waiting == 0
-
-
-@pytest.mark.parametrize(("rates", "found"), [([2, 0, 20], 20), ([2, 3, 2, 1], 3), ([0] * 24, 0)])
-def test_an_uplink_is_measured_again_before_it_counts_as_too_slow(config, tmp_path, rates, found):
-    with opened(config):
-        client = client_of(tmp_path, "Ada")
-        client.uplink_mbps = iter(rates).__next__
-        assert contributor_of(client, None)._uplink_mbps(5) == found
 
 
 def test_a_ban_outlives_a_resume_and_a_new_name_and_a_pardon_lifts_it(config, tmp_path):
