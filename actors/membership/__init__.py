@@ -1,4 +1,4 @@
-"""Gossip membership as a pure state machine: SWIM with Lifeguard and push-pull. See docs/membership.md.
+"""Gossip membership as a pure state machine: SWIM with Lifeguard and push-pull. See docs/internals/membership.md.
 
 Incarnations start at the Unix time, so a process outranks its predecessor even after a lost disk. A suspect refutes
 with a higher incarnation. Once two verdicts of one accuser were disproved by their subject and a third member, others

@@ -1,4 +1,4 @@
-"""Generation through the stages: a pure protocol beside the step protocol. See docs/serving.md.
+"""Generation through the stages: a pure protocol beside the step protocol. See docs/internals/serving.md.
 
 An answer has a *route*, with one replica of each stage. Each of those is a *hop*. Its *entry* is the participant that
 the API server has asked. A token goes from the first hop to the last one, which chooses the next token and sends it to

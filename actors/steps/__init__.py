@@ -1,4 +1,4 @@
-"""The step protocol as a pure state machine: wires its parts together. See docs/step_protocol.md, docs/glossary.md.
+"""The step protocol as a pure state machine: wires its parts together. See docs/internals/step_protocol.md, docs/glossary.md.
 
 To add a message:
 

@@ -1,4 +1,4 @@
-"""The step protocol at one participant: `handle(now, event) -> effects`. See docs/step_protocol.md.
+"""The step protocol at one participant: `handle(now, event) -> effects`. See docs/internals/step_protocol.md.
 
 This class creates the parts; `dispatcher.py` decides which of them handles what.
 """

@@ -27,7 +27,7 @@ STAGES = 32
 
 
 def needs_relay(one: str, other: str) -> bool:
-    """Whether two kinds of routers allow no direct connection; see the table in docs/paths.md."""
+    """Whether two kinds of routers allow no direct connection; see the table in docs/internals/paths.md."""
     return SYMMETRIC in (one, other) and {one, other} <= {SYMMETRIC, PORT_RESTRICTED}
 
 

@@ -1,4 +1,4 @@
-"""`scripts/bench membership`: a mesh of real processes on loopback, or a simulated one; see docs/membership.md."""
+"""`scripts/bench membership`: a mesh of real processes on loopback, or a simulated one; see docs/internals/membership.md."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ from sharding.config import ModelConfig
 from sharding.plan.presets import PRESETS
 
 TRANSFORM_WIDTH = 256
-"""The smallest hidden size at which `transform` is a default; see docs/codecs.md."""
+"""The smallest hidden size at which `transform` is a default; see docs/internals/codecs.md."""
 
 
 def load(

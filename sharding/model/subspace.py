@@ -1,4 +1,4 @@
-"""A model that learns within the first `model.subspace` channels of its residual stream. See docs/codecs.md.
+"""A model that learns within the first `model.subspace` channels of its residual stream. See docs/internals/codecs.md.
 
 Every block but the last writes only into these channels, and the other channels of an embedding are fixed signs
 (Ramasinghe et al., Protocol Models, arXiv 2506.01260). So those channels describe an activation exactly, given its

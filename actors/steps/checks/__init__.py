@@ -1,4 +1,4 @@
-"""Checking work: signed answers, twins that compute them again, and convictions. See docs/checking_work.md.
+"""Checking work: signed answers, twins that compute them again, and convictions. See docs/internals/checking_work.md.
 
 The leader marks the first plan of each round. An answer on its routes that claims a local step is dropped, and
 `work-disputed` names the sender. A microbatch that a later plan repeats may meet local steps, so it gets the wider
