@@ -1,4 +1,7 @@
-"""Checkpoints of a model that no process holds as a whole: write, commit, read, verify. See docs/internals/checkpoints.md."""
+"""Checkpoints of a model that no process holds as a whole: write, commit, read, verify.
+
+See docs/internals/checkpoints.md.
+"""
 
 from checkpoint.compat.moved import install
 

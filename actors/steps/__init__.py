@@ -1,4 +1,6 @@
-"""The step protocol as a pure state machine: wires its parts together. See docs/internals/step_protocol.md, docs/glossary.md.
+"""The step protocol as a pure state machine: wires its parts together.
+
+See docs/internals/step_protocol.md and docs/glossary.md.
 
 To add a message:
 

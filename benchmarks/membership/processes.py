@@ -1,4 +1,7 @@
-"""`scripts/bench membership`: a mesh of real processes on loopback, or a simulated one; see docs/internals/membership.md."""
+"""`scripts/bench membership`: a mesh of real processes on loopback, or a simulated one.
+
+See docs/internals/membership.md.
+"""
 
 from __future__ import annotations
 

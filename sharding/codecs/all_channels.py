@@ -1,4 +1,6 @@
-"""`transform` for pretrained weights: all channels travel, so the model stays a plain one. See docs/internals/codecs.md.
+"""`transform` for pretrained weights: all channels travel, so the model stays a plain one.
+
+See docs/internals/codecs.md.
 
 Legend: B batch, T tokens, D hidden size, E tokens that travel in bf16, P planes, W bytes of a plane.
 """

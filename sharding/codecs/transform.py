@@ -1,4 +1,6 @@
-"""Sends the first channels of a tensor: what the other side cannot predict of them, with few bits. See docs/internals/codecs.md.
+"""Sends the first channels of a tensor: what the other side cannot predict of them, with few bits.
+
+See docs/internals/codecs.md.
 
 Legend: B batch, T tokens, D hidden size, K channels that are sent.
 
