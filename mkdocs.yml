@@ -1,0 +1,136 @@
+# The site of the manual. `scripts/docs` builds it, and `scripts/docs serve` shows it.
+site_name: Tessera
+site_description: Train a language model together over home connections.
+site_url: !ENV TESSERA_SITE_URL
+site_dir: build/site
+hooks: [scripts/docs_hooks.py]
+watch: [README.md, tessera]
+
+extra:
+  # Where a browser finds the repository's files. With repo_url, the theme would ask the code host on every visit.
+  source_url: !ENV TESSERA_SOURCE_URL
+
+theme:
+  name: material
+  font: false # the reader's own fonts, instead of those of another host
+  icon:
+    logo: material/view-grid
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.tabs
+    - search.highlight
+    - toc.follow
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      primary: teal
+      toggle: {icon: material/weather-night, name: Use dark colours}
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      primary: teal
+      toggle: {icon: material/weather-sunny, name: Use light colours}
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            docstring_section_style: list
+            members_order: source
+            separate_signature: true
+            show_root_toc_entry: false
+            show_signature_annotations: true
+            show_source: false
+
+markdown_extensions:
+  - tables
+  - toc:
+      permalink: true
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+not_in_nav: /project/
+
+nav:
+  - Try it:
+      - Overview: index.md
+      - On one laptop: howto/one_laptop.md
+      - Concepts: concepts.md
+      - Platforms: howto/platforms.md
+      - GPUs and memory: howto/devices.md
+      - Something is wrong: howto/troubleshooting.md
+  - Run an open run:
+      - Start it: howto/open_run.md
+      - Keep it going: howto/operate.md
+      - Several founding sites: howto/founding_sites.md
+      - Plan it: planning.md
+      - A recipe for long runs: howto/recipe.md
+      - Published corpora: howto/corpora.md
+      - A Ray cluster: howto/ray_cluster.md
+      - Kubernetes: howto/kubernetes.md
+      - Buckets: howto/bucket.md
+      - Trustees: howto/trustees.md
+      - Closed runs:
+          - Two sites: howto/two_sites.md
+          - Let others join: howto/join.md
+          - Stop and resume: howto/resume.md
+  - Contribute: howto/contribute.md
+  - A club:
+      - Train with friends: howto/club.md
+      - Chat and correct: howto/chat.md
+      - Members, trustees and the host: howto/members.md
+      - Teach facts: howto/teach.md
+      - Upgrade: howto/upgrade.md
+  - Data and models:
+      - Your own data: howto/own_data.md
+      - Exported chats and documents: howto/exports.md
+      - Fine-tune: howto/finetune.md
+      - Tune on preferences: howto/preference.md
+      - Which models work: models.md
+      - Frozen weights: frozen_weights.md
+      - Evaluate: howto/evaluate.md
+      - Serve: howto/serve.md
+      - Export: export.md
+  - Reference:
+      - Commands: commands.md
+      - Settings: config.md
+      - Python API: api.md
+      - The package tessera: package.md
+      - Reports: reports.md
+      - Glossary: glossary.md
+      - Limits: limits.md
+      - Performance: performance.md
+      - Studies: project/benchmarks/STUDIES.md
+      - Threat model: threat_model.md
+      - Ports and secrets: project/SECURITY.md
+      - Changelog: project/CHANGELOG.md
+  - Internals:
+      - Architecture: architecture.md
+      - Protocols:
+          - The step protocol: internals/step_protocol.md
+          - Flowing rounds: internals/flowing_rounds.md
+          - Checking work: internals/checking_work.md
+          - Membership: internals/membership.md
+          - Joining, leaving, moving: internals/joining.md
+          - NAT traversal and relays: internals/paths.md
+          - Codecs: internals/codecs.md
+          - Checkpoints: internals/checkpoints.md
+          - Generation: internals/serving.md
+          - A club's log: internals/club_log.md
+      - Work on Tessera:
+          - Contributing code: project/CONTRIBUTING.md
+          - Testing: project/tests/TESTING.md
+          - Injecting faults: elastic.md
+          - Benchmarks: project/benchmarks/README.md
