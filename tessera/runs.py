@@ -138,11 +138,15 @@ class Watcher:
         """Why the run has failed, or lacks its report or its final checkpoint."""
         self.damaged = ""
         """The folder of a checkpoint that the run could not use."""
+        self.also_watch: Callable[[RunConfig, Path, Telemetry], None] | None = None
+        """Called after `watch` with the same arguments, so that a command can add an output of its own."""
 
     def watch(self, config: RunConfig, folder: Path, telemetry: Telemetry) -> None:
         """Become an output of a run that begins."""
         self._run = config, folder, telemetry
         telemetry.add("callbacks", lambda: self)
+        if self.also_watch is not None:
+            self.also_watch(config, folder, telemetry)
 
     @property
     def steps(self) -> int:

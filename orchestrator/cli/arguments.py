@@ -9,6 +9,7 @@ from functools import partial
 from checkpoint.compat.moved import moved_name
 from orchestrator.cli import (
     commands_club,
+    commands_demos,
     commands_members,
     commands_models,
     commands_records,
@@ -23,6 +24,7 @@ from orchestrator.cli.overview import OverviewFormatter, grouped_help
 from orchestrator.installation.versions import version_line
 
 MODULES = (
+    commands_demos,
     commands_setup,
     commands_training,
     commands_members,
@@ -34,6 +36,7 @@ MODULES = (
 )
 DESCRIPTION = "Train a language model across machines with ordinary network connections. No machine holds all of it."
 EPILOG = """examples:
+  tessera quickstart                                 see it work, in about a minute
   tessera init                                       write configs into my-runs/
   tessera host --config my-runs/club.yaml            fine-tune with friends
   tessera simulate --config my-runs/quickstart.yaml  try it on this machine

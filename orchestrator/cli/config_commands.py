@@ -46,7 +46,7 @@ def simulate_command(config: RunConfig, options: argparse.Namespace, console: Co
     """Train on a local Ray cluster, with the joins and removals of `--trace` if there is one."""
     config = prepared(config)
     if options.trace:
-        config = _with_trace(config, options.trace, options.trace_speed)
+        config = with_trace(config, options.trace, options.trace_speed)
     return job_exit_code(runs.run("simulate", config, options.command_line, console))
 
 
@@ -122,7 +122,7 @@ def _resumes_format_1(config: RunConfig, *, dry_run: bool) -> bool:
     return not (dry_run and is_remote) and resumes_format_1(config)  # a dry run needs no network
 
 
-def _with_trace(config: RunConfig, path: str, speed: float) -> RunConfig:
+def with_trace(config: RunConfig, path: str, speed: float) -> RunConfig:
     """Return the config with the joins and removals of a trace. Raises ValueError if the file is not a trace."""
     from orchestrator.run.participants.specs import initial_participants
     from orchestrator.run.resolve import resolve_config

@@ -18,7 +18,8 @@ ORDINARY = RUN_CONFIGS / "ordinary.jsonl"
 OPEN_PARTICIPANTS = RUN_CONFIGS / "open_8b.participants.yml"
 """The machines of open_8b.yaml."""
 USES = {
-    "quickstart.yaml": ("A first try, in about two minutes", "simulate --config {}"),
+    "tiny_english.yaml": ("The tiny model of `tessera quickstart`, which writes English words", "simulate --config {}"),
+    "quickstart.yaml": ("Eight simulated homes, in about two minutes", "simulate --config {}"),
     "club.yaml": ("Fine-tune a model with friends, none of whom holds it", "host --config {} --expect 3"),
     "new_model_club.yaml": ("Train a new model with friends", "host --config {} --expect 4 data.source=my-texts/"),
     "finetune.yaml": ("Teach a pretrained model the facts in facts.jsonl", "simulate --config {}"),

@@ -6,13 +6,14 @@ from collections.abc import Iterator
 from typing import Protocol
 
 from orchestrator.data.addresses import as_file_address
-from orchestrator.data.config import EXAMPLE_FACTS, EXAMPLE_ORDINARY, STANDARD_LIBRARY, DataConfig
+from orchestrator.data.config import EXAMPLE_FACTS, EXAMPLE_ORDINARY, EXAMPLE_SPEECHES, STANDARD_LIBRARY, DataConfig
 from orchestrator.data.corpus.bin_files import bin_files, megatron_file
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.files import TextFiles, selected_files
 from orchestrator.data.corpus.hub import HubDataset
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.saved_dataset import SavedDataset, saved_files
+from orchestrator.data.corpus.speeches import speech_files
 from orchestrator.data.corpus.standard_library import StandardLibrary
 from orchestrator.data.digest import digest_all
 from orchestrator.data.errors import DataError
@@ -44,6 +45,8 @@ def open_corpus(config: DataConfig, notes: Notes | None = None) -> Corpus:
         return TextFiles(str(FACTS), config.field, reading)
     if config.source == EXAMPLE_ORDINARY:
         return TextFiles(str(ORDINARY), config.field, reading)
+    if config.source == EXAMPLE_SPEECHES:
+        return TextFiles(speech_files(), config.field, reading)
     if config.source.startswith("hf:") and "://" not in config.source:
         return HubDataset.parse(config.source, config.field, notes)
     listing = selected_files(megatron_file(as_file_address(config.source)), reading)

@@ -22,6 +22,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -77,7 +78,7 @@ class LocalCluster:
             start_new_session=True,
             pass_fds=[terminal],
             text=True,
-            env=_environment(),
+            env=cluster_environment(os.environ),
         )
         self.pid = self._process.pid
         """Process that all processes of the cluster descend from."""
@@ -204,11 +205,11 @@ def worker_environment() -> dict[str, str]:
     return {"PYTHONPATH": worker_python_path(), **NORMAL_PRIORITY, **parts}
 
 
-def _environment() -> dict[str, str]:
-    """Return the environment of the cluster: plain logs, no usage statistics, little memory for allocator arenas."""
+def cluster_environment(inherited: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment of a cluster: plain logs, no usage statistics, little memory for allocator arenas."""
     return {
         **NO_MEMORY_MONITOR,
-        **os.environ,
+        **inherited,
         **worker_environment(),
         **shard_environment(),
         _SOURCES: worker_python_path(),

@@ -360,6 +360,11 @@ def boundary_text(sent: dict[int, int]) -> str:
     return f"{len(sent)} boundaries {size(mean)} each ({size(min(sent.values()))}–{size(max(sent.values()))})"
 
 
+def is_live(kind: str, console: Console) -> bool:
+    """Whether the display for a value of `telemetry.progress` is redrawn in place."""
+    return kind == "live" or (kind == "auto" and console.is_terminal and not console.is_dumb_terminal)
+
+
 def make_progress(
     kind: str,
     console: Console,
@@ -374,9 +379,8 @@ def make_progress(
 
     is_plain: it is for a member of a club, and leaves the protocol's figures out.
     """
-    is_drawable = console.is_terminal and not console.is_dumb_terminal
     if kind not in ("live", "lines", "auto"):
         raise ValueError(f"telemetry.progress={kind} must be one of auto, live, lines.")
-    if kind == "live" or (kind == "auto" and is_drawable):
+    if is_live(kind, console):
         return LiveProgress(console, run_id, steps, verbose=verbose, codec=codec, is_plain=is_plain)
     return LineProgress(console, steps, verbose=verbose, codec=codec, is_plain=is_plain)

@@ -74,6 +74,7 @@ def test_a_joiner_offers_the_stages_that_fit_its_gpu_and_ends_if_none_does() -> 
 
 MACHINES = {
     "quickstart": [(8.0, 0.0, 16, 0)],
+    "tiny_english": [(2.0, 0.0, 8, 0)],
     "finetune": [(2.0, 0.0, 8, 0)],
     "club": [(2.0, 0.0, 8, 0)],
     "new_model_club": [(2.0, 0.0, 8, 0)] * 4,

@@ -1,0 +1,1 @@
+"""Two commands that show Tessera on one machine: `tessera quickstart` and `tessera open-demo`."""
