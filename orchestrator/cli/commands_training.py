@@ -92,6 +92,9 @@ def _add_data(commands: Subcommands) -> None:
     )
     add_config_arguments(data)
     data.add_argument("--samples", type=above_zero(int), default=3, metavar="N", help="how many to show (default: 3)")
+    data.add_argument(
+        "--preview", action="store_true", help="list the files and show some first documents, without tokenising"
+    )
     data.add_argument("--validation", action="store_true", help="show held-out samples")
     data.add_argument("--json", action="store_true", help="print a line of JSON for each sample, with its token ids")
 

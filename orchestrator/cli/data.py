@@ -13,6 +13,8 @@ from orchestrator.data.samples.source import OpenTokens
 from orchestrator.export.sample_display import CLOSES as CLOSES
 from orchestrator.export.sample_display import OPENS as OPENS
 from orchestrator.export.sample_display import show_samples
+from orchestrator.export.text_stream import without_control_codes
+from orchestrator.run.data_preview import preview_lines
 from orchestrator.run.resolve import resolve_data
 
 
@@ -20,6 +22,13 @@ def data_command(config: RunConfig, options: argparse.Namespace, console: Consol
     """Print what the start of a run says about its data, and its first samples. Raises ValueError."""
     if config.data.source == NO_CORPUS:
         raise ConfigError("data.source=none has no samples to show. Name the data.")
+    if getattr(options, "preview", False):
+        if options.json or options.validation:
+            raise ConfigError("--preview shows the files of the training data. Leave --json and --validation out.")
+        for data, _ in config.data.sources():
+            for line in preview_lines(data, options.samples):
+                console.print(without_control_codes(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
+        return 0
     config = resolve_data(config, Console(stderr=True) if options.json else console)
     # Packed rows do not see each other, and ordinary ones are not learned.
     source = OpenTokens(replace(config.data, packing=False, ordinary=[]), config.train)()

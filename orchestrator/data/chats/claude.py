@@ -64,7 +64,7 @@ def _blocks(message: Mapping[str, Any]) -> list[Any]:
 
 
 def _makes_something_unseen(block: Mapping[str, Any]) -> bool:
-    """Whether a step's result is the real answer, and the export has only a change of it, or keeps it out of the text."""
+    """Whether a step's result is the real answer, which the message's text then lacks."""
     if block.get("type") != "tool_use":
         return False
     if block.get("name") == "artifacts":

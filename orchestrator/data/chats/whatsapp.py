@@ -50,8 +50,10 @@ _WORDS_FOR_ATTACHED = re.compile(
     r"|添付|附|첨부|مرفق|מצורף)"
 )
 _MISSED_CALL = re.compile(
-    r"(?i)(Missed (group )?(voice|video) call|Verpasster (Gruppen-?)?(Sprach|Video)anruf|Appel (vocal|vidéo)( de groupe)? manqué"
-    r"|(Llamada( de voz)?|Videollamada)( grupal)? perdida|(Chamada|Ligação) de (voz|vídeo)( em grupo)? (perdida|não atendida)"
+    r"(?i)(Missed (group )?(voice|video) call|Verpasster (Gruppen-?)?(Sprach|Video)anruf"
+    r"|Appel (vocal|vidéo)( de groupe)? manqué"
+    r"|(Llamada( de voz)?|Videollamada)( grupal)? perdida"
+    r"|(Chamada|Ligação) de (voz|vídeo)( em grupo)? (perdida|não atendida)"
     r"|(Chiamata vocale|Videochiamata)( di gruppo)? persa|Gemiste? (spraak|video)(oproep|gesprek)"
     r"|Пропущенный (аудио|видео)звонок|Nieodebrane połączenie (głosowe|wideo)|Cevapsız (sesli|görüntülü) arama"
     r"|Panggilan (suara|video) tak terjawab|Missat (röst|video)samtal|مكالمة (صوتية|فيديو) فائتة"

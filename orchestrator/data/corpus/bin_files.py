@@ -50,7 +50,7 @@ def index_name(name: str) -> str:
 
 
 def megatron_file(source: str) -> str:
-    """Return the `.bin` for the name of Megatron's index, or for the prefix of both on this machine; else the source."""
+    """Return the `.bin` that Megatron's index, or a local prefix of both files, stands for; else the source."""
     prefix = source.removesuffix(".idx")
     path = local_path(prefix)
     if path is None:

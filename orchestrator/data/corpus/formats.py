@@ -130,7 +130,7 @@ WIKI = Format(
     "a dump of a wiki",
     (),
     _begins(rb"(<\?xml[^>]*>\s*)?<mediawiki xmlns="),
-    advice="convert it with `wikiextractor --json FILE`",
+    advice="run `wikiextractor --json` on it and name the folder that this writes",
 )
 FORMATS = (
     Format("gzip", (".gz",), _begins(rb"\x1f\x8b"), unpack=gzip.open),

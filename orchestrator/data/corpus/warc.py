@@ -58,6 +58,4 @@ def _records(stream: BinaryIO, path: str) -> Iterator[Any]:
     except warcio.ArchiveLoadFailed as error:
         raise DataError(f"{path} is a damaged web archive; download it again, or leave it out.") from error
     if records.err_count:
-        raise DataError(
-            f"{path} has records of another length than they state, as after a change of its line ends; download it again."
-        )
+        raise DataError(f"{path} has records of another length than they state; download it again.")

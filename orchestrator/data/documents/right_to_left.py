@@ -48,7 +48,8 @@ def _line(line: list[Glyph]) -> str:
 
     ordered: list[list[Glyph]] = []
     for embedded, run in groupby(words, is_embedded):
-        ordered += reversed(list(run)) if embedded else run
+        neighbours = list(run)
+        ordered += neighbours[::-1] if embedded else neighbours
     return " ".join(map(_word, ordered))
 
 

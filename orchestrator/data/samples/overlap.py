@@ -18,7 +18,7 @@ from orchestrator.data.tokens.id_store import Tokens
 LOCAL_TOKENS = 2**28
 """The tokens of a source on this machine that are searched for documents."""
 FEW_TOKENS = 2**24
-"""The tokens that are searched for passages, that are read of a source at a URL, and that are taken of the validation."""
+"""The tokens that are searched for passages, read of a source at a URL, and taken of the validation."""
 PASSAGE_TOKENS = 128
 """A power of two. Shorter passages are also found in unrelated texts, such as the licences of programs."""
 _PASSAGES = 1024

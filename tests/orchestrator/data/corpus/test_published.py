@@ -69,6 +69,14 @@ def test_the_data_command_names_what_it_has_taken_and_left_out_and_shards_have_n
     assert shards.ids[:].tobytes().decode().split("\0") == [*TRAINED, ""]
 
 
+def test_a_preview_reads_only_the_beginnings_of_some_files(tmp_path, capfd):
+    files = LAYOUTS["the Pile"] | {"train/01.jsonl.zst": b"damaged", "train/02.jsonl": lines(HELD) + b"damaged"}
+    assert main(["data", "--preview", "--samples", "2", f"data.source={downloaded(tmp_path, files)}"]) == 0
+    printed = capfd.readouterr().out
+    assert "3 files, from train/00.jsonl.zst to train/02.jsonl" in printed and "val.jsonl.zst (test or" in printed
+    assert f"00.jsonl.zst begins with:\n{TRAINED[0]}" in printed and f"02.jsonl begins with:\n{HELD[0]}" in printed
+
+
 @pytest.mark.parametrize(
     ("files", "expected"),
     [

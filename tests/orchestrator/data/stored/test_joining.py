@@ -19,11 +19,12 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.stored import shards
 from orchestrator.data.stored.place import NoAnswerError, Place
-from orchestrator.joining.ticket_config import with_corpus_if_there
+from orchestrator.joining.ticket_config import joining_config, prepare, with_corpus_if_there
 from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.resolve import resolve_data
 from orchestrator.telemetry.format.text import loss_unit
 from tests.orchestrator.data.stored.corpora import BPE, CHATS, TEXTS, configured, opened, samples, write, write_rows
+from tests.orchestrator.run.test_tickets import GIVEN, issue
 
 
 @pytest.fixture
@@ -117,6 +118,13 @@ def test_a_changed_mix_never_makes_a_contributor_read_its_own_disk(source: str, 
     monkeypatch.setattr("orchestrator.data.samples.source.open_ids", None)
     with pytest.raises(DataError, match="reads only URLs"):
         OpenTokens(config.data, config.train).added_source({"source": source, "fingerprint": "a" * 24})
+
+
+def test_a_machine_with_a_ticket_reads_only_urls_whatever_the_ticket_says(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    ticket = issue(load(None, GIVEN), tmp_path)
+    ticket = replace(ticket, settings=ticket.settings | {"data.urls_only": False})
+    assert joining_config(ticket, prepare(ticket), []).data.urls_only
 
 
 def test_the_unit_of_the_loss_is_that_of_the_shards_tokenizer() -> None:
