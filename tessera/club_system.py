@@ -23,8 +23,8 @@ from orchestrator.member_page.page import MemberPage
 from orchestrator.member_page.server import RunNow
 from orchestrator.output.standard_streams import finish_output
 from orchestrator.run.driver import EXIT_CODES
-from orchestrator.run.errors import TerminatedError
-from orchestrator.run.interrupts import INTERRUPTED
+from orchestrator.run.ending.errors import TerminatedError
+from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.telemetry.terminal.mesh_map import HANDSHAKE
 from tessera import runs
 from tessera.errors import StartAgainError

@@ -31,6 +31,6 @@ def for_planning(config: RunConfig) -> RunConfig:
     """Return the config with all that a plan needs. The data are read only if they decide a size. Raises ValueError."""
     if not (config.train.auto_seq_len or config.train.epochs or config.train.auto_steps):
         return with_block(config)
-    from orchestrator.run.data_sizes import with_data_sizes
+    from orchestrator.run.preparation.data_sizes import with_data_sizes
 
     return with_data_sizes(prepared(config))

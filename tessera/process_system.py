@@ -13,7 +13,7 @@ from orchestrator.joining.background import comes_back, start_again
 from orchestrator.joining.role import RunEnded
 from orchestrator.joining.system import Run, RunningSystem
 from orchestrator.output.standard_streams import finish_output
-from orchestrator.run.interrupts import INTERRUPTED, end_with_terminal, sigterm_raises
+from orchestrator.run.ending.interrupts import INTERRUPTED, end_with_terminal, sigterm_raises
 from orchestrator.run.local.sleep import WorkClock
 from tessera import runs
 from tessera.consent import check_consent

@@ -65,7 +65,7 @@ def run(
     watcher = watcher or command_watcher(config, console)
     check_command(command, config)
     if command == "reference":
-        from orchestrator.run.reference_driver import run_reference_command
+        from orchestrator.reference.command import run_reference_command
 
         code = run_reference_command(config, command_line, console, watcher.watch, routes)
     else:

@@ -28,7 +28,7 @@ from orchestrator.planning.layouts.loss_table import (
     SHORT_INTERVAL,
     many_replicas_settings,
 )
-from orchestrator.run.resolve import resolve_data
+from orchestrator.run.preparation.resolve import resolve_data
 from sharding.plan.lr_schedule import learning_rate
 
 STEPS = 511

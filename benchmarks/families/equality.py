@@ -17,7 +17,7 @@ from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.export.export import export_model
 from orchestrator.export.generation import load_model
-from orchestrator.run.resolve import resolve_data
+from orchestrator.run.preparation.resolve import resolve_data
 from sharding.config import ModelConfig
 from sharding.model.sampling import GREEDY
 from sharding.model.stage import build_stage

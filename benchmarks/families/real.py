@@ -16,7 +16,7 @@ from orchestrator.config.loading import load
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.export.export import export_model
 from orchestrator.export.saved_model import open_saved_model
-from orchestrator.run.resolve import resolve_config
+from orchestrator.run.preparation.resolve import resolve_config
 
 MODELS = {"gpt2": "openai-community/gpt2", "smollm2": MODEL}
 SETTINGS = (

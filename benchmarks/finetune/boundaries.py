@@ -32,8 +32,8 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.export.export import export_model
 from orchestrator.export.saved_model import open_saved_model
-from orchestrator.run.reference import train_whole_model
-from orchestrator.run.resolve import resolve_data
+from orchestrator.reference.training import train_whole_model
+from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.saved.saved_tokenizer import save_tokenizer
 from sharding.codecs.boundary import build_boundaries
 from sharding.codecs.preparation import calibration_length

@@ -20,7 +20,7 @@ from torch import Tensor
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.run.resolve import resolve_config
+from orchestrator.run.preparation.resolve import resolve_config
 from sharding.config import ModelConfig, OptimizerConfig
 from sharding.model.initial_values import initial_value
 from sharding.model.stage import whole_model

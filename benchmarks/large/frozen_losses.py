@@ -8,7 +8,7 @@ from pathlib import Path
 from benchmarks.finetune import peer
 from benchmarks.large.runs import finished_run, lora_settings, own_cluster
 from orchestrator.config.loading import load
-from orchestrator.run.resolve import resolve_config
+from orchestrator.run.preparation.resolve import resolve_config
 
 MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
 TRAINING = ("layout.stages=2", "train.steps=10", "train.num_microbatches=2", "train.seq_len=64", "optimizer.lr=5e-4")

@@ -13,7 +13,7 @@ from benchmarks.finetune import peer
 from benchmarks.large.runs import Usage, finished_run, lora_settings, own_cluster
 from benchmarks.large.shapes import shape_of, write_model
 from orchestrator.config.loading import load
-from orchestrator.run.resolve import resolve_config
+from orchestrator.run.preparation.resolve import resolve_config
 
 MICROBATCHES = 6
 TOKENS = 64

@@ -21,7 +21,7 @@ from rich.progress import Progress, track
 from benchmarks.pipeline.turns import Contender
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
-from orchestrator.run.resolve import resolve_config
+from orchestrator.run.preparation.resolve import resolve_config
 from sharding.plan.flops import backward_cost, forward_flops
 from sharding.plan.partition import whole_stage
 

@@ -24,7 +24,7 @@ from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGP
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.run.resolve import resolve_config
+from orchestrator.run.preparation.resolve import resolve_config
 from sharding.config import ModelConfig
 from sharding.model.interface import StageModule
 from sharding.model.loss import mean_cross_entropy

@@ -12,7 +12,7 @@ from benchmarks.finetune.mesh_runs import simulated
 from benchmarks.preference.pairs import write_pairs
 from orchestrator.config.loading import load
 from orchestrator.installation.run_configs import RUN_CONFIGS
-from orchestrator.run.resolve import resolve_data
+from orchestrator.run.preparation.resolve import resolve_data
 
 CLUB = str(RUN_CONFIGS / "club.yaml")
 COMMON = (

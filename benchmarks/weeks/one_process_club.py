@@ -19,8 +19,8 @@ from orchestrator.hosting.formats.versions import Source, Version, VersionState,
 from orchestrator.hosting.versions.learned_rows import with_replay
 from orchestrator.hosting.versions.version_data import empty_data_folder
 from orchestrator.installation.run_configs import RUN_CONFIGS
-from orchestrator.run.reference import ReferenceStep, train_whole_model
-from orchestrator.run.resolve import resolve_data
+from orchestrator.reference.training import ReferenceStep, train_whole_model
+from orchestrator.run.preparation.resolve import resolve_data
 from sharding.model.stage import whole_model
 
 

@@ -29,7 +29,7 @@ MODULES = {
     "orchestrator.cli.joining.background": "orchestrator.joining.background",
     "orchestrator.cli.joining.packages": "orchestrator.joining.packages",
     "orchestrator.cli.joining.join_lock": "orchestrator.run.local.join_lock",
-    "orchestrator.cli.reference": "orchestrator.run.reference_driver",
+    "orchestrator.cli.reference": "orchestrator.reference.command",
     "orchestrator.hosting.folder.clock": "orchestrator.joining.clock",
     "orchestrator.ledger.chain": "orchestrator.verification.proven_run",
     "orchestrator.planning.layouts.configured": "orchestrator.planning.run_plan",
@@ -85,7 +85,6 @@ MERGED = {
     "orchestrator.planning.run_plan": "setting_changes",
     "orchestrator.planning.steps.planned_step": "routes",
     "orchestrator.run.cluster.machines": "reservation",
-    "orchestrator.run.monitor": "commit_order",
     "orchestrator.run.participants.launcher": "answers",
     "orchestrator.simulation.faults": "scheduled_faults",
     "orchestrator.simulation.lies.liar": "mutation double_voter",
@@ -131,6 +130,22 @@ HOSTING = {
 }
 """Module of `orchestrator.hosting` -> its name in version 0.6.0, which had no subfolders."""
 MODULES |= {f"orchestrator.hosting.{old}": f"orchestrator.hosting.{new}" for new, old in HOSTING.items()}
+RUN = {
+    "control": "owner_orders run_connection setting_orders",
+    "ending": "errors interrupts stopping",
+    "features": "averaging_advice evaluations missed_records",
+    "monitoring": "driver_faults monitor scheduled_churn",
+    "preparation": "data_sizes data_summary new_tokens pretrained_start resolve round_notes",
+}
+"""Folder of `orchestrator.run` -> its modules that version 0.7.0 had beside the driver."""
+MODULES |= {f"orchestrator.run.{name}": f"orchestrator.run.{new}.{name}" for new in RUN for name in RUN[new].split()}
+MODULES |= {
+    "orchestrator.run.commit_order": "orchestrator.run.monitoring.monitor",
+    "orchestrator.run.local_steps_reference": "orchestrator.reference.local_steps",
+    "orchestrator.run.reference": "orchestrator.reference.training",
+    "orchestrator.run.reference_driver": "orchestrator.reference.command",
+    "orchestrator.run.round_routes": "orchestrator.reference.routes",
+}
 NAMES = {
     "actors.run_events.storage.AcceptorStateStale": "actors.run_events.storage.AcceptorStateNotSaved",
     "actors.transport.memory.memory_hub.MemoryPeer": "actors.transport.memory.memory_transport.MemoryTransport",

@@ -11,7 +11,7 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeR
 
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.hosting import backup
-from orchestrator.run.interrupts import end_with_terminal, sigterm_raises
+from orchestrator.run.ending.interrupts import end_with_terminal, sigterm_raises
 from orchestrator.telemetry.format.text import size
 
 

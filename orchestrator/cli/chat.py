@@ -22,7 +22,7 @@ from orchestrator.gateway.bodies import ChatBody, Turn
 from orchestrator.gateway.choices import Choice
 from orchestrator.gateway.long_chats import left_out_note, newest_turns, prompt_room, shortened
 from orchestrator.hosting.folder.club_folder import club_named
-from orchestrator.run.run_connection import connect
+from orchestrator.run.control.run_connection import connect
 
 HELP = (
     "/again asks once more, /new begins another conversation, and Ctrl+D ends. Ctrl+C stops an answer, and Alt+Enter "

@@ -125,7 +125,7 @@ def _resumes_format_1(config: RunConfig, *, dry_run: bool) -> bool:
 def with_trace(config: RunConfig, path: str, speed: float) -> RunConfig:
     """Return the config with the joins and removals of a trace. Raises ValueError if the file is not a trace."""
     from orchestrator.run.participants.specs import initial_participants
-    from orchestrator.run.resolve import resolve_config
+    from orchestrator.run.preparation.resolve import resolve_config
     from orchestrator.scenarios.trace import churn_from_trace, read_trace
 
     if not 0 < speed < math.inf:
@@ -139,7 +139,7 @@ def with_trace(config: RunConfig, path: str, speed: float) -> RunConfig:
 def _invite(config: RunConfig, folder: Path, addresses: list[str], console: Console, sites: Sequence[str] = ()) -> int:
     from orchestrator.run.participants.invitations import write_invitation
     from orchestrator.run.participants.site_shares import invitation_notes
-    from orchestrator.run.resolve import resolve_config
+    from orchestrator.run.preparation.resolve import resolve_config
     from orchestrator.trustee.sealed_run import invitation_readers
 
     config = resolve_config(config, console)

@@ -14,8 +14,8 @@ from orchestrator.export.sample_display import CLOSES as CLOSES
 from orchestrator.export.sample_display import OPENS as OPENS
 from orchestrator.export.sample_display import show_samples
 from orchestrator.export.text_stream import without_control_codes
-from orchestrator.run.data_preview import preview_lines
-from orchestrator.run.resolve import resolve_data
+from orchestrator.run.preparation.data_preview import preview_lines
+from orchestrator.run.preparation.resolve import resolve_data
 
 
 def data_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:

@@ -21,7 +21,7 @@ from orchestrator.gateway.bodies import Body, ChatBody, CompletionBody, Turn
 from orchestrator.gateway.vocabulary import Vocabulary
 from orchestrator.output.plain_names import visible
 from orchestrator.output.standard_streams import has_reader, standard_input
-from orchestrator.run.run_connection import connect
+from orchestrator.run.control.run_connection import connect
 
 DEFAULT_TOKENS = 256
 VOCABULARY_S = 30.0

@@ -16,8 +16,8 @@ from rich.text import Text
 from orchestrator.config.run_config import ConfigError
 from orchestrator.gateway.keys import KeyFile
 from orchestrator.output.plain_names import visible
+from orchestrator.run.control.run_connection import connect, load_owner
 from orchestrator.run.local.active_runs import ActiveRun, runs_folder
-from orchestrator.run.run_connection import connect, load_owner
 
 
 def keys_command(options: argparse.Namespace, console: Console) -> int:

@@ -11,8 +11,8 @@ from actors.interface.status import MeshStatus
 from actors.steps.consensus.contributors import public_name
 from actors.steps.consensus.pardon import PARDONS_LEVEL, Pardon
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.owner_orders import give_order
-from orchestrator.run.run_connection import connect, load_owner
+from orchestrator.run.control.owner_orders import give_order
+from orchestrator.run.control.run_connection import connect, load_owner
 from orchestrator.telemetry.incidents.incident import names
 
 

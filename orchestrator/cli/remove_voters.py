@@ -17,8 +17,8 @@ from actors.run_events.base import RunEvent
 from actors.run_events.removals import RISK
 from orchestrator.config.run_config import ConfigError
 from orchestrator.output.standard_streams import can_ask
+from orchestrator.run.control.run_connection import connect, load_owner
 from orchestrator.run.participants.voter_removal import ENDED, UnattendedRemoval, send_removal
-from orchestrator.run.run_connection import connect, load_owner
 
 WARNING = f"Only continue if these participants are lost for good. {RISK}"
 LOOK_INTERVAL_S = 1.0

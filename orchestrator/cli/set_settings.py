@@ -13,11 +13,11 @@ from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError
 from orchestrator.output.plain_names import visible
 from orchestrator.output.standard_streams import can_ask
-from orchestrator.run.change_effects import effect_of
-from orchestrator.run.kept_changes import ChangeJournal, owners_changes, signed_order
-from orchestrator.run.owner_orders import give_order
-from orchestrator.run.run_connection import connect, load_owner
-from orchestrator.run.setting_orders import given_values, ordered_settings
+from orchestrator.run.control.change_effects import effect_of
+from orchestrator.run.control.kept_changes import ChangeJournal, owners_changes, signed_order
+from orchestrator.run.control.owner_orders import give_order
+from orchestrator.run.control.run_connection import connect, load_owner
+from orchestrator.run.control.setting_orders import given_values, ordered_settings
 from sharding.plan.steering import Change, described
 
 

@@ -18,10 +18,10 @@ from actors.interface.status import MeshStatus
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.output.standard_streams import has_reader
+from orchestrator.run.control.run_connection import RunConnection, connect
 from orchestrator.run.local.active_runs import find_run
 from orchestrator.run.local.join_lock import RunningJoin, present_joins, waiting_joins
 from orchestrator.run.local.orphans import command_settings
-from orchestrator.run.run_connection import RunConnection, connect
 from orchestrator.telemetry.incidents.incident import about
 from orchestrator.telemetry.terminal.contributor import standing_line
 from orchestrator.telemetry.terminal.mesh_map import render_status, status_json

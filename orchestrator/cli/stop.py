@@ -23,11 +23,11 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.folder.host_record import Training, hosted_here
 from orchestrator.hosting.folder.start import FOLLOWING, RESTART_S
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
+from orchestrator.run.control.run_connection import ANSWER_S, RunConnection, connect
+from orchestrator.run.ending.stopping import last_checkpoint_limit_s, wait_for_stop
 from orchestrator.run.local.join_lock import LOCK, RunningJoin, joined_folder, running_join
 from orchestrator.run.local.run_claim import is_under_way
 from orchestrator.run.participants.calls import answers_in_time
-from orchestrator.run.run_connection import ANSWER_S, RunConnection, connect
-from orchestrator.run.stopping import last_checkpoint_limit_s, wait_for_stop
 from orchestrator.telemetry.incidents.incident import names as listed
 
 GRACE_S = 40.0

@@ -22,8 +22,8 @@ from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.stored.shard_writer import COPYING, Progress, Written, write_shards
 from orchestrator.data.stored.workers import ThisProcess, Workers
 from orchestrator.export.text_stream import without_control_codes
-from orchestrator.run.data_summary import reading_lines
 from orchestrator.run.local.ray_job import submission_id
+from orchestrator.run.preparation.data_summary import reading_lines
 from orchestrator.telemetry.format.text import count, size
 from tessera.own_parts import prepared
 

@@ -10,8 +10,8 @@ from rich.console import Console
 from actors.interface.status import MeshStatus
 from actors.steps.consensus.level_order import LevelOrder
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.owner_orders import give_order
-from orchestrator.run.run_connection import connect, load_owner
+from orchestrator.run.control.owner_orders import give_order
+from orchestrator.run.control.run_connection import connect, load_owner
 from orchestrator.telemetry.incidents.incident import names
 
 

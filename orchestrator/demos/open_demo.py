@@ -24,7 +24,7 @@ from orchestrator.demos.open_config import exact_control
 from orchestrator.demos.page_server import served
 from orchestrator.public_page.health import read_summary
 from orchestrator.public_page.summary import Summary
-from orchestrator.run.interrupts import end_with_terminal, sigterm_raises
+from orchestrator.run.ending.interrupts import end_with_terminal, sigterm_raises
 from orchestrator.run.participants.report import check_report_folder, report_folder
 from orchestrator.run.trying_out import COMMAND_VARIABLE
 from orchestrator.telemetry.format.text import count, duration, loss, shorten

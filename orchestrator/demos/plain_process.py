@@ -96,7 +96,7 @@ def plain_losses(config: RunConfig, driver: Connection | None = None) -> dict[in
 
     Raises EOFError once the other end of `driver` is closed.
     """
-    from orchestrator.run.reference import ReferenceStep, run_reference
+    from orchestrator.reference.training import ReferenceStep, run_reference
 
     losses = {}
 

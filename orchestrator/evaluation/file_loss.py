@@ -19,7 +19,7 @@ from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.id_store import Tokens
 from orchestrator.evaluation.subjects import Advance, Subject, Text
 from orchestrator.output.evaluations import Figure
-from orchestrator.run.data_summary import reading_lines
+from orchestrator.run.preparation.data_summary import reading_lines
 
 FILE_WINDOW = 2048
 """Tokens of plain text, unless the user says otherwise. Attention over a whole modern context would take very long."""

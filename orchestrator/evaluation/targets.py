@@ -19,8 +19,8 @@ from orchestrator.evaluation.subjects import LocalSubject, MeshSubject, Subject
 from orchestrator.export.places import REPORT
 from orchestrator.export.saved_model import open_saved_model
 from orchestrator.gateway.vocabulary import Vocabulary
+from orchestrator.run.control.run_connection import connect
 from orchestrator.run.local.active_runs import find_report
-from orchestrator.run.run_connection import connect
 from orchestrator.serving.served_config import is_model
 from sharding.config import ModelConfig
 from sharding.pretrained.adapters import Adapter, is_adapter_source

@@ -44,7 +44,7 @@ from orchestrator.hosting.versions.version_data import (
 )
 from orchestrator.hosting.versions.version_sources import with_contributions
 from orchestrator.planning.offers import Offer, Shortfall
-from orchestrator.run.resolve import resolve_data
+from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.trustee.sealed_run import owner_key
 
 

@@ -20,7 +20,7 @@ from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, PAUSE, Allowance
 from actors.participant.storage.state_dir import NOTICE
 from orchestrator.config.run_config import ConfigError
 from orchestrator.joining.ticket_file import without_secret
-from orchestrator.run.interrupts import INTERRUPTED
+from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.local.join_lock import joined_folder, joined_folders, running_join
 from orchestrator.run.participants.pasted_ticket import with_clean_ticket
 

@@ -44,7 +44,7 @@ from orchestrator.run.participants.addresses import invited_address
 from orchestrator.run.participants.guest_store import RESUME, STORE_SETTINGS, URL
 from orchestrator.run.participants.run_settings import SOURCE, check_free, may_share, with_own_source
 from orchestrator.run.participants.tickets import Ticket
-from orchestrator.run.resolve import resolve_data
+from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.telemetry.report_folders import JOINED_REPORTS
 
 QUIET_PORTS = range(61_000, 65_536)

@@ -25,7 +25,7 @@ from orchestrator.gateway.keys import KeyFile
 from orchestrator.member_page.access import home_key, link_with_key
 from orchestrator.member_page.command_routes import CommandRoutes, HandOver
 from orchestrator.member_page.server import PageServer, RunNow
-from orchestrator.run.interrupts import INTERRUPTED
+from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.participants.run_settings import flat
 
 # The first port that a new member tries, and how many.

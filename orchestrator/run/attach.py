@@ -17,13 +17,13 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.ledger.genesis import Genesis, LedgerError
 from orchestrator.ledger.ledger_file import Ledger
 from orchestrator.run.cluster.connection import ClusterUnreachableError
+from orchestrator.run.control.run_connection import RunConnection
 from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.local_cluster import keep_local_cluster
 from orchestrator.run.local.orphans import differing_settings
 from orchestrator.run.participants.calls import answers_in_time
 from orchestrator.run.participants.launcher import LaunchedParticipant
 from orchestrator.run.participants.report import ReportOpener
-from orchestrator.run.run_connection import RunConnection
 
 ANSWER_S = 60.0
 """The time that the participants have to answer. Ray needs a part of it to restart one that was killed."""

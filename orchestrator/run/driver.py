@@ -34,7 +34,6 @@ from orchestrator.installation.import_path import ROOT
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.output.standard_streams import can_ask, finish_output, others_write_to, write_in_background
 from orchestrator.run.attach import LivingSite, find_living_site
-from orchestrator.run.averaging_advice import expected_slow_averaging
 from orchestrator.run.checkpoints.final_checkpoint import has_store, is_saved, show_checkpoint
 from orchestrator.run.checkpoints.old_snapshots import delete_dead_runs, delete_snapshots, earlier_runs
 from orchestrator.run.checkpoints.resume import resolve_checkpoint, resumed_loss
@@ -42,23 +41,26 @@ from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.checkpoints.store_claim import claimed_store, continued_claim
 from orchestrator.run.cluster.connection import ClusterUnreachableError, connect_to_ray
 from orchestrator.run.cluster.shard_resources import share_cluster
-from orchestrator.run.driver_faults import DriverFaults
-from orchestrator.run.errors import RunFailedError, StopRequestedError, TerminatedError
-from orchestrator.run.features.choice import features_of
-from orchestrator.run.features.feature import DriverContext, Feature
-from orchestrator.run.interrupts import (
+from orchestrator.run.ending.errors import RunFailedError, StopRequestedError, TerminatedError
+from orchestrator.run.ending.interrupts import (
     INTERRUPTED,
     ignore_sigterm,
     ignored_interrupts,
     install_sigterm_handler,
     sigterm_raises,
 )
+from orchestrator.run.ending.stopping import last_checkpoint_limit_s, wait_for_stop
+from orchestrator.run.features.averaging_advice import expected_slow_averaging
+from orchestrator.run.features.choice import features_of
+from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.local_cluster import LocalCluster, has_this_project, worker_environment
 from orchestrator.run.local.orphans import command_settings, orphaned_run
 from orchestrator.run.local.ray_job import stop_grace_s, submission_id
 from orchestrator.run.local.run_claim import claim_name, claimed_run
-from orchestrator.run.monitor import SERVING_POLL_INTERVAL_S, RunMonitor
+from orchestrator.run.monitoring.driver_faults import DriverFaults
+from orchestrator.run.monitoring.monitor import SERVING_POLL_INTERVAL_S, RunMonitor
+from orchestrator.run.monitoring.scheduled_churn import ScheduledChurn
 from orchestrator.run.participants.invitations import first_participants
 from orchestrator.run.participants.launcher import (
     LaunchedParticipant,
@@ -84,10 +86,8 @@ from orchestrator.run.participants.report import (
 )
 from orchestrator.run.participants.specs import churn_schedule, fault_schedule, initial_participants, participants_here
 from orchestrator.run.participants.voter_removal import removal_without_driver
-from orchestrator.run.pretrained_start import check_libraries, fetch_weights
-from orchestrator.run.resolve import resolve_config
-from orchestrator.run.scheduled_churn import ScheduledChurn
-from orchestrator.run.stopping import last_checkpoint_limit_s, wait_for_stop
+from orchestrator.run.preparation.pretrained_start import check_libraries, fetch_weights
+from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.run.trying_out import show_model_in_use
 from orchestrator.telemetry.report.history import carry_history
 from orchestrator.trustee.members import member_key, member_trustee

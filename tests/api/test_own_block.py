@@ -17,7 +17,7 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.export.export import export_model
 from orchestrator.export.generation import load_model
 from orchestrator.export.saved_model import open_saved_model
-from orchestrator.run.reference import run_reference
+from orchestrator.reference.training import run_reference
 from orchestrator.saved.changed_settings import changed_settings
 from orchestrator.simulation.runtime import numpy_shards
 from orchestrator.simulation.runtime.numpy_model import CountingTokens, Reference, base_spec

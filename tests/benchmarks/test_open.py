@@ -12,9 +12,9 @@ from benchmarks.finetune.text import write_prose
 from benchmarks.open import virtual_homes
 from benchmarks.open.long_round import LongRound
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.run.local_steps_reference import ReplicatedModel
-from orchestrator.run.reference import train_steps
-from orchestrator.run.round_routes import RoundRoutes
+from orchestrator.reference.local_steps import ReplicatedModel
+from orchestrator.reference.routes import RoundRoutes
+from orchestrator.reference.training import train_steps
 from sharding.plan.lr_schedule import learning_rate
 
 pytestmark = pytest.mark.slow

@@ -24,7 +24,8 @@ from orchestrator.cli.arguments import parse_arguments
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import RunConfig
 from orchestrator.export.places import find_checkpoint
-from orchestrator.run import driver, reference_driver
+from orchestrator.reference import command as reference_driver
+from orchestrator.run import driver
 from orchestrator.serving.served_config import served_config
 from tests.checkpoint.support.small_checkpoint import save
 from tests.docs.pages import GUIDES, REFERENCE, ROOT, blocks, examples, tessera_arguments, write_texts

@@ -15,7 +15,7 @@ from actors.steps.core.setup import TrainConfig
 from actors.steps.core.shard_jobs import Job, JobKind, Purpose
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.run.reference import run_reference
+from orchestrator.reference.training import run_reference
 from orchestrator.simulation.runtime.numpy_model import CountingTokens, base_spec, reference
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from sharding.config import ModelConfig, OptimizerConfig

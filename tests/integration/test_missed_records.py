@@ -9,7 +9,7 @@ import pytest
 
 from actors.participant.decision_archive import TURN_S
 from orchestrator.ledger.ledger_file import Ledger, LedgerFile
-from orchestrator.run.missed_records import MissedDecisions
+from orchestrator.run.features.missed_records import MissedDecisions
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
 from orchestrator.simulation.runtime.club import ClubWorld, club_spec
 from orchestrator.telemetry.incidents.waiting import waiting_for

@@ -88,7 +88,7 @@ def test_a_checkpoint_without_trained_rows_resumes_and_says_so(monkeypatch):
     write_base()
     forget_end_token()
     with monkeypatch.context() as earlier:
-        earlier.setattr("orchestrator.run.resolve.with_new_tokens", lambda config: (config, []))
+        earlier.setattr("orchestrator.run.preparation.resolve.with_new_tokens", lambda config: (config, []))
         whole = trained(resolved(*LORA, "checkpoint.url=kept", "checkpoint.interval=2"))
     again = resolved(*LORA, "checkpoint.resume=kept", "checkpoint.resume_commit=2", events=(events := []))
     assert RowsStayFrozen(str(END)) in events

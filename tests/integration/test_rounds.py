@@ -17,9 +17,9 @@ from actors.steps.core import effects
 from actors.steps.planning.counted_microbatches import CountedMicrobatches
 from checkpoint.config import CheckpointConfig
 from orchestrator.config.run_config import RunConfig
-from orchestrator.run.local_steps_reference import ReplicatedModel
-from orchestrator.run.reference import ReferenceStep, train_steps
-from orchestrator.run.round_routes import RoundRoutes
+from orchestrator.reference.local_steps import ReplicatedModel
+from orchestrator.reference.routes import RoundRoutes
+from orchestrator.reference.training import ReferenceStep, train_steps
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.runtime import seeds

@@ -15,10 +15,10 @@ from orchestrator.config.loading import load
 from orchestrator.data.samples.microbatches import FirstSample
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.samples.steered import identity
+from orchestrator.reference.training import Steered, run_reference
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.specs import participant_spec
-from orchestrator.run.reference import Steered, run_reference
-from orchestrator.run.resolve import resolve_config
+from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
 from orchestrator.simulation.runtime.numpy_model import RUN
 from sharding.model.stage import whole_model

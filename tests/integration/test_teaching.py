@@ -14,7 +14,7 @@ from checkpoint.catalog import newest_good
 from orchestrator.hosting.folder.stored_state import StoredState
 from orchestrator.hosting.folder.version_results import host_standing
 from orchestrator.hosting.formats.versions import Version, is_worse
-from orchestrator.run.reference import train_whole_model
+from orchestrator.reference.training import train_whole_model
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
 from orchestrator.simulation.runtime.club import club_spec
 from orchestrator.trustee.stored_runs import StoredRuns

@@ -8,10 +8,10 @@ from pathlib import Path
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import load
 from orchestrator.config.paths import with_absolute_paths
+from orchestrator.reference.training import run_reference
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.specs import participant_spec
-from orchestrator.run.reference import run_reference
-from orchestrator.run.resolve import resolve_data
+from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.saved.saved_tokenizer import save_tokenizer
 from tests.integration.engine_world import EngineWorld
 from tests.orchestrator.data.chat.models import model_folder

@@ -25,7 +25,7 @@ from actors.participant.process import ParticipantProcess
 from orchestrator.cli.arguments import parse_arguments
 from orchestrator.config.loading import load
 from orchestrator.run.participants.invitations import invited_specs, read_invitation
-from orchestrator.run.resolve import resolve_config
+from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.simulation.runtime.numpy_model import CountingTokens, base_spec
 from orchestrator.simulation.runtime.numpy_shards import NumpyShardGroup
 

@@ -11,7 +11,7 @@ from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.ledger.ledger_file import read_ledger
-from orchestrator.run.round_routes import decided_routes, recorded_routes
+from orchestrator.reference.routes import decided_routes, recorded_routes
 from tests.releases.conftest import only
 
 pytestmark = only("flowing")

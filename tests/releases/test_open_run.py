@@ -25,10 +25,10 @@ from orchestrator.public_page.summary import Summary
 from orchestrator.public_page.writer import PageWriter
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.specs import initial_specs
+from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.run.public.client import DoorClient
 from orchestrator.run.public.files import OwnerFiles
 from orchestrator.run.public.line import PublicLine
-from orchestrator.run.resolve import resolve_config
 from sharding.plan.steering import History
 from tests.orchestrator.public_page.open_run import OpenRun
 from tests.orchestrator.run.public.test_service import opened, status_of

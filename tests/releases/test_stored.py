@@ -41,7 +41,7 @@ from orchestrator.run.participants.invitations import invited_specs, read_foundi
 from orchestrator.run.participants.run_settings import flat
 from orchestrator.run.participants.specs import initial_specs
 from orchestrator.run.participants.tickets import Ticket
-from orchestrator.run.resolve import resolve_config
+from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.telemetry.report.report import Report
 from tests.releases.conftest import FOLDER, only
 from tests.sharding.support.engines import build_engine

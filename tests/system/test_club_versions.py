@@ -21,8 +21,8 @@ from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.versions.version_data import empty_data_folder, with_club_validation
 from orchestrator.member_page.jobs import Jobs
 from orchestrator.member_page.page import PORT_FILE
-from orchestrator.run.reference import train_whole_model
-from orchestrator.run.resolve import resolve_data
+from orchestrator.reference.training import train_whole_model
+from orchestrator.run.preparation.resolve import resolve_data
 from sharding.model.stage import whole_model
 from sharding.optimizers.builder import build_whole_optimizer
 from tests.browser import NARROW, ask, browser_at, needs_chromium, screenshot

@@ -6,9 +6,9 @@ import pytest
 
 from orchestrator.config.loading import load
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.run.local_steps_reference import run_local_steps
-from orchestrator.run.resolve import resolve_config
-from orchestrator.run.round_routes import recorded_routes
+from orchestrator.reference.local_steps import run_local_steps
+from orchestrator.reference.routes import recorded_routes
+from orchestrator.run.preparation.resolve import resolve_config
 from tests.system.conftest import SMALL
 
 pytestmark = pytest.mark.system

@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks.finetune.peer import losses_of
 from orchestrator.config.loading import load
-from orchestrator.run.resolve import resolve_config
+from orchestrator.run.preparation.resolve import resolve_config
 from tests.effort import by_effort
 from tests.sharding.pretrained.models import FAMILIES, save_model
 from tests.system.conftest import SMALL

@@ -21,10 +21,10 @@ from benchmarks.quality.training import speeches, validation_loss
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import CorpusTokens, OpenTokens
-from orchestrator.run.local_steps_reference import ReplicatedModel
-from orchestrator.run.reference import Learner, ReferenceStep, WholeModel, train_steps
-from orchestrator.run.resolve import resolve_data
-from orchestrator.run.round_routes import RoundRoutes
+from orchestrator.reference.local_steps import ReplicatedModel
+from orchestrator.reference.routes import RoundRoutes
+from orchestrator.reference.training import Learner, ReferenceStep, WholeModel, train_steps
+from orchestrator.run.preparation.resolve import resolve_data
 from sharding.codecs.boundary import build_boundaries
 from sharding.codecs.formats import Direction, TransformFormat, boundary_bytes_per_token, message_format
 from sharding.codecs.learning_steps import GROWTH, collects_sums

@@ -19,8 +19,8 @@ from actors.transport.wire.errors import IdentityError
 from checkpoint.storage.user_folders import absolute_path, checked_name
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.host_record import Training
+from orchestrator.run.control.run_connection import connect, load_owner
 from orchestrator.run.local.run_claim import is_locked
-from orchestrator.run.run_connection import connect, load_owner
 
 CONFIRM_S = 30.0
 """Time for the new certificates to come back by gossip."""

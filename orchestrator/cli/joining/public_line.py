@@ -7,11 +7,11 @@ import sys
 
 from orchestrator.config.run_config import ConfigError
 from orchestrator.installation.install_line import install_command
+from orchestrator.run.control.run_connection import load_owner
 from orchestrator.run.local.active_runs import find_run
 from orchestrator.run.public import preflight
 from orchestrator.run.public.files import OwnerFiles
 from orchestrator.run.public.line import PublicLine
-from orchestrator.run.run_connection import load_owner
 
 
 def print_public_line(

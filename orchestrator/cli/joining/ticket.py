@@ -25,13 +25,13 @@ from orchestrator.hosting.folder.host_record import Training, checked_person, fr
 from orchestrator.hosting.guest import HOSTED as HOSTED
 from orchestrator.hosting.succession import is_succeeded
 from orchestrator.installation.install_line import install_command
+from orchestrator.run.control.run_connection import connect, is_other_owner, load_owner
 from orchestrator.run.participants.guest_store import URL, rights_advice, shared_service, shared_url, store_settings
 from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.names import participant_names
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.participants.site_shares import site_group
 from orchestrator.run.participants.tickets import Ticket, reachable_addresses
-from orchestrator.run.run_connection import connect, is_other_owner, load_owner
 from orchestrator.trustee.sealed_run import readers
 
 ANSWER_S = 10.0

@@ -27,7 +27,7 @@ from orchestrator.hosting.log.rules import changed
 from orchestrator.hosting.log.state import ClubState
 from orchestrator.ledger.ledger_file import NAME, Ledger, LedgerFile
 from orchestrator.ledger.serving_file import RunIdentity
-from orchestrator.run.missed_records import MissedDecisions, SharedTallies, begun_genesis
+from orchestrator.run.features.missed_records import MissedDecisions, SharedTallies, begun_genesis
 from orchestrator.run.participants.guest_store import RESUME, URL
 from orchestrator.telemetry.report_folders import REBUILT
 from orchestrator.trustee.stored_runs import StoredRuns

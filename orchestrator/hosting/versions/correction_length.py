@@ -15,7 +15,7 @@ from orchestrator.data.tokens.answers import ConversationEncoder
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.tokenised import TokenizerChoice
 from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.run.data_sizes import USUAL_LENGTH
+from orchestrator.run.preparation.data_sizes import USUAL_LENGTH
 from orchestrator.saved.saved_tokenizer import stored_tokenizer
 
 Row = dict[str, Any]

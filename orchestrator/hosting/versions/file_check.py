@@ -23,7 +23,7 @@ from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.start import printable
 from orchestrator.hosting.versions.contributions import MAX_BYTES, MAX_WAITING, Contribution, Contributions, State
 from orchestrator.hosting.versions.feedback import Feedback
-from orchestrator.run.data_summary import file_lines, reading_lines
+from orchestrator.run.preparation.data_summary import file_lines, reading_lines
 from orchestrator.saved.saved_tokenizer import stored_tokenizer
 from orchestrator.telemetry.format.text import size
 from sharding.train_config import TrainConfig

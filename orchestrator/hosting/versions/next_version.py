@@ -33,9 +33,9 @@ from orchestrator.hosting.versions.version_data import empty_data_folder, keep_d
 from orchestrator.hosting.versions.version_sources import Accepted, with_contributions
 from orchestrator.run.checkpoints.calibration import saved_run
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
-from orchestrator.run.data_sizes import no_lesson_line, with_data_sizes, with_possible_objective
 from orchestrator.run.participants.run_settings import flat, is_decided
-from orchestrator.run.resolve import resolve_data
+from orchestrator.run.preparation.data_sizes import no_lesson_line, with_data_sizes, with_possible_objective
+from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.saved.changed_settings import saved_settings
 from orchestrator.saved.saved_tokenizer import FILE, load_tokenizer, save_tokenizer
 

@@ -37,7 +37,7 @@ from orchestrator.run.participants.guest_store import RESUME, RULES, URL, shared
 from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.participants.site_shares import held_before
-from orchestrator.run.resolve import resolve_data
+from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.serving.served_config import served_config
 from orchestrator.telemetry.incidents.incident import names
 from orchestrator.trustee.members import hosted_trustees

@@ -10,11 +10,11 @@ from actors.steps.consensus.commit_record import CommitRecord
 from actors.transport.security.identity import Owner
 from orchestrator.config.run_config import RunConfig
 from orchestrator.ledger.genesis import Genesis
-from orchestrator.run.averaging_advice import AveragingWatch
-from orchestrator.run.evaluations import ScheduledEvaluations, evaluation_job
+from orchestrator.run.control.kept_changes import ChangeKeeper
+from orchestrator.run.features.averaging_advice import AveragingWatch
+from orchestrator.run.features.evaluations import ScheduledEvaluations, evaluation_job
 from orchestrator.run.features.feature import DriverContext, Feature
-from orchestrator.run.kept_changes import ChangeKeeper
-from orchestrator.run.missed_records import MissedRecords
+from orchestrator.run.features.missed_records import MissedRecords
 from orchestrator.run.participants.voter_removal import removal_by_setting
 
 

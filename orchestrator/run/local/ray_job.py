@@ -7,7 +7,7 @@ import os
 import re
 
 from checkpoint.storage.user_folders import MAX_NAME
-from orchestrator.run.interrupts import INTERRUPTED
+from orchestrator.run.ending.interrupts import INTERRUPTED
 
 DESCRIPTION = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """Variable in which Ray's job server describes the job to its driver."""

@@ -18,7 +18,7 @@ from orchestrator.run.checkpoints.store_claim import claimed_store
 from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.invitations import invited_specs, read_founding, read_invitation
 from orchestrator.run.participants.site_shares import held_before
-from orchestrator.run.resolve import resolve_config
+from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.simulation.life.machine_world import MachineWorld
 from orchestrator.simulation.life.program import Program
 from orchestrator.simulation.runtime.home import Home

@@ -18,7 +18,7 @@ from checkpoint.storage.store import Store
 from orchestrator.ledger.ledger_file import Ledger, LedgerFile
 from orchestrator.ledger.serving_file import RunIdentity
 from orchestrator.ledger.shares_config import SharesConfig
-from orchestrator.run.missed_records import MissedDecisions, SharedTallies
+from orchestrator.run.features.missed_records import MissedDecisions, SharedTallies
 from orchestrator.saved.best import best_checkpoint
 from orchestrator.shares import stored_runs
 from orchestrator.shares.division import shares_of

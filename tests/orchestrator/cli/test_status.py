@@ -17,7 +17,7 @@ from actors.interface.status import MeshStatus, RunPhase
 from orchestrator.cli import status
 from orchestrator.config.run_config import ConfigError
 from orchestrator.output.stream import OutputStream
-from orchestrator.run.run_connection import RunConnection
+from orchestrator.run.control.run_connection import RunConnection
 
 
 def watch(monkeypatch: pytest.MonkeyPatch, *phases: RunPhase, console: Console | None = None) -> int:

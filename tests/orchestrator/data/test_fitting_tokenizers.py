@@ -18,7 +18,7 @@ from orchestrator.data.samples.source import describe
 from orchestrator.data.tokens import batches, pieces
 from orchestrator.data.tokens.tokenised import open_tokenised
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer
-from orchestrator.run.data_summary import data_lines
+from orchestrator.run.preparation.data_summary import data_lines
 
 PARTS = ["the", " the", " cat", "'s", " ", "   ", "\n", "\n\n", ".", "12", "3456789", "aaaa", "語", "。", " grün", "\t"]
 _random = random.Random(0)

@@ -16,8 +16,8 @@ from orchestrator.data.lessons.knowledge import Knowledge
 from orchestrator.data.lessons.lesson import REPEATS, Lesson
 from orchestrator.data.lessons.scores import Scores
 from orchestrator.data.samples.source import FirstSample, OpenTokens
-from orchestrator.run.data_summary import data_lines
-from orchestrator.run.resolve import resolve_data
+from orchestrator.run.preparation.data_summary import data_lines
+from orchestrator.run.preparation.resolve import resolve_data
 from sharding.packed_rows import TEXT_START, is_distilled
 from sharding.train_config import TrainConfig
 from tests.orchestrator.data.chat.models import model_folder

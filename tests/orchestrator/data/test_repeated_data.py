@@ -15,7 +15,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples import kept, leaks
 from orchestrator.data.samples.source import FirstSample, OpenTokens
-from orchestrator.run.resolve import resolve_data
+from orchestrator.run.preparation.resolve import resolve_data
 
 TRAIN = TrainConfig(seq_len=48, microbatch_size=1, num_microbatches=1, steps=10)
 TEXTS = [random.Random(number).randbytes(50).hex() for number in range(600)]

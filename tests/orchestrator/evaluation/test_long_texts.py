@@ -20,7 +20,7 @@ from orchestrator.evaluation.harness import HarnessModel
 from orchestrator.evaluation.subjects import LocalSubject
 from orchestrator.export import generation
 from orchestrator.export.generation import load_pretrained
-from orchestrator.run.pretrained_start import switch_lines
+from orchestrator.run.preparation.pretrained_start import switch_lines
 from orchestrator.serving.served_config import served_config
 from sharding.generic.library import UnfitModelError
 from sharding.inspection.comparison import Comparison

@@ -13,7 +13,7 @@ from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.evaluation.while_training import score
 from orchestrator.gateway.vocabulary import Vocabulary
-from orchestrator.run.evaluations import Job
+from orchestrator.run.features.evaluations import Job
 from orchestrator.trustee.key_folder import played_key
 from sharding.generation.batch import Score
 

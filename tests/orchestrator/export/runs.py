@@ -19,7 +19,7 @@ from orchestrator.config.loading import as_yaml, load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.tokens.bpe import train_bpe
-from orchestrator.run.resolve import resolve_data
+from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.saved.saved_tokenizer import save_tokenizer
 from sharding.codecs.boundary import build_boundaries
 from sharding.codecs.whole_model import Crossings

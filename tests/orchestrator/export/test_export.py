@@ -24,7 +24,7 @@ from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.tokens.bpe import train_bpe
 from orchestrator.export import safetensors_files
 from orchestrator.export.generation import load_model
-from orchestrator.run.resolve import resolve_config
+from orchestrator.run.preparation.resolve import resolve_config
 from sharding.model.sampling import GREEDY
 from sharding.pretrained.families import model_settings
 from tests.orchestrator.export.runs import IDS, SMALL, TEMPLATE, TEXT, base_model, greedy, loaded, train

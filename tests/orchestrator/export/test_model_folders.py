@@ -14,7 +14,7 @@ from orchestrator.cli.main import main
 from orchestrator.config.loading import as_yaml, load
 from orchestrator.export.generation import load_pretrained
 from orchestrator.run.participants.run_settings import shared_settings
-from orchestrator.run.pretrained_start import pinned
+from orchestrator.run.preparation.pretrained_start import pinned
 from tests.orchestrator.export.runs import IDS, base_model, loaded, train
 
 pytestmark = pytest.mark.slow

@@ -28,7 +28,7 @@ from orchestrator.hosting.versions.version_data import (
     validation_of,
     with_club_validation,
 )
-from orchestrator.run.resolve import resolve_data
+from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
 from orchestrator.simulation.runtime.club import ClubWorld, club_spec
 from orchestrator.simulation.trace import Trace

@@ -20,8 +20,8 @@ from orchestrator.hosting.life.events import RunEnded
 from orchestrator.hosting.versions.contributions import Contributions
 from orchestrator.member_page.command_routes import KINDS, CommandRoutes
 from orchestrator.member_page.jobs import Jobs
-from orchestrator.run.errors import TerminatedError
-from orchestrator.run.interrupts import INTERRUPTED
+from orchestrator.run.ending.errors import TerminatedError
+from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.trustee.consent import pending_requests
 from tessera import club_system
 from tests.orchestrator.gateway.support import until

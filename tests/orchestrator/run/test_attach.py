@@ -11,7 +11,7 @@ from orchestrator.cli.status import missing_without_driver
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run import attach, driver
-from orchestrator.run.interrupts import INTERRUPTED
+from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.orphans import command_settings, orphaned_run
 from orchestrator.run.local.ray_job import DESCRIPTION, job_exit_code

@@ -18,9 +18,9 @@ from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.tokens import model_tokenizer, tokenised
 from orchestrator.export.saved_model import open_saved_model
 from orchestrator.run.checkpoints.held_out import NOT_CLEAN, SAME_VALIDATION
-from orchestrator.run.data_sizes import with_data_sizes
 from orchestrator.run.participants.invitations import write_invitation
-from orchestrator.run.resolve import resolve_config
+from orchestrator.run.preparation.data_sizes import with_data_sizes
+from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.saved.changed_settings import changed_settings
 from sharding.packed_rows import text_lengths
 from tests.integration.tuning import SETTINGS, resolved, trained, write_base

@@ -29,7 +29,7 @@ from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run import driver
 from orchestrator.run.cluster.connection import ClusterUnreachableError
-from orchestrator.run.errors import RunFailedError, TerminatedError
+from orchestrator.run.ending.errors import RunFailedError, TerminatedError
 from orchestrator.run.participants import launcher
 from orchestrator.run.participants.launcher import check_unused
 from orchestrator.telemetry.report.report import Report

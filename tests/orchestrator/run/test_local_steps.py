@@ -11,10 +11,10 @@ from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.installation.run_configs import RUN_CONFIGS
-from orchestrator.run.averaging_advice import AveragingWatch, expected_slow_averaging
-from orchestrator.run.reference import ReferenceStep
-from orchestrator.run.reference_driver import _commit_record
-from orchestrator.run.round_routes import recorded_routes, regular_routes
+from orchestrator.reference.command import _commit_record
+from orchestrator.reference.routes import recorded_routes, regular_routes
+from orchestrator.reference.training import ReferenceStep
+from orchestrator.run.features.averaging_advice import AveragingWatch, expected_slow_averaging
 
 SMALL = [
     *("model.hidden_size=8", "model.num_layers=2", "model.num_heads=2", "model.intermediate_size=8"),

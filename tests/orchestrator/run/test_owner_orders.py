@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from orchestrator.run import owner_orders
+from orchestrator.run.control import owner_orders
 
 
 @pytest.mark.parametrize(("needed", "is_decided", "sends"), [(0, True, 0), (2, True, 2), (9, False, 3)])

@@ -17,7 +17,7 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.invitations import RunData, write_invitation
 from orchestrator.run.participants.run_settings import shared_settings
-from orchestrator.run.resolve import resolve_config
+from orchestrator.run.preparation.resolve import resolve_config
 from tests.orchestrator.cli.joining.test_failures import ticket
 from tests.orchestrator.run.checkpoints.test_changed_settings import save
 from tests.sharding.pretrained.models import save_model

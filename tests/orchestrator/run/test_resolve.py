@@ -9,7 +9,7 @@ import pytest
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.participants.names import participant_names
-from orchestrator.run.resolve import resolve_config
+from orchestrator.run.preparation.resolve import resolve_config
 
 NAMES = participant_names("a-run", 9)
 

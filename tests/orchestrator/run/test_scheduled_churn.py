@@ -9,12 +9,12 @@ import pytest
 
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import NewcomerFailed, NewcomerStarted, ParticipantKilled
-from orchestrator.run import scheduled_churn
 from orchestrator.run.cluster.machines import NoRoomError
-from orchestrator.run.errors import RunFailedError
+from orchestrator.run.ending.errors import RunFailedError
+from orchestrator.run.monitoring import scheduled_churn
+from orchestrator.run.monitoring.scheduled_churn import ScheduledChurn
 from orchestrator.run.participants import launcher
 from orchestrator.run.participants.launcher import LaunchedParticipant
-from orchestrator.run.scheduled_churn import ScheduledChurn
 from orchestrator.scenarios.churn import parse
 
 

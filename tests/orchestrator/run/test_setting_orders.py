@@ -8,8 +8,8 @@ import pytest
 from actors.interface.status import MeshStatus, RunPhase
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.resolve import resolve_config
-from orchestrator.run.setting_orders import given_values, ordered_settings
+from orchestrator.run.control.setting_orders import given_values, ordered_settings
+from orchestrator.run.preparation.resolve import resolve_config
 
 STATUS = MeshStatus("lab", RunPhase.TRAINING, 50, 100, 50, "", "", (), (), (), {})
 

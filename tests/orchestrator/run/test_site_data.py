@@ -18,7 +18,7 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.tokens.bpe import train_bpe
 from orchestrator.run.participants.invitations import ROSTER, write_invitation
 from orchestrator.run.participants.specs import participant_spec
-from orchestrator.run.resolve import resolve_config
+from orchestrator.run.preparation.resolve import resolve_config
 
 TEXT = "".join(f"Line {number} of a small corpus, déjà vu.\n" for number in range(200))
 ADDRESSES = ["203.0.113.5:7000", "203.0.113.6:7000"]

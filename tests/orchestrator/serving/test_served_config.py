@@ -17,7 +17,7 @@ from orchestrator.export.generation import load_model
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.participants.specs import initial_specs
-from orchestrator.run.resolve import resolve_config
+from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.serving.served_config import served_config
 from sharding.model.sampling import GREEDY
 from tessera.own_parts import prepared

@@ -19,8 +19,8 @@ from actors.steps.consensus.decision import Decision
 from checkpoint.storage.store import Store
 from orchestrator.cli.main import main
 from orchestrator.ledger.ledger_file import LedgerFile, read_ledger
-from orchestrator.run import missed_records
-from orchestrator.run.missed_records import MissedRecords
+from orchestrator.run.features import missed_records
+from orchestrator.run.features.missed_records import MissedRecords
 from orchestrator.run.participants.report import open_telemetry, report_folder
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.shares.test_shares import served

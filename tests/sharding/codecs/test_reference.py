@@ -10,7 +10,7 @@ import torch
 
 from actors.interface.token_source import Int32
 from actors.steps.core.setup import TrainConfig
-from orchestrator.run.reference import ReferenceStep, run_reference
+from orchestrator.reference.training import ReferenceStep, run_reference
 from sharding.codecs.base import Arrays
 from sharding.config import DENSE, CodecConfig, CodecOverride, ModelConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine

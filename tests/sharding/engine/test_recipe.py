@@ -14,10 +14,10 @@ import torch
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.run.local_steps_reference import ReplicatedModel
-from orchestrator.run.reference import train_steps, train_whole_model
-from orchestrator.run.resolve import resolve_data
-from orchestrator.run.round_routes import regular_routes
+from orchestrator.reference.local_steps import ReplicatedModel
+from orchestrator.reference.routes import regular_routes
+from orchestrator.reference.training import train_steps, train_whole_model
+from orchestrator.run.preparation.resolve import resolve_data
 from sharding.model.stage import build_stage, whole_model
 from sharding.plan.partition import whole_stage
 from sharding.sections import Sections

@@ -18,7 +18,7 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.joining.packages import INSTALLER, install_needed
 from orchestrator.planning.command import make_plan, plan_json
 from orchestrator.run.participants.run_settings import shared_settings
-from orchestrator.run.pretrained_start import pinned, start_lines
+from orchestrator.run.preparation.pretrained_start import pinned, start_lines
 from sharding.generic.library import empty_model
 from sharding.generic.version import installed_version
 from sharding.inspection.settings import with_installed_transformers

@@ -17,7 +17,7 @@ from actors.shards.stage_weights import StageWeights
 from benchmarks.testbed.hub import COMMIT
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.pretrained_start import fetch_weights, pinned, start_lines
+from orchestrator.run.preparation.pretrained_start import fetch_weights, pinned, start_lines
 from orchestrator.simulation.runtime.numpy_model import base_spec
 from sharding.model.stage import build_stage, whole_model
 from sharding.plan.partition import partition

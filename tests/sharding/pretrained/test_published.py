@@ -15,7 +15,7 @@ from benchmarks.large.published_models import WRITERS, publish, widened_by_trans
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import ConfigError
 from orchestrator.export.generation import load_pretrained
-from orchestrator.run.pretrained_start import frozen_lines
+from orchestrator.run.preparation.pretrained_start import frozen_lines
 from orchestrator.serving.served_config import served_config
 from sharding.model.initial_values import InitialValues
 from sharding.model.loading import frozen_layers

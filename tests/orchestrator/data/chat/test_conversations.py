@@ -16,7 +16,7 @@ from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.conversations import conversation_in
 from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.run.resolve import resolve_data
+from orchestrator.run.preparation.resolve import resolve_data
 from tests.orchestrator.data.corpus.test_formats import parquet
 
 TRAIN = TrainConfig(seq_len=80, microbatch_size=2, num_microbatches=3, validation_microbatches=2)

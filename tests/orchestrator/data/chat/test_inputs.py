@@ -28,7 +28,7 @@ from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.model_tokenizer import read_tokenizer
 from orchestrator.data.tokens.tokenised import open_tokenised
 from orchestrator.data.tokens.tokenizer import ByteTokenizer, SubwordTokenizer
-from orchestrator.run.data_summary import reading_lines
+from orchestrator.run.preparation.data_summary import reading_lines
 from tests.orchestrator.data.chat.models import TURNS, model_folder, reference, smollm
 
 

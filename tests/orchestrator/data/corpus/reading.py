@@ -13,7 +13,7 @@ from orchestrator.data.corpus.conversations import Conversation
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
-from orchestrator.run.data_summary import reading_lines
+from orchestrator.run.preparation.data_summary import reading_lines
 
 
 def as_bytes(content):

@@ -21,7 +21,7 @@ from orchestrator.data.stored import shards
 from orchestrator.data.stored.place import NoAnswerError, Place
 from orchestrator.joining.ticket_config import joining_config, prepare, with_corpus_if_there
 from orchestrator.run.participants.run_settings import shared_settings_of
-from orchestrator.run.resolve import resolve_data
+from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.telemetry.format.text import loss_unit
 from tests.orchestrator.data.stored.corpora import BPE, CHATS, TEXTS, configured, opened, samples, write, write_rows
 from tests.orchestrator.run.test_tickets import GIVEN, issue

@@ -11,8 +11,8 @@ from orchestrator.config.loading import as_yaml, from_yaml
 from orchestrator.data.samples.mix import shares_of, turn
 from orchestrator.data.samples.source import FirstSample
 from orchestrator.data.stored.shard_writer import write_shards
-from orchestrator.run.data_summary import beginning, data_lines
 from orchestrator.run.participants.run_settings import may_share, shared_settings, with_own_source
+from orchestrator.run.preparation.data_summary import beginning, data_lines
 from tests.orchestrator.data.stored.corpora import CHATS, TEXTS, configured, opened, samples, write_rows
 
 MIX = "data.mix=[{source: a.jsonl, weight: 3}, {source: b.jsonl}]"

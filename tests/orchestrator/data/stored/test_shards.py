@@ -18,7 +18,7 @@ from orchestrator.data.stored import place
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer
 from orchestrator.run.checkpoints.held_out import save_held_out
 from orchestrator.run.participants.run_settings import shared_settings
-from orchestrator.run.resolve import resolve_data
+from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.saved.saved_tokenizer import load_tokenizer, save_tokenizer
 from tests.orchestrator.data.stored.corpora import (
     BPE,

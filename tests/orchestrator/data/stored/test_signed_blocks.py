@@ -20,7 +20,7 @@ from orchestrator.data.stored.merkle_blocks import BLOCK_TOKENS, block_type, che
 from orchestrator.data.stored.shard_format import packed
 from orchestrator.data.stored.shards import find_shards
 from orchestrator.data.stored.source_digest import open_signed, source_digest, unchecked_sources
-from orchestrator.run.resolve import resolve_data
+from orchestrator.run.preparation.resolve import resolve_data
 from tests.checkpoint.support.store_urls import bucket  # noqa: F401
 from tests.orchestrator.data.stored.corpora import TEXTS, configured, opened, samples, write, write_rows
 

@@ -22,7 +22,7 @@ from orchestrator.run.checkpoints.held_out import KEPT, NOT_CLEAN
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_claim import claimed_store
 from orchestrator.run.participants.specs import participant_spec
-from orchestrator.run.resolve import resolve_data
+from orchestrator.run.preparation.resolve import resolve_data
 from tests.actors.participant.test_checkpoint_commit import receipts
 
 BATCH = ["train.num_microbatches=4", "train.microbatch_size=2"]

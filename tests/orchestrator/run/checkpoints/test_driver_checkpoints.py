@@ -16,7 +16,7 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.storage.run_claims import read_claims
 from checkpoint.storage.store import Store
 from orchestrator.run import driver
-from orchestrator.run.errors import RunFailedError
+from orchestrator.run.ending.errors import RunFailedError
 from tests.checkpoint.support.small_checkpoint import save
 from tests.orchestrator.run.test_driver import Scene, raises
 from tests.orchestrator.telemetry.runs import commits

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from actors.interface.status import MeshStatus
-from orchestrator.run.run_connection import RunConnection
+from orchestrator.run.control.run_connection import RunConnection
 
 CONFIRM_S = 120.0
 LOOK_S = 1.0

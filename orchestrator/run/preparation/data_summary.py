@@ -14,7 +14,7 @@ from orchestrator.data.samples.overlap import find_overlap
 from orchestrator.data.samples.source import Copies, DataDescription, OpenTokens
 from orchestrator.output.shareable import shareable
 from orchestrator.run.checkpoints.progress import Progress
-from orchestrator.run.data_sizes import longest_length
+from orchestrator.run.preparation.data_sizes import longest_length
 from orchestrator.telemetry.format.text import count, shorten, size
 from sharding.train_config import TrainConfig
 

@@ -20,9 +20,9 @@ from actors.interface.token_source import TokenSource
 from actors.steps.averaging.in_process import sum_of_replicas
 from actors.steps.consensus.round_trace import RoundTrace, Timing
 from orchestrator.config.run_config import RunConfig
-from orchestrator.run.flowing_reference import Part, Pass, Seat, clipped_average, in_order, passes_of
-from orchestrator.run.reference import ReferenceStep, ReplayedStep, Sample, Steered, train_steps
-from orchestrator.run.round_routes import RoundRoutes, Route
+from orchestrator.reference.flowing import Part, Pass, Seat, clipped_average, in_order, passes_of
+from orchestrator.reference.routes import RoundRoutes, Route
+from orchestrator.reference.training import ReferenceStep, ReplayedStep, Sample, Steered, train_steps
 from sharding.codecs.base import Arrays, Known
 from sharding.codecs.boundary import build_boundaries
 from sharding.codecs.coefficients.prediction import Prediction

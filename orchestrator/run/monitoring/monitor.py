@@ -16,10 +16,10 @@ from actors.run_events.driver import ParticipantAnswers, ParticipantLost
 from actors.run_events.run_end import RunStopping
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.durability.last_save import LAST_SAVE_TIMEOUTS
-from orchestrator.run.driver_faults import DriverFaults
-from orchestrator.run.errors import RunFailedError, StopRequestedError
+from orchestrator.run.ending.errors import RunFailedError, StopRequestedError
+from orchestrator.run.monitoring.driver_faults import DriverFaults
+from orchestrator.run.monitoring.scheduled_churn import ScheduledChurn
 from orchestrator.run.participants.launcher import LaunchedParticipant
-from orchestrator.run.scheduled_churn import ScheduledChurn
 from orchestrator.telemetry.telemetry import Telemetry
 
 COMMIT_GAP_S = 5.0

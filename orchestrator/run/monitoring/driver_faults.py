@@ -11,7 +11,7 @@ from actors.faults.log import FaultLog
 from actors.interface.fault_schedule import DRIVER, Fault, FaultKind
 from actors.interface.status import Event
 from actors.run_events.faults import FaultInjected
-from orchestrator.run.errors import RunFailedError
+from orchestrator.run.ending.errors import RunFailedError
 
 
 class DriverFaults:

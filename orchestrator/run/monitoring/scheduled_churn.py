@@ -12,7 +12,7 @@ from actors.run_events.base import RunEvent
 from actors.run_events.driver import NewcomerFailed, NewcomerStarted, ParticipantKilled
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.cluster.machines import NoRoomError
-from orchestrator.run.errors import RunFailedError
+from orchestrator.run.ending.errors import RunFailedError
 from orchestrator.run.participants.launcher import LaunchedParticipant, create_newcomer, start_newcomer
 from orchestrator.run.participants.report import ReportOpener
 from orchestrator.scenarios.churn import SPARE, ChurnAction, ChurnEvent

@@ -15,7 +15,7 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
 from orchestrator.data.stored.shards import find_shards
 from orchestrator.data.tokens.id_writing import text_of
-from orchestrator.run.data_summary import reading_lines
+from orchestrator.run.preparation.data_summary import reading_lines
 from orchestrator.telemetry.format.text import size
 
 _SHOWN_CHARACTERS = 400

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Iterator
 from types import FrameType
 
-from orchestrator.run.errors import TerminatedError
+from orchestrator.run.ending.errors import TerminatedError
 
 INTERRUPTED = threading.Event()
 """An event that is set once a user has asked this process to end."""

@@ -22,10 +22,7 @@ from orchestrator.data.samples.splitting import shard_splits
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.run.checkpoints.resume import earlier_progress, resumed_open_run, with_earlier_tokenizer
-from orchestrator.run.data_sizes import no_lesson_line, pair_lines, why_no_lesson, with_data_sizes
-from orchestrator.run.data_summary import beginning, data_lines, overlap_lines
 from orchestrator.run.local.ray_job import job_run_id
-from orchestrator.run.new_tokens import with_new_tokens
 from orchestrator.run.participants.invitations import (
     RunData,
     read_invitation,
@@ -34,8 +31,11 @@ from orchestrator.run.participants.invitations import (
 )
 from orchestrator.run.participants.names import participant_names, run_name
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule
-from orchestrator.run.pretrained_start import frozen_lines, pinned, start_lines, switch_lines
-from orchestrator.run.round_notes import round_notes
+from orchestrator.run.preparation.data_sizes import no_lesson_line, pair_lines, why_no_lesson, with_data_sizes
+from orchestrator.run.preparation.data_summary import beginning, data_lines, overlap_lines
+from orchestrator.run.preparation.new_tokens import with_new_tokens
+from orchestrator.run.preparation.pretrained_start import frozen_lines, pinned, start_lines, switch_lines
+from orchestrator.run.preparation.round_notes import round_notes
 from orchestrator.saved.format_1 import has_fingerprint
 from orchestrator.scenarios.churn import ChurnAction
 from sharding.codecs.narrow_boundaries import model_boundaries

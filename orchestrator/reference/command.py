@@ -12,9 +12,11 @@ from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.output.standard_streams import others_write_to, write_in_background
+from orchestrator.reference.local_steps import run_local_steps
+from orchestrator.reference.routes import RoundRoutes, recorded_routes, recorded_steering, regular_routes
+from orchestrator.reference.training import ReferenceStep, Steered, run_reference
 from orchestrator.run.checkpoints.final_checkpoint import say_model
-from orchestrator.run.errors import StopRequestedError
-from orchestrator.run.local_steps_reference import run_local_steps
+from orchestrator.run.ending.errors import StopRequestedError
 from orchestrator.run.participants.report import (
     LIBRARY_LOG,
     Watch,
@@ -24,9 +26,7 @@ from orchestrator.run.participants.report import (
     show_report,
     show_scores,
 )
-from orchestrator.run.reference import ReferenceStep, Steered, run_reference
-from orchestrator.run.resolve import resolve_config
-from orchestrator.run.round_routes import RoundRoutes, recorded_routes, recorded_steering, regular_routes
+from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.telemetry.telemetry import Telemetry
 from sharding.plan.steering import Steering
 

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from actors.steps.averaging.formats import AverageFormat, average_format
 from actors.steps.consensus.round_trace import AveragedChunks, Timing
-from orchestrator.run.round_routes import Route
+from orchestrator.reference.routes import Route
 from sharding.codecs.gradient_layout import GradientLayout
 
 Seat = tuple[int, str]

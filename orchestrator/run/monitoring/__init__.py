@@ -1,0 +1,1 @@
+"""The driver's loop, and the faults and the churn that a simulation injects from it."""
