@@ -78,6 +78,8 @@ class JobLab(LoopbackFriend):
 
     def __init__(self, folder: Path, temp: str, variables: dict[str, str]) -> None:
         ray = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": os.urandom(32).hex(), "PYTHONUNBUFFERED": "1"}
+        ray["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # otherwise Ray takes the machine's address in place of loopback
+        ray["RAY_DASHBOARD_STARTUP_TIMEOUT_S"] = "600"  # on a busy machine, Ray would go on without its job server
         folder.mkdir()
         super().__init__(folder, temp, private_environment(folder) | ray | variables)
         self._ports = dict(zip(("port", "dashboard-port", "dashboard-agent-listen-port"), _free_ports(3), strict=True))

@@ -32,6 +32,7 @@ SOURCE = ("model.pretrained", "model.revision")
 """Where a machine gets the pretrained model. Each may choose: `model.pretrained_hash` decides."""
 ADAPTER = "model.adapter"
 """The same holds for an adapter, with `model.adapter_hash`."""
+SPLITS_LEVEL = 13
 BLOCK_OPTIONS = "model.block_options"
 COMMIT = re.compile(r"[0-9a-f]{40}")
 
@@ -61,6 +62,11 @@ def shared_settings(config_text: str) -> dict[str, Any]:
 def shared_settings_of(config: RunConfig) -> dict[str, Any]:
     """Return the `shared_settings` of a config that is at hand."""
     return _shared(json.loads(json.dumps(as_dict(config))))
+
+
+def for_level(settings: Mapping[str, Any], level: int) -> dict[str, Any]:
+    """Return shared settings that every release of a run's level can read. Without `data.splits` it only reads more."""
+    return {key: value for key, value in settings.items() if key != "data.splits" or level >= SPLITS_LEVEL}
 
 
 def _shared(values: dict[str, Any]) -> dict[str, Any]:

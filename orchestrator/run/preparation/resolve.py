@@ -148,8 +148,11 @@ def resolve_data(
 
 
 def _with_splits(config: RunConfig) -> RunConfig:
-    """Return the config with `data.splits`. A ticket has them already. Raises DataError."""
-    if config.mesh.has_ticket or config.train.has_pairs or not config.site.trains:
+    """Return the config with `data.splits`. A ticket has them already. Raises DataError.
+
+    A club has none, because members of earlier releases could not read a notice with them.
+    """
+    if config.mesh.has_ticket or config.mesh.hosted or config.train.has_pairs or not config.site.trains:
         return config
     splits = shard_splits(config.data, config.train)
     return dataclasses.replace(config, data=dataclasses.replace(config.data, splits=splits))

@@ -37,7 +37,7 @@ from orchestrator.public_page.run_state import RunState
 from orchestrator.run.participants.guest_store import shared_service
 from orchestrator.run.participants.invitations import RunData, read_invitation
 from orchestrator.run.participants.report import report_folder
-from orchestrator.run.participants.run_settings import shared_settings_of
+from orchestrator.run.participants.run_settings import for_level, shared_settings_of
 from orchestrator.run.participants.tickets import Ticket, reachable_addresses
 from orchestrator.run.public import preflight
 from orchestrator.run.public.accounts import account_check
@@ -302,15 +302,16 @@ class DoorService:
         applicant = Applicant(account_id(request.key), request.machine, request.name, source)
         if refusal := self._refusal(request, applicant, self._door, status):
             return Answer(refusal=refusal, final=True)
+        terms = self._terms.model_copy(update={"settings": for_level(self._terms.settings, request.level)})
         if request.wants != "ticket":
-            return Answer(terms=self._terms if request.wants == "terms" else None)
+            return Answer(terms=terms if request.wants == "terms" else None)
         match self._door.ask(self._clock(), applicant):
             case Refused(reason, final):
                 return Answer(refusal=reason, final=final)
             case Queued(place, wait_s):
                 return Answer(place=place, wait_s=wait_s)
             case Admitted(name):
-                return self._ticket(applicant, name, self._terms, status)
+                return self._ticket(applicant, name, terms, status)
 
     def _refusal(self, request: Request, applicant: Applicant, door: Door, status: MeshStatus) -> str:
         """Return why a machine can never take part; empty if it may."""

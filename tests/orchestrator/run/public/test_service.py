@@ -241,3 +241,12 @@ def test_a_resume_repeats_many_bans_in_portions_and_the_door_knows_all_at_once(c
         assert client_of(tmp_path, names[-1]).ask("ticket").final
         portions = [len(service.look(status_of(revoked=tuple(names[:known])))) for known in (0, 500, 1000, 1200)]
     assert portions == [500, 500, 200, 0]
+
+
+@pytest.mark.parametrize("level", [12, 13])
+def test_only_a_release_that_knows_the_splits_of_shards_is_sent_them(config, tmp_path, monkeypatch, level):
+    monkeypatch.setattr(client_module, "NEWEST_LEVEL", level)
+    with opened(replace(config, data=replace(config.data, splits=["held out"]))):
+        client = client_of(tmp_path, "Ada")
+        sent = [client.ask("terms").terms.settings, Ticket.decode(client.ask("ticket").ticket).settings]
+    assert ["data.splits" in settings for settings in sent] == [level == 13] * 2
