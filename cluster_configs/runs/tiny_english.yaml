@@ -15,18 +15,18 @@ layout:
   stages: 2
   replicas: 2
   max_model_share: 0.6
+codec:
+  name: dense  # activations travel unchanged, so the losses are those of one process
 local:
   device: cpu  # a GPU would take longer to start than this model takes to train
 emulate:
-  up_mbps: 80
-  down_mbps: 80
-  delay_ms: 10
+  tokens_per_s: 8000  # on a fast machine, the run would be over before the newcomer has started
 train:
-  steps: 120
+  steps: 100
   num_microbatches: 4
   microbatch_size: 16
   seq_len: 32
-  validate_every: 60
+  validate_every: 50
 optimizer:
   lr: 0.015
   warmup_steps: 5

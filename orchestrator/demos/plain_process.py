@@ -15,7 +15,7 @@ from actors.interface.errors import reason
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import OpenTokens
 
-TEMPERATURE = 0.7
+TEMPERATURE = 0.6
 TEXT_TOKENS = 26
 """With its prompt, a text is about as long as the samples that the model has seen."""
 MIN_TIMEOUT_S = 600.0

@@ -33,10 +33,8 @@ def peers(report: Mapping[str, Any], records: Sequence[CommitRecord]) -> Finding
     members = [member for member in report["participants"] if member["share"]]
     parameters = round(max(member["parameters"] / member["share"] for member in members))
     workers = {name for record in records for name in _workers(record)}
-    return Finding(
-        f"{len(workers)} peers trained a model of {parameters:,} parameters. None held more than {share(largest)} of it.",
-        holds=True,
-    )
+    trained = f"{len(workers)} peers trained a model of {parameters:,} parameters."
+    return Finding(f"{trained} None held more than {share(largest)} of it.", True)
 
 
 def churn(killed: Iterable[str], newcomers: Iterable[str], records: Sequence[CommitRecord]) -> list[Finding]:
