@@ -97,7 +97,7 @@ def parse(command: str) -> None:
         options = parse_arguments(arguments)
         if options.command == "init":  # the next lines use its files
             assert main(arguments) == 0
-        elif getattr(options, "config", None) and options.config.endswith(NEED_THE_HUB):
+        elif isinstance(getattr(options, "config", None), str) and options.config.endswith(NEED_THE_HUB):
             assert Path(options.config).exists()
         elif options.command == "serve":  # its model is on the Hub, or of a real training
             served_config(base_model("qwen2.5", num_hidden_layers=8), None, options.set)
