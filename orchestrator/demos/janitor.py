@@ -43,29 +43,40 @@ def swept_folder() -> Iterator[Path]:
             janitor.communicate(timeout=2 * (LEAVE_S + KILL_S))
 
 
-def processes_in(folder: Path) -> list[psutil.Process]:
-    """Return the living processes whose state directory is this folder, or below it."""
-    found = []
+def processes_in(folder: Path) -> set[psutil.Process]:
+    """Return the living processes whose state directory is in this folder, and their descendants.
+
+    The environment of a descendant may be unreadable, since Ray writes the titles of processes over it.
+    """
+    found = set()
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):  # it has ended, or belongs to another user
-            is_ours = Path(process.environ().get(STATE, "")).is_relative_to(folder)
-            if is_ours and process.status() != psutil.STATUS_ZOMBIE:
-                found.append(process)
-    return found
+            if process not in found and Path(process.environ().get(STATE, "")).is_relative_to(folder):
+                found.update((process, *process.children(recursive=True)))
+    return _living(found)
+
+
+def _living(processes: set[psutil.Process]) -> set[psutil.Process]:
+    living = set()
+    for process in processes:
+        with contextlib.suppress(psutil.Error):
+            # A process counts as a zombie as soon as its main thread has ended.
+            if process.is_running() and (process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1):
+                living.add(process)
+    return living
 
 
 def sweep(folder: Path) -> None:
     """End the processes of a folder, and delete it."""
     _end_visitor(folder / VISITOR)
     deadline = time.monotonic() + KILL_S
-    while time.monotonic() < deadline:  # Ray may start another worker meanwhile
-        processes = processes_in(folder)
-        if not processes:
-            break
+    processes = processes_in(folder)
+    while processes and time.monotonic() < deadline:
         for process in processes:
             with contextlib.suppress(psutil.Error):
                 process.kill()
         time.sleep(POLL_S)
+        processes = _living(processes) | processes_in(folder)  # Ray may have started another worker meanwhile
     shutil.rmtree(folder, ignore_errors=True)
 
 

@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Sequence
 
 from orchestrator.config.loading import given_keys, load
+from orchestrator.config.public import PublicConfig
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.participants.names import run_name
@@ -49,6 +50,7 @@ def exact_control(config: RunConfig) -> RunConfig:
         model=dataclasses.replace(config.model, subspace=0),
         codec=DENSE,
         averaging=AveragingConfig(),
+        public=PublicConfig(),
         layout=dataclasses.replace(config.layout, reserved_stages=[], holders=0),
         consensus=dataclasses.replace(config.consensus, check_share=0.0),
     )

@@ -101,7 +101,8 @@ class Arrivals:
             case MemberJoined(name=name, returned=returned):
                 if returned and self._has_left(name):
                     self._joining(at, name)
-                self._found(at, name)
+                if returned or name not in self._history.gone:  # a newcomer also hears of members that are gone
+                    self._found(at, name)
             case NewcomerStarted(participant=name) | StageRequested(participant=name):
                 if name not in self._present or name in self._leaves:
                     self._joining(at, name)

@@ -148,6 +148,8 @@ def test_a_participant_that_stays_away_is_told_once_before_the_end() -> None:
     ]
     gone = [told(10, ParticipantKilled("ann", 1)), told(11, dead("ann", refused=True), *OTHERS)]
     assert lines(gone, 60) == ["ann (stage 1) was killed permanently, as scheduled"]
+    old_gossip = [told(14, MemberJoined("ann", "ann", 1, returned=False), "new"), told(15, dead("ann", refused=True))]
+    assert lines([*gone, *old_gossip], 60) == lines(gone, 60)
 
 
 def test_a_participant_that_is_cut_off_says_nothing_about_the_others() -> None:
