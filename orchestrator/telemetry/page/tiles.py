@@ -198,10 +198,13 @@ def _share(report: Mapping[str, Any]) -> Markup | None:
         return None
     whole = max((m["parameters"] / m["share"] for m in report["participants"] if m["share"]), default=0)
     more = f"of {count(whole)} parameters" if whole else ""
-    if (most := report.get("max_group_share")) is not None:
-        who = group_name(str(report.get("max_share_group")), (member["name"] for member in report["participants"]))
-        more = f"ever, by {shorten(who, 40)}; one stage is {share(largest)}"
-    return _tile("Largest model share", share(largest if most is None else most), "", more)
+    most = report.get("max_group_share")
+    if most is None:
+        return _tile("Largest model share", share(largest), "", more)
+    who = group_name(str(report.get("max_share_group")), (member["name"] for member in report["participants"]))
+    if most > 1 - 1e-6:  # a site that has started all stages, as in a simulation, says nothing about the split
+        return _tile("Largest share of a participant", share(largest), "", f"all stages ran at {shorten(who, 40)}")
+    return _tile("Largest model share", share(most), "", f"ever, by {shorten(who, 40)}; one stage is {share(largest)}")
 
 
 def _bytes(report: Mapping[str, Any]) -> Markup | None:

@@ -95,7 +95,17 @@ def test_dropped_tokens_are_named():
 def test_the_terminal_repeats_the_page():
     stages = [Stage("0-1", False, 3, 2), Stage("2-3", True, 1)]
     run = Summary("run", "", 0.0, "paused", 1, 160, 24, newest_loss=3.5, stages=stages, joining=Joining(queue=1))
-    assert re.findall(r"[\d./]+|paused", open_demo.progress_line(run)) == "24/160 3.5000 0 3 2 1 1 1 paused".split()
+    assert re.findall(r"[\d./]+|paused", open_demo.progress_line(run)) == [
+        "24/160",
+        "3.5000",
+        "0",
+        "3",
+        "2",
+        "1",
+        "1",
+        "1",
+        "paused",
+    ]
     rows = [Row(1, "key", "Ada", 1500, 0.2, 3000), Row(0, "founders", "founders", 6000, 0.8, 12000)]
     assert open_demo.credit_line(dataclasses.replace(run, leaderboard=rows)).endswith(": Ada 1.50k.")
     assert "before" in open_demo.credit_line(run)
