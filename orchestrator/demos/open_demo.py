@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import json
 import os
+import re
 import shlex
 import time
 from collections.abc import Callable
@@ -22,6 +23,7 @@ from orchestrator.demos.machines import TESSERA, Command, Lab, Machine
 from orchestrator.demos.open_comparison import comparison
 from orchestrator.demos.open_config import exact_control
 from orchestrator.demos.page_server import served
+from orchestrator.public_page.folder import SUMMARY
 from orchestrator.public_page.health import read_summary
 from orchestrator.public_page.summary import Summary
 from orchestrator.run.ending.interrupts import end_with_terminal, sigterm_raises
@@ -110,6 +112,8 @@ class _Demo:
             checkpoint=dataclasses.replace(config.checkpoint, url=str(scratch / "model")),
         )
         self._watched: dict[str, Command] = {}
+        self._page: Summary | None = None
+        self._page_written_ns = 0
         self._shown = ""
 
     def run(self, limit_s: float) -> None:
@@ -152,7 +156,7 @@ class _Demo:
         ticket = self._lab.start("ticket", [*TESSERA, "ticket", self._config.run_id, "--public"])
         self._watched["`tessera ticket --public`"] = ticket
         self._wait(lambda: ticket.exit_code is not None, "the public line")
-        return ticket.output().rpartition("tessera join ")[2].split()[0]
+        return str(re.findall(r"^tessera join (\S+)$", ticket.output(), re.MULTILINE)[0])
 
     def _start_stranger(self, name: str, line: str) -> Command:
         machine = Machine(self._scratch / name, self._logs)
@@ -162,7 +166,8 @@ class _Demo:
     def _start_control(self) -> Command:
         config = exact_control(self._config)
         config = dataclasses.replace(config, telemetry=dataclasses.replace(config.telemetry, output=str(self._folder)))
-        machine = Machine(self._scratch / "control", self._logs)
+        # Threads that spin while they wait for each other would take the cores from the run.
+        machine = Machine(self._scratch / "control", self._logs, {"OMP_WAIT_POLICY": "PASSIVE"})
         control = machine.start(
             "control", [*TESSERA, "reference", "--config", self._write_config("control.yaml", config)]
         )
@@ -194,9 +199,12 @@ class _Demo:
         self._say(f"\nReport: {self._folder / 'report.html'}\nThe page as it ended: {self._folder / 'page/index.html'}")
 
     def _summary(self) -> Summary | None:
-        with contextlib.suppress(ValueError):  # the page is not written yet
-            return read_summary(self._config.public.page)
-        return None
+        with contextlib.suppress(OSError, ValueError):  # the page is not written yet
+            written_ns = Path(self._config.public.page, SUMMARY).stat().st_mtime_ns
+            if written_ns != self._page_written_ns:
+                self._page = read_summary(self._config.public.page)
+                self._page_written_ns = written_ns
+        return self._page
 
     def _wait(self, condition: Callable[[], bool], what: str) -> None:
         if not self._has_happened(condition, WAIT_S):
