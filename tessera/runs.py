@@ -23,6 +23,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.final_checkpoint import final_commit, has_store, why_not_saved
 from orchestrator.run.local.local_cluster import use_token
 from orchestrator.run.local.orphans import orphaned_run
+from orchestrator.run.local.ray_job import job_exit_code
 from orchestrator.run.local.sleep import kept_awake
 from tessera.callbacks import CallbackList, Event, Result, Step
 from tessera.registry import named_callback
@@ -82,6 +83,13 @@ def run(
             code = driver.run(config, command_line, local=starts_cluster, console=console, watch=watcher.watch)
     watcher.end(code)
     return code
+
+
+def run_command(command: str, config: RunConfig, command_line: str, console: Console) -> int:
+    """Do what `run` does, and return the exit code of the process. In a Ray job, that is 0 also after a clean stop."""
+    watcher = command_watcher(config, console)
+    code = run(command, config, command_line, console, watcher)
+    return job_exit_code(code, run_continues=watcher.telemetry is not None and watcher.telemetry.run_continues)
 
 
 def command_watcher(config: RunConfig, console: Console) -> Watcher:

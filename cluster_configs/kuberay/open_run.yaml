@@ -5,6 +5,7 @@
 #
 # If the participants still live, the new driver attaches to them. If KubeRay has replaced the head, it resumes from the
 # last checkpoint. A run that finishes, or that `tessera stop` ends, completes the Job.
+# The Job hears of a stop only while it follows the driver. If its last pod has failed, delete it before you stop the run.
 #
 # This is a Job, because a RayJob can only be retried by deleting its cluster, and with it every founder.
 apiVersion: batch/v1

@@ -19,7 +19,6 @@ from orchestrator.cli.declaring import Handler
 from orchestrator.cli.joining.examine import examine_ticket
 from orchestrator.config.loading import as_settings, as_yaml, given_keys, load
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.run.local.ray_job import job_exit_code
 from orchestrator.run.participants.tickets import is_ticket
 from tessera import runs
 from tessera.own_parts import for_planning, prepared
@@ -47,13 +46,13 @@ def simulate_command(config: RunConfig, options: argparse.Namespace, console: Co
     config = prepared(config)
     if options.trace:
         config = with_trace(config, options.trace, options.trace_speed)
-    return job_exit_code(runs.run("simulate", config, options.command_line, console))
+    return runs.run_command("simulate", config, options.command_line, console)
 
 
 @_with_config
 def train_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Train on an existing Ray cluster."""
-    return job_exit_code(runs.run("train", prepared(config), options.command_line, console))
+    return runs.run_command("train", prepared(config), options.command_line, console)
 
 
 @_with_config

@@ -9,7 +9,6 @@ import sys
 from rich.console import Console
 
 from orchestrator.config.loading import as_settings, as_yaml
-from orchestrator.run.local.ray_job import job_exit_code
 from orchestrator.serving.served_config import served_config
 from tessera import runs
 from tessera.own_parts import prepared
@@ -27,4 +26,4 @@ def serve_command(options: argparse.Namespace, command_line: str, console: Conso
     if options.dry_run:
         sys.stdout.write(as_yaml(config, values_of=as_settings))
         return 0
-    return job_exit_code(runs.run("serve", prepared(config), command_line, console))
+    return runs.run_command("serve", prepared(config), command_line, console)

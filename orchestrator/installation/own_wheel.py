@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import io
+import re
 import subprocess
 import tomllib
 import zipfile
@@ -16,6 +17,7 @@ from typing import Any
 from orchestrator.installation.import_path import PACKAGES, ROOT
 from orchestrator.installation.run_configs import FACTS, OPEN_PARTICIPANTS, ORDINARY, RUN_CONFIGS, USES
 from orchestrator.installation.versions import VERSION
+from orchestrator.output.shareable import shareable
 
 DISTRIBUTION = "tessera-train"
 WHEEL_NAME = f"tessera_train-{VERSION}-py3-none-any.whl"
@@ -85,8 +87,8 @@ def _metadata(project: dict[str, Any]) -> str:
 
 
 def _run_configs(*, is_clone: bool) -> list[Path]:
-    """Return the shipped configs. In a clone, the lab may have edited its secrets into some, which are left out."""
-    configs = [OPEN_PARTICIPANTS, *(RUN_CONFIGS / name for name in USES)]
+    """Return the shipped configs and examples, without those that the lab has edited or that have credentials."""
+    configs = [FACTS, ORDINARY, OPEN_PARTICIPANTS, *(RUN_CONFIGS / name for name in USES)]
     if is_clone:
         command = ["git", "-C", str(RUN_CONFIGS), "diff", "--name-only", "--relative", "HEAD", "--", "."]
         try:
@@ -94,7 +96,13 @@ def _run_configs(*, is_clone: bool) -> list[Path]:
         except (OSError, subprocess.SubprocessError):
             edited = [path.name for path in configs]
         configs = [path for path in configs if path.name not in edited]
-    return [FACTS, ORDINARY, *configs]
+    return [path for path in configs if path.is_file() and not _has_credentials(path)]
+
+
+def _has_credentials(path: Path) -> bool:
+    """A lab may also have committed its edits, or have made them in the installed package."""
+    urls = re.findall(r"\w+://[^\s'\"]+", path.read_text(errors="replace"))
+    return any(shareable(url) != url for url in urls)
 
 
 def _digest(content: bytes) -> str:

@@ -10,6 +10,7 @@ import contextlib
 import hashlib
 import shlex
 import shutil
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -174,6 +175,9 @@ class ContributorRole:
                 yield
         except (ValueError, OSError) as error:  # such as a port that another program has taken meanwhile
             self._fail(str(error))
+            raise StartOverError from error
+        except Exception as error:  # a bug may be rare, and nobody is there to repeat the command
+            self._fail(traceback.format_exc())
             raise StartOverError from error
 
     @property

@@ -134,7 +134,8 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console, 
     driver: Driver | None = None
     earlier = earlier_runs(start)
     with claimed_run(config, folder), claimed_store(start, say, lambda: driver is not None and driver.is_outlived):
-        check_not_finished(config, folder)
+        if not is_contributor(config):  # her one report folder serves all starts, and the door knows of the end
+            check_not_finished(config, folder)
         check_report_folder(folder)
         if config.site.chooses_start:
             say(readers(start.checkpoint))
@@ -218,6 +219,7 @@ class Driver:
         self._started: list[LaunchedParticipant] = []
         self._features: list[Feature] = []
         self._has_report = False
+        self._has_taken_over = living is None
         self.is_outlived = living is not None
         """Whether the run goes on without this driver: its participants have left, or it has not taken them over."""
         self.telemetry = open_telemetry(
@@ -288,12 +290,13 @@ class Driver:
             with ignored_interrupts():
                 for feature in self._features:
                     feature.close()
-                self._end_for_guests(outcome, failure)
-                _end_participants(self._started, quick=outcome == "stopped")
-                if self._living is not None and self.is_outlived and not self._started:
-                    telemetry.detach()  # the site was not taken over: it keeps its files, and writes the report
-                elif note is not None:  # the run id was free on this cluster, so its files are those of this run
-                    _delete_files(config, note)
+                if self._has_taken_over:
+                    self._end_for_guests(outcome, failure)
+                    _end_participants(self._started, quick=outcome == "stopped")
+                    if note is not None:  # the run id was free on this cluster, so its files are those of this run
+                        _delete_files(config, note)
+                else:  # the living site goes on as before, and writes the report
+                    telemetry.detach()
                 ray.shutdown()
                 if cluster is not None:
                     if outcome == "failed":
@@ -304,6 +307,7 @@ class Driver:
                 for feature in self._features:
                     feature.ended()
                 telemetry.finish(outcome, failure)
+        telemetry.run_continues = self.is_outlived
         return self._show_end(outcome, failure)
 
     def _open_report(self, start: RunConfig, resumes: bool) -> None:
@@ -455,6 +459,8 @@ class Driver:
             is_patient=config.mesh.hosted,
         )
         try:
+            self.is_outlived = False  # from here on, the run is this driver's to stop
+            self._has_taken_over = True
             outcome = monitor.wait_for_end() if self._site.trains else monitor.wait_for_end(SERVING_POLL_INTERVAL_S)
         except KeyboardInterrupt as interrupt:
             if not isinstance(interrupt, StopRequestedError):
@@ -497,7 +503,6 @@ class Driver:
         if living is None or config is not living.config:  # the second: a start again, after a damaged checkpoint
             return launch(config, report, self.telemetry.phase, self._started, self.telemetry.report)
         self._started.extend(living.participants)
-        self.is_outlived = False
         return living.genesis
 
     def _hand_over(self, config: RunConfig) -> None:

@@ -62,6 +62,8 @@ class Telemetry:
         """The commit of the newest step that was committed."""
         self.stop_requested = False
         """Whether an output wants the run to stop."""
+        self.run_continues = False
+        """Whether this site has ended, and other sites go on."""
         self.newest_status: MeshStatus | None = None
         self.gateway: PageProxy | None = None
         """How this process reaches the run's API, if it has one."""

@@ -14,6 +14,7 @@ from orchestrator.cli.joining import join
 from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import RunConfig
+from orchestrator.joining import system
 from orchestrator.run.participants.tickets import Ticket
 from sharding.parts import PartError, find_part, load_part
 from tessera import consent
@@ -32,7 +33,7 @@ def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (site / "experts-1.0.dist-info" / "entry_points.txt").write_text("[tessera.blocks]\nmoe = experts.blocks:Moe\n")
     monkeypatch.syspath_prepend(site)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(join, "check_before_joining", lambda *_: sys.exit("it goes on to join"))
+    monkeypatch.setattr(system, "check_before_joining", lambda *_: sys.exit("it goes on to join"))
     return site / "experts"
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import os
 import re
 from functools import partial
 
@@ -14,10 +15,13 @@ from actors.participant.storage.state_dir import joined_folders
 from checkpoint.compat.moved import moved_name
 from orchestrator.cli.joining.join import How, is_renewed, join_run
 from orchestrator.config.run_config import ConfigError
+from orchestrator.joining.background import STARTED_AGAIN
 from orchestrator.joining.ticket_file import TICKET_FILE, read_ticket, without_secret
 from orchestrator.run.participants.tickets import Ticket, is_ticket
 from orchestrator.run.public.line import PublicLine, is_public_line
 
+JOINED_RUN = "TESSERA_JOINED_RUN"
+"""The variable that tells a command without arguments which run it was in, when it has started itself again."""
 _SETTING = re.compile(r"[a-z_]+\.[a-z_.]+=")
 
 
@@ -44,6 +48,9 @@ def join_command(options: argparse.Namespace, console: Console) -> int:
     if _SETTING.match(text):
         settings.insert(len(given), text)
         text = ""
+    if STARTED_AGAIN in os.environ:  # it stays in its run, and has stored the account: the file may be gone by now
+        text = text or os.environ.get(JOINED_RUN, "")
+        account = ""
     if not text or joined_folders(text):
         from orchestrator.hosting.remembered import remembered_join
 
@@ -51,11 +58,14 @@ def join_command(options: argparse.Namespace, console: Console) -> int:
     if is_public_line(text):
         from orchestrator.cli.joining.contributor import contribute
 
-        return contribute(PublicLine.decode(text), name, account, settings, how, console, options.allow_block)
+        line = PublicLine.decode(text)
+        os.environ[JOINED_RUN] = line.run_id
+        return contribute(line, name, account, settings, how, console, options.allow_block)
     if name or account:
         raise ConfigError("--name and --account are for a public line. A ticket has its name already.")
     public = options.command_line.replace(text, "TICKET")  # users share their reports
     ticket = Ticket.decode(text, is_renewed)
+    os.environ[JOINED_RUN] = f"{ticket.run_id}/{ticket.name}"
     with contextlib.suppress(OSError):
         without_secret(options.ticket)  # stored now, since the disk may be full when this command starts itself again
     if ticket.is_hosted:

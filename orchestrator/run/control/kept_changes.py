@@ -59,6 +59,8 @@ class Notes:
     """The values that the owner has given, and that this start has not decided yet."""
     due_since: int = 0
     """The number of the owner's changes that this start had decided by then."""
+    founders: str = ""
+    """Stands for the first participants of that start. A start that has saved nothing is repeated with other ones."""
 
 
 _NOTES = TypeAdapter(Notes)
@@ -81,9 +83,11 @@ class ChangeJournal:
     Args:
         config: with which the participants have started.
         is_chosen: the user has named the checkpoint to resume from, and so gives up what came after it.
+        founders: the owner's signature of the first participants. Only a driver knows it.
     """
 
-    def __init__(self, config: RunConfig, *, is_chosen: bool = False) -> None:
+    def __init__(self, config: RunConfig, *, is_chosen: bool = False, founders: str = "") -> None:
+        self._founders = founders
         self._config = config
         self._is_chosen = is_chosen
 
@@ -143,7 +147,8 @@ class ChangeJournal:
 
     def _updated(self, stored: Notes, status: MeshStatus) -> Notes:
         start = f"{status.run_id} {status.authority} {status.config_hash}"
-        notes = stored if stored.start == start else self._resumed(stored, start)
+        has_other_founders = bool(self._founders and stored.founders) and self._founders != stored.founders
+        notes = self._resumed(stored, start) if stored.start != start or has_other_founders else stored
         steering = self._config.steering
         current = [KeptChange(change.step, steering.resolved(change), change.skipped) for change in status.changes]
         if len(current) < len(notes.current):
@@ -154,6 +159,7 @@ class ChangeJournal:
         decided = {key for change in owners_changes(status)[notes.due_since :] for key in change.values}
         return replace(
             notes,
+            founders=self._founders or notes.founders,
             has_checkpoint=notes.has_checkpoint or status.checkpoint is not None,
             current=current,
             due={key: value for key, value in notes.due.items() if key not in decided},
@@ -199,12 +205,19 @@ class ChangeKeeper:
         owner: the key of the run's owner.
         notify: called with each line that the user should see.
         is_chosen: see `ChangeJournal`.
+        founders: see `ChangeJournal`.
     """
 
     def __init__(
-        self, config: RunConfig, owner: Owner, notify: Callable[[str], None], *, is_chosen: bool = False
+        self,
+        config: RunConfig,
+        owner: Owner,
+        notify: Callable[[str], None],
+        *,
+        is_chosen: bool = False,
+        founders: str = "",
     ) -> None:
-        self._journal = ChangeJournal(config, is_chosen=is_chosen)
+        self._journal = ChangeJournal(config, is_chosen=is_chosen, founders=founders)
         self._owner = owner
         self._notify = notify
         self._changes: tuple[Change, ...] | None = None

@@ -117,7 +117,8 @@ class KeptChanges(Feature):
         context = self.context
         if genesis is not None:
             owner = Owner.load(owner_folder_at(config.site, config.run_id))
-            self._keeper = ChangeKeeper(config, owner, context.notify, is_chosen=context.is_checkpoint_named)
+            is_named = context.is_checkpoint_named
+            self._keeper = ChangeKeeper(config, owner, context.notify, is_chosen=is_named, founders=genesis.signature)
 
     def status(self, status: MeshStatus) -> None:
         """Keep new changes, and repeat a lost one."""

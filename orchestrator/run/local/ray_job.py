@@ -33,13 +33,14 @@ def submission_id() -> str:
         return ""
 
 
-def job_exit_code(code: int) -> int:
+def job_exit_code(code: int, *, run_continues: bool = False) -> int:
     """Return the exit code of a command whose run has ended with `code`.
 
     A run that its owner has stopped is a successful Ray job, so that no alert fires and nothing submits it again.
     A signal is no such stop: the machine may be shutting down, and the run should then be resumed elsewhere.
+    Nor is the end of a site whose participants have left, as when their nodes were drained, while the run continues.
     """
-    is_clean_stop = code == STOPPED and not INTERRUPTED.is_set()
+    is_clean_stop = code == STOPPED and not INTERRUPTED.is_set() and not run_continues
     return 0 if is_clean_stop and submission_id() else code
 
 

@@ -45,14 +45,13 @@ def read_history(folder: Path) -> list[EarlierStep]:
 def carry_history(folder: Path, first_step: int) -> None:
     """Add the last start's journal to the history, before a start that begins with `first_step` replaces it.
 
-    Steps from `first_step` on are trained again, and so are left out. If the folder does not reach that step, it is of
-    another training run, and the history is emptied. Raises OSError.
+    Steps from `first_step` on are trained again, and so are left out. A start from the beginning empties the history.
+    Steps that this site has never heard of, as while it was off, leave a gap. Raises OSError.
     """
     journal = _journal_steps(folder) if first_step else {}
     journal_begins = min(journal, default=first_step)
     earlier = read_history(folder)
-    newest = max([*journal, *(point.step for point in earlier)], default=-1)
-    if not first_step or newest < first_step - 1:
+    if not first_step or not (journal or earlier):
         (folder / NAME).unlink(missing_ok=True)
         return
     points = [point for point in earlier if point.step < min(journal_begins, first_step)]

@@ -19,15 +19,17 @@ from actors.steps.consensus.contributors import is_contributor_ticket
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
 from orchestrator.cli.joining import contributor as command
+from orchestrator.cli.joining.command import JOINED_RUN
 from orchestrator.cli.joining.join import How
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import ConfigError
 from orchestrator.joining import minimums
 from orchestrator.joining.account import own_account
-from orchestrator.joining.background import Waiting
+from orchestrator.joining.background import STARTED_AGAIN, Waiting
 from orchestrator.joining.clock import Clock
 from orchestrator.joining.contributor import MAX_FAILURES
 from orchestrator.joining.door_queue import DoorQueue
+from orchestrator.joining.last_join import remember_join
 from orchestrator.joining.role import RunEnded
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.public.messages import Answer
@@ -179,7 +181,7 @@ def port_is_taken(config):
     raise OSError("the port is taken")
 
 
-@pytest.mark.parametrize("end", [RunEnded("failed"), port_is_taken])
+@pytest.mark.parametrize("end", [RunEnded("failed"), port_is_taken, lambda config: 1 / 0])
 def test_a_machine_that_fails_again_and_again_waits_longer_each_time_and_then_ends(config, end):
     waited = []
     home = Home(*[end] * MAX_FAILURES, sleep=lambda seconds: waited.append(len(home.configs)))
@@ -238,6 +240,20 @@ def test_after_the_first_time_the_command_needs_no_argument(config, monkeypatch)
     assert [arguments[0] for arguments in given] == [line_of()] * 2
     assert given[0][3] == ["limits.gb_per_day=50", "limits.up_mbps=9"]
     assert given[1][3] == ["limits.gb_per_day=50", "limits.up_mbps=30"]
+
+
+def test_a_command_that_starts_again_stays_in_its_run_and_needs_no_account_file(config, monkeypatch):
+    with opened(config):
+        Home(RunEnded("stopped", is_interrupted=True)).join()
+    other = joined_folder("other", "Ada")
+    other.mkdir(parents=True)
+    remember_join(other, "a newer line", [])
+    monkeypatch.setenv(STARTED_AGAIN, "1")
+    monkeypatch.setenv(JOINED_RUN, "lab")
+    given = []
+    monkeypatch.setattr(command, "contribute", lambda *arguments: given.append(arguments) or 0)
+    assert main(["join", "--account", "deleted.key"]) == 0
+    assert given[0][:3] == (line_of(), "", "")
 
 
 def test_the_former_class_still_works_in_child_processes_whose_arguments_have_no_key(config, tmp_path):

@@ -95,7 +95,7 @@ def test_a_check_that_the_end_of_a_run_interrupts_says_so(finished, tmp_path, fi
 def test_the_host_starts_the_asked_command_unless_a_signal_has_ended_her(finished, monkeypatch, end):
     started = []
     monkeypatch.setattr(club_system, "start_other", started.append)
-    monkeypatch.setattr(club_system, "end_with_terminal", lambda: None)
+    monkeypatch.setattr("tessera.process_system.end_with_terminal", lambda: None)
     monkeypatch.setenv(club_system.COMMAND_BEFORE, "[]")  # so that it is deleted afterwards
     monkeypatch.setattr(INTERRUPTED, "is_set", lambda: end == "Ctrl+C")
     folder = site_folder(finished.at("Olga"))

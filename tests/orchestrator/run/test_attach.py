@@ -16,7 +16,7 @@ from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.orphans import command_settings, orphaned_run
 from orchestrator.run.local.ray_job import DESCRIPTION, job_exit_code
 from orchestrator.run.local.run_claim import claimed_run
-from tests.orchestrator.run.test_driver import Participant, Scene
+from tests.orchestrator.run.test_driver import Participant, Scene, raises
 
 LINE = ["train.steps=50", "checkpoint.url=s3://user:secret@lab/model"]
 
@@ -65,19 +65,24 @@ def test_other_settings_are_refused_by_name_and_ended_participants_are_no_obstac
     assert attach.find_living_site(note, other, lambda address, source: None) is None
 
 
-def test_a_driver_that_cannot_take_over_leaves_the_run_its_participants_note_and_claim(note, tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_driver_that_does_not_take_over_leaves_the_run_as_it_is(note, tmp_path, monkeypatch, is_interrupted):
     scene = Scene(tmp_path, monkeypatch)
     note = replace(note, run_id="x")
     path = note.write()
     settings = ["run_id=x", f"telemetry.output={tmp_path}", f"checkpoint.url={tmp_path}/store", "model.vocab_size=256"]
-    running = load(None, [*settings, "telemetry.wandb=disabled", "telemetry.eval_tasks=[piqa]"])
+    running = load(
+        None, [*settings, "telemetry.wandb=disabled", *["telemetry.eval_tasks=[piqa]"] * (not is_interrupted)]
+    )
+    monkeypatch.setattr(driver, "RunMonitor", raises(KeyboardInterrupt()))
+    monkeypatch.setattr(INTERRUPTED, "set", lambda: None)
     claim = tmp_path / "store" / "runs" / "x.json"
     claim.parent.mkdir(parents=True)
     claim.touch()
     participant = Participant()
     monkeypatch.setattr(driver, "find_living_site", lambda *_: attach.LivingSite(note, running, (participant,), None))
-    assert scene.start() == 1
-    assert not (participant.killed or participant.stops or scene.launched)
+    assert scene.start() == (130 if is_interrupted else 1)
+    assert not (participant.killed or participant.cleaned or participant.stops or scene.launched)
     assert path.exists() and claim.exists() and not (tmp_path / "x" / "report.json").exists()
 
 
@@ -95,3 +100,4 @@ def test_only_a_stop_by_the_owner_is_a_successful_job(monkeypatch, is_job, has_s
     monkeypatch.setenv(DESCRIPTION, json.dumps({"metadata": {"job_submission_id": "night"}}) if is_job else "")
     monkeypatch.setattr(INTERRUPTED, "is_set", lambda: has_signal)
     assert job_exit_code(code) == result
+    assert job_exit_code(code, run_continues=True) == code

@@ -158,3 +158,12 @@ def test_advice_names_tessera_set_only_with_what_that_accepts():
     exact = _advice(load(None, []), 0.3, measured=True)
     assert "tessera set" not in exact.sentence
     assert "averaging.bits=4" in exact.sentence
+
+
+def test_a_start_that_has_saved_nothing_is_known_by_its_founders_and_loses_no_change(lab):
+    lab.start(39_000)
+    lab.keeper(founders="first").look(lab.now)
+    undecided = lab.now
+    lab.set("optimizer.lr=2e-4")
+    assert lab.keeper(founders="first").look(lab.now) is None, "a replaced driver has the same founders"
+    assert json.loads(lab.keeper(founders="second").look(undecided).settings) == {"optimizer.lr": 2e-4}

@@ -38,12 +38,12 @@ def test_a_long_history_is_bounded_and_its_totals_stay_exact(tmp_path):
     assert sum(point.validation_loss is not None for point in history) > 100
 
 
-def test_another_run_in_the_same_folder_has_no_history(tmp_path):
-    for later in (range(3), range(500, 503)):
-        start(tmp_path, range(8))
-        start(tmp_path, range(8, 16))
-        start(tmp_path, later)
-        assert not read_history(tmp_path)
+def test_a_gap_takes_nothing_away_and_a_run_from_the_beginning_has_no_history(tmp_path):
+    for steps in (range(8), range(8, 16), range(500, 503), range(503, 504)):
+        start(tmp_path, steps)
+    assert [point.step for point in read_history(tmp_path)] == [*range(16), 500, 501, 502]
+    start(tmp_path, range(3))
+    assert not read_history(tmp_path)
 
 
 def test_the_report_and_its_page_have_the_history_and_survive_a_damaged_one(tmp_path):
