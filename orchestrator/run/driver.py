@@ -296,7 +296,7 @@ class Driver:
                     if note is not None:  # the run id was free on this cluster, so its files are those of this run
                         _delete_files(config, note)
                 else:  # the living site goes on as before, and writes the report
-                    telemetry.detach()
+                    telemetry.withdraw()
                 ray.shutdown()
                 if cluster is not None:
                     if outcome == "failed":

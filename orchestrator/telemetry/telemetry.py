@@ -256,6 +256,12 @@ class Telemetry:
         for name in [name for name in self._sinks if name != "report"]:
             self._quietly_close(self._sinks.pop(name))
 
+    def withdraw(self) -> None:
+        """Close all outputs, and leave the report without an outcome: the run goes on without this process."""
+        self.detach()
+        if (recorder := self._sinks.pop("report", None)) is not None:
+            self._quietly_close(recorder)
+
     def finish(self, outcome: str, failure: str = "") -> None:
         """Close all outputs and write the report, once. `outcome` is finished, failed or stopped."""
         if self._finished:

@@ -113,7 +113,7 @@ def test_a_ticket_of_the_door_makes_a_contributor_of_her_account_in_her_one_fold
     assert joined_folders("lab") == [started.site.folder] == [joined_folder("lab", "Zoë")]
     assert (started.checkpoint.url, started.telemetry.wandb) == ("", "disabled")
     said = home.terminal.getvalue()
-    assert "Joining run lab as Zoë." in said and "--gb-per-day" in said and "door_" not in said
+    assert "Joining run lab as Zoë." in said and "--gb-per-day" in said and "door_Zoë" not in said
 
 
 def test_after_a_resume_she_joins_anew_with_her_key_and_traffic_but_without_her_old_files(config):

@@ -83,7 +83,8 @@ def test_a_driver_that_does_not_take_over_leaves_the_run_as_it_is(note, tmp_path
     monkeypatch.setattr(driver, "find_living_site", lambda *_: attach.LivingSite(note, running, (participant,), None))
     assert scene.start() == (130 if is_interrupted else 1)
     assert not (participant.killed or participant.cleaned or participant.stops or scene.launched)
-    assert path.exists() and claim.exists() and not (tmp_path / "x" / "report.json").exists()
+    assert path.exists() and claim.exists()
+    assert not any(json.loads(report.read_text())["totals"]["outcome"] for report in tmp_path.rglob("report.json"))
 
 
 def test_the_status_says_what_is_missing_and_how_it_comes_back():
