@@ -35,7 +35,7 @@ _HYPHEN = "\x02"
 def pdf_text(file: BinaryIO, path: str, removed: Counter[str]) -> str:
     """Return the text of a file that can seek. `removed` counts what it lacks. Raises DataError."""
     library("pypdfium2", path, NAME)
-    return read_isolated(_read, file, path, removed, MAX_PAGES)
+    return read_isolated(_read, "pypdfium2", file, path, removed, MAX_PAGES)
 
 
 def _read(file: BinaryIO, path: str, removed: Counter[str], max_pages: int) -> str:

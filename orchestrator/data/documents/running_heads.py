@@ -9,6 +9,7 @@ from collections.abc import Sequence
 _PAGE_NUMBERS = (re.compile(r"^\W*(\d+)\b"), re.compile(r"\b(\d+)(?: ?/ ?\d+| \w{2,3} \d+)?[\s)\]–-]*$"))
 _ROMAN = re.compile(r"(x{0,3})(ix|iv|v?i{0,3})")
 _ONES = ("", "i", "ii", "iii", "iv", "v", "vi", "vii", "viii", "ix")
+_ENUMERATED = re.compile(r"\W*\d+[.):]\s")
 _MAX_HEAD = 100
 _MIN_PAGES = 3
 _LIKE_A_TITLE = re.compile(r"(?=.*[^\W\d_]{3}).{1,70}(?<![.,;:!?\x02\ufffe。{}-])")
@@ -33,20 +34,19 @@ def without_running_heads(pages: Sequence[list[str]]) -> list[list[str]]:
 
 
 def _page_numbers(lines: dict[tuple[int, int], str], pages: int) -> set[tuple[int, int]]:
-    """Return the places of lines that begin or end with a number which goes along with the pages.
-
-    The rest of such a line may be anything, as books have the title of the present section there.
-    """
-    by_offset = defaultdict(set)
+    """Return the places of lines that begin or end with a number which goes along with the pages."""
+    by_offset: dict[tuple[int, int], dict[tuple[int, int], str]] = defaultdict(dict)
     by_form = defaultdict(set)
     for (page, edge), line in lines.items():
         for found in filter(None, (pattern.search(line) for pattern in _PAGE_NUMBERS)):
             offset = int(found[1]) - page
-            by_offset[offset, edge].add((page, edge))
+            rest = line[: found.start(1)] + line[found.end(1) :]
+            by_offset[offset, edge][page, edge] = "".join(filter(str.isalnum, rest))
             by_form[offset, line[: found.start(1)], line[found.end(1) :]].add((page, edge))
         if line and (roman := _ROMAN.fullmatch(line.lower())):
             by_form[10 * len(roman[1]) + _ONES.index(roman[2]) - page, "roman", ""].add((page, edge))
-    groups = {key: places for key, places in by_offset.items() if len(places) >= _MIN_PAGES and 3 * len(places) > pages}
+    groups = {key: _heads_among(rests, lines) for key, rests in by_offset.items()}
+    groups = {key: places for key, places in groups.items() if len(places) >= _MIN_PAGES and 3 * len(places) > pages}
     offsets = {offset for offset, _ in groups}
     numbered = {page for places in groups.values() for page, _ in places}
     heads = {place for places in groups.values() for place in places}
@@ -57,6 +57,19 @@ def _page_numbers(lines: dict[tuple[int, int], str], pages: int) -> set[tuple[in
         if is_series or (is_bare and offset in offsets):
             heads |= {place for place in places if is_series or place[0] not in numbered}
     return heads
+
+
+def _heads_among(rests: dict[tuple[int, int], str], lines: dict[tuple[int, int], str]) -> set[tuple[int, int]]:
+    """Return the places of running heads, given what each line of a series has beside its number.
+
+    A head is a bare number, or repeats its text. Numbered headings and questions, one to a page, do neither. Between
+    such heads, books have others with the title of the present section, which may be on only one page.
+    """
+    counts = Counter(rests.values())
+    heads = {place for place, rest in rests.items() if not rest or counts[rest] > 1}
+    if 3 * len(heads) < len(rests):
+        return heads
+    return heads | {place for place in rests if not _ENUMERATED.match(lines[place])}
 
 
 def _repeated(lines: dict[tuple[int, int], str], pages: int, is_outermost: bool) -> set[tuple[int, int]]:

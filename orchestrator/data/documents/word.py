@@ -44,7 +44,7 @@ def word_text(file: BinaryIO, path: str, removed: Counter[str]) -> str:
     `removed` counts what it lacks.
     """
     library("mammoth", path, NAME)
-    return read_isolated(_read, file, path, removed, MAX_XML_BYTES)
+    return read_isolated(_read, "mammoth", file, path, removed, MAX_XML_BYTES)
 
 
 def _read(file: BinaryIO, path: str, removed: Counter[str], max_xml_bytes: int) -> str:

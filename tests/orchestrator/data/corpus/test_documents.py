@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,6 +14,7 @@ from orchestrator.data.corpus import document_files
 from orchestrator.data.documents import pdf as pdf_reader
 from orchestrator.data.documents import reader_process
 from orchestrator.data.documents import word as word_reader
+from orchestrator.data.errors import DataError
 from orchestrator.data.stored.shard_writer import write_shards
 from tests.orchestrator.data.corpus.exports import paragraph, pdf, run, word
 from tests.orchestrator.data.corpus.reading import read, refusal, write, zipped
@@ -136,6 +138,15 @@ def test_the_heads_of_books_are_removed(tmp_path, around):
 
 
 @pytest.mark.parametrize("has_numbers", [True, False])
+@pytest.mark.parametrize("form", ["{}. {}", "{} {}"])
+def test_numbered_headings_that_go_along_with_the_pages_stay(tmp_path, form, has_numbers):
+    questions = ["What is a tide?", "Why does it turn?", "When is it high?", "Who measures it?"]
+    bodies = [[form.format(page, question), *BODIES[page]] for page, question in enumerate(questions, start=1)]
+    pages = [[*body, *[str(page)] * has_numbers] for page, body in enumerate(bodies, start=1)]
+    assert text_of(tmp_path, pdf(*pages))[0].splitlines() == [line for body in bodies for line in body]
+
+
+@pytest.mark.parametrize("has_numbers", [True, False])
 def test_a_word_that_is_broken_between_pages_is_whole(tmp_path, has_numbers):
     bodies = [["Boats rest.", "They lie in the har-"], ["bour at night.", "All is calm."], ["Gulls cry.", "Day comes."]]
     pages = [[*body, *[str(page)] * has_numbers] for page, body in enumerate(bodies, start=1)]
@@ -231,6 +242,55 @@ def test_a_document_that_passes_a_limit_ends_only_its_own_reader(tmp_path, monke
         patch.setattr(reader_process, limit, value)
         assert says in refusal(write(tmp_path / "a.pdf", nested_forms()))
     assert read(write(tmp_path / "b.pdf", PDF))[0] == ["Die Größe der Beete.\n"]
+
+
+FAILING = """
+import errno, os, signal
+
+def killed(*given):
+    os.kill(os.getpid(), signal.SIGKILL)
+
+def full(*given):
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+def aborts(*given):
+    os.abort()
+"""
+
+
+@pytest.fixture
+def folder_with_reader(tmp_path, monkeypatch):
+    """Yield a function that gives PDF files another reader, and returns a folder with one of them and a text."""
+
+    def prepare(module, name):
+        monkeypatch.setattr(pdf_reader, "_read", SimpleNamespace(__module__=module, __name__=name))
+        write(tmp_path / "all/a.pdf", PDF)
+        return write(tmp_path / "all/b.txt", "Roses").parent
+
+    monkeypatch.syspath_prepend(write(tmp_path / "code/failing_readers.py", FAILING).parent)
+    reader_process._CHILD.end()  # the next one gets that path
+    yield prepare
+    reader_process._CHILD.end()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("module", "name", "says"),
+    [
+        ("failing_readers", "killed", "by SIGKILL"),
+        ("failing_readers", "full", "No space left on device"),
+        ("missing_readers", "read", "No module named 'missing_readers'"),
+    ],
+)
+def test_a_failure_of_the_machine_is_not_blamed_on_the_document(folder_with_reader, module, name, says):
+    with pytest.raises(DataError, match=f"the process that reads documents has failed .*{says}"):
+        read(folder_with_reader(module, name))
+
+
+@pytest.mark.slow
+def test_a_document_that_aborts_its_reader_is_left_out(folder_with_reader):
+    documents, said = read(folder_with_reader("failing_readers", "aborts"))
+    assert documents == ["Roses"] and "a.pdf (it is damaged, or needs more" in said
 
 
 def test_one_bad_document_does_not_end_the_others(tmp_path):
