@@ -32,6 +32,8 @@ def row_lines(notes: Notes) -> Iterator[str]:
         yield f"The names of special tokens inside turns are read as those tokens: {names}."
     if notes.total(Topic.ENDLESS):
         yield "Warning: the chat template writes no known end token after an answer, so answers may not end."
+    for configurations, _, advice in notes.of(Topic.CONFIGURATIONS):
+        yield f"Warning: several configurations are read together ({configurations}), and may overlap; {advice[0]}."
 
 
 def _listed(notes: Notes, topic: Topic) -> str:

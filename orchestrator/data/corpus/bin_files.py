@@ -17,7 +17,7 @@ from orchestrator.data.corpus.files import readable
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.saved_dataset import has_ids_already
 from orchestrator.data.corpus.selection import HELD_OUT, SPLIT, TRAIN
-from orchestrator.data.corpus.splits import ROWS
+from orchestrator.data.corpus.splits import ROWS, is_named_held_out
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
 
@@ -25,7 +25,9 @@ NUMPY_MAGIC = b"\x93NUMPY"
 _ENDINGS = (".bin", ".npy", ".ds")
 _PEEKED_BYTES = 4096
 _BYTE_ORDER_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
-_PACKED = re.compile(rb"\x1f\x8b\x08|BZh[1-9]1AY|\xfd7zXZ|\x28\xb5\x2f\xfd|PAR1|PK\x03\x04")
+_PACKED = re.compile(rb"\x1f\x8b\x08|BZh[1-9]1AY|\xfd7zXZ|\x28\xb5\x2f\xfd|PAR1|PK\x03\x04|%PDF-")
+_OF_TEXT = re.compile(r".*\.(txt|text|md|rst|tex|html?|xml|pdf|docx|zip|gz|bz2|xz|zstd?)", re.DOTALL)
+"""The names of files that are read as text, whatever `data.id_type` says."""
 _BESIDE = re.compile(r".*\.(pkl|py|md|sh|idx|log|ya?ml|csv\.gz|ds\.(index|metadata|loss))|(.*/)?(meta|stats)\w*\.json")
 """What the scripts that write such files leave beside them."""
 
@@ -68,23 +70,26 @@ def bin_files(listing: Listing, source: str, reading: Reading, id_type: str = "a
         return None
     is_named = listing.folder == "" and len(listing.names) == 1
     found = [name for name in listing.names if name.lower().endswith(_ENDINGS)]
-    may_be_ids = is_named and not found and not ROWS.fullmatch(source.lower()) and not source.lower().endswith(".txt")
-    if may_be_ids and (id_type != "auto" or _has_numpy_header(listing, listing.names[0])):
+    if is_named and not found and _has_ids(listing, listing.names[0], reading, id_type):
         found = listing.names
     if not found:
         return None
     names = set(listing.names)
     indexed = {name for name in found if index_name(name) in names}
-    found = [name for name in found if name in indexed or not (indexed and name.lower().endswith(".npy"))]  # caches
     trained = [name for name in found if TRAIN.search(_own_name(name)) and not HELD_OUT.search(_own_name(name))]
     trained = trained or [name for name in found if TRAIN.search(name.lower()) and not HELD_OUT.search(name.lower())]
     others = names.difference(found)
     if not trained and not indexed and not all(_BESIDE.fullmatch(name.lower()) for name in others):
         return None
     first = (trained or found)[0]
-    if first not in indexed and not (is_named and id_type != "auto") and _is_text(listing, first, reading):
+    is_typed = first in indexed or (is_named and id_type != "auto")
+    if not is_typed and _is_text(_beginning(listing, first), reading):
         return None
-    taken = trained or [name for name in found if is_named or not HELD_OUT.search(name.lower())]
+    if trained:  # Megatron's files are named after their corpora, of which only some have `train` in their names
+        rest = (name for name in set(found).difference(trained) if not is_named_held_out(name))
+        taken = sorted([*trained, *(name for name in rest if name in indexed or _has_index(listing, name))])
+    else:
+        taken = [name for name in found if is_named or not HELD_OUT.search(name.lower())]
     if not taken:
         raise DataError(f"data.source '{source}' has only a {SPLIT} ({found[0]}); name a file to read it.")
     for name in sorted(names.difference(taken, map(index_name, taken))):
@@ -102,15 +107,24 @@ def _beginning(listing: Listing, name: str) -> bytes:
         return bytes(listing.file_system.cat_file(listing.folder + name, 0, _PEEKED_BYTES)[:_PEEKED_BYTES])
 
 
-def _has_numpy_header(listing: Listing, name: str) -> bool:
+def _has_index(listing: Listing, name: str) -> bool:
+    """Whether a file has an index, which a pattern such as `*.bin` does not list."""
+    with readable(listing.folder + name):
+        return bool(listing.file_system.isfile(listing.folder + index_name(name)))
+
+
+def _has_ids(listing: Listing, name: str, reading: Reading, id_type: str) -> bool:
+    """Whether a file with an unusual ending has ids. `data.id_type` may be meant for another source of the run."""
+    if ROWS.fullmatch(name.lower()) or _OF_TEXT.fullmatch(name.lower()):
+        return False
     with suppress(DataError):  # reading it as text says why it cannot be read
-        return _beginning(listing, name).startswith(NUMPY_MAGIC)
+        beginning = _beginning(listing, name)
+        return beginning.startswith(NUMPY_MAGIC) or (id_type != "auto" and not _is_text(beginning, reading))
     return False
 
 
-def _is_text(listing: Listing, name: str, reading: Reading) -> bool:
+def _is_text(beginning: bytes, reading: Reading) -> bool:
     """Whether a file is one that the readers of text know, whatever its name says."""
-    beginning = _beginning(listing, name)
     if beginning.startswith(NUMPY_MAGIC):
         return False
     if beginning.startswith(_BYTE_ORDER_MARKS) or _PACKED.match(beginning):

@@ -159,7 +159,7 @@ def selected_files(source: str, reading: Reading) -> Listing:
     """Return the files of a source that `selection` takes. Raises DataError when there are none."""
     check_encoding(reading.encoding)
     with readable(f"data.source '{source}'"):
-        listing = list_files(source, Selection(open_place(source)[0], reading.notes))
+        listing = list_files(source, Selection(open_place(source)[0], reading.notes, source))
     if not listing.names:
         if left := reading.notes.of(Topic.LEFT):
             files = ", ".join(f"{examples[0]} ({reason})" for reason, _, examples in left)

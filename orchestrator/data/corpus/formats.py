@@ -130,7 +130,8 @@ WIKI = Format(
     "a dump of a wiki",
     (),
     _begins(rb"(<\?xml[^>]*>\s*)?<mediawiki xmlns="),
-    advice="run `wikiextractor --json` on it and name the folder that this writes",
+    advice="convert it with `wikiextractor --json` and name the folder that this writes, set data.format=text to learn "
+    "its markup",
 )
 FORMATS = (
     Format("gzip", (".gz",), _begins(rb"\x1f\x8b"), unpack=gzip.open),
@@ -190,7 +191,8 @@ def read_file(stream: BinaryIO, field: str, path: str, reading: Reading | None =
                 f"{path} is compressed with {found.name}, which needs the package `{_ZSTANDARD}`: pip install "
                 f"{_ZSTANDARD}."
             ) from error
-    if found in (WARC, WIKI) and reading.format == "text":
+    is_excerpt = found is WIKI and ".xml" not in name  # enwik8 and enwik9 are meant to be learned with their markup
+    if is_excerpt or (found in (WARC, WIKI) and reading.format == "text"):
         found = TEXT
     if found.read is not None and found.beginning is None:
         beginning, stream = split_beginning(as_utf8(stream, path, reading.encoding), _BEGINNING_BYTES)

@@ -6,16 +6,18 @@ Only names and content decide, never the settings of a run, so that all machines
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Callable, Collection
 from typing import Any
 
-from orchestrator.data.corpus.dataset_card import CARD, MAX_BYTES, default_files
+from orchestrator.data.corpus.dataset_card import CARD, MAX_BYTES, TrainFiles, train_files
 from orchestrator.data.corpus.export_files import BESIDE_CHATS, exports_in
-from orchestrator.data.corpus.side_files import is_about, side_files
+from orchestrator.data.corpus.side_files import PEEKED_BYTES, address_lists, is_about, side_arrays, side_files
 from orchestrator.data.corpus.splits import HELD_OUT as HELD_OUT
 from orchestrator.data.corpus.splits import HELD_OUT_SPLITS as HELD_OUT_SPLITS
 from orchestrator.data.corpus.splits import TRAIN as TRAIN
 from orchestrator.data.corpus.splits import held_out_files
+from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes, Topic
 
 OWN = "Tessera's own"
@@ -30,6 +32,7 @@ _LITTER = "system or backup file"
 _MODEL = "model file"
 _CARD = "about the dataset"
 _NOT_DEFAULT = "not in the default train split of the dataset's card"
+_ARRAY = "NumPy array beside the corpus"
 _OF_WRITER = "a writer's bookkeeping"
 SPLIT = "test or validation split"
 _FILES = {
@@ -55,7 +58,9 @@ _SECTIONS = frozenset(
     b"run_id model optimizer train data layout consensus codec averaging checkpoint mesh local emulate faults churn "
     b"telemetry limits ray".split()
 )
-_PEEKED_BYTES = 2**13
+_HUB = "hf://"
+_HUB_FILE = re.compile(r"datasets/(?P<name>[^/@]+/[^/@]+)(@(?P<revision>[^/]+))?/(?P<path>.+)")
+_SHOWN_NAMES = 8
 _CARD_BEGINNING = re.compile(
     rb"(\xef\xbb\xbf)?---\s.*?^(license|configs|dataset_info|task_categories|size_categories|pretty_name):",
     re.DOTALL | re.MULTILINE,
@@ -65,9 +70,10 @@ _CARD_BEGINNING = re.compile(
 class Selection:
     """Each method takes the folder that is searched, with its last slash, and paths relative to it."""
 
-    def __init__(self, file_system: Any, notes: Notes) -> None:
+    def __init__(self, file_system: Any, notes: Notes, source: str = "") -> None:
         self._file_system = file_system
         self._notes = notes
+        self._source = source
         self._has_card = False
 
     def leave(self, path: str, reason: str) -> None:
@@ -123,14 +129,27 @@ class Selection:
         return _MODEL if is_model and not any(one.endswith((".jsonl", ".csv", ".parquet")) for one in inside) else ""
 
     def of_dataset(self, root: str, paths: list[str]) -> list[str]:
-        """Return the paths without what a dataset has beside its training data: its card and its other splits."""
-        _, beside = exports_in(paths, lambda path: self._peek(root + path))
-        for path in sorted(beside):
-            self.leave(path, BESIDE_CHATS)
-        paths = [path for path in paths if path not in beside] if beside else paths
-        side = side_files(paths, lambda path: self._peek(root + path))
+        """Return the paths without what a dataset has beside its training data: its card and its other splits.
+
+        Raises DataError if the dataset's files are elsewhere, or if one of the Hub has several configurations.
+        """
+
+        def peek(path: str) -> bytes:
+            return self._peek(root + path)
+
+        _, beside = exports_in(paths, peek)
+        arrays = side_arrays(paths)
+        for path in sorted({*beside, *arrays}):
+            self.leave(path, BESIDE_CHATS if path in beside else _ARRAY)
+        paths = [path for path in paths if path not in beside and path not in arrays] if beside or arrays else paths
+        if lists := address_lists(paths, peek):
+            raise self._not_downloaded(root, lists)
+        card = train_files(self._peek(root + CARD, MAX_BYTES), paths) if self._has_card else TrainFiles()
+        if card.choices:
+            self._report_choices(root, card.choices)
+        side = side_files(paths, peek)
         held_out = held_out_files([path for path in paths if path not in side])
-        default = set(default_files(self._peek(root + CARD, MAX_BYTES), paths)) if self._has_card else set()
+        default = set(card.default)
         taken = []
         for path in paths:
             if path in side or (held_out and is_about(path)):
@@ -143,9 +162,44 @@ class Selection:
                 taken.append(path)
         return taken
 
-    def _peek(self, path: str, size: int = _PEEKED_BYTES) -> bytes:
+    def _not_downloaded(self, root: str, lists: list[str]) -> DataError:
+        path = root + lists[-1]
+        fetch = ""
+        if self._source.startswith(_HUB) and (file := _HUB_FILE.fullmatch(path)):
+            path = file["path"]
+            words = ["hf", "download", file["name"], path, "--repo-type", "dataset", "--local-dir", "."]
+            words += ["--revision", file["revision"]] if file["revision"] else []
+            fetch = f"`{shlex.join(words)}` and "
+        elif "://" in self._source:
+            path = path.rpartition("/")[2]
+            fetch = "a copy of it here and "
+        return DataError(
+            f"data.source '{self._source}' has no documents, only lists of their addresses ({_listed(lists)}); "
+            f"download the files of a list with {fetch}`wget -x -P corpus -i {shlex.quote(path)}`, and set "
+            "data.source=corpus."
+        )
+
+    def _report_choices(self, root: str, choices: dict[str, list[str]]) -> None:
+        """Refuse a dataset of the Hub, where all configurations may be terabytes. A folder has what its owner chose."""
+        name = min(choices, key=lambda name: len(choices[name]))
+        protocol = self._source[: self._source.index("://") + 3] if "://" in self._source else ""
+        setting = shlex.quote(f"data.source={protocol}{root}{choices[name][0]}")
+        advice = f"name the files of one, such as {setting} for {name}"
+        if protocol == _HUB:
+            raise DataError(
+                f"data.source '{self._source}' has several configurations ({_listed(choices)}), and its card names no "
+                f"default; {advice}."
+            )
+        self._notes.add(Topic.CONFIGURATIONS, _listed(choices), advice)
+
+    def _peek(self, path: str, size: int = PEEKED_BYTES) -> bytes:
         """Return the beginning of a file. Why one cannot be read is said when it is read."""
         try:
             return bytes(self._file_system.cat_file(path, 0, size)) if self._file_system.isfile(path) else b""
         except OSError:
             return b""
+
+
+def _listed(names: Collection[str]) -> str:
+    more = f" and {len(names) - _SHOWN_NAMES:,} more" if len(names) > _SHOWN_NAMES else ""
+    return ", ".join(list(names)[:_SHOWN_NAMES]) + more

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from collections.abc import Sequence
 
 HELD_OUT_SPLITS = ("test", "testing", "validation", "valid", "val", "dev", "eval", "evaluation")
@@ -14,10 +15,16 @@ ROWS = re.compile(r".*\.(jsonl?|ndjson|jsonlines|csv|tsv|parquet|arrow|wet|warc)
 """The names of files that have many documents, in lower case."""
 
 _PLAIN = re.compile(r"[^.]*|.*\.(txt|text|raw|tokens|train|valid|test|dev)(\.\w{2,4})?", re.DOTALL)
-_ONLY_SPLIT = re.compile(rf"{HELD_OUT.pattern}[\d_-]*(of[\d_-]+)?[./]")
-"""The beginning of a path that says nothing but its split, such as `val.jsonl` or `test/`."""
+_NUMBERS = r"[\d_-]*(of[\d_-]+)?"
+_ONLY_SPLIT = re.compile(rf"(?<![^/]){HELD_OUT.pattern}{_NUMBERS}(?P<end>[./])")
+"""A part of a path that says nothing but its split, such as `val.jsonl` or `test/`."""
+_TRAIN_SPLIT = re.compile(rf"(?<![^/])([^/\s]*[._-])?train{_NUMBERS}[./]")
+"""A part of a path such as `train/` or `wiki_train.txt`, unlike `dog training.txt`."""
+_SPLIT_WORD = re.compile(f"{TRAIN.pattern}|{HELD_OUT.pattern}")
+_OUTER_FOLDER = re.compile(rf".*({_SPLIT_WORD.pattern})[^/]*/(?=.*{HELD_OUT.pattern})", re.DOTALL)
+"""A folder such as `training_data/`, whose name does not decide because a held-out split is named below it."""
 _SPLIT_WITH_JOINT = re.compile(rf"[._-]{HELD_OUT.pattern}|{HELD_OUT.pattern}[._/-]")
-_NUMBERED = re.compile(r"\d\d[^/]*$")
+_NUMBERED = re.compile(r"\d[^/]*$")
 
 
 def held_out_files(paths: Sequence[str]) -> set[str]:
@@ -29,24 +36,44 @@ def held_out_files(paths: Sequence[str]) -> set[str]:
     suspects = {path: _plain(path) for path in paths if HELD_OUT.search(path.lower()) and _is_data(_plain(path))}
     if not suspects:
         return set()
-    names = [name for name in map(_plain, paths) if _is_data(name)]
+    names = sorted(filter(_is_data, map(_plain, paths)))
+    held_out = _held_out(names)
+    for folder in {outer[0] for outer in map(_OUTER_FOLDER.match, suspects.values()) if outer}:
+        inside = names[bisect_left(names, folder) : bisect_left(names, f"{folder[:-1]}0")]  # "0" follows the slash
+        held_out |= {folder + name for name in _held_out([name.removeprefix(folder) for name in inside])}
+    return {path for path, name in suspects.items() if name in held_out}
+
+
+def is_named_held_out(path: str) -> bool:
+    """Whether the last part of a path that names a split names a held-out one."""
+    named = [part for part in path.lower().split("/") if _SPLIT_WORD.search(part)]
+    return bool(named and HELD_OUT.search(named[-1]))
+
+
+def _held_out(names: Sequence[str]) -> set[str]:
+    """Return the held-out ones among the files of data in a folder. The names are those of `_plain`."""
     trained = {_shape(name, TRAIN) for name in names if TRAIN.search(name)}
-    endings = set(map(_ending, trained))
     has_trained_rows = any(map(ROWS.fullmatch, trained))
+    divided = {(name[: found.start()], _ending(name)) for name in names for found in _TRAIN_SPLIT.finditer(name)}
     # C4's languages and many downloads have parts without `train` in their names.
     parts = {_numberless(name) for name in names if _is_part(name)}
+    above_parts = {part[: start.start()] for part in parts for start in re.finditer("(?<![^/])", part)}
 
     def is_held_out(name: str) -> bool:
         if _shape(name, HELD_OUT) in trained:
             return True
         if TRAIN.search(name):
             return False
+        split = _ONLY_SPLIT.search(name)
         if not ROWS.fullmatch(name):
-            return bool(_ONLY_SPLIT.match(name)) and _ending(name) in endings
-        is_beside_parts = bool(parts and _ONLY_SPLIT.match(name))
-        return has_trained_rows or is_beside_parts or _numberless(_SPLIT_WITH_JOINT.sub("", name)) in parts
+            return split is not None and (name[: split.start()], _ending(name)) in divided
+        if has_trained_rows or _numberless(_SPLIT_WITH_JOINT.sub("", name)) in parts:
+            return True
+        if split is None or not parts:
+            return False
+        return split["end"] == "." or _numberless(name[: split.start()]) in above_parts
 
-    return {path for path, name in suspects.items() if is_held_out(name)}
+    return {name for name in names if HELD_OUT.search(name) and is_held_out(name)}
 
 
 def _plain(path: str) -> str:

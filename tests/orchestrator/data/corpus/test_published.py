@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gzip
+import json
 import random
 import tracemalloc
 
@@ -19,6 +20,7 @@ from orchestrator.cli.main import main
 from orchestrator.data.addresses import as_file_address
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
+from orchestrator.data.errors import DataError
 from orchestrator.data.samples import overlap
 from orchestrator.data.stored.opening import open_ids
 from orchestrator.data.stored.shard_writer import write_shards
@@ -26,10 +28,12 @@ from tests.orchestrator.data.corpus.published import (
     FIRST,
     HELD,
     LAYOUTS,
+    REST,
     TRAINED,
     gz,
     hub,
     lines,
+    parquet,
     wet,
     zst,
     zstd,
@@ -78,6 +82,38 @@ def test_a_preview_reads_only_the_beginnings_of_some_files(tmp_path, capfd):
 
 
 @pytest.mark.parametrize(
+    ("trained", "held_out"),
+    [
+        (["data/00.jsonl.zst"], ["data/val.jsonl.zst"]),
+        (["part-0.parquet", "part-1.parquet"], ["validation.parquet"]),
+        (["part.0.parquet"], ["val/part.0.parquet"]),
+        (["web/part.0.parquet"], ["web/val/data.parquet"]),
+        (["training_data/train.jsonl.zst"], ["training_data/test.jsonl.zst"]),
+        (["training_data/train/a.jsonl.zst"], ["training_data/test/a.jsonl.zst"]),
+        (["dev_corpus/00.jsonl.zst"], ["dev_corpus/val.jsonl.zst"]),
+        (["train_test_split/train.jsonl.zst"], ["train_test_split/test.jsonl.zst"]),
+    ],
+)
+def test_splits_stay_apart_in_any_folder_and_beside_any_numbered_parts(tmp_path, trained, held_out):
+    rows = parquet if trained[0].endswith(".parquet") else zst
+    files = {name: rows([name]) for name in (*trained, *held_out)}
+    texts, said = read(downloaded(tmp_path, files))
+    assert texts == trained and f"{held_out[0]} (test or validation split)" in said
+
+
+@pytest.mark.parametrize("field", ["body", "raw_content", "Inhalt"])
+@pytest.mark.parametrize("name", ["new.jsonl", "new.json", "search_results.jsonl"])
+def test_loose_rows_beside_compressed_ones_are_read_whatever_their_field(tmp_path, name, field):
+    texts = ["The ferry left at eight.", "The ferry leaves at nine."]
+    old, new = (json.dumps({field: text}).encode() + b"\n" for text in texts)
+    files = {"2023/old.jsonl.gz": gzip.compress(old), name: new, "stats.json": {"rows": 2}}
+    assert read(downloaded(tmp_path, files), field)[0] == texts
+
+
+ARTICLE = "https://a.example\n" + " ".join(["Roses are red."] * 900)
+
+
+@pytest.mark.parametrize(
     ("files", "expected"),
     [
         ({"a.jsonl.gz": gz(FIRST), "notes.txt": "See https://a.example"}, [*FIRST, "See https://a.example"]),
@@ -85,6 +121,11 @@ def test_a_preview_reads_only_the_beginnings_of_some_files(tmp_path, capfd):
         ({"chats.jsonl": lines(FIRST), "test.jsonl": lines(HELD)}, [*FIRST, *HELD]),
         ({"links.txt": "https://a.example", "poem.txt": "Roses"}, ["https://a.example", "Roses"]),
         ({"train/a.txt.gz": gzip.compress(b"Roses"), "valid.txt.gz": gzip.compress(b"Violets")}, ["Roses"]),
+        ({"faq.csv": "id,text\n1,Roses\n", "terms.csv": "id,text\n1,Violets\n"}, ["Roses", "Violets"]),
+        ({"a.jsonl.gz": gz(FIRST), "b.txt": "https://a.example\nRoses"}, [*FIRST, "https://a.example\nRoses"]),
+        ({"a.jsonl.gz": gz(FIRST), "b.txt": ARTICLE}, [*FIRST, ARTICLE]),
+        ({"dev/setup.txt": "Roses", "dog training.txt": "Violets"}, ["Roses", "Violets"]),
+        ({"notes_2023.jsonl": lines(HELD), "code/dev/a.jsonl": lines(FIRST)}, [*FIRST, *HELD]),
     ],
 )
 def test_a_persons_own_files_beside_rows_are_read(tmp_path, files, expected):
@@ -122,6 +163,60 @@ def test_the_hub_is_read_by_its_addresses(layout, source, expected, monkeypatch)
         config = DataConfig(source)
         assert open_ids(config).ids[:].tobytes().decode().split("\0") == [*expected, ""]
         assert open_corpus(config).stamp(), "or each start would download all of it"
+
+
+ONLY_LISTS = {
+    "README.md": b"---\nlicense: odc-by\n---\n",
+    "LICENSE.md": b"Free.",
+    "web.py": b"URLS = []\n",
+    "urls/v1.txt": b"https://a.example/v1/books-0000.json.gz\n",
+    "urls/v1_7.txt": b"https://a.example/v1_7/books-0000.json.gz\nhttps://a.example/v1_7/wiki.jsonl\n",
+}
+VARIANTS = {
+    "README.md": b"---\nconfigs:\n- config_name: en\n  data_files:\n  - split: train\n    path: en/c4-train.*.json.gz\n"
+    b"- config_name: en.noclean\n  data_dir: en.noclean\n- config_name: de\n  data_files: de/*\n---\n",
+    "en.noclean/c4-train.00000.json.gz": gz(FIRST),
+    "en/c4-train.00000.json.gz": gz(REST),
+}
+
+
+def test_a_folder_with_only_addresses_of_files_is_refused_with_the_command_that_fetches_them(tmp_path):
+    with pytest.raises(DataError, match=r"only lists of their addresses .* `wget -x -P corpus -i \S+/urls/v1_7.txt`"):
+        read(downloaded(tmp_path / "lists", ONLY_LISTS))
+    assert read(tmp_path / "lists/urls/v1.txt")[0] == [ONLY_LISTS["urls/v1.txt"].decode()]
+    assert read(downloaded(tmp_path / "links", {"a.txt": "https://a.example"}))[0] == ["https://a.example"]
+
+
+def test_a_folder_with_several_configurations_is_read_with_a_warning(tmp_path):
+    texts, said = read(downloaded(tmp_path / "both", VARIANTS))
+    assert texts == TRAINED and "Warning: several configurations are read together (en, en.noclean)" in said
+    assert f"data.source={tmp_path}/both/en/c4-train.*.json.gz" in said
+    texts, said = read(
+        downloaded(tmp_path / "en", {name: VARIANTS[name] for name in VARIANTS if "noclean" not in name})
+    )
+    assert texts == REST and "Warning" not in said
+
+
+@pytest.mark.connected
+@pytest.mark.parametrize(
+    ("files", "says"),
+    [
+        (ONLY_LISTS, "`hf download lab/web urls/v1_7.txt --repo-type dataset --local-dir .` and `wget -x -P corpus -i"),
+        (VARIANTS, "such as 'data.source=hf://datasets/lab/web/en/c4-train.*.json.gz' for en."),
+    ],
+    ids=["lists", "configurations"],
+)
+def test_a_page_that_is_not_one_corpus_says_what_to_name(files, says, monkeypatch):
+    with on_the_hub(files, monkeypatch), pytest.raises(DataError) as caught:
+        open_corpus(DataConfig("hf://datasets/lab/web"))
+    assert says in str(caught.value)
+
+
+def test_an_excerpt_of_a_wikis_dump_is_text_and_so_is_a_dump_on_request(tmp_path):
+    text = '<mediawiki xmlns="http://www.mediawiki.org/xml/export-0.3/">\n  <page>Tides</page>\n'
+    assert read(write(tmp_path / "enwik8", text))[0] == [text]
+    assert "data.format=text" in refusal(write(tmp_path / "enwiki.xml-p1p9.gz", gzip.compress(text.encode())))
+    assert read(tmp_path / "enwiki.xml-p1p9.gz", format="text")[0] == [text]
 
 
 @pytest.mark.parametrize(
