@@ -46,7 +46,7 @@ from orchestrator.data.samples.shard_split import ShardSplit, find_split, split_
 from orchestrator.data.samples.steered import SteeredTokens
 from orchestrator.data.samples.windows import plan_windows
 from orchestrator.data.stored.kept_tokens import ValidationSet, find_kept
-from orchestrator.data.stored.opening import CorpusIds, leaving_out_copies, open_ids
+from orchestrator.data.stored.opening import CorpusIds, gets_added_ends, leaving_out_copies, open_ids
 from orchestrator.data.stored.shards import Shards, find_shards
 from orchestrator.data.stored.shared_tokens import shared_data
 from orchestrator.data.stored.source_digest import open_signed
@@ -61,6 +61,8 @@ class OpenTokens:
     data: DataConfig
     train: TrainConfig
     begin: FirstSample = field(default_factory=FirstSample)
+    adds_ends: bool = True
+    """Whether token ids get the ends of documents that only their index has. Releases up to 0.7.0 added none."""
 
     def __call__(self) -> CorpusTokens | MixedTokens:
         """Open the corpus, after tokenising it if it is not in this machine's cache. Raises DataError."""
@@ -68,6 +70,21 @@ class OpenTokens:
 
     def open(self, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens:
         """The same; `on_build` is called before a corpus is tokenised, which may take long."""
+        tokens = self._open(on_build)
+        if self.data.fingerprint in ("", tokens.fingerprint):
+            return tokens
+        stored = self.as_stored(self.data.fingerprint, on_build)
+        return tokens if stored is None else stored
+
+    def as_stored(self, fingerprint: str, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens | None:
+        """Return the data without added ends of documents, if a run with this fingerprint has begun with them so."""
+        if gets_added_ends(self.data):
+            with suppress(DataError):  # they may be too few then
+                tokens = replace(self, adds_ends=False)._open(on_build)
+                return tokens if tokens.fingerprint == fingerprint else None
+        return None
+
+    def _open(self, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens:
         if self.train.teaches:
             return self._lesson(on_build)
         if self.data.validation:
@@ -99,7 +116,10 @@ class OpenTokens:
         data = replace(self.data, source=entry["source"], field=field, mix=[], validation="", holdout=0.0)
         if covers_blocks(signed := entry.get("fingerprint", "")):
             open_signed(data, signed)  # before anything else at that address is downloaded
-        return self._one(data, FirstSample(), on_build)
+        tokens = self._one(data, FirstSample(), on_build)
+        if signed and signed != tokens.corpus.record.fingerprint and gets_added_ends(data):
+            return replace(self, adds_ends=False)._one(data, FirstSample(), on_build)
+        return tokens
 
     def _lesson(self, on_build: Callable[[], None]) -> LessonTokens:
         data = self.data
@@ -147,7 +167,7 @@ class OpenTokens:
     def corpora(self, on_build: Callable[[], None]) -> list[CorpusIds]:
         """Return the ids of each source, of `lesson_sources`, and last of `data.validation`. No length changes them."""
         data = replace(self.data, field=PAIR_FIELD) if self.train.has_pairs else self.data
-        found = [open_ids(one, on_build) for one, _ in data.sources()]
+        found = [open_ids(one, on_build, self.adds_ends) for one, _ in data.sources()]
         for one in data.lesson_sources():
             kept = find_kept(one)
             found.append(tokenise_like(found[0].tokenizer, one, on_build) if kept is None else kept)
@@ -158,7 +178,10 @@ class OpenTokens:
             is_learned = data.tokenizer == "bpe" or not isinstance(found[0], Tokenised)
             is_text = is_learned and find_shards(own.source) is None and found[0].tokenizer_hash != "bytes"
             is_text &= find_kept(own) is None
-            held = tokenise_like(found[0].tokenizer, own, on_build) if is_text else open_ids(own, on_build)
+            if is_text:
+                held: CorpusIds = tokenise_like(found[0].tokenizer, own, on_build)
+            else:
+                held = open_ids(own, on_build, self.adds_ends)
         if held.tokenizer_hash != found[0].tokenizer_hash:
             raise DataError(f"data.validation '{own.source}' has the ids of another tokenizer than the training data.")
         return [*found, held]
@@ -166,7 +189,7 @@ class OpenTokens:
     def _with_validation(self, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens:
         data = replace(self.data, validation="", holdout=0.0)
         train = replace(self.train, validate_every=0)
-        tokens = OpenTokens(data, train, replace(self.begin, held_out="")).open(on_build)
+        tokens = OpenTokens(data, train, replace(self.begin, held_out=""), self.adds_ends)._open(on_build)
         *trained, corpus = self.corpora(on_build)
         own = OpenTokens(replace(data, source=self.data.validation, mix=[]), replace(train, pairs=0))
         with _about_validation():
@@ -187,7 +210,7 @@ class OpenTokens:
         return tokens
 
     def _with_validation_set(self, rows: ValidationSet, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens:
-        whole = OpenTokens(replace(self.data, holdout=0.0), self.train, replace(self.begin, held_out=""))
+        whole = replace(self, data=replace(self.data, holdout=0.0), begin=replace(self.begin, held_out=""))
         tokens = whole._next_tokens(on_build, [Passage(*one) for one in rows.held_out])
         tokens.validation_set = rows
         tokens.fingerprint = with_validation(tokens.fingerprint, digest(rows.name))
@@ -210,7 +233,7 @@ class OpenTokens:
     def _one(
         self, data: DataConfig, begin: FirstSample, on_build: Callable[[], None], held: Sequence[Passage] = ()
     ) -> CorpusTokens:
-        corpus = open_ids(data, on_build)
+        corpus = open_ids(data, on_build, self.adds_ends)
         planned = self._planned(corpus, data)
         copies = Copies(corpus.record.copies)
         split = None if begin.held_out or held else self._split(corpus, data)

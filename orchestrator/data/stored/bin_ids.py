@@ -76,8 +76,10 @@ class FileIds:
         return places
 
 
-def open_files(corpus: BinFiles, config: DataConfig, tokenizer: Tokenizer, notes: Notes) -> list[FileIds]:
-    """Return the ids of each file. Raises DataError."""
+def open_files(
+    corpus: BinFiles, config: DataConfig, tokenizer: Tokenizer, notes: Notes, adds_ends: bool = True
+) -> list[FileIds]:
+    """Return the ids of each file. Without `adds_ends` they are as stored, whatever an index says. Raises DataError."""
     listing = corpus.listing
     folder, slash, _ = (listing.folder + listing.names[0]).rpartition("/")
     root = listing.folder or (folder + slash if len(listing.names) == 1 else "")
@@ -86,7 +88,7 @@ def open_files(corpus: BinFiles, config: DataConfig, tokenizer: Tokenizer, notes
     def open_file(name: str) -> FileIds:
         found = listing.describe(name)
         file = open_token_file(place, found.path.removeprefix(root), found.size, config.id_type, tokenizer.vocab_size)
-        return FileIds(place, file, tokenizer.vocab_size, _missing_end(place, file, tokenizer))
+        return FileIds(place, file, tokenizer.vocab_size, _missing_end(place, file, tokenizer) if adds_ends else None)
 
     with readable(f"data.source '{corpus.source}'"):
         files = list(side_by_side(open_file, listing.names))
@@ -107,10 +109,10 @@ def _missing_end(place: Place, file: TokenFile, tokenizer: Tokenizer) -> int | N
     return None if has_ends else tokenizer.separator
 
 
-def open_bin_ids(corpus: BinFiles, config: DataConfig, notes: Notes) -> Tokenised:
-    """Return the ids of the files, one after the other. Raises DataError."""
+def open_bin_ids(corpus: BinFiles, config: DataConfig, notes: Notes, adds_ends: bool = True) -> Tokenised:
+    """Return the ids of the files, one after the other. `adds_ends` is that of `open_files`. Raises DataError."""
     tokenizer = tokenizer_of_ids(config)
-    files = open_files(corpus, config, tokenizer, notes)
+    files = open_files(corpus, config, tokenizer, notes, adds_ends)
     is_local = files[0].place.store.is_local
 
     def read(piece: int, start: int, stop: int) -> Tokens:

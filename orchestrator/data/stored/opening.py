@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 
 from orchestrator.data.config import DataConfig
@@ -11,7 +12,8 @@ from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.corpus.saved_dataset import SavedDataset
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
-from orchestrator.data.stored.bin_ids import open_bin_ids
+from orchestrator.data.stored.bin_ids import open_bin_ids, open_files
+from orchestrator.data.stored.given_ids import tokenizer_of_ids
 from orchestrator.data.stored.kept_tokens import find_kept, kept_name, kept_without_copies
 from orchestrator.data.stored.saved_ids import open_saved_ids
 from orchestrator.data.stored.shards import Shards, find_shards
@@ -21,8 +23,11 @@ from orchestrator.data.tokens.tokenizer import Tokenizer
 CorpusIds = Tokenised | Shards
 
 
-def open_ids(config: DataConfig, on_build: Callable[[], None] = lambda: None) -> CorpusIds:
-    """Return the ids of `config.source`. `on_build` is called before work that may take long. Raises DataError."""
+def open_ids(config: DataConfig, on_build: Callable[[], None] = lambda: None, adds_ends: bool = True) -> CorpusIds:
+    """Return the ids of `config.source`. Raises DataError.
+
+    `on_build` is called before work that may take long. `adds_ends` is that of `bin_ids.open_files`.
+    """
     if (kept := find_kept(config)) is not None:
         return kept
     if (shards := find_shards(config.source)) is not None:
@@ -30,10 +35,25 @@ def open_ids(config: DataConfig, on_build: Callable[[], None] = lambda: None) ->
     notes = Notes()
     corpus = open_corpus(config, notes)
     if isinstance(corpus, BinFiles):
-        return open_bin_ids(corpus, config, notes)
+        return open_bin_ids(corpus, config, notes, adds_ends)
     if isinstance(corpus, SavedDataset) and corpus.has_ids:
         return open_saved_ids(corpus, config, notes, on_build)
     return tokenise(corpus, notes, config, on_build)
+
+
+def gets_added_ends(config: DataConfig) -> bool:
+    """Whether a source, or `data.validation`, has token ids to which the ends of their documents are added."""
+    if config.tokenizer in ("bytes", "bpe"):
+        return False
+    sources = [source for source, _ in config.sources()]
+    sources += [replace(config, source=config.validation, mix=[])] if config.validation else []
+    for source in sources:
+        with suppress(DataError):  # opening the source says what is wrong with it
+            if find_shards(source.source) is None and isinstance(corpus := open_corpus(source), BinFiles):
+                files = open_files(corpus, source, tokenizer_of_ids(source), Notes())
+                if any(file.added_end is not None for file in files):
+                    return True
+    return False
 
 
 def leaving_out_copies(corpus: CorpusIds, config: DataConfig) -> Callable[[], CorpusIds] | None:

@@ -26,6 +26,7 @@ from checkpoint.storage.claim_lease import has_run_out
 from checkpoint.storage.run_claims import RunClaim, is_own, read_claims
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import fingerprint_of
 from orchestrator.run.checkpoints.calibration import saved_run, with_calibration
@@ -238,6 +239,25 @@ def with_earlier_tokenizer(config: RunConfig) -> RunConfig:
             if saved == fingerprint_of(earlier):
                 return dataclasses.replace(config, data=dataclasses.replace(data, tokenizer_hash=saved))
     return config
+
+
+def earlier_ids_fingerprint(config: RunConfig, on_build: Callable[[], None]) -> str:
+    """Return the checkpoint's fingerprint if its run has begun without the ends that are now added to its token ids.
+
+    With that as `data.fingerprint`, every participant opens the ids as they are stored. Otherwise the result is empty.
+    """
+    data = config.data
+    if not (config.site.chooses_start and config.site.trains) or data.tokenizer in ("bytes", "bpe"):
+        return ""
+    with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
+        manifest, _ = _chosen(config, frozenset())
+        saved = str(manifest.data_position["fingerprint"])
+        train = config.train
+        if train.auto_seq_len:
+            train = dataclasses.replace(train, seq_len=saved_settings(manifest)["train"]["seq_len"])
+        if OpenTokens(data, train).as_stored(saved, on_build) is not None:
+            return saved
+    return ""
 
 
 def _with_saved_tokens(config: RunConfig, manifest: Manifest, report_event: Callable[[RunEvent], None]) -> RunConfig:

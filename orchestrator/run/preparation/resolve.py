@@ -21,7 +21,12 @@ from orchestrator.data.samples.source import describe
 from orchestrator.data.samples.splitting import shard_splits
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
-from orchestrator.run.checkpoints.resume import earlier_progress, resumed_open_run, with_earlier_tokenizer
+from orchestrator.run.checkpoints.resume import (
+    earlier_ids_fingerprint,
+    earlier_progress,
+    resumed_open_run,
+    with_earlier_tokenizer,
+)
 from orchestrator.run.local.ray_job import job_run_id
 from orchestrator.run.participants.invitations import (
     RunData,
@@ -31,7 +36,13 @@ from orchestrator.run.participants.invitations import (
 )
 from orchestrator.run.participants.names import participant_names, run_name
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule
-from orchestrator.run.preparation.data_sizes import no_lesson_line, pair_lines, why_no_lesson, with_data_sizes
+from orchestrator.run.preparation.data_sizes import (
+    no_lesson_line,
+    pair_lines,
+    why_no_lesson,
+    with_data_sizes,
+    with_possible_objective,
+)
 from orchestrator.run.preparation.data_summary import beginning, data_lines, overlap_lines
 from orchestrator.run.preparation.new_tokens import with_new_tokens
 from orchestrator.run.preparation.pretrained_start import frozen_lines, pinned, start_lines, switch_lines
@@ -91,6 +102,9 @@ def resolve_data(
     asked = config.train
     source = "the sources of data.mix" if config.data.mix else config.data.source
     on_build = cache(lambda: say(f"Tokenising {source}, once on this machine ..."))
+    if config.checkpoint.resume and invited is None and not config.data.fingerprint:
+        earlier = earlier_ids_fingerprint(with_possible_objective(config, on_build), on_build)
+        config = dataclasses.replace(config, data=dataclasses.replace(config.data, fingerprint=earlier))
     if asked.teaches and config.site.trains and why_no_lesson(config, on_build):
         say(no_lesson_line(config))
     if asked.epochs and not asked.auto_seq_len:  # counting the samples would read the table of repeated documents
@@ -110,8 +124,9 @@ def resolve_data(
     data = config.data
     if data.tokenizer == "bytes" and not config.model.is_pretrained:  # token ids may come without a tokenizer
         data = dataclasses.replace(data, num_ids=data.num_ids or config.model.vocab_size)
-    if invited is not None:  # a run that an earlier release has begun keeps its way to split text
-        data = dataclasses.replace(data, tokenizer_hash=invited.tokenizer_hash)
+    if invited is not None:  # a run that an earlier release has begun keeps its way to split text and to read ids
+        fingerprint = data.fingerprint or invited.fingerprint
+        data = dataclasses.replace(data, tokenizer_hash=invited.tokenizer_hash, fingerprint=fingerprint)
     found = describe(data, config.train, on_build)
     if found.has_given_ids and data.num_ids != ByteTokenizer.vocab_size:
         config = dataclasses.replace(config, data=data)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import io
 import struct
 from pathlib import Path
@@ -11,12 +12,19 @@ import pytest
 import tokenizers
 
 from orchestrator.cli.main import main
+from orchestrator.data.config import DataConfig
+from orchestrator.data.corpus.corpus import open_corpus
+from orchestrator.data.corpus.files import TextFiles
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import covers_blocks
+from orchestrator.data.notes import Topic
+from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.stored.opening import open_ids
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer
-from tests.orchestrator.data.stored.corpora import configured, files, write
+from orchestrator.run.preparation.resolve import resolve_data
+from tests.orchestrator.data.stored.corpora import configured, files, samples, write
 from tests.orchestrator.data.stored.test_given_ids import GPT2, llm_c, put
+from tests.orchestrator.run.checkpoints import test_changed_settings as runs
 
 END = 499
 NUMBERS = "data.num_ids=500"
@@ -75,6 +83,9 @@ LAYOUTS = {
     "NumPy": {"web_train_000001.npy": saved(IDS.astype("<u2")), "web_val_000000.npy": saved(IDS[:9])},
     "NumPy called bin": {"train.bin": saved(IDS)},
     "NumPy as a matrix": {"ids.npy": saved(IDS.astype(">i4").reshape(2, -1))},
+    "NumPy with labels": {"train_ids.npy": saved(IDS), "train_labels.npy": saved(IDS[:9])},
+    "OLMo": {"part-0.npy": IDS.astype("<u2").tobytes(), "part-0.csv.gz": gzip.compress(b"0,9,a\n")},
+    "nanoGPT with lengths": {"train.bin": IDS.astype("<u2").tobytes(), "train_sizes.npy": saved(IDS[:9])},
     "nanoGPT": {"train.bin": IDS.astype("<u2").tobytes()},
     "llm.c": {"web_train_000001.bin": llm_c(IDS, *GPT2)},
 }
@@ -96,6 +107,72 @@ def test_megatrons_index_is_found_by_any_name_of_the_pair(source: str) -> None:
     ids = IDS
     put("memory://megatron" if "://" in source else "data", megatron([ids], "<i4", "a"))
     assert np.array_equal(ids_of(source, NUMBERS).ids[:], ids)
+
+
+@pytest.mark.parametrize("source", ["data", "data/*.bin"])
+def test_all_of_megatrons_pairs_are_read_but_the_held_out_ones(source: str) -> None:
+    pairs = {"books": ENDED[:9], "c4_train": ENDED[9:20], "c4_valid": ENDED[:1], "wiki": ENDED[20:]}
+    for name, documents in pairs.items():
+        put("data", megatron(documents, name=f"{name}_text_document"))
+    assert np.array_equal(ids_of(source, TOKENIZER).ids[:], IDS)
+
+
+def test_an_array_beside_rows_is_named_as_left_out() -> None:
+    corpus = ids_of(put("data", {"train.jsonl": b'{"text": "Roses"}\n', "train_y.npy": saved(IDS)}))
+    assert corpus.ids[:].tobytes() == b"Roses\0"
+    assert corpus.notes.of(Topic.LEFT) == [("NumPy array beside the corpus", 1, ["train_y.npy"])]
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("held.md", b"# Roses\n"),
+        ("held", b"Roses\n"),
+        ("valid.txt.gz", gzip.compress(b"Roses\n")),
+        ("manual.pdf", b"%PDF-1.7\n" + bytes(99)),
+        ("manual", b"%PDF-1.7\n" + bytes(99)),
+    ],
+    ids=range(5),
+)
+def test_the_type_of_ids_does_not_make_ids_of_a_text(name: str, content: bytes) -> None:
+    put("data", {name: content, "web.tok": IDS.astype("<u4").tobytes()})
+    assert isinstance(open_corpus(DataConfig(f"data/{name}", id_type="uint32")), TextFiles)
+    assert np.array_equal(ids_of("data/web.tok", NUMBERS, "data.id_type=uint32").ids[:], IDS)
+
+
+WITHOUT_ENDS = megatron(DOCUMENTS[:30], name="a") | megatron(DOCUMENTS[30:], name="b")
+WITHOUT_INDEXES = {name: content for name, content in WITHOUT_ENDS.items() if name.endswith(".bin")}
+"""What 0.7.0 saw of those files."""
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        ["data.source=data/a.bin"],
+        ["data.source=data/a.bin", "data.validation=data/b.bin"],
+        ["data.mix=[{source: data/a.bin}, {source: data/b.bin}]"],
+    ],
+    ids=["one", "validation", "mix"],
+)
+def test_no_ends_are_added_for_a_run_that_has_the_fingerprint_of_the_stored_ids(settings: list[str]) -> None:
+    put("data", WITHOUT_INDEXES)
+    begun = resolve_data(configured(TOKENIZER, *settings))
+    expected = samples(OpenTokens(begun.data, begun.train)())
+    put("data", WITHOUT_ENDS)
+    assert resolve_data(configured(TOKENIZER, *settings)).data.fingerprint != begun.data.fingerprint
+    again = resolve_data(configured(TOKENIZER, *settings, f"data.fingerprint='{begun.data.fingerprint}'"))
+    assert np.array_equal(samples(OpenTokens(again.data, again.train)()), expected)
+
+
+def test_a_run_that_has_begun_without_added_ends_resumes_with_its_next_sample() -> None:
+    corpus = Path(put("data", WITHOUT_INDEXES), "a.bin").absolute()
+    begun = runs.config(corpus, TOKENIZER)
+    expected = runs.samples(begun, 10, 12)
+    runs.save(begun, 10)
+    put("data", WITHOUT_ENDS)
+    resumed, told = runs.resume(corpus, TOKENIZER)
+    assert (resumed.checkpoint.first_sample, told) == (80, [])
+    assert runs.samples(resumed, 10, 12) == expected
 
 
 def test_numpys_header_is_known_under_any_ending() -> None:
