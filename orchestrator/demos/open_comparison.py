@@ -18,7 +18,7 @@ MAX_LOSS_ROWS = 5
 CAVEAT = (
     "The control is one PyTorch process with the same model size, samples and optimizer, but without subspace, codec "
     "and local steps. Its loss is measured. Its bytes are calculated: they are what the same machines would send in "
-    "32 bits, with an average in every step. So short a run of so small a model does not predict a large one."
+    "32 bits, with an average in every step. A short run of a small model does not predict a large one."
 )
 
 

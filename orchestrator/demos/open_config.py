@@ -15,7 +15,7 @@ from sharding.config import DENSE, AveragingConfig
 CONFIG = RUN_CONFIGS / "open_small.yaml"
 SETTINGS = (
     "layout.replicas=1",  # strangers are the further replicas
-    "train.steps=160",
+    "train.steps=128",
     "local.device=cpu",
     "emulate.allow=true",
     "emulate.tokens_per_s=1000",  # on a fast machine, the run would be over before the user has joined

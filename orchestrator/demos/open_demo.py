@@ -71,6 +71,8 @@ def run_open_demo(config: RunConfig, minutes: float, console: Console) -> int:
 def progress_line(run: Summary) -> str:
     """Return one line with what the public page says."""
     parts = [f"step {run.step}/{run.total_steps}", f"loss {loss(run.newest_loss)}"]
+    if run.state in ("finished", "stopped"):
+        return " | ".join([*parts, run.state])
     for number, stage in enumerate(run.stages):
         guests = "" if stage.reserved else f" + {stage.contributors} from outside"
         parts.append(f"stage {number}: {stage.founders} of the lab{guests}")
@@ -91,7 +93,7 @@ def visitor_line(join: str, scratch: Path) -> str:
     """Return the user's line for a second terminal. With its variables, the user's own state stays as it is."""
     home = shlex.quote(str(scratch / VISITOR))
     tessera = os.environ.get(COMMAND_VARIABLE, "tessera")
-    return f"env {STATE}={home} TMPDIR={home} {tessera} join {join} --name You"
+    return f"env {STATE}={home} TMPDIR={home} {tessera} join {join} --name Visitor"
 
 
 class _Demo:
@@ -123,14 +125,17 @@ class _Demo:
         strangers = [self._start_stranger(name, line) for name in STRANGERS]
         control = self._start_control()
         self._invite_user(line)
-        if not self._has_happened(lambda: job.exit_code is not None, began + limit_s - ENDING_S - time.monotonic()):
+        left_s = began + limit_s - ENDING_S - time.monotonic()
+        is_in_time = self._has_happened(lambda: job.exit_code is not None, left_s)
+        if not is_in_time:
             self._say("This machine is too slow for all steps, so the run stops here. --minutes gives it more time.")
             self._watched["`tessera stop`"] = self._lab.start("stop", [*TESSERA, "stop", self._config.run_id])
         for name in STRANGERS:
             del self._watched[name]  # those of a stopped run wait for its return
         self._wait(lambda: job.exit_code is not None, "the end of the lab's job")
         self._wait(lambda: control.exit_code is not None, "the control")
-        self._has_happened(lambda: all(stranger.exit_code is not None for stranger in strangers), GOODBYE_S)
+        if is_in_time:
+            self._has_happened(lambda: all(stranger.exit_code is not None for stranger in strangers), GOODBYE_S)
         self._show_result(time.monotonic() - began)
 
     def _start_lab(self) -> Command:
