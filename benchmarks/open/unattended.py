@@ -36,7 +36,7 @@ from orchestrator.public_page.summary import Summary
 from orchestrator.run.local.ray_privacy import private_environment
 
 STEP_S = 4.0
-INTERVAL = 32
+INTERVAL = 24
 """The steps between two checkpoints. As in a real run, they are further apart than an outage lasts."""
 LEAD = 4
 """An outage of the bucket begins this many steps before a checkpoint."""
@@ -58,7 +58,7 @@ SETTINGS = (
     "train.seq_len=32",
     "train.validate_every=0",
     "averaging.interval=4",
-    "limits.compute_share=0.15",
+    "limits.compute_share=0.25",
     f"checkpoint.interval={INTERVAL}",
     "checkpoint.keep_last=100",
     "checkpoint.url=s3://lab/model",
@@ -227,14 +227,17 @@ class Unattended(Story):
     def await_checkpoints(self) -> None:
         """Wait until all checkpoints that were due are written, or the next one is nearly due."""
         limit = self.step // INTERVAL * INTERVAL + INTERVAL - LEAD
-        self.wait(lambda: set(self.missed_checkpoints()) <= {self.step} or self.step >= limit, "the checkpoints")
+        self.wait(lambda: not self.missed_checkpoints() or self.step >= limit, "the checkpoints")
 
-    def missed_checkpoints(self) -> list[int]:
-        """Return the steps at which a checkpoint was due, and of which the bucket has none."""
+    def missed_checkpoints(self, *, has_stopped: bool = False) -> list[int]:
+        """Return the steps at which a checkpoint was due, and of which the bucket has none. A stop makes one due."""
         pages = self.visitor.client.get_paginator("list_objects_v2").paginate(Bucket="lab", Prefix="model/")
         names = " ".join(entry["Key"] for page in pages for entry in page.get("Contents", ()))
         saved = {int(commit) for commit in re.findall(r"t\d+-c(\d+)/manifest", names)}
-        return [step for step in (*range(INTERVAL, self.step, INTERVAL), self.step) if step not in saved]
+        due = set(range(INTERVAL, self.step + 1, INTERVAL))
+        if has_stopped:
+            due.add(int(self.owner.steps(RUN)[-1]["commit"]))
+        return sorted(due - saved)
 
 
 def play(folder: Path) -> dict[str, float]:
@@ -275,8 +278,7 @@ def play(folder: Path) -> dict[str, float]:
         return {
             "commands_repeated_by_contributors": ada.commands - 1 + has_given_up,
             "steps_lost_by_driver": steps_lost,
-            "checkpoints_missed": len(story.missed_checkpoints()),
-            "checkpoints_due": story.step // INTERVAL + 1,
+            "checkpoints_missed": len(story.missed_checkpoints(has_stopped=True)),
             "page_wrong_s": visitor.longest_wrong_s,
             "stopped_job_exit_code": job_code,
         }
