@@ -36,7 +36,7 @@ MODULES = (
 )
 DESCRIPTION = "Train a language model across machines with ordinary network connections. No machine holds all of it."
 EPILOG = """examples:
-  tessera quickstart                                 see it work, in about a minute
+  tessera quickstart                                 see it work
   tessera init                                       write configs into my-runs/
   tessera host --config my-runs/club.yaml            fine-tune with friends
   tessera simulate --config my-runs/quickstart.yaml  try it on this machine

@@ -48,7 +48,7 @@ def processes_in(folder: Path) -> set[psutil.Process]:
 
     The environment of a descendant may be unreadable, since Ray writes the titles of processes over it.
     """
-    found = set()
+    found: set[psutil.Process] = set()
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):  # it has ended, or belongs to another user
             if process not in found and Path(process.environ().get(STATE, "")).is_relative_to(folder):

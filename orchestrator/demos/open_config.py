@@ -27,9 +27,12 @@ SETTINGS = (
     "public.data=The source code of Python's standard library",
 )
 """What differs from the shipped config. Model, codec, averaging, optimizer, checks and sealing stay as they are."""
-_OWN_SETTINGS = ("public.listen", "public.doors", "public.page", "public.url", "ray.address", "faults", "churn")
-_OWN_SETTINGS += ("mesh.listen", "mesh.advertise", "mesh.invitation_dir", "mesh.profile")
-_OWN_SETTINGS += ("checkpoint.url", "checkpoint.resume")
+_OWN_SETTINGS = (
+    *("public.listen", "public.doors", "public.page", "public.url", "ray.address", "faults", "churn"),
+    *("mesh.listen", "mesh.advertise", "mesh.invitation_dir", "mesh.profile"),
+    *("checkpoint.url", "checkpoint.resume"),
+)
+"""The demo chooses these, so that it stays on this machine and leaves nothing behind."""
 
 
 def load_open_demo(settings: Sequence[str]) -> RunConfig:
