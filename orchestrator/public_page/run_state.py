@@ -79,6 +79,8 @@ class RunState:
             return PHASES[status.phase], ""
         if now - self._seen_at > SILENT_S:
             return "paused", "the lab's machines do not answer"
+        if status.latest is None and not status.round_losses and _is_building(status):
+            return "starting", ""  # the founders have agreed to begin, and still build the model
         if any(since is not None and now - since >= SETTLE_S for since in (self._waiting_since, self._reported_at)):
             return "paused", _why_paused(status)
         if status.latest is not None and now - self._progress_at > max(SILENT_S, SLOW_ROUNDS * _round_s(status)):
@@ -92,9 +94,18 @@ def _round_s(status: MeshStatus) -> float:
     return record.seconds * (1 if record.round is None else record.round[1] - record.round[0])
 
 
-def _why_paused(status: MeshStatus) -> str:
+def _unserved_stages(status: MeshStatus) -> list[int]:
     served = {member.stage for member in status.participants if member.state in ("active", "draining")}
-    if empty := [stage for stage in range(status.stages) if stage not in served]:
+    return [stage for stage in range(status.stages) if stage not in served]
+
+
+def _is_building(status: MeshStatus) -> bool:
+    building = {member.stage for member in status.participants if member.state == "joining"}
+    return not building.isdisjoint(_unserved_stages(status))
+
+
+def _why_paused(status: MeshStatus) -> str:
+    if empty := _unserved_stages(status):
         return f"stage {empty[0]} has no machine"
     if sum(not vote.lost for vote in status.votes) < status.quorum:
         return "too few founders can be reached"

@@ -339,7 +339,7 @@ class DoorService:
         try:
             addresses = reachable_addresses(replace(status, participants=_founders(status)), {})
         except ConfigError:
-            return Answer(refusal="no founder can be reached")
+            return Answer(refusal="no founder of the run is ready yet")
         key = bytes.fromhex(applicant.machine)
         issued = self._delegate.issue(key, name, status.run_id, TICKET_DAYS, levels=1, group=applicant.account)
         ticket = Ticket(

@@ -75,6 +75,8 @@ def test_a_run_trains_only_while_its_steps_advance():
     assert states(long_round, event=StepPaused(2, 0, "no quorum")) == "paused"
     assert states(long_round, long_round, replace(long_round, commit=18), event=StepPaused(2, 0, "")) == "training"
     assert states(long_round, event=RunStopping("")) == "stopped"
+    building = tuple(replace(member, state="joining") for member in STATUS.participants)
+    assert states(replace(STATUS, latest=None, stages=2, participants=building)) == "starting"
     silent = RunState()
     silent.take_status(0, long_round)
     assert silent.at(40)[0] == "paused"
