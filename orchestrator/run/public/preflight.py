@@ -49,7 +49,7 @@ def door_warnings(doors: Sequence[str]) -> list[str]:
     if private := [door for door in doors if is_private(split_address(door)[0])]:
         return [
             f"Strangers cannot reach the private address {', '.join(private)}. Forward the ports, and start the run "
-            "with the public address in public.doors and mesh.advertise."
+            "with the public address in public.doors and mesh.advertise. Several machines need `tessera invite`."
         ]
     return []
 
