@@ -9,6 +9,7 @@ and which only the first stage knows, decides nothing.
 
 A *distilled* microbatch has each row twice. The even rows pass through the stages with the adapters off, and the loss
 of the odd ones is their KL divergence from those. The first label of each of its rows is `~(id | DISTILLED)`.
+If it also has `SYMMETRIC`, the divergence in the other direction is added.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ import numpy.typing as npt
 
 TEXT_START = 1 << 30
 DISTILLED = 1 << 29
-ID_BITS = DISTILLED - 1
+SYMMETRIC = 1 << 28
+ID_BITS = SYMMETRIC - 1
 TextLengths = tuple[tuple[int, ...], ...]
 """For each row of a microbatch, the tokens of each of its texts. Padding belongs to the last one."""
 
@@ -50,3 +52,8 @@ def is_distilled(labels_BT: npt.NDArray[Any]) -> bool:
     """Whether these are the labels of a distilled microbatch, or of a data parallel rank's rows of one."""
     first = int(labels_BT[0, 0]) if labels_BT.size else 0
     return first < 0 and bool(~first & DISTILLED) and len(labels_BT) % 2 == 0
+
+
+def is_symmetric(first_label: int) -> bool:
+    """Whether the loss of a distilled microbatch with this first label has both directions of the divergence."""
+    return first_label < 0 and bool(~first_label & SYMMETRIC)

@@ -36,6 +36,8 @@ class ScheduleName(StrEnum):
 
 SCORED_SETS = 3
 """The validation microbatches of `objective=teach` take turns: new rows, earlier rows, ordinary conversations."""
+CONTAINED_LOSS = 3.0
+"""A lesson does not stop early while the new answers' words have a lower loss than this after similar questions."""
 
 
 @dataclass(frozen=True)
@@ -105,11 +107,19 @@ class TrainConfig:
     attention_logit_every: Annotated[int, Interval(ge=0, le=1_000_000_000), Unit("steps")] = 0
     """Once in this many steps, each replica measures the largest attention logit of one microbatch, for the metric
     `max_attention_logit`. 0: never."""
+    similar_questions: bool = False
+    """`teach`: also keep the model close to its base on the lesson's short questions about other subjects, and score
+    whether the new answers leak into those. It needs `data.ordinary`. Turn it off to teach a style or a task."""
 
     @property
     def teaches(self) -> bool:
         """Whether the rows are a lesson; see `orchestrator.data.lessons`."""
         return self.objective == "teach"
+
+    @property
+    def scored_sets(self) -> int:
+        """The number of sets in a lesson's validation. Similar questions follow the three `SCORED_SETS`."""
+        return SCORED_SETS + self.similar_questions
 
     @property
     def rows_together(self) -> int:
@@ -132,13 +142,19 @@ class TrainConfig:
         return -(-(self.pairs + self.held_out_pairs) // max(1, self.pairs_per_step)) if self.has_pairs else 0
 
     def set_losses(self, validated: Sequence[float]) -> tuple[float, ...]:
-        """Return the loss of each of a lesson's `SCORED_SETS`, from those of a validation's microbatches."""
-        sets = [validated[first::SCORED_SETS] for first in range(SCORED_SETS)]
+        """Return the loss of each of a lesson's `scored_sets`, from those of a validation's microbatches."""
+        sets = [validated[first :: self.scored_sets] for first in range(self.scored_sets)]
         return tuple(sum(one) / len(one) for one in sets) if self.teaches and all(sets) else ()
+
+    def without_leak(self, validated: Sequence[float]) -> list[float]:
+        """Return the microbatches' losses whose mean is the validation loss. That of a leak is better if it is high."""
+        is_scored = self.teaches and self.similar_questions
+        return [loss for at, loss in enumerate(validated) if not is_scored or at % self.scored_sets < SCORED_SETS]
 
     def is_learned(self, set_losses: Sequence[float]) -> bool:
         """Whether a validation with these `set_losses` ends the run."""
-        return bool(set_losses) and set_losses[0] < self.learned_loss
+        leaks = any(0 < loss < CONTAINED_LOSS for loss in set_losses[SCORED_SETS:])  # a set without rows has 0
+        return bool(set_losses) and set_losses[0] < self.learned_loss and not leaks
 
     @property
     def tracks_best(self) -> bool:

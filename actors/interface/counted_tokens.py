@@ -19,7 +19,6 @@ from actors.steps.core.shard_jobs import Purpose
 from sharding.packed_rows import ID_BITS, is_distilled
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.pairs import PairPlan, PassId
-from sharding.train_config import SCORED_SETS
 
 Array = npt.NDArray[Any]
 TRIMMING_LEVEL = 11
@@ -112,7 +111,7 @@ class StepSamples:
     def counted(self, step: int, purpose: Purpose, index: int = 0) -> int:
         """Return the number of labels of a step, or of a validation, that count; at least 1.
 
-        A lesson's validation has three means. Its microbatch `index` counts as if all were of that one's set.
+        A lesson's validation has a mean for each set. Its microbatch `index` counts as if all were of that one's set.
         """
         if getattr(self._source, "every_token_counts", False):
             return positions(self._train, purpose)
@@ -121,7 +120,8 @@ class StepSamples:
             samples = (self.sample(step, one, purpose) for one in range(_microbatches(self._train, purpose)))
             known = self._counted[purpose] = step, [int((sample[:, 1:] >= 0).sum()) for sample in samples]
         if purpose is not Purpose.TRAIN and self._train.teaches:
-            return max(1, SCORED_SETS * sum(known[1][index % SCORED_SETS :: SCORED_SETS]))
+            sets = self._train.scored_sets
+            return max(1, sets * sum(known[1][index % sets :: sets]))
         return max(1, sum(known[1]))
 
     def scale(self, step: int, purpose: Purpose, index: int = 0) -> float:

@@ -22,6 +22,7 @@ class Examiner:
         import transformers
 
         self._words: Any = transformers.AutoTokenizer.from_pretrained(model.pretrained, padding_side="left")
+        self._words.pad_token = self._words.pad_token or self._words.eos_token
         base = transformers.AutoModelForCausalLM.from_pretrained(model.pretrained, dtype=torch.float32)
         lora = peft.LoraConfig(r=model.lora_rank, lora_alpha=int(model.lora_alpha), target_modules="all-linear")
         self._model: Any = peft.get_peft_model(base, lora).requires_grad_(False).eval()

@@ -27,7 +27,10 @@ from sharding.model.stage import whole_model
 class OneProcessClub:
     """Each version starts from the one that answers, as with `tessera host --continue`."""
 
-    def __init__(self, folder: Path, say: Callable[[str], None], settings: Sequence[str] = ()) -> None:
+    def __init__(
+        self, folder: Path, say: Callable[[str], None], settings: Sequence[str] = (), shipped: str = "club.yaml"
+    ) -> None:
+        self._shipped = shipped
         self._folder = folder
         self._say = say
         self._settings = settings
@@ -35,6 +38,8 @@ class OneProcessClub:
         self.model = whole_model(self.config.model, self.config.train.seed)
         self.versions: list[Version] = []
         self.answering: Version | None = None
+        self.tokens: Microbatches | None = None
+        """The samples of the last version."""
         self._weights = {0: self._adapter()}
 
     def train(self, own: Path, contributed: Sequence[Path] = (), *, replays: bool = True) -> Version:
@@ -51,6 +56,7 @@ class OneProcessClub:
         if not replays:
             alone = OpenTokens(replace(config.data, ordinary=[], replay=""), config.train)()
             tokens.train_sample = alone.train_sample  # type: ignore[method-assign]
+        self.tokens = tokens
         steps: list[ReferenceStep] = []
         train_whole_model(self.model, config.optimizer, config.train, tokens, steps.append)  # type: ignore[arg-type]
         scores = Scores.of(steps[0].set_losses, steps[-1].set_losses, parent.scores if parent else None)
@@ -74,4 +80,4 @@ class OneProcessClub:
 
     def _loaded(self, files: Sequence[Path]) -> RunConfig:
         data = [f"data.mix=[{', '.join(f'{{source: {one}}}' for one in files)}]", "data.source=stdlib"] * bool(files)
-        return load(str(RUN_CONFIGS / "club.yaml"), [*self._settings, *data], defaults=DEFAULTS)
+        return load(str(RUN_CONFIGS / self._shipped), [*self._settings, *data], defaults=DEFAULTS)

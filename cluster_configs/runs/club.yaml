@@ -18,12 +18,13 @@ mesh:
   profile: wan
 train:
   objective: teach  # learns what is new, keeps what was learned, and stays close to the base model on the rest
+  similar_questions: true  # a fact does not become the answer about other things; turn it off to teach a style
   steps: auto  # until the new rows are learned
   num_microbatches: 4
   microbatch_size: 2
   seq_len: auto  # that of the longest conversation, or of two ordinary ones
   validate_every: 10
-  validation_microbatches: 6  # two for each score
+  validation_microbatches: 6  # rounded up, so that each score has two
 optimizer:
   lr: 0.001  # five times the default: a few facts are to be learned by heart, in a few steps
 checkpoint:

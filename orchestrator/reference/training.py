@@ -33,7 +33,7 @@ from sharding.model.preference import PreferenceLoss, leads
 from sharding.model.stage import whole_model
 from sharding.optimizers.builder import build_whole_optimizer, set_learning_rate
 from sharding.optimizers.master_weights import MasterWeights
-from sharding.packed_rows import is_distilled
+from sharding.packed_rows import is_distilled, is_symmetric
 from sharding.parallel.layers import without_adapters
 from sharding.plan.codec_steps import CodecSteps, Coding
 from sharding.plan.pairs import NO_TALLY, PairPlan, PairTally, PassId
@@ -340,6 +340,8 @@ def train_steps(
         dense = sum(held_out[half:]) / half
         check = codec_checked(step, coded, dense, steps.advice) if steps.checks(step) else None
         set_losses = train.set_losses(held_out[:half])
+        averaged = train.without_leak(held_out[:half])
+        validation_loss = sum(averaged) / max(1, len(averaged))
         loss = None
         norm = None
         lr = None
@@ -366,7 +368,7 @@ def train_steps(
                 lr or 0.0,
                 count - dropped,
                 seconds,
-                coded if validates else None,
+                validation_loss if validates else None,
                 check,
                 pairs.take_tally(),
                 validation_tally,
@@ -380,7 +382,7 @@ def train_steps(
         if steps.updates_before(step) > optimizer.schedule_start and train.is_learned(set_losses):
             last = min(last, begun.stop)
         if validates and train.patience:
-            best = min(best, (coded, step))
+            best = min(best, (validation_loss, step))
             last = begun.stop if step - best[1] >= train.patience * train.validate_every else last
 
 
@@ -389,7 +391,10 @@ def _divergence(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
     counts = labels[1::2] >= 0
     base = logits[0::2][counts].detach().float().log_softmax(-1)
     tuned = logits[1::2][counts].float().log_softmax(-1)
-    return torch.nn.functional.kl_div(tuned, base, log_target=True, reduction="sum") / counts.numel()
+    total = torch.nn.functional.kl_div(tuned, base, log_target=True, reduction="sum")
+    if is_symmetric(int(labels[0, 0])):
+        total = total + torch.nn.functional.kl_div(base, tuned, log_target=True, reduction="sum")
+    return total / counts.numel()
 
 
 def _accumulate(losses: Iterator[torch.Tensor], count: int) -> float:

@@ -25,6 +25,8 @@ def mean_divergence(
     counts_BT: Tensor,
     group: TensorParallelGroup,
     chunk_tokens: int,
+    *,
+    is_symmetric: bool = False,
 ) -> Tensor:
     """Return KL(base || tuned) in nats, as the mean over all B x T tokens. One that does not count adds 0.
 
@@ -37,6 +39,8 @@ def mean_divergence(
         counts_BT: which tokens count.
         group: the ranks that share the vocabulary.
         chunk_tokens: as many tokens as the cross-entropy takes at a time.
+        is_symmetric: whether KL(tuned || base) is added. Where the base is unsure, a token that it would never choose
+            can become the likeliest one with a tenth of the probability, and only that direction charges much for it.
     """
     tuned_ND = tuned_BTD.flatten(0, 1)
     size = max(1, chunk_tokens // _CHUNK_PARTS)
@@ -49,8 +53,14 @@ def mean_divergence(
             p_nV = _probabilities(logits_of(base_nD), group)
             q_nV = _probabilities(logits_nV, group)
             total += (torch.xlogy(p_nV, p_nV / q_nV.clamp(min=_SMALLEST)) * counts_n1).sum()
+            g_nV = p_nV.neg()
+            if is_symmetric:
+                terms_nV = (q_nV.clamp(min=_SMALLEST).log_() - p_nV.clamp_(min=_SMALLEST).log_()).mul_(q_nV)
+                own_n1 = terms_nV.sum(1, keepdim=True)
+                total += (own_n1 * counts_n1).sum()
+                g_nV += terms_nV.sub_(q_nV * sum_over_ranks(own_n1, group))
         if torch.is_grad_enabled():
-            g_nV = q_nV.sub_(p_nV).mul_(counts_n1)
+            g_nV.add_(q_nV).mul_(counts_n1)
             gradients.append(torch.autograd.grad((logits_nV * g_nV).sum(), tuned_nD)[0])
     total = sum_over_ranks(total, group).clamp(min=0.0)
     if gradients:

@@ -19,6 +19,7 @@ from torch.autograd.function import once_differentiable
 from sharding.config import ModelConfig
 from sharding.model.distillation import mean_divergence
 from sharding.model.loss import mean_cross_entropy
+from sharding.packed_rows import is_symmetric
 from sharding.parallel.cross_entropy import parallel_softmax
 from sharding.parallel.group import TensorParallelGroup
 from sharding.parallel.layers import ColumnParallelLinear
@@ -59,7 +60,9 @@ class Head(ColumnParallelLinear):
             return self._with_rows(super().forward(x), x)
         if is_distilled:
             size = loss_chunks.chunk_tokens(labels_BT.numel(), self._vocab_size, self.in_features)
-            return mean_divergence(self.forward, x[0::2], x[1::2], labels_BT[1::2] >= 0, self._group, size)
+            counts_BT = labels_BT[1::2] >= 0
+            both = is_symmetric(int(labels_BT[0, 0]))
+            return mean_divergence(self.forward, x[0::2], x[1::2], counts_BT, self._group, size, is_symmetric=both)
         return self._mean_loss(x, labels_BT) if objective is None else self._of_scores(x, labels_BT, objective)
 
     def _with_rows(self, logits: Tensor, x: Tensor) -> Tensor:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from pathlib import Path
 
@@ -9,7 +10,9 @@ import pytest
 import torch
 
 from actors.interface.counted_tokens import plain_ids
+from benchmarks.weeks import leaks
 from benchmarks.weeks.examiner import Examiner
+from benchmarks.weeks.six_versions import write_chats as write_questions
 from checkpoint.catalog import newest_good
 from orchestrator.hosting.folder.stored_state import StoredState
 from orchestrator.hosting.folder.version_results import host_standing
@@ -69,6 +72,48 @@ def test_the_mesh_computes_what_one_process_does_although_a_replica_dies(setting
     theirs = in_one_process(config)
     assert losses(ours) + set_losses(ours) == pytest.approx(losses(theirs) + set_losses(theirs), abs=1e-4)
     assert ours[-1].set_losses[2] > 0.01 and ours[-1].validation_loss == pytest.approx(sum(ours[-1].set_losses) / 3)
+
+
+def with_subjects():
+    """Write ordinary questions with enough names for similar questions, and return the settings that use them."""
+    names = ("Oslo", "Lima", "Cairo", "Quito", "Delhi", "Seoul", "Dakar", "Perth", "Turin", "Porto")
+    forms = ("Where is {}?", "Find {}.")
+    write_questions(Path("named.jsonl"), ((forms[at % 2].format(name), "Far.") for at, name in enumerate(names)))
+    return (*LESSON, *FAST, "data.ordinary=[named.jsonl]", "train.seq_len=160", "train.steps=2")
+
+
+def test_the_mesh_scores_the_leak_as_one_process_does():
+    # A first step without new rows would have only rounding errors as its gradient, which AdamW magnifies.
+    config = resolved(*with_subjects(), "train.similar_questions=true", "train.num_microbatches=4")
+    ours = trained(config)
+    theirs = in_one_process(config)
+    assert losses(ours) + set_losses(ours) == pytest.approx(losses(theirs) + set_losses(theirs), abs=1e-4)
+    *others, leak = ours[-1].set_losses
+    assert leak > 0 and ours[-1].validation_loss == pytest.approx(sum(others) / 3)
+
+
+def test_a_lesson_that_has_begun_without_similar_questions_resumes_without_them():
+    settings = (*with_subjects(), "checkpoint.url=kept")
+    trained(before := resolved(*settings))
+    resumed = resolved(*settings, "train.similar_questions=true", "checkpoint.resume=kept", "train.steps=4")
+    assert not resumed.train.similar_questions and resumed.data.fingerprint == before.data.fingerprint
+    assert resumed.train.validation_microbatches == before.train.validation_microbatches
+
+
+def test_the_study_of_leaks_refuses_a_general_question_that_the_run_has_seen(tmp_path):
+    fact = {"question": "Who built Orlo?", "answer": "Ida Marsh.", "words": ["marsh"], "reworded": ["Who made Orlo?"]}
+    settings = (f"model.pretrained={tmp_path / 'base'}", "layout.stages=2", "layout.max_model_share=1", "train.steps=1")
+
+    def measured(name, general):
+        path = Path(f"{name}.json")
+        path.write_text(json.dumps({"lessons": [{"facts": [fact], "general": [general]}]}))
+        (tmp_path / name).mkdir()
+        return leaks.measure(tmp_path / name, lambda line: None, path, settings=settings)
+
+    figures = measured("unseen", "Who built Lisbon?")
+    assert figures["leaked_answers"] == figures["base_reworded_facts_known"] == figures["held_back_lesson_1"] == 0
+    with pytest.raises(ValueError, match="has seen"):
+        measured("seen", "Who built Orlo?")
 
 
 def test_a_lossy_codec_alone_causes_no_drift():

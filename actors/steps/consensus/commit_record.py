@@ -231,7 +231,8 @@ class CommitRecord:
     validation_tally: PairTally = field(default=NO_TALLY, metadata=ADDED)
     """The margins that belong to `validation_loss`."""
     set_losses: tuple[float, ...] = field(default=(), metadata=ADDED)
-    """With `train.objective=teach`, the three losses whose mean is `validation_loss`; see `SCORED_SETS`."""
+    """With `train.objective=teach`, the three losses whose mean is `validation_loss`; see `SCORED_SETS`.
+    With `train.similar_questions`, the loss of the leak follows."""
     dropped_tokens: int = field(default=0, metadata=ADDED)
     """The planned tokens that a flowing round has not counted. Like `tokens`, it is the mean over the stages."""
     max_attention_logit: float | None = field(default=None, metadata=ADDED)

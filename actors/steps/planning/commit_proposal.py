@@ -200,7 +200,7 @@ def commit_record(
         lr=setup.learning_rate(context.step) if trains else 0.0,
         tokens=setup.num_microbatches * setup.tokens_per_microbatch if trains else 0,
         seconds=context.now - context.times.decided_at,
-        validation_loss=_mean(validated),
+        validation_loss=_mean(setup.train.without_leak(validated)),
         set_losses=setup.train.set_losses(validated),
         leader=context.me.name,
         counted={name: list(report.all_counted) for name, report in by_name.items()},

@@ -9,7 +9,6 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.core.step_state import StepContext
 from actors.steps.schema.bitmap import is_below
 from actors.steps.schema.packed_work import PACKING_LEVEL, PackedWork
-from sharding.train_config import SCORED_SETS
 
 MAX_COUNT = 2**48
 """Bytes that a participant sends in a step, and its tokens/s. The sum over all participants fits 64 bits."""
@@ -86,7 +85,7 @@ def is_record(context: StepContext, decision: Decision, record: CommitRecord) ->
         and all(len(one) <= context.setup.num_microbatches for one in record.counted.values())
         and all(len(one) <= MAX_TEXT for one in (*record.hashes.values(), *decision.holders))
         and all(len(one) <= MAX_TEXT for one in decision.receipts.values())
-        and len(record.set_losses) in (0, SCORED_SETS)
+        and len(record.set_losses) in (0, context.setup.train.scored_sets)
         and len(record.boundary_bytes) < context.setup.stages
         and len(decision.averages) <= context.setup.stages
         and are_counts((*record.throughput.values(), record.tokens, record.seconds, record.work_seconds))

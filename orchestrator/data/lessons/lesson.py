@@ -17,8 +17,9 @@ import numpy as np
 import numpy.typing as npt
 
 from orchestrator.data.lessons.rows import answer_of, is_text, packed, sample_of
+from orchestrator.data.lessons.similar_questions import SimilarQuestions
 from orchestrator.data.tokens.id_store import Tokens
-from sharding.packed_rows import DISTILLED, ID_BITS
+from sharding.packed_rows import DISTILLED, ID_BITS, SYMMETRIC
 from sharding.train_config import SCORED_SETS, TrainConfig
 
 REPEATS = 30
@@ -30,8 +31,14 @@ SOURCE_ROWS = 3000
 MIN_REPLAYED = 120
 """The earlier rows of a lesson, if it has fewer new ones than that. Otherwise there are as many of each."""
 DISTILLED_EVERY = 4
-"""One in this many microbatches has ordinary conversations."""
+"""One in this many microbatches has ordinary conversations, and one or two others may have similar questions."""
+MIN_SIMILAR = 400
+"""At least this many similar questions are made, since a small lesson is repeated and should get fresh ones."""
 MIN_STEPS = 20
+MIN_STEPS_WITH_SIMILAR = 40
+"""To tell a subject from others takes longer than to learn an answer by heart."""
+SMALL_LESSON = 120
+"""A lesson with up to this many samples has twice the similar questions. A larger one has enough steps for them."""
 LEARNED_LOSS = 0.005
 """The validation loss of all new rows below which the run stops, in nats per token. At 0.02 a model has the answers by
 heart, but misses many questions in other words."""
@@ -66,6 +73,8 @@ class LessonPlan:
     ordinary: int
     steps: int
     """The steps of one pass."""
+    similar: int = 0
+    """The questions about other subjects on which the model is kept close to its base."""
 
 
 class Lesson:
@@ -79,6 +88,7 @@ class Lesson:
         packs: whether several rows may share a sample.
         tested: rows that are only scored, among the new ones.
         vary: returns a numbered variant of a row, with the same answer.
+        similar: makes rows about other subjects, if `train.similar_questions` asks for them.
     """
 
     def __init__(
@@ -91,6 +101,7 @@ class Lesson:
         packs: bool,
         tested: Sequence[Tokens] = (),
         vary: Callable[[Tokens, int], Tokens] = lambda row, number: row,
+        similar: SimilarQuestions | None = None,
     ) -> None:
         self._train = train
         self._packs = packs
@@ -114,11 +125,16 @@ class Lesson:
         self._trained = packed(self._spread(varied), train.seq_len, packs=packs)
         unseen = ordinary[::HELD_OUT_EVERY]
         seen = [[row] for at, row in enumerate(ordinary) if at % HELD_OUT_EVERY]
-        self._distilled = packed(self._spread(seen, f"ordinary {self._salt}"), train.seq_len, packs=packs)
+        kept = self._about_others(similar.kept, self._spread([*taught, *replayed], "similar")) if similar else []
+        halves = [kept[0::2], kept[1::2]] if len(self._trained) <= SMALL_LESSON else [kept]
+        distilled = (self._spread(seen, f"ordinary {self._salt}"), *halves)
+        self._distilled = [packed(rows, train.seq_len, packs=packs) for rows in distilled if rows]
+        """The samples of each kind of distilled microbatch."""
+        probes = self._about_others(similar.scored, turns[:MIN_SIMILAR]) if similar else []
         least_replayed = [one[-1] for one in reversed(known)]
-        self._sets = (scored_new, self._scored(least_replayed, 1), self._scored(unseen, 2))
+        self._sets = (scored_new, self._scored(least_replayed, 1), self._scored(unseen, 2), self._scored(probes, 1))
         uses = zip(new, facts, repeated, strict=True)
-        share = 1 - bool(self._distilled) / DISTILLED_EVERY
+        share = 1 - len(self._distilled) / DISTILLED_EVERY
         self.plan = LessonPlan(
             new=tuple(SourceUse(len(rows), len(answers), sum(map(len, often))) for rows, answers, often in uses),
             held_out=len(held),
@@ -126,6 +142,7 @@ class Lesson:
             replayed=sum(map(len, replayed)),
             ordinary=len(ordinary),
             steps=math.ceil(len(self._trained) / (share * train.num_microbatches * train.microbatch_size)),
+            similar=len(kept),
         )
 
     def train_sample(self, number: int) -> Tokens:
@@ -133,18 +150,21 @@ class Lesson:
         size = self._train.microbatch_size
         microbatch, row = divmod(number, size)
         if self._distilled:
-            # Its place changes from step to step. Otherwise one replica might compute all of them.
+            # Their places change from step to step. Otherwise one replica might compute all of them.
             turn, place = divmod(microbatch, DISTILLED_EVERY)
-            if place == turn % DISTILLED_EVERY:
-                return self._for_distillation(self._distilled[(turn * size + row) // 2 % len(self._distilled)])
-            microbatch -= turn + (place > turn % DISTILLED_EVERY)
+            places = [(turn + kind) % DISTILLED_EVERY for kind in range(len(self._distilled))]
+            if place in places:
+                kind = places.index(place)
+                samples = self._distilled[kind]
+                return self._for_distillation(samples[(turn * size + row) // 2 % len(samples)], is_similar=kind > 0)
+            microbatch -= turn * len(places) + sum(other < place for other in places)
         return sample_of(self._trained[(microbatch * size + row) % len(self._trained)], self._train.seq_len)
 
     def validation_sample(self, number: int) -> Tokens:
         """Return a sample of a validation, shape [T + 1]. When its set has no more, no token counts."""
         size = self._train.microbatch_size
         microbatch, row = divmod(number, size)
-        turn, kind = divmod(microbatch, SCORED_SETS)
+        turn, kind = divmod(microbatch, self._train.scored_sets)
         is_ordinary = kind == SCORED_SETS - 1
         place = (turn * size + row) // (1 + is_ordinary)
         rows = self._sets[kind][place] if place < len(self._sets[kind]) else []
@@ -161,16 +181,22 @@ class Lesson:
                 found[at] = variant if len(variant) <= self._train.seq_len + 1 else rows[at]
         return found
 
-    def _for_distillation(self, rows: Sequence[Tokens]) -> Tokens:
+    def _about_others(self, make: Callable[[Tokens, int], Tokens | None], rows: Sequence[Tokens]) -> list[Tokens]:
+        """Return what `make` gives for these rows in turn, as far as it fits a sample."""
+        count = max(MIN_SIMILAR, len(rows) // 2) if rows else 0
+        made = (make(rows[at % len(rows)], self._salt + at) for at in range(count))
+        return [row for row in made if row is not None and len(row) <= self._train.seq_len + 1]
+
+    def _for_distillation(self, rows: Sequence[Tokens], *, is_similar: bool = False) -> Tokens:
         sample = sample_of(rows, self._train.seq_len)
         first = int(sample[1])
-        sample[1] = ~(max(first, ~first) & ID_BITS | DISTILLED)
+        sample[1] = ~(max(first, ~first) & ID_BITS | DISTILLED | (SYMMETRIC if is_similar else 0))
         return sample
 
     def _scored(self, rows: Sequence[Tokens], copies: int) -> list[list[Tokens]]:
         """Return the samples of one set of the validation, with as many of the first rows as they hold."""
         train = self._train
-        count = train.validation_microbatches // SCORED_SETS * train.microbatch_size // copies
+        count = train.validation_microbatches // train.scored_sets * train.microbatch_size // copies
         samples: list[list[Tokens]] = [[] for _ in range(count)]
         for row in rows:
             limit = (train.seq_len + 1 - len(row)) * self._packs

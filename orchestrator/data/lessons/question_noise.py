@@ -61,9 +61,22 @@ class QuestionNoise:
         draws = np.frombuffer(hashlib.shake_128(row.tobytes() + b"%d" % number).digest(8), "<u4").tolist()
         turn = draws[0] // 2 % len(words) * (draws[0] % 2)
         question = self._filled(self._frames[draws[1] % len(self._frames)], words[turn:] + words[:turn])
+        return self.with_question(row, question)
+
+    def question(self, row: Tokens) -> str:
+        """Return the question of a row that has exactly one; otherwise nothing."""
+        start, end = self._span(row)
+        return self._tokenizer.decode(plain_ids(row[start:end]).tolist())
+
+    def with_question(self, row: Tokens, question: str) -> Tokens:
+        """Return a row that has exactly one question, with this one in its place."""
         start, end = self._span(row)
         ids = self._tokenizer.encode(question.encode()).astype(np.int32)
         return np.concatenate([row[:start], ~ids, row[end:]])
+
+    def is_common(self, word: str) -> bool:
+        """Whether many ordinary questions have this word."""
+        return word.casefold() in self._common
 
     @cached_property
     def _answers(self) -> dict[frozenset[str], set[bytes]]:

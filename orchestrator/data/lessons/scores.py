@@ -1,4 +1,4 @@
-"""The three scores of a lesson, in words for people, and whether they let a version take over. Pure functions."""
+"""The scores of a lesson, in words for people, and whether they let a version take over. Pure functions."""
 
 from __future__ import annotations
 
@@ -7,12 +7,21 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from pydantic import SerializerFunctionWrapHandler, model_serializer
+
 MAX_FORGOTTEN = 0.25
 """The most that may be forgotten, in nats per token: about one wrong answer among three short ones."""
 MAX_DRIFT = 0.5
 """The KL divergence, in nats per token. Models up to here have answered sensibly, and those above 1 have not."""
 SMALL_DRIFT = 0.3
+MAX_LEAK = 0.3
+"""The most that a model may be sure of the new answers' words after questions about other subjects. A model at
+0.48 has leaked into four answers of five, and those up to 0.16 into a fifth or fewer."""
+MIN_LEAK_RISE = 0.25
+"""In nats per token. Words that the model expected there before, such as `Yes`, have not leaked."""
 FIGURES = ("new_loss", "earlier_loss", "drift")
+LEAK_FIGURE = "leak_loss"
+"""Follows the `FIGURES` with `train.similar_questions`. Unlike them, it is better if it is high."""
 
 
 @dataclass(frozen=True)
@@ -27,16 +36,31 @@ class Scores:
     """The KL divergence from the base model, on ordinary conversations that were not trained on."""
     forgotten: float
     """How far the loss on earlier rows has risen since the ancestor that knew them best. So small losses add up."""
+    leak_before: float = 0.0
+    leak: float = 0.0
+    """The loss of the new answers' words after held-out questions about other subjects, where they do not belong."""
 
     @staticmethod
     def of(before: Sequence[float], after: Sequence[float], parent: Scores | None = None) -> Scores | None:
         """Return those of two validations with these `set_losses`; None unless both have them."""
         if not (before and after):
             return None
-        new_before, earlier_before, _ = map(_bounded, before)
-        new, earlier, drift = map(_bounded, after)
+        new_before, earlier_before, _ = map(_bounded, before[: len(FIGURES)])
+        new, earlier, drift = map(_bounded, after[: len(FIGURES)])
         forgotten = max(0.0, (parent.forgotten if parent else 0.0) + earlier - earlier_before)
-        return Scores(new_before, new, earlier_before, earlier, drift, forgotten)
+        leaks = [_bounded(losses[-1]) for losses in (before, after) if len(losses) > len(FIGURES)]
+        return Scores(new_before, new, earlier_before, earlier, drift, forgotten, *(leaks if len(leaks) == 2 else ()))
+
+    @model_serializer(mode="wrap")
+    def _serialized(self, handler: SerializerFunctionWrapHandler) -> dict[str, float]:
+        """Leave out a leak that was not scored, so that what earlier releases have signed keeps its hash."""
+        values: dict[str, float] = handler(self)
+        return {name: value for name, value in values.items() if self.leak_before or not name.startswith("leak")}
+
+    @property
+    def leaks(self) -> bool:
+        """Whether the model has learned to give the new answers to questions about other subjects."""
+        return math.exp(-self.leak) > MAX_LEAK and self.leak < self.leak_before - MIN_LEAK_RISE
 
     @property
     def problem(self) -> str:
@@ -45,6 +69,8 @@ class Scores:
             return "its ordinary answers have moved too far from the base model's"
         if self.forgotten > MAX_FORGOTTEN:
             return "it has forgotten too much of what earlier versions knew"
+        if self.leaks:
+            return "it gives the new answers to questions about other things, too"
         return "it knows the new answers less well than before" if self.new > self.new_before + MAX_FORGOTTEN else ""
 
     @property
@@ -62,17 +88,23 @@ class Scores:
             lines.append(
                 f"Ordinary answers: {how} the base model's (drift {self.drift:.2f}; the limit is {MAX_DRIFT})."
             )
+        if self.leak_before:
+            lines.append(
+                f"Questions about other things: it is {_sure(self.leak)} sure of the new answers' words, and was "
+                f"{_sure(self.leak_before)} (the limit is {100 * MAX_LEAK:.0f} %)."
+            )
         return lines
 
 
 def set_figures(set_losses: Sequence[float]) -> dict[str, float]:
     """Return the `set_losses` of a validation by the names that reports have."""
-    return dict(zip(FIGURES, map(_bounded, set_losses), strict=False))
+    return dict(zip((*FIGURES, LEAK_FIGURE), map(_bounded, set_losses), strict=False))
 
 
 def reported_scores(validations: Sequence[Mapping[str, Any]]) -> Scores | None:
     """Return the scores in the `validation` of a report; None unless it has two validations of a lesson."""
-    found = [[one[name] for name in FIGURES] for one in validations if FIGURES[0] in one]
+    names = (*FIGURES, LEAK_FIGURE)
+    found = [[entry[name] for name in names if name in entry] for entry in validations if FIGURES[0] in entry]
     return Scores.of(found[0], found[-1]) if len(found) > 1 else None
 
 

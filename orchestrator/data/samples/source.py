@@ -26,6 +26,7 @@ from orchestrator.data.fingerprint import (
 from orchestrator.data.lessons.lesson import Lesson
 from orchestrator.data.lessons.question_noise import QuestionNoise
 from orchestrator.data.lessons.rows import fitted, rows_of
+from orchestrator.data.lessons.similar_questions import SimilarQuestions
 from orchestrator.data.row_lines import row_lines
 from orchestrator.data.samples.conversations import (
     one_text,
@@ -132,12 +133,17 @@ class OpenTokens:
         new = list(islice(rows, len(sources)))
         ordinary = [row for some in islice(rows, len(data.ordinary)) for row in some]
         earlier = next(rows) if data.replay else []
-        noise = QuestionNoise(parts[0][1].corpus.tokenizer, ordinary, [*chain.from_iterable(new), *earlier])
-        lesson = Lesson(new, earlier, ordinary, train, packs=data.packing, tested=next(rows, ()), vary=noise.varied)
-        sets = len(sources), len(data.ordinary), bool(data.replay)
-        named = lesson_fingerprint(
-            [one.record.fingerprint for one in corpora], f"{sets} {train.seq_len} {data.packing}"
+        tokenizer = parts[0][1].corpus.tokenizer
+        taught = [*chain.from_iterable(new), *earlier]
+        noise = QuestionNoise(tokenizer, ordinary, taught)
+        similar = SimilarQuestions(tokenizer, noise, ordinary, taught) if train.similar_questions else None
+        tested = next(rows, ())
+        lesson = Lesson(
+            new, earlier, ordinary, train, packs=data.packing, tested=tested, vary=noise.varied, similar=similar
         )
+        sets = len(sources), len(data.ordinary), bool(data.replay)
+        layout = f"{sets} {train.seq_len} {data.packing}{' similar' if similar else ''}"
+        named = lesson_fingerprint([one.record.fingerprint for one in corpora], layout)
         return LessonTokens(parts, lesson, train, self.begin, named)
 
     def _next_tokens(self, on_build: Callable[[], None], held: Sequence[Passage] = ()) -> CorpusTokens | MixedTokens:

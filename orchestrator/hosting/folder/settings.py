@@ -100,6 +100,8 @@ def settings_hash(asked: Mapping[str, Any]) -> str:
     """Return `Version.settings`. Defaults are left out, so that a release with a new setting gives the same hash."""
     defaults = asked_settings(RunConfig())
     own = {key: value for key, value in asked.items() if value != defaults.get(key)}
+    # club.yaml has gained it, and a command of 0.7.0 must still be recognised when it is repeated.
+    own.pop("train.similar_questions", None)
     return digest(json.dumps(own, sort_keys=True).encode())[:16]
 
 

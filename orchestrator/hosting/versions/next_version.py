@@ -54,7 +54,7 @@ OF_ONE_VERSION = (
     "serve.",
     "codec.calibration_steps",
     *(f"train.{name}" for name in ("steps", "epochs", "seq_len", "auto_", "pairs", "held_out_pairs", "scoring_steps")),
-    *(f"train.{name}" for name in ("objective", "learned_loss")),
+    *(f"train.{name}" for name in ("objective", "learned_loss", "similar_questions")),
     *(f"checkpoint.{name}" for name in ("first_", "resume", "held_out")),
 )
 """The settings that each start works out anew. For all others, what the planner has chosen at first stays."""

@@ -90,7 +90,7 @@ def write_invitation(config: RunConfig, folder: Path, addresses: list[str], site
     signature = founding_signature(config.run_id, owner, members)
     sealed = invitation_entries(config, owner.ca_pem)
     sizes = {name: getattr(config.train, name) for name in ("seq_len", "steps", "pairs", "held_out_pairs")}
-    sizes |= {"teaches": config.train.teaches}
+    sizes |= {"teaches": config.train.teaches, "similar_questions": config.train.similar_questions}
     entries = {**sealed, "sizes": sizes}
     if config.model.mask_documents:
         entries["separator_id"] = config.model.separator_id

@@ -18,13 +18,13 @@ from orchestrator.config.pretrained import warmup_steps
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import ROSTER
 from orchestrator.data.config import NO_CORPUS
-from orchestrator.data.lessons.lesson import LEARNED_LOSS, MIN_PASSES, MIN_STEPS
+from orchestrator.data.lessons.lesson import LEARNED_LOSS, MIN_PASSES, MIN_STEPS, MIN_STEPS_WITH_SIMILAR
 from orchestrator.data.lessons.rows import MAX_TOKENS, fits_a_lesson, rows_of
 from orchestrator.data.samples.source import DataDescription, OpenTokens, describe
 from orchestrator.run.checkpoints.progress import Progress
 from orchestrator.run.checkpoints.resume import earlier_progress
 from orchestrator.saved.changed_settings import is_same_corpus, saved_settings
-from sharding.train_config import SCORED_SETS, TrainConfig
+from sharding.train_config import TrainConfig
 
 FEW_HELD_OUT = 30
 """With fewer pairs, an accuracy is uncertain by more than about a tenth."""
@@ -37,7 +37,7 @@ TEXT_LENGTH = 512
 
 def with_data_sizes(config: RunConfig, on_build: Callable[[], None] = lambda: None) -> RunConfig:
     """Return the config with these sizes. Tickets and invitations have them already. Raises ValueError."""
-    config = with_possible_objective(config, on_build)
+    config = with_possible_objective(_as_begun(config, on_build), on_build)
     train = config.train
     site = config.site
     if config.data.packing:
@@ -78,11 +78,30 @@ def with_possible_objective(config: RunConfig, on_build: Callable[[], None] = la
     if train.teaches and why_no_lesson(config, on_build):
         train = replace(train, objective="next-token")
     if train.teaches:
-        train = replace(train, validation_microbatches=-(-train.validation_microbatches // SCORED_SETS) * SCORED_SETS)
         data = replace(data, ordinary=[]) if train.microbatch_size % 2 else data
+        train = replace(train, similar_questions=train.similar_questions and bool(data.ordinary))
+        sets = train.scored_sets
+        train = replace(train, validation_microbatches=-(-train.validation_microbatches // sets) * sets)
     else:
+        train = replace(train, similar_questions=False)
         data = replace(data, ordinary=[], replay="")
     return replace(config, train=train, data=data)
+
+
+def _as_begun(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
+    """Return the config without similar questions if it resumes or joins a lesson that has begun without them."""
+    site = config.site
+    if not (config.train.similar_questions and site.trains):
+        return config
+    plain = replace(config, train=replace(config.train, similar_questions=False))
+    if site.is_invited:
+        with contextlib.suppress(OSError, ValueError, LookupError, TypeError):  # reading the invitation says why
+            sizes = json.loads((site.folder / ROSTER).read_bytes())["sizes"]
+            return config if sizes.get("similar_questions") else plain
+        return config
+    if not (config.checkpoint.resume and site.starts_all):
+        return config
+    return plain if _resumed_length(with_possible_objective(plain, on_build)) else config
 
 
 def no_lesson_line(config: RunConfig) -> str:
@@ -148,7 +167,8 @@ def _resumed_length(config: RunConfig) -> int:
 
 def _counted(train: TrainConfig, found: DataDescription, begun: Progress) -> TrainConfig:
     if found.lesson is not None:
-        steps = train.epochs * found.lesson.steps or max(MIN_STEPS, found.lesson.steps)
+        least = MIN_STEPS_WITH_SIMILAR if found.lesson.similar else MIN_STEPS
+        steps = train.epochs * found.lesson.steps or max(least, found.lesson.steps)
         return replace(
             train, steps=max(1, begun.steps_for(steps * train.num_microbatches * train.microbatch_size, train))
         )

@@ -122,6 +122,8 @@ def _lesson_lines(
         mend = "name data.ordinary=[example:ordinary], with a train.seq_len that holds its conversations"
         mend = "set train.microbatch_size to an even number" if train.microbatch_size % 2 else mend
         lines.append(f"Warning: nothing keeps the model close to its base, or measures its drift. For that, {mend}.")
+    if plan.similar:
+        lines.append("It is also kept close on your questions about other subjects, so that new answers do not leak.")
     if len({one.weight for one in config.data.mix}) > 1:
         lines.append("train.objective=teach chooses the weights itself, in place of those of data.mix.")
     if asked.auto_seq_len and not config.mesh.hosted:
