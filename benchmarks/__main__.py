@@ -27,7 +27,7 @@ scripts/bench club [--only versions feedback] [--corrections N] [--output FOLDER
 scripts/bench members [--output FOLDER] [--json PATH]
 scripts/bench months [--seeds N] [--first K] [--jobs J] [--plant FAULT] [--json PATH]
 scripts/bench years [--members N] [--versions N N] [--json PATH]
-scripts/bench weeks [--only versions documents] [--versions N] [--json PATH]
+scripts/bench weeks [--only versions documents leaks] [--versions N] [--facts FILE] [--control] [--json PATH]
 scripts/bench soak [--steps N] [--output FOLDER] [--json PATH]
 scripts/bench local [--only FIGURE ...] [--json PATH]
 scripts/bench gpu [--preset PRESET ...] [--device cpu|pretended] [--json PATH]
