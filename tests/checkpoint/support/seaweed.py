@@ -6,10 +6,6 @@ import contextlib
 import json
 import os
 import re
-import shutil
-import socket
-import subprocess
-import tempfile
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -17,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.testbed import s3_server
 from tests.ports import free_ports
 
 GUIDE = Path(__file__).parents[3] / "docs" / "howto" / "bucket.md"
 URL, REGION = "s3://bucket/run", "us-east-1"
-START_S = 300
 
 
 def guide_documents() -> list[dict]:
@@ -44,12 +40,9 @@ def _access() -> tuple[dict, dict]:
     principal = re.search('"Principal": "(.*?)NAME"', GUIDE.read_text())[1]
     rules = [rule | {"Principal": principal + name} for name, own in statements.items() for rule in own]
     actions = dict.fromkeys(statements, "List:bucket") | {"owner": "Admin"}
-    identities = [
-        {"name": name, "credentials": [{"accessKey": name, "secretKey": "nothing"}], "actions": [action]}
-        for name, action in actions.items()
-    ]
-    identities.append({"name": "anonymous", "actions": ["Read:public"]})
-    return {"identities": identities}, policy | {"Statement": rules}
+    keys = s3_server.identities(actions)
+    keys["identities"].append({"name": "anonymous", "actions": ["Read:public"]})
+    return keys, policy | {"Statement": rules}
 
 
 def write_key(path: Path, key: str) -> None:
@@ -88,46 +81,24 @@ class Seaweed:
 
 @pytest.fixture(scope="module")
 def seaweed() -> Iterator[Seaweed]:
-    if not (program := shutil.which("weed")):
+    if s3_server.program() is None:
         pytest.skip("needs the program `weed` (package seaweedfs of conda-forge)")
     keys, policy = _access()
-    names = [f"{part}.port{kind}" for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
-    ports = dict(zip(names, free_ports(len(names)), strict=True))
-    with tempfile.TemporaryDirectory(prefix="tw-", dir="/tmp") as folder, (log := Path(folder, "log")).open("w") as out:
-        Path(folder, "access.json").write_text(json.dumps(keys))
-        command = [program, "-logtostderr", "server", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]
-        command += [f"-dir={folder}", "-master.peers=none", "-master.volumeSizeLimitMB=256", "-volume.max=64"]
-        command += ["-volume.minFreeSpace=0", "-s3", "-s3.config=access.json", "-s3.port.iceberg=0"]
-        command += [f"-{part}.localSocket={folder}/{part}.sock" for part in ("filer", "s3")]
-        command += [f"-{name}={port}" for name, port in ports.items()]
-        with subprocess.Popen(command, cwd=folder, env={"HOME": folder}, stdout=out, stderr=out) as process:
-            try:
-                deadline = time.monotonic() + START_S
-                while not _listens(ports["s3.port"]):
-                    assert process.poll() is None and time.monotonic() < deadline, log.read_text()[-3000:]
-                    time.sleep(0.1)
-                server = Seaweed(f"http://127.0.0.1:{ports['s3.port']}")
-                with contextlib.closing(server.client()) as client:
-                    client.create_bucket(Bucket="bucket")
-                    client.create_bucket(Bucket="public")
-                    client.put_bucket_policy(Bucket="bucket", Policy=json.dumps(policy))
-                with contextlib.closing(server.client("guest")) as client:
-                    while not _takes_data(client):
-                        assert time.monotonic() < deadline, log.read_text()[-3000:]
-                        time.sleep(0.1)
-                yield server
-            finally:
-                process.kill()
-                for name, port in ports.items():  # it has no option for the place of these
-                    Path(f"/tmp/seaweedfs-{name.partition('.')[0]}-grpc-{port}.sock").unlink(missing_ok=True)
+    with s3_server.s3_server(keys, free_ports(len(s3_server.PORTS))) as running:
+        server = Seaweed(running.endpoint)
+        with contextlib.closing(server.client()) as client:
+            client.create_bucket(Bucket="bucket")
+            client.create_bucket(Bucket="public")
+            client.put_bucket_policy(Bucket="bucket", Policy=json.dumps(policy))
+        deadline = time.monotonic() + s3_server.START_S
+        with contextlib.closing(server.client("guest")) as client:
+            while not _takes_data(client):
+                assert time.monotonic() < deadline, running.log
+                time.sleep(0.1)
+        yield server
 
 
 def _takes_data(client) -> bool:
     with contextlib.suppress(client.exceptions.ClientError):
         return bool(client.put_object(Bucket="bucket", Key="run/ready", Body=b"the policy is in force"))
     return False
-
-
-def _listens(port: int) -> bool:
-    with socket.socket() as sock:
-        return sock.connect_ex(("127.0.0.1", port)) == 0
