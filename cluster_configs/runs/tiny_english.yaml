@@ -20,13 +20,13 @@ codec:
 local:
   device: cpu  # a GPU would take longer to start than this model takes to train
 emulate:
-  tokens_per_s: 8000  # on a fast machine, the run would be over before the newcomer has started
+  tokens_per_s: 10000  # on a fast machine, the run would be over before the newcomer has started
 train:
-  steps: 100
+  steps: 80
   num_microbatches: 4
   microbatch_size: 16
   seq_len: 32
-  validate_every: 50
+  validate_every: 40
 optimizer:
   lr: 0.015
   warmup_steps: 5
