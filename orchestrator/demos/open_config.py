@@ -22,8 +22,8 @@ SETTINGS = (
     "telemetry.wandb=disabled",
     "telemetry.live_page=false",
     "public.max_contributors=6",
-    "public.title=A small open run",
-    "public.description=A lab and its contributors train one model. In this demo, all of them are on one machine.",
+    "public.title='A small open run'",
+    "public.description='A lab and its contributors train one model. In this demo, all of them are on one machine.'",
     "public.data=The source code of Python's standard library",
 )
 """What differs from the shipped config. Model, codec, averaging, optimizer, checks and sealing stay as they are."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import shlex
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -81,9 +82,8 @@ def _judge(quickstart: Quickstart, witness: _Witness, seconds: float) -> tuple[l
     try:
         plain = witness.plain.losses(timeout_s=10 * seconds)
         if config.averaging.has_local_steps:
-            found.append(
-                Finding(f"To repeat these local steps in one process, use `tessera reference --routes {folder}`.")
-            )
+            command = f"`tessera reference --routes {shlex.quote(str(folder))}`"
+            found.append(Finding(f"To repeat these local steps in one process, use {command}."))
         else:
             found.append(findings.losses(records, plain, quickstart.has_loss_bound))
         if prompts and config.checkpoint.url:
