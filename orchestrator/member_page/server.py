@@ -153,9 +153,13 @@ class PageServer:
         runner = web.AppRunner(app, handler_cancellation=True, access_log=None, logger=silent, shutdown_timeout=0.5)
         await runner.setup()
         self._stack.push_async_callback(runner.cleanup)
+        site = web.SockSite(runner, listener)
+        await site.start()
+        # A connection that was accepted last reaches the runner a few turns of the loop later, and would stay open.
+        self._stack.push_async_callback(asyncio.sleep, 0.01)
+        self._stack.push_async_callback(site.stop)
         self._stack.push_async_callback(chat.close)
         self._stack.push_async_callback(self._commands.close)
-        await web.SockSite(runner, listener).start()
 
     async def close(self) -> None:
         """Stop listening."""

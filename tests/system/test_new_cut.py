@@ -28,7 +28,16 @@ def test_the_club_says_why_and_cuts_again_and_trains_once_she_has_mended_it(tmp_
         club.wait(lambda: olga.has_said("2 of the 3"), "Ada's offer")
         (ada.folder / "model" / "model.safetensors").unlink()
         failing = ada.process
+        club.consents = False
         club.invite(bo, OWN)
+
+        def misses_her_weights():
+            ada.consent()
+            return ada.has_said("asks replicas for the weights")
+
+        # Only a run that has not begun is cut again. It cannot begin before Bo agrees, however slow Ada's machine is.
+        club.wait(misses_her_weights, "Ada's shards")
+        club.consents = True
         club.wait(lambda: olga.has_said("The stages are cut again."), "the new cut")
         assert failing.wait(300) and ada.has_said("repeat this command")
         assert "Ada could not start" in olga.said() and "model" in olga.said().partition("could not start")[2]

@@ -25,13 +25,13 @@ from orchestrator.cli.main import main
 from orchestrator.config.loading import given_keys, load
 from orchestrator.hosting import host
 from orchestrator.hosting.duties import Duties
-from orchestrator.joining.clock import Clock
 from orchestrator.hosting.guest import GuestCommand
 from orchestrator.hosting.host_config import loaded_for_host
 from orchestrator.hosting.life import host_life
 from orchestrator.hosting.network.lobby import LobbyPort
 from orchestrator.hosting.system import System
 from orchestrator.joining.background import Waiting
+from orchestrator.joining.clock import Clock
 from orchestrator.planning.offers import Offer
 from orchestrator.run.participants.tickets import Ticket
 from tessera.own_parts import prepared
