@@ -43,7 +43,7 @@ class Feature(StrEnum):
     PACKED_ROUNDS = "packed rounds"
     """With local steps, messages name a round's microbatches as those of a long round do."""
     LESSON = "lesson"
-    """Validations have three losses, and the first can end the training."""
+    """Validations have a loss for each scored set, and these can end the training."""
 
 
 class Trouble(StrEnum):
@@ -122,7 +122,9 @@ class Story:
         if has(Feature.PACKING):
             train = replace(train, seq_len=24, auto_seq_len=True)
         if has(Feature.LESSON):
-            train = replace(train, objective="teach", validate_every=3, validation_microbatches=3, learned_loss=LEARNED)
+            train = replace(train, objective="teach", validate_every=3, learned_loss=LEARNED)
+            train = replace(train, similar_questions=train.similar_questions and self.seed % 2 == 0)
+            train = replace(train, validation_microbatches=train.scored_sets)  # as the launcher rounds it up
         if has(Feature.PREFERENCE):  # four of the story's steps score the pairs
             train = replace(train, objective="dpo", microbatch_size=2, pairs=10, held_out_pairs=1)
         return replace(
