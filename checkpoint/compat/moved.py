@@ -222,6 +222,10 @@ NAMES |= {
     f"orchestrator.hosting.life.driver.{name}": f"orchestrator.joining.clock.{name}"
     for name in ("Given", "JOIN_S", "logging_failures")
 }
+NAMES |= {
+    f"orchestrator.run.driver.{name}": f"orchestrator.run.ending.site_ending.{name}"
+    for name in ("CLEAN_UP_S", "STOP_REASON")
+}
 RETIRED = {
     "actors.accounting.messages": "VocabularyPart",
     "actors.steps.consensus.transfer_messages": "RosterPage RosterRequest",

@@ -9,7 +9,6 @@ import contextlib
 import dataclasses
 import functools
 import os
-import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
@@ -28,11 +27,12 @@ from actors.run_events.checkpoints import StoreNotShared
 from actors.run_events.driver import CheckpointSkipped, StartedByJob
 from actors.steps.consensus.commit_record import CommitRecord
 from checkpoint.catalog import is_far_above
+from checkpoint.compat.moved import moved_name
 from checkpoint.format.names import CheckpointId
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.installation.import_path import ROOT
 from orchestrator.ledger.genesis import Genesis
-from orchestrator.output.standard_streams import can_ask, finish_output, others_write_to, write_in_background
+from orchestrator.output.standard_streams import others_write_to, write_in_background
 from orchestrator.run.attach import LivingSite, find_living_site
 from orchestrator.run.checkpoints.final_checkpoint import has_store, is_saved, show_checkpoint
 from orchestrator.run.checkpoints.old_snapshots import delete_dead_runs, delete_snapshots, earlier_runs
@@ -41,22 +41,23 @@ from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.checkpoints.store_claim import claimed_store, continued_claim
 from orchestrator.run.cluster.connection import ClusterUnreachableError, connect_to_ray
 from orchestrator.run.cluster.shard_resources import share_cluster
-from orchestrator.run.ending.errors import RunFailedError, StopRequestedError, TerminatedError
+from orchestrator.run.ending.errors import RunFailedError, StopRequestedError
 from orchestrator.run.ending.interrupts import (
     INTERRUPTED,
-    ignore_sigterm,
     ignored_interrupts,
     install_sigterm_handler,
     sigterm_raises,
 )
-from orchestrator.run.ending.stopping import last_checkpoint_limit_s, wait_for_stop
+from orchestrator.run.ending.site_ending import EXIT_CODES as EXIT_CODES
+from orchestrator.run.ending.site_ending import SiteEnding, hand_over_lines, stop_reason
+from orchestrator.run.ending.stopping import last_checkpoint_limit_s
 from orchestrator.run.features.averaging_advice import expected_slow_averaging
 from orchestrator.run.features.choice import features_of
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.local_cluster import LocalCluster, has_this_project, worker_environment
 from orchestrator.run.local.orphans import command_settings, orphaned_run
-from orchestrator.run.local.ray_job import stop_grace_s, submission_id
+from orchestrator.run.local.ray_job import submission_id
 from orchestrator.run.local.run_claim import claim_name, claimed_run
 from orchestrator.run.monitoring.driver_faults import DriverFaults
 from orchestrator.run.monitoring.monitor import SERVING_POLL_INTERVAL_S, RunMonitor
@@ -85,19 +86,13 @@ from orchestrator.run.participants.report import (
     show_scores,
 )
 from orchestrator.run.participants.specs import churn_schedule, fault_schedule, initial_participants, participants_here
-from orchestrator.run.participants.voter_removal import removal_without_driver
 from orchestrator.run.preparation.pretrained_start import check_libraries, fetch_weights
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.run.trying_out import show_model_in_use
 from orchestrator.telemetry.report.history import carry_history
 from orchestrator.trustee.members import member_key, member_trustee
-from orchestrator.trustee.sealed_run import owner_key, played_trustees, readers, without_driver
+from orchestrator.trustee.sealed_run import owner_key, played_trustees, readers
 from sharding.parts import REGISTERED
-
-EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 130}
-STOP_REASON = "stopped by the run's owner"
-CLEAN_UP_S = 2.0
-"""The part of the time granted by `ray job stop` that the driver needs to end the participants and write the report."""
 
 
 def run(config: RunConfig, command_line: str, *, local: bool, console: Console, watch: Watch | None = None) -> int:
@@ -244,9 +239,7 @@ class Driver:
         note: Path | None = None
         try:
             with sigterm_raises(), contextlib.ExitStack() as opened:
-                is_named = config.checkpoint.resumed is not None
-                context = DriverContext(start, folder, telemetry, self._say, self._started, is_named)
-                for feature in features_of(context):
+                for feature in features_of(self._context(start)):
                     self._features.append(feature)
                     opened.enter_context(feature.opened())
                 if config.mesh.hosted:  # its command has locked the folder, so the last known step can be shown at once
@@ -309,6 +302,10 @@ class Driver:
                 telemetry.finish(outcome, failure)
         telemetry.run_continues = self.is_outlived
         return self._show_end(outcome, failure)
+
+    def _context(self, config: RunConfig) -> DriverContext:
+        is_named = self._config.checkpoint.resumed is not None
+        return DriverContext(config, self._folder, self.telemetry, self._say, self._started, is_named)
 
     def _open_report(self, start: RunConfig, resumes: bool) -> None:
         """Open the report files, once. A start with new journals first keeps the steps of the old ones."""
@@ -465,31 +462,25 @@ class Driver:
         except KeyboardInterrupt as interrupt:
             if not isinstance(interrupt, StopRequestedError):
                 INTERRUPTED.set()
-            is_job = isinstance(interrupt, TerminatedError) and bool(submission_id())
-            choice = self._site.on_signal
-            if choice is OnSignal.STOP_RUN and not isinstance(interrupt, TerminatedError | StopRequestedError):
-                choice = self._ask_how_to_end()
+            ending = SiteEnding(self._context(config), monitor, self._features, self._console, interrupt)
+            choice = ending.choose()
             if choice is OnSignal.GO_AWAY:
-                if not isinstance(interrupt, StopRequestedError):
-                    self._say("This machine saves its state and goes away. Ctrl+C again ends at once.")
-                self._go_away(config, monitor, is_job=is_job)
+                ending.go_away()
                 return "stopped"
             if is_contributor(config) and isinstance(interrupt, StopRequestedError):
                 return "stopped"  # the run has been resumed, so nobody is there who could let it leave
             if choice is OnSignal.LEAVE:
                 self.is_outlived = self._site.manages
-                self._leave(monitor)
+                ending.leave()
                 return "stopped"
             if choice is OnSignal.DETACH:
-                telemetry.detach()
-                self._say(f"Run {config.run_id} continues. Stop it with `tessera stop {config.run_id}`.")
-                self._hand_over(config)
-                self._detach(config, 0)
-            self._stop(config, monitor, is_job=is_job)
+                ending.detach()
+            ending.stop_run()
             raise
         self.is_outlived = outcome == "stopped" and not self._site.returns and monitor.all_have_left
         if self.is_outlived:
-            self._hand_over(config)
+            for line in hand_over_lines(config):
+                self._say(line)
         if outcome == "finished":
             faults.check_complete()
             churn.check_complete()
@@ -505,92 +496,17 @@ class Driver:
         self._started.extend(living.participants)
         return living.genesis
 
-    def _hand_over(self, config: RunConfig) -> None:
-        for line in (*without_driver(config.checkpoint), *removal_without_driver(config)):
-            self._say(line)
-
-    def _ask_how_to_end(self) -> OnSignal:
-        """Ask after Ctrl+C whether the run should continue. Without a terminal, Ctrl+C stops the run."""
-        if not can_ask(self._console) or not self._site.trains:  # its gateway is in this process
-            return OnSignal.STOP_RUN
-        self.telemetry.close_display()  # it would overwrite the question
-        choices = {"c": OnSignal.DETACH}
-        stop = "Stop the run (s, Enter)"
-        if not self._site.starts_all:
-            choices["l"] = OnSignal.LEAVE
-            stop = "Stop the run at all sites (s, Enter), leave it to the others (l),"
-        with contextlib.suppress(KeyboardInterrupt, EOFError):
-            answer = self._console.input(f"{stop} or let it continue in the background (c)? ")
-            return choices.get(answer.strip().lower()[:1], OnSignal.STOP_RUN)
-        return OnSignal.STOP_RUN
-
-    def _detach(self, config: RunConfig, code: int) -> None:
-        """End this process without any cleanup: the participants and their Ray cluster need no driver."""
-        for feature in self._features:
-            feature.detach(run_continues=code == 0)
-        show_checkpoint(config, self.telemetry.events(), finished=False, console=self._console, continues=True)
-        finish_output(self._console)
-        os._exit(code)
-
-    def _stop(self, config: RunConfig, monitor: RunMonitor, *, is_job: bool) -> None:
-        """Let the participants write a last checkpoint, and end the run for all.
-
-        is_job: `ray job stop` soon kills this process. Participants outlive it, and finish by themselves.
-        """
-        ignore_sigterm()  # some senders repeat it
-        for feature in self._features:
-            feature.stopping()
-        for participant in self._started:
-            participant.actor.stop.remote(self._stop_reason)
-        if self._console.is_terminal and config.checkpoint.url:
-            self.telemetry.close_display()  # it would overwrite the wait
-        limit_s = last_checkpoint_limit_s(config)
-        if is_job:
-            limit_s = min(limit_s, max(0.0, stop_grace_s() - CLEAN_UP_S))
-        if not wait_for_stop(config, monitor.has_ended, limit_s, self._console) and is_job and config.checkpoint.url:
-            self.telemetry.finish("stopped", "the job was stopped")
-            self._say("The participants go on writing it, and end by themselves.")
-            self._detach(config, EXIT_CODES["stopped"])
-
     def _end_for_guests(self, outcome: str, failure: str) -> None:
         """Tell members at other sites that the run has ended: they would wait for these participants for ever."""
         failed = outcome == "failed"
         if outcome == "finished" or self.is_outlived or not self._site.ends_run(failed=failed) or not self._started:
             return
         if ray.is_initialized():
-            why = f"the run has failed where it was started: {failure}" if failed else self._stop_reason
+            why = stop_reason(self._context(self._config))
+            if failed:
+                why = f"the run has failed where it was started: {failure}"
             calls = [participant.actor.stop.remote(why, save=False, failed=failed) for participant in self._started]
             ray.wait(calls, num_returns=len(calls), timeout=0.5)
-
-    @property
-    def _stop_reason(self) -> str:
-        """Says who has stopped the run. Any invited site may do that."""
-        if DriverContext(self._config, self._folder, self.telemetry, self._say).is_owner:
-            return STOP_REASON
-        return f"stopped at the site of {', '.join(one.spec.name for one in self._started[:3])}"
-
-    def _go_away(self, config: RunConfig, monitor: RunMonitor, *, is_job: bool) -> None:
-        """Let this site's participants save their state and end. `is_job` is as in `_stop`."""
-        ignore_sigterm()  # a shutdown may repeat it
-        calls = [one.actor.leave.remote("its command was ended") for one in self._started]
-        deadline = time.monotonic() + (stop_grace_s() - CLEAN_UP_S if is_job else last_checkpoint_limit_s(config))
-        ray.wait(calls, num_returns=len(calls), timeout=0.5)
-        while not monitor.has_ended():
-            if time.monotonic() > deadline:
-                if is_job:
-                    self.telemetry.finish("stopped", "the job was stopped")
-                    self._detach(config, EXIT_CODES["stopped"])
-                return
-
-    def _leave(self, monitor: RunMonitor) -> None:
-        """Let this site's participants finish their work and leave; the run continues without them."""
-        stays = " If nobody else has this part of the model, this machine stays until somebody takes its place."
-        if is_contributor(self._config):  # founders have every stage
-            stays = ""
-        self._say(f"Finishing the work under way, then leaving the run.{stays} Ctrl+C again ends at once.")
-        for participant in self._started:
-            participant.actor.leave.remote("its command was ended, by Ctrl+C or a signal")
-        monitor.wait_until_left()
 
 
 def _loss_check(config: RunConfig, expected: float | None) -> Callable[[CommitRecord], None]:
@@ -673,3 +589,6 @@ def _end_participants(started: list[LaunchedParticipant], *, quick: bool) -> Non
         ray.wait(calls, num_returns=len(calls), timeout=1.0 if quick else 5.0)
     for participant in started:
         participant.kill()
+
+
+__getattr__ = functools.partial(moved_name, __name__)

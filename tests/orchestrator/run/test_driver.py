@@ -29,6 +29,7 @@ from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run import driver
 from orchestrator.run.cluster.connection import ClusterUnreachableError
+from orchestrator.run.ending import site_ending
 from orchestrator.run.ending.errors import RunFailedError, TerminatedError
 from orchestrator.run.participants import launcher
 from orchestrator.run.participants.launcher import check_unused
@@ -89,6 +90,7 @@ class Scene:
             wait=lambda calls, **_: (calls, []),
             get_runtime_context=lambda: types.SimpleNamespace(gcs_address="127.0.0.1:1"),
         ))  # fmt: skip
+        monkeypatch.setattr(site_ending, "ray", driver.ray)
         monkeypatch.setattr(driver, "connect_to_ray", lambda *_, **__: None)
         monkeypatch.setattr(driver, "share_cluster", lambda config, *_, **__: config)
         monkeypatch.setattr(driver, "launch", self._launch)

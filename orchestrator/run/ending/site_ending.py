@@ -1,0 +1,153 @@
+"""The ways in which a site ends before its run has finished: it stops the run, leaves it, goes away or detaches."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Sequence
+
+import ray
+from rich.console import Console
+
+from actors.interface.site import OnSignal
+from orchestrator.config.run_config import RunConfig
+from orchestrator.output.standard_streams import can_ask, finish_output
+from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
+from orchestrator.run.ending.errors import StopRequestedError, TerminatedError
+from orchestrator.run.ending.interrupts import ignore_sigterm
+from orchestrator.run.ending.stopping import last_checkpoint_limit_s, wait_for_stop
+from orchestrator.run.features.feature import DriverContext, Feature
+from orchestrator.run.local.ray_job import stop_grace_s, submission_id
+from orchestrator.run.monitoring.monitor import RunMonitor
+from orchestrator.run.participants.report import is_contributor
+from orchestrator.run.participants.voter_removal import removal_without_driver
+from orchestrator.trustee.sealed_run import without_driver
+
+EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 130}
+STOP_REASON = "stopped by the run's owner"
+CLEAN_UP_S = 2.0
+"""The part of the time granted by `ray job stop` that the driver needs to end the participants and write the report."""
+
+
+class SiteEnding:
+    """Acts on a signal, or on a program's request to stop. It kills no participant: the driver does that afterwards.
+
+    Args:
+        context: has the config with which the participants run.
+        monitor: watches these participants.
+        features: are told of a stop, and of a detachment.
+        console: for questions and waits.
+        interrupt: what has ended the watch.
+    """
+
+    def __init__(
+        self,
+        context: DriverContext,
+        monitor: RunMonitor,
+        features: Sequence[Feature],
+        console: Console,
+        interrupt: KeyboardInterrupt,
+    ) -> None:
+        self._context = context
+        self._config = context.config
+        self._telemetry = context.telemetry
+        self._notify = context.notify
+        self._monitor = monitor
+        self._features = features
+        self._console = console
+        self._interrupt = interrupt
+        self._is_job = isinstance(interrupt, TerminatedError) and bool(submission_id())
+        """`ray job stop` soon kills this process. Participants outlive it, and finish by themselves."""
+
+    def choose(self) -> OnSignal:
+        """Return how the site ends. After Ctrl+C on a terminal, the user is asked whether the run should continue."""
+        site = self._config.site
+        if site.on_signal is not OnSignal.STOP_RUN or isinstance(self._interrupt, TerminatedError | StopRequestedError):
+            return site.on_signal
+        if not can_ask(self._console) or not site.trains:  # its gateway is in this process
+            return OnSignal.STOP_RUN
+        self._telemetry.close_display()  # it would overwrite the question
+        choices = {"c": OnSignal.DETACH}
+        stop = "Stop the run (s, Enter)"
+        if not site.starts_all:
+            choices["l"] = OnSignal.LEAVE
+            stop = "Stop the run at all sites (s, Enter), leave it to the others (l),"
+        with contextlib.suppress(KeyboardInterrupt, EOFError):
+            answer = self._console.input(f"{stop} or let it continue in the background (c)? ")
+            return choices.get(answer.strip().lower()[:1], OnSignal.STOP_RUN)
+        return OnSignal.STOP_RUN
+
+    def stop_run(self) -> None:
+        """Let the participants write a last checkpoint, and end the run for all."""
+        config = self._config
+        ignore_sigterm()  # some senders repeat it
+        for feature in self._features:
+            feature.stopping()
+        for actor in self._context.actors():
+            actor.stop.remote(stop_reason(self._context))
+        if self._console.is_terminal and config.checkpoint.url:
+            self._telemetry.close_display()  # it would overwrite the wait
+        limit_s = last_checkpoint_limit_s(config)
+        if self._is_job:
+            limit_s = min(limit_s, max(0.0, stop_grace_s() - CLEAN_UP_S))
+        has_stopped = wait_for_stop(config, self._monitor.has_ended, limit_s, self._console)
+        if not has_stopped and self._is_job and config.checkpoint.url:
+            self._telemetry.finish("stopped", "the job was stopped")
+            self._notify("The participants go on writing it, and end by themselves.")
+            self._exit(EXIT_CODES["stopped"])
+
+    def go_away(self) -> None:
+        """Let this site's participants save their state and end, so that they can come back."""
+        if not isinstance(self._interrupt, StopRequestedError):
+            self._notify("This machine saves its state and goes away. Ctrl+C again ends at once.")
+        ignore_sigterm()  # a shutdown may repeat it
+        calls = [actor.leave.remote("its command was ended") for actor in self._context.actors()]
+        limit_s = stop_grace_s() - CLEAN_UP_S if self._is_job else last_checkpoint_limit_s(self._config)
+        deadline = time.monotonic() + limit_s
+        ray.wait(calls, num_returns=len(calls), timeout=0.5)
+        while not self._monitor.has_ended():
+            if time.monotonic() > deadline:
+                if self._is_job:
+                    self._telemetry.finish("stopped", "the job was stopped")
+                    self._exit(EXIT_CODES["stopped"])
+                return
+
+    def leave(self) -> None:
+        """Let this site's participants finish their work and leave; the run continues without them."""
+        stays = " If nobody else has this part of the model, this machine stays until somebody takes its place."
+        if is_contributor(self._config):  # founders have every stage
+            stays = ""
+        self._notify(f"Finishing the work under way, then leaving the run.{stays} Ctrl+C again ends at once.")
+        for actor in self._context.actors():
+            actor.leave.remote("its command was ended, by Ctrl+C or a signal")
+        self._monitor.wait_until_left()
+
+    def detach(self) -> None:
+        """End this process, and let the run continue without a driver."""
+        run_id = self._config.run_id
+        self._telemetry.detach()
+        self._notify(f"Run {run_id} continues. Stop it with `tessera stop {run_id}`.")
+        for line in hand_over_lines(self._config):
+            self._notify(line)
+        self._exit(0)
+
+    def _exit(self, code: int) -> None:
+        """End this process without any cleanup: the participants and their Ray cluster need no driver."""
+        for feature in self._features:
+            feature.detach(run_continues=code == 0)
+        show_checkpoint(self._config, self._telemetry.events(), finished=False, console=self._console, continues=True)
+        finish_output(self._console)
+        os._exit(code)
+
+
+def hand_over_lines(config: RunConfig) -> list[str]:
+    """Return what a user has to know of a run that goes on without her driver."""
+    return [*without_driver(config.checkpoint), *removal_without_driver(config)]
+
+
+def stop_reason(context: DriverContext) -> str:
+    """Return the words that say who has stopped the run. Any invited site may do that."""
+    if context.is_owner:
+        return STOP_REASON
+    return f"stopped at the site of {', '.join(participant.spec.name for participant in context.participants[:3])}"
