@@ -24,6 +24,7 @@ from orchestrator.data.tokens.tokenizer import SubwordTokenizer
 from orchestrator.run.preparation.resolve import resolve_data
 from tests.orchestrator.data.stored.corpora import configured, files, samples, write
 from tests.orchestrator.data.stored.test_given_ids import GPT2, llm_c, put
+from tests.orchestrator.data.stored.written_by_libraries import write as libraries
 from tests.orchestrator.run.checkpoints import test_changed_settings as runs
 
 END = 499
@@ -100,6 +101,16 @@ def test_each_layout_gives_the_ids_with_their_documents_ends_also_as_shards(layo
     shards = write("shards", TOKENIZER, source="data").shards
     assert np.array_equal(shards.ids[:], IDS) and covers_blocks(shards.record.fingerprint)
     assert shards.record.documents == len(DOCUMENTS)
+
+
+@pytest.mark.parametrize(
+    "name", ["megatron_uint16", "megatron_int32_sentences_without_ends", "datatrove", "datatrove_without_ends"]
+)
+def test_files_that_the_formats_own_libraries_have_written_give_the_ids_of_their_texts(name: str) -> None:
+    path = libraries.HERE / "tokenizer.json"
+    texts = [f"{text} {libraries.END}" for text in libraries.TEXTS]
+    expected = [id for encoding in tokenizers.Tokenizer.from_file(str(path)).encode_batch(texts) for id in encoding.ids]
+    assert ids_of(str(libraries.HERE / name), f"data.tokenizer={path}").ids[:].tolist() == expected
 
 
 @pytest.mark.parametrize("source", ["data/a", "data/a.idx", "data/a.bin", "data/*.bin", "memory://megatron/a.bin"])
