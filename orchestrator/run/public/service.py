@@ -215,6 +215,13 @@ class DoorService:
         due = sorted((revoked | machines) - set(status.revoked), key=lambda name: (name not in machines, name))
         return [revocation(status.run_id, name, self._owner.sign) for name in due[:REVOCATIONS_PER_LOOK]]
 
+    def _accounts_named(self, names: set[str], status: MeshStatus) -> dict[str, str]:
+        """Return account -> public name, for the members and the admitted accounts with these `folded` names."""
+        found = [(machine.account, public_name(machine.name)) for machine in status.contributors]
+        if self._door is not None:
+            found += [(self._door.account_named(name), name) for name in names]
+        return {account: name for account, name in found if account and folded(name) in names}
+
     def _note_bans(self, status: MeshStatus, revoked: set[str]) -> None:
         """Ban the accounts of convicted machines and of revoked names, and lift the ban after a pardon."""
         members = {folded(public_name(machine.name)): machine.account for machine in status.contributors}
@@ -229,11 +236,8 @@ class DoorService:
                     del bans[one.account]
         for account, name in convicted.items():
             bans.setdefault(account, f"{name} {CONVICTED}")
-        for one in status.contributors:
-            if folded(public_name(one.name)) in names:
-                bans[one.account] = f"{public_name(one.name)} revoked"
-        for name in names:
-            if self._door is not None and (account := self._door.account_named(name)):
+        for account, name in self._accounts_named(names, status).items():
+            if bans.get(account, CONVICTED).endswith(CONVICTED):  # a remark of the lab's stays
                 bans[account] = f"{name} revoked"
         self._bans = bans
         known = self._revoked | self._founders  # the next start has founders of the same names

@@ -125,6 +125,15 @@ def test_revoking_a_public_name_removes_all_machines_of_its_account(config, tmp_
         assert ada.ask("terms").final
 
 
+def test_a_revocation_keeps_the_remark_that_the_lab_has_written_for_the_same_account(config, tmp_path):
+    with opened(config) as service:
+        account = account_id(client_of(tmp_path, "Ada").account.peer_id)
+        path = owner_folder("lab") / "door" / "bans.txt"
+        path.write_text(f"{account} has insulted others, see the mail of 3 May\n")
+        service.look(status_of(contributors=(ContributorStatus("door_Ada-0-0000", account, 0),), revoked=("ada",)))
+        assert path.read_text() == f"{account} has insulted others, see the mail of 3 May\n"
+
+
 def test_a_closed_line_admits_nobody_new_and_its_replacement_does(config, tmp_path, capsys):
     with opened(config) as service:
         assert main(["ticket", "lab", "--public"]) == main(["ticket", "lab", "--public"]) == 0
