@@ -123,14 +123,7 @@ class SimilarQuestions:
             return None
         draws = hashlib.shake_128(row.tobytes() + b"similar %d" % number).digest(4 * len(subjects))
         for subject, draw in zip(subjects, np.frombuffer(draws, "<u4").tolist(), strict=True):
-            variant, place = divmod(draw, len(others))
-            words = [word[0] for word in subject]
-            other = others[place]
-            if words[0].casefold() in _OWNERS:
-                other += "'s"
-            elif len(words) > 1 and variant % 2:
-                # The last word tends to say what kind of thing it is, and another club is the nearest other subject.
-                words.pop()
+            words, other = _exchange([word[0] for word in subject], others, draw)
             question = _replaced(question, words, other)
             answer = _replaced(answer, words, other)
         asked = self._noise.with_question(row, question)
@@ -178,6 +171,25 @@ class SimilarQuestions:
 
     def _encoded(self, text: str) -> Tokens:
         return self._tokenizer.encode(text.encode()).astype(np.int32)
+
+
+def _exchange(subject: Sequence[str], others: Sequence[str], draw: int) -> tuple[Sequence[str], str]:
+    """Return the first words of a subject, and what takes their place.
+
+    Subjects that are nearly the taught one teach the most. So a name becomes another name, and its last words, which
+    tend to say what kind of thing it is, often stay: "the Orlo Rowing Club" may become "the Chicago Rowing Club".
+    """
+    is_owner = subject[0].casefold() in _OWNERS
+    if is_owner or subject[0][0].isupper():
+        others = [other for other in others if not other.islower()] or others
+    variant, place = divmod(draw, len(others))
+    other = others[place]
+    if is_owner:
+        return subject, f"{other}'s"
+    kept = variant % len(subject)
+    if kept and other.split()[0] not in _ARTICLES:
+        other = f"the {other}"
+    return subject[: len(subject) - kept], other
 
 
 def _with_answer(prompt: Tokens, ids: Tokens, counts: npt.NDArray[np.bool_]) -> Tokens:

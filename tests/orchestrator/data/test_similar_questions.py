@@ -1,5 +1,6 @@
 """A lesson's questions are also asked about other subjects: distilled in training, and held out for the score."""
 
+from collections import Counter
 from dataclasses import replace
 
 import numpy as np
@@ -57,6 +58,15 @@ def test_the_answer_gets_the_same_subject_and_a_name_that_has_begun_may_be_compl
     kept = similar_to(FOUNDER).kept(FOUNDER, 0)
     subject = question_of(kept).removeprefix("Who founded ").removesuffix("?")
     assert counted(kept).casefold() == f"{subject} was founded by ".casefold()  # the space is the name's first token
+
+
+def test_a_name_becomes_another_name_and_often_keeps_its_last_words():
+    taught = row("Who founded the Orlo Rowing Club?", "Ida Marsh.")
+    similar = similar_to(taught)
+    subjects = [question_of(similar.kept(taught, number)).removeprefix("Who founded ") for number in range(90)]
+    assert not any(subject.islower() or "Orlo" in subject for subject in subjects)
+    endings = Counter(subject.count(" Rowing ") + subject.endswith(" Club?") for subject in subjects)
+    assert min(endings[kept] for kept in range(3)) > 15
 
 
 def test_the_score_counts_the_words_of_the_fact_after_questions_that_are_never_trained_on():
