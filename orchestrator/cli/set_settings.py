@@ -9,6 +9,7 @@ from functools import partial
 from rich.console import Console
 
 from actors.interface.status import MeshStatus
+from actors.steps.consensus.change_order import ChangeOrder
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError
 from orchestrator.output.plain_names import visible
@@ -16,9 +17,12 @@ from orchestrator.output.standard_streams import can_ask
 from orchestrator.run.control.change_effects import effect_of
 from orchestrator.run.control.kept_changes import ChangeJournal, owners_changes, signed_order
 from orchestrator.run.control.owner_orders import give_order
-from orchestrator.run.control.run_connection import connect, load_owner
+from orchestrator.run.control.run_connection import RunConnection, connect, load_owner
 from orchestrator.run.control.setting_orders import given_values, ordered_settings
 from sharding.plan.steering import Change, described
+
+MAX_ATTEMPTS = 3
+"""A correction must not be lost to the mistake that it corrects, which may still wait for the end of the round."""
 
 
 def set_settings(
@@ -38,7 +42,6 @@ def set_settings(
         status = connection.status()
         run_id = connection.run_id
         config = from_yaml(connection.config_text())
-        steering = config.steering.after(status.changes)
         journal = ChangeJournal(config)
         if not values:
             for line in journal.listing(status):
@@ -46,30 +49,43 @@ def set_settings(
             say(f"Run {run_id} is at step {status.step} of {status.total_steps}. Add key=value to change a setting.")
             return 0
         key = load_owner(run_id, owner, "change its settings", status)
-        settings = ordered_settings(config, status, values, say)
-        effect = effect_of(steering, Change(status.step, settings))
-        for line in (*effect.lines, *(f"Warning: {jump}." for jump in effect.jumps)):
-            say(visible(line))
-        if effect.jumps and asks and can_ask(console) and not _is_confirmed(console):
-            say("Nothing was changed.")
-            return 1
-        order = signed_order(key, status, settings)
+        for _ in range(MAX_ATTEMPTS):
+            steering = config.steering.after(status.changes)
+            settings = ordered_settings(config, status, values, say)
+            effect = effect_of(steering, Change(status.step, settings))
+            for line in (*effect.lines, *(f"Warning: {jump}." for jump in effect.jumps)):
+                say(visible(line))
+            if effect.jumps and asks and can_ask(console) and not _is_confirmed(console):
+                say("Nothing was changed.")
+                return 1
+            order = signed_order(key, status, settings)
+            say("The change is decided when the round ends. Ctrl+C ends the wait, but does not withdraw the change.")
+            if not _give(connection, order):
+                _keep(say, partial(journal.add_due, status, json.loads(settings)))
+                say(f"The change is given, and waits for the round to end. Check with `tessera set {run_id}`.")
+                return 1
+            status = connection.status()
+            decided = owners_changes(status)[order.number :]
+            if not decided:
+                break
+            change = decided[0]
+            values_now = described(steering.resolved(change))
+            if change.signature == order.signature:
+                _keep(say, partial(journal.record, status))
+                say(visible(f"From step {change.step} on, run {run_id} has {values_now}."))
+                return 0
+            say(visible(f"Another change came first ({values_now}), so this one follows it."))
+    why = "another change came first" if decided else "the run has trained its last step"
+    raise ConfigError(f"Nothing was changed, because {why}. See `tessera set {run_id}`.")
 
-        def is_over(now: MeshStatus) -> bool:
-            return len(owners_changes(now)) > order.number or now.step >= now.total_steps
 
-        if not give_order(connection, lambda actor: actor.change_settings.remote(order), is_over):
-            _keep(say, partial(journal.add_due, status, json.loads(settings)))
-            say(f"The change is given, and waits for the round to end. Check with `tessera set {run_id}`.")
-            return 1
-        status = connection.status()
-        decided = owners_changes(status)[order.number :]
-        if not decided or decided[0].signature != order.signature:
-            why = "another change came first" if decided else "the run has trained its last step"
-            raise ConfigError(f"Nothing was changed, because {why}. See `tessera set {run_id}`.")
-        _keep(say, partial(journal.record, status))
-    say(visible(f"From step {decided[0].step} on, run {run_id} has {described(steering.resolved(decided[0]))}."))
-    return 0
+def _give(connection: RunConnection, order: ChangeOrder) -> bool:
+    """Return whether a change of this order's number is decided in time, or the run has trained its last step."""
+
+    def is_over(now: MeshStatus) -> bool:
+        return len(owners_changes(now)) > order.number or now.step >= now.total_steps
+
+    return give_order(connection, lambda actor: actor.change_settings.remote(order), is_over)
 
 
 def _is_confirmed(console: Console) -> bool:

@@ -14,7 +14,7 @@ from actors.transport.security.identity import Owner
 from orchestrator.cli import set_settings as command
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.control.kept_changes import ChangeJournal, ChangeKeeper
+from orchestrator.run.control.kept_changes import ChangeJournal, ChangeKeeper, signed_order
 from orchestrator.run.control.setting_orders import given_values
 from orchestrator.run.features.averaging_advice import _advice
 from sharding.plan.steering import Change, History
@@ -112,6 +112,16 @@ def test_a_large_jump_needs_a_yes_from_a_person_and_none_from_a_script(lab, argu
 def test_a_small_change_shows_both_values_and_asks_nothing(lab):
     assert "optimizer.lr: 0.0003 -> 0.0002" in lab.set("optimizer.lr=2e-4", answer="n")
     assert lab.code == 0
+
+
+def test_a_correction_follows_the_mistake_that_still_waited_for_the_round_to_end(lab):
+    mistake = signed_order(lab.owner, lab.now, json.dumps({"optimizer.lr": 3.0}))
+    waiting = [mistake]
+    usual = lab.decide
+    lab.decide = lambda order: usual(waiting.pop() if waiting else order)
+    said = lab.set("optimizer.lr=3e-4")
+    assert "Another change came first (optimizer.lr=3.0)" in said and "optimizer.lr: 3.0 -> 0.0003" in said
+    assert (lab.code, [change.values["optimizer.lr"] for change in lab.now.changes]) == (0, [3.0, 3e-4])
 
 
 def test_a_change_after_the_last_checkpoint_is_given_again_once_and_stays_listed(lab):
