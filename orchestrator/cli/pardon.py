@@ -22,7 +22,9 @@ def pardon_for(status: MeshStatus, name: str) -> Pardon:
     name = name if name in status.convicted else next(machines, name)
     if name not in status.convicted:
         others = f", only {names(status.convicted)}" if status.convicted else ""
-        raise ConfigError(f"Run {status.run_id} has not removed {name} for wrong work{others}.")
+        is_revoked = name in map(public_name, status.revoked)
+        ban = " A pardon does not undo `tessera revoke`." if is_revoked else ""
+        raise ConfigError(f"Run {status.run_id} has not removed {name} for wrong work{others}.{ban}")
     if status.level < PARDONS_LEVEL:
         raise ConfigError(f"A pardon needs level {PARDONS_LEVEL}: see `tessera upgrade {status.run_id}`.")
     return Pardon(status.convicted_peers[status.convicted.index(name)], status.step_id)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import difflib
 import shlex
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from pathlib import Path
 
 from rich.console import Console
 
@@ -13,15 +15,20 @@ from actors.interface.errors import reason
 from actors.membership.revocations import MAX_REVOCATIONS, TOO_MANY
 from actors.membership.state.statements import revocation
 from actors.participant.storage.participant_folder import LOCK
+from actors.participant.storage.state_dir import DOOR
 from actors.steps.consensus.contributors import public_name
 from actors.transport.security.vouchers import Delegate
 from actors.transport.wire.errors import IdentityError
 from checkpoint.storage.user_folders import absolute_path, checked_name
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.host_record import Training
+from orchestrator.output.plain_names import visible
 from orchestrator.run.control.run_connection import connect, load_owner
 from orchestrator.run.local.run_claim import is_locked
+from orchestrator.run.public.door import folded
+from orchestrator.run.public.files import DoorFiles
 
+_TICKET_REMARK = "To let its owner join again, print another ticket."
 CONFIRM_S = 30.0
 """Time for the new certificates to come back by gossip."""
 
@@ -105,8 +112,9 @@ def revoke(run_id: str, names: Sequence[str], address: str, owner: str, console:
         taking_part = {one.name for one in before.participants}
         taking_part |= {name.partition("_")[0] for name in taking_part}  # delegates
         taking_part |= {public_name(one.name) for one in getattr(before, "contributors", ())}
-        sign = load_owner(connection.run_id, owner, "revoke invitations", before).sign
-        statements = [revocation(connection.run_id, name, sign) for name in names]
+        key = load_owner(connection.run_id, owner, "revoke invitations", before)
+        at_door = _names_at_door(key.folder)  # the door forgets those whom it bans
+        statements = [revocation(connection.run_id, name, key.sign) for name in names]
         for actor in connection.actors().values():
             with contextlib.suppress(ray.exceptions.RayError):
                 ray.get(actor.revoke.remote(statements), timeout=10.0)
@@ -115,8 +123,28 @@ def revoke(run_id: str, names: Sequence[str], address: str, owner: str, console:
                 f"Not all of them are revoked: a run keeps at most {MAX_REVOCATIONS:,} revocations. "
                 "Resume it from a checkpoint, with new tickets."
             )
+        is_open = at_door is not None or bool(getattr(before, "contributors", ()))
         for name in names:
             what = "is removed from the run" if name in taking_part else "does not take part now, and cannot join"
-            again = "" if getattr(before, "contributors", ()) else " To let its owner join again, print another ticket."
-            console.print(f"{name} {what}.{again}", highlight=False)
+            remark = _ban_remark(name, taking_part | (at_door or set())) if is_open else _TICKET_REMARK
+            console.print(f"{name} {what}. {remark}", highlight=False, markup=False, soft_wrap=True)
     return 0
+
+
+def _names_at_door(owner_folder: Path) -> set[str] | None:
+    """Return the names of all who have been admitted by the owner's door, or wait there; None without a door."""
+    if not (owner_folder / DOOR).exists():
+        return None
+    with contextlib.suppress(ConfigError, OSError):  # the ban matters more than the remark
+        state = DoorFiles(owner_folder / DOOR).load()
+        return {*state.spellings.values(), *(entry.applicant.name for entry in state.entries)}
+    return set()
+
+
+def _ban_remark(name: str, known: Collection[str]) -> str:
+    spellings = {folded(spelling): spelling for spelling in known}
+    if folded(name) in spellings:
+        return "The ban is for good."
+    close = difflib.get_close_matches(folded(name), spellings, n=1)
+    guess = f" Did you mean {visible(spellings[close[0]])}?" if close else ""
+    return f"This site knows nobody of that name, so this may ban only the name.{guess}"

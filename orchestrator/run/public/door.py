@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter, deque
 from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count
 from operator import attrgetter
 
@@ -173,13 +173,25 @@ class Door:
         """Return the account that has a public name; empty if none has."""
         return self._names.get(folded(name), "")
 
+    def waiting_as(self, names: Collection[str]) -> dict[str, str]:
+        """Return account -> name for those who wait under these `folded` names, which only an admission reserves."""
+        waiting = (entry.applicant for entry in self._entries.values() if not entry.seat)
+        return {applicant.account: applicant.name for applicant in waiting if folded(applicant.name) in names}
+
+    def name_refusal(self, applicant: Applicant) -> str:
+        """Return why a machine cannot have its name; empty if it can."""
+        taken = self._taken_as(applicant)
+        if not taken:
+            return ""
+        return (
+            f"somebody else is called {taken} here. Choose another --name, or name the key file of that "
+            "account with --account"
+        )
+
     def ask(self, now: float, applicant: Applicant) -> Admitted | Queued | Refused:
         """Answer a machine that wants a ticket."""
-        if taken := self._taken_as(applicant):
-            return Refused(
-                f"somebody else is called {taken} here. Choose another --name, or name the key file of that "
-                "account with --account"
-            )
+        if refusal := self.name_refusal(applicant):
+            return Refused(refusal)
         entry = self._entries.get(_key(applicant))
         if entry is None:
             if self._unadmitted >= MAX_WAITING:
@@ -193,6 +205,9 @@ class Door:
             self.changed = True
         if entry.seat:
             return Admitted(entry.seat)
+        if entry.applicant.name != applicant.name:
+            entry.applicant = replace(entry.applicant, name=applicant.name)
+            self.changed = True
         entry.heard_at = now
         if not entry.place:  # the next look finds its true place
             self.waiting += 1

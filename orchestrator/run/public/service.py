@@ -216,10 +216,12 @@ class DoorService:
         return [revocation(status.run_id, name, self._owner.sign) for name in due[:REVOCATIONS_PER_LOOK]]
 
     def _accounts_named(self, names: set[str], status: MeshStatus) -> dict[str, str]:
-        """Return account -> public name, for the members and the admitted accounts with these `folded` names."""
+        """Return account -> public name, for those who work, have worked or wait under these `folded` names."""
         found = [(machine.account, public_name(machine.name)) for machine in status.contributors]
         if self._door is not None:
             found += [(self._door.account_named(name), name) for name in names]
+            if unreserved := names - self._revoked - self._door.names.keys():
+                found += self._door.waiting_as(unreserved).items()
         return {account: name for account, name in found if account and folded(name) in names}
 
     def _note_bans(self, status: MeshStatus, revoked: set[str]) -> None:
@@ -337,6 +339,8 @@ class DoorService:
             return "a machine of this account has sent wrong work" if is_convicted else "its owner has banned this name"
         if line.revoked_as in self._revoked and not door.knows(applicant):
             return "its owner has closed this line. The run's page may have a new one"
+        if request.wants == "terms" and (taken := door.name_refusal(applicant)):
+            return taken  # before she waits for her machine to be measured
         return self._check_account(request.name, request.key)
 
     def _ticket(self, applicant: Applicant, name: str, terms: Terms, status: MeshStatus) -> Answer:

@@ -11,10 +11,13 @@ import pytest
 import ray
 
 from actors.membership.state.statements import Revocation, StatementSigner
+from actors.participant.storage.state_dir import DOOR
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Owner
 from orchestrator.cli.joining import owner as module
 from orchestrator.cli.main import main
+from orchestrator.run.public.door import Applicant, DoorState, Entry
+from orchestrator.run.public.files import DoorFiles
 from tests.actors.transport.helpers import RUN, invite
 
 
@@ -41,3 +44,16 @@ def test_participants_get_signed_revocations(
     for statements in told:
         read = [signer.read(wire) for wire in statements]
         assert [one.name for one in read if isinstance(one, Revocation)] == ["amber-otter", "calm-crane"]
+
+
+def test_a_mistyped_ban_in_an_open_run_is_named_and_no_ticket_is_advised(tmp_path, monkeypatch, capsys):
+    owner = Owner.create(tmp_path / "owner")
+    (owner.folder / DOOR).mkdir()
+    DoorFiles(owner.folder / DOOR).save(DoorState(entries=[Entry(Applicant("1", "2", "Bob", ""), 1, 0.0)]))
+    status = SimpleNamespace(participants=[], refused={})
+    connection = SimpleNamespace(run_id=RUN, status=lambda: status, actors=dict)
+    monkeypatch.setattr(module, "connect", lambda *_, **__: contextlib.nullcontext(connection))
+    assert main(["revoke", RUN, "Bpb", "bob", "--owner", str(owner.folder)]) == 0
+    mistyped, right = capsys.readouterr().out.splitlines()
+    assert mistyped.endswith("may ban only the name. Did you mean Bob?")
+    assert right.endswith("cannot join. The ban is for good.")

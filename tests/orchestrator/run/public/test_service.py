@@ -125,6 +125,24 @@ def test_revoking_a_public_name_removes_all_machines_of_its_account(config, tmp_
         assert ada.ask("terms").final
 
 
+def test_revoking_somebody_in_the_queue_bans_the_account_under_any_later_name(config, tmp_path):
+    with opened(config) as service:
+        ada, bo, cy = (client_of(tmp_path, name) for name in ("Ada", "Bo", "Cy"))
+        assert ada.ask("ticket").ticket and bo.ask("ticket").place and cy.ask("ticket").place
+        assert replace(cy, name="Cyril").ask("ticket").place
+        service.look(status_of(revoked=("Bo", "Cy")))
+    with opened(config, ["another"]):
+        assert "banned" in replace(bo, name="Bobby").ask("ticket").refusal
+        assert not replace(cy, name="Cyril").ask("ticket").refusal
+
+
+def test_a_taken_name_is_refused_before_its_machine_is_measured(config, tmp_path):
+    with opened(config):
+        assert client_of(tmp_path, "Ada").ask("ticket").ticket
+        answer = client_of(tmp_path, "ada").ask("terms")
+    assert answer.final and "somebody else is called" in answer.refusal
+
+
 def test_a_revocation_keeps_the_remark_that_the_lab_has_written_for_the_same_account(config, tmp_path):
     with opened(config) as service:
         account = account_id(client_of(tmp_path, "Ada").account.peer_id)
