@@ -57,7 +57,7 @@ from actors.shards.profiler import StepProfiler
 from actors.shards.supervisor import MakeShards, ShardSupervisor, describe_failure
 from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.committed_view import Voter
-from actors.steps.consensus.contributors import is_contributor_ticket
+from actors.steps.consensus.contributors import MachineName, is_contributor_ticket
 from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.membership_messages import (
     ChangeSettings,
@@ -241,7 +241,8 @@ class ParticipantRuntime:
     def _view_changed(self, peer_id: str, change: MemberChange) -> None:
         if change is MemberChange.REVOKED:
             revoked = f"the owner of run {self.spec.run_id} has revoked the invitation of {self.spec.name}"
-            self.fail(f"{revoked}. Ask the owner for another one")
+            is_stranger = MachineName.parse(self.spec.name) is not None
+            self.fail(revoked if is_stranger else f"{revoked}. Ask the owner for another one")
         else:
             self._peers.view_changed(peer_id)
 

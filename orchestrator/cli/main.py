@@ -33,6 +33,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             if given and given[0] in RENAMED:
                 sys.stderr.write(f"tessera: warning: `{given[0]}` is now called `tessera {RENAMED[given[0]]}`.\n")
                 given[0] = RENAMED[given[0]]
+            if given[:3] == ["join", "tessera", "join"]:  # the page's whole command was pasted after a typed one
+                del given[1:3]
             if given[:1] in (["join"], ["doctor"]):
                 given[1:] = with_clean_ticket(given[1:])
             elif packed_tickets(" ".join(given)):  # any other message would repeat it

@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import json
 import os
+import re
 import sys
 import time
 from collections.abc import Sequence
@@ -15,6 +16,7 @@ from rich.live import Live
 from rich.text import Text
 
 from actors.interface.status import MeshStatus
+from actors.participant.storage.state_dir import joined_folders
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.output.standard_streams import has_reader
@@ -27,6 +29,7 @@ from orchestrator.telemetry.terminal.contributor import standing_line
 from orchestrator.telemetry.terminal.mesh_map import render_status, status_json
 
 WATCH_INTERVAL_S = 1.0
+_LIKE_A_HOST = re.compile(r"[\w.-]+:\d+(/|$)|[\w-]+(\.[\w-]+)+/")
 
 
 def show_status(
@@ -62,9 +65,26 @@ def show_status(
     except ConfigError:
         joins = [one for one in joins if asked in ("", one.folder.parent.name) and via in ("", one.folder.name)]
         if not joins:
+            if _LIKE_A_HOST.match(run_id):
+                raise ConfigError(
+                    f"No run is called {run_id}. A page's address begins with http:// or https://."
+                ) from None
+            if not address:
+                _refuse_for_absent_contributor(run_id)
             raise
         _show_joins(joins, as_json=as_json)
     return 0
+
+
+def _refuse_for_absent_contributor(run_id: str) -> None:
+    """Raise ConfigError with her credit if this machine has only contributed, and its command has ended."""
+    lines = list(filter(None, map(standing_line, joined_folders(run_id))))
+    if not lines:
+        return
+    try:
+        find_run(run_id, "")
+    except ConfigError:
+        raise ConfigError(f"This machine does not take part now. `tessera join` brings it back. {lines[-1]}") from None
 
 
 def _may_be_page(text: str) -> bool:

@@ -144,7 +144,7 @@ class ContributorRole:
         """Wait for a ticket, and give the participant's subfolder its key and its certificate."""
         if self._attempts.failures:
             pause_s = RETRY_S * 2**self._attempts.failures / 4
-            self._waiting.wait("it is out of the run for now, and comes back by itself", pause_s)
+            self._waiting.wait("it is out of the run for now, and will ask the door again", pause_s)
         allowance = Allowance(limits_config(self._settings).limits, self._folder)
         while True:
             self._waiting.until_allowed(allowance)

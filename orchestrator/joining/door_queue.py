@@ -67,11 +67,15 @@ class DoorQueue:
         """Stand in the queue, and return the answer with a ticket."""
         place = 0
         reason = ""
+        overdue_at = 0.0
         while not (answer := self._ask("ticket")).ticket:
             if answer.place != place:  # the estimate changes with every answer, and would fill the terminal
                 place = answer.place
                 reason = f"it is number {place:,} in the queue, and the wait may be about {duration(answer.wait_s)}"
+                overdue_at = self._clock.monotonic() + answer.wait_s
                 write_atomic(self._waiting.folder / LAST_DOOR, self.client.door)
+            elif self._clock.monotonic() > overdue_at:
+                reason = f"it is still number {place:,} in the queue. The run may be full until somebody leaves"
             self._waiting.wait(reason, ask_again_s(place))
         self._waiting.note("")
         return answer

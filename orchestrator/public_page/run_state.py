@@ -109,7 +109,7 @@ def _why_paused(status: MeshStatus) -> str:
         return f"stage {empty[0]} has no machine"
     if sum(not vote.lost for vote in status.votes) < status.quorum:
         return "too few founders can be reached"
-    return "its members cannot agree on the next step"
+    return "its members are not ready for the next step"
 
 
 def bottleneck_of(status: MeshStatus) -> str:

@@ -15,6 +15,7 @@ from actors.participant.storage.state_dir import joined_folders
 from checkpoint.compat.moved import moved_name
 from orchestrator.cli.joining.join import How, is_renewed, join_run
 from orchestrator.config.run_config import ConfigError
+from orchestrator.config.suggestions import quoted
 from orchestrator.joining.background import STARTED_AGAIN
 from orchestrator.joining.ticket_file import TICKET_FILE, read_ticket, without_secret
 from orchestrator.run.participants.tickets import Ticket, is_ticket
@@ -51,6 +52,8 @@ def join_command(options: argparse.Namespace, console: Console) -> int:
     if STARTED_AGAIN in os.environ:  # it stays in its run, and has stored the account: the file may be gone by now
         text = text or os.environ.get(JOINED_RUN, "")
         account = ""
+    if re.match("https?://", text, re.IGNORECASE) and not is_ticket(text):
+        raise ConfigError("This is the address of a page. Open it, and paste the `tessera join` command that it shows.")
     if not text or joined_folders(text):
         from orchestrator.hosting.remembered import remembered_join
 
@@ -59,6 +62,10 @@ def join_command(options: argparse.Namespace, console: Console) -> int:
         from orchestrator.cli.joining.contributor import contribute
 
         line = PublicLine.decode(text)
+        if stray := next((word for word in settings if "=" not in word), ""):
+            raise ConfigError(
+                f"Cannot read {quoted(stray)}. A name follows --name, and a setting is section.key=value."
+            )
         os.environ[JOINED_RUN] = line.run_id
         return contribute(line, name, account, settings, how, console, options.allow_block)
     if name or account:

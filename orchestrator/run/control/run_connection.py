@@ -64,7 +64,9 @@ class RunConnection:
             return status
         who = f"Participant {self._via!r}" if self._via else "No participant"
         verb = "does not answer" if self._via else "answers"
-        raise ConfigError(f"{who} of run {self.run_id} {verb} at {self.address}. The run may have ended.")
+        raise ConfigError(
+            f"{who} of run {self.run_id} {verb} at {self.address}. The run may have ended, or still be starting."
+        )
 
     def _first_answer(self, actors: Sequence[tuple[str, Any]]) -> MeshStatus | None:
         """Ask these participants at the same time; return the first answer, None if there is none in time."""

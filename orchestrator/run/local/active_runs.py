@@ -80,12 +80,14 @@ def find_run(run_id: str, address: str, *, as_owner: bool = False) -> tuple[str,
 
     Raises ConfigError if no address is given and no reachable run has a note.
     """
-    runs = [run for run in _active_runs() if run_id in ("", run.run_id)]
+    known = _active_runs()
+    runs = [run for run in known if run_id in ("", run.run_id)]
     if address:
         return address, run_id or (runs[0].run_id if runs else "")
     if not runs:
         what = f"Run {run_id} is not active on this machine" if run_id else "No run is active on this machine"
-        raise ConfigError(f"{what}. Use --address to name its Ray cluster.")
+        others = f" Active here: {', '.join(active)}." if (active := sorted({run.run_id for run in known})) else ""
+        raise ConfigError(f"{what}. Use --address to name its Ray cluster.{others}")
     if as_owner:
         runs = sorted((run for run in runs if run.run_id == runs[0].run_id), key=lambda run: bool(run.is_guest))
     runs[0].prepare_connection()

@@ -123,7 +123,10 @@ class Ticket:
         if len(found) > 1:
             raise ConfigError(f"These are {len(found)} tickets. Each machine takes one of them.")
         if not found and version_in(text) is None:
-            raise ConfigError(f"This is no ticket: one begins with {PREFIX}. `tessera ticket` prints it.")
+            raise ConfigError(
+                f"This is no ticket: one begins with {PREFIX}. The run's owner prints it with `tessera ticket`, and an "
+                "open run has its line on its page."
+            )
         if not found and version_in(text) != 1:
             raise ConfigError("This ticket is for another version of Tessera. Install the version that has printed it.")
         try:

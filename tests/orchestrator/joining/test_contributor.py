@@ -9,6 +9,7 @@ from dataclasses import replace
 from datetime import datetime
 from io import StringIO
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from rich.console import Console
@@ -198,6 +199,36 @@ def test_those_who_wait_hear_their_place_and_the_end_of_the_run(config, tmp_path
         assert home.join() == 0
     said = home.terminal.getvalue()
     assert "number 2 in the queue, and the wait may be about 1 min" in said and "has finished. Thank you" in said
+
+
+def test_a_wait_that_outlasts_its_estimate_is_explained(tmp_path):
+    answers = iter([*[Answer(place=1, wait_s=60)] * 3, Answer(ticket="ticket")])
+    client = SimpleNamespace(ask=lambda wants: next(answers), door="127.0.0.1:1", line=mock.Mock())
+    reasons = []
+    waiting = SimpleNamespace(folder=tmp_path, wait=lambda reason, seconds: reasons.append(reason), note=print)
+    DoorQueue(client, waiting, SimpleNamespace(monotonic=lambda: 40.0 * len(reasons))).admission()
+    assert ["may be full" in reason for reason in reasons] == [False, False, True]
+
+
+def test_slips_in_the_command_get_advice_for_a_stranger(config, capsys):
+    with opened(config):
+        line = line_of().encode()
+    for arguments, advice in {
+        ("join", "http://127.0.0.1:1/"): "the address of a page",
+        ("join", line, "Bob"): "A name follows --name",
+        ("join", "tessera", "join", line, "Bob"): "Cannot read Bob",
+        ("status", "127.0.0.1:1"): "with http:// or https://",
+    }.items():
+        assert main(arguments) == 2
+        assert advice in capsys.readouterr().err
+
+
+def test_the_status_of_a_contributor_who_has_left_has_her_credit_and_the_way_back(capsys):
+    folder = joined_folder("lab", "Ada")
+    folder.mkdir(parents=True)
+    Standing(5000, 2, 3, "").write(folder)
+    assert main(["status"]) == 2
+    assert "`tessera join` brings it back. Ada: credit 5.00k tokens, rank 2 of 3" in capsys.readouterr().err
 
 
 def test_a_machine_that_falls_short_is_told_by_how_much(config):
