@@ -11,15 +11,16 @@ from rich.console import Console
 from actors.interface.status import MeshStatus
 from actors.steps.consensus.change_order import ChangeOrder
 from orchestrator.config.loading import from_yaml
-from orchestrator.config.run_config import ConfigError
+from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.output.plain_names import visible
 from orchestrator.output.standard_streams import can_ask
 from orchestrator.run.control.change_effects import effect_of
-from orchestrator.run.control.kept_changes import ChangeJournal, owners_changes, signed_order
+from orchestrator.run.control.kept_changes import ChangeJournal, Notes, owners_changes, signed_order
 from orchestrator.run.control.owner_orders import give_order
 from orchestrator.run.control.run_connection import RunConnection, connect, load_owner
 from orchestrator.run.control.setting_orders import given_values, ordered_settings
-from sharding.plan.steering import Change, described
+from orchestrator.run.public.preflight import source_warning
+from sharding.plan.steering import MIX, Change, described
 
 MAX_ATTEMPTS = 3
 """A correction must not be lost to the mistake that it corrects, which may still wait for the end of the round."""
@@ -49,34 +50,51 @@ def set_settings(
             say(f"Run {run_id} is at step {status.step} of {status.total_steps}. Add key=value to change a setting.")
             return 0
         key = load_owner(run_id, owner, "change its settings", status)
+        settings = ordered_settings(config, status, values, say)
+        jumps = _show_effect(config, status, settings, say)
+        if jumps and asks and can_ask(console) and not _is_confirmed(console):
+            say("Nothing was changed.")
+            return 1
+        own = json.loads(settings)
+        say("The change is decided when the round ends. Ctrl+C ends the wait, but does not withdraw the change.")
         for _ in range(MAX_ATTEMPTS):
-            steering = config.steering.after(status.changes)
-            settings = ordered_settings(config, status, values, say)
-            effect = effect_of(steering, Change(status.step, settings))
-            for line in (*effect.lines, *(f"Warning: {jump}." for jump in effect.jumps)):
-                say(visible(line))
-            if effect.jumps and asks and can_ask(console) and not _is_confirmed(console):
-                say("Nothing was changed.")
-                return 1
-            order = signed_order(key, status, settings)
-            say("The change is decided when the round ends. Ctrl+C ends the wait, but does not withdraw the change.")
+            # A second order of one round replaces the first, so it carries what that has left waiting.
+            due = _kept(say, partial(journal.add_due, status, own)).due | own
+            order = signed_order(key, status, json.dumps(due, sort_keys=True))
             if not _give(connection, order):
-                _keep(say, partial(journal.add_due, status, json.loads(settings)))
                 say(f"The change is given, and waits for the round to end. Check with `tessera set {run_id}`.")
                 return 1
+            steering = config.steering.after(status.changes)
             status = connection.status()
             decided = owners_changes(status)[order.number :]
             if not decided:
+                _kept(say, partial(journal.withdraw, status))
                 break
-            change = decided[0]
-            values_now = described(steering.resolved(change))
-            if change.signature == order.signature:
-                _keep(say, partial(journal.record, status))
-                say(visible(f"From step {change.step} on, run {run_id} has {values_now}."))
+            notes = _kept(say, partial(journal.record, status))
+            change = next((change for change in decided if own.items() <= change.values.items()), decided[0])
+            decided_values = described(steering.resolved(change))
+            if own.items() <= change.values.items():
+                say(visible(f"From step {change.step} on, run {run_id} has {decided_values}."))
                 return 0
-            say(visible(f"Another change came first ({values_now}), so this one follows it."))
+            if notes.start and not own.items() <= notes.due.items():  # a later command has corrected this one
+                break
+            say(visible(f"Another change came first ({decided_values}), so this one follows it."))
+            _show_effect(config, status, settings, say)
     why = "another change came first" if decided else "the run has trained its last step"
     raise ConfigError(f"Nothing was changed, because {why}. See `tessera set {run_id}`.")
+
+
+def _show_effect(config: RunConfig, status: MeshStatus, settings: str, say: Callable[[str], None]) -> list[str]:
+    """Print the values before and after, and the warnings. Return the latter."""
+    change = Change(status.step, settings)
+    first_mix = [{"source": data.source, "weight": weight} for data, weight in config.data.sources()]
+    effect = effect_of(config.steering.after(status.changes), change, first_mix)
+    warnings = [f"{jump}." for jump in effect.jumps]
+    if config.layout.reserved_stages:
+        warnings += filter(None, (source_warning(entry["source"]) for entry in change.values.get(MIX, ())))
+    for line in (*effect.lines, *(f"Warning: {warning}" for warning in warnings)):
+        say(visible(line))
+    return warnings
 
 
 def _give(connection: RunConnection, order: ChangeOrder) -> bool:
@@ -95,8 +113,10 @@ def _is_confirmed(console: Console) -> bool:
         return False
 
 
-def _keep(say: Callable[[str], None], write: Callable[[], object]) -> None:
+def _kept(say: Callable[[str], None], write: Callable[[], Notes]) -> Notes:
+    """Return the journal after writing to it, or an empty one if it cannot be written."""
     try:
-        write()
+        return write()
     except OSError as error:
         say(f"The change cannot be noted on this machine ({error}). After a stop without a checkpoint, give it again.")
+        return Notes()

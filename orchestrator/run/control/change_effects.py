@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
-from sharding.plan.steering import MIX, Change, Steering, StepSettings, described
+from sharding.plan.steering import MIX, Change, Mix, Steering, StepSettings, described
 
 RATE_FACTOR = 2.0
 """A learning rate that rises or falls by more than this factor is a large jump."""
 SIZE_FACTOR = 4.0
 """The same for the size of a step and the length of a round, from this factor on."""
 REST_SHARE = 0.5
-"""A change that leaves less than this share of the remaining steps is one, too."""
+"""A change that leaves less than this share of the remaining steps, or of the mix of data, is one, too."""
+SAMPLED_STEPS = 16
 
 
 @dataclass(frozen=True)
@@ -25,16 +27,18 @@ class Effect:
     """What may ruin the run."""
 
 
-def effect_of(before: Steering, change: Change) -> Effect:
-    """Return the effect of a change that would apply from its step on."""
+def effect_of(before: Steering, change: Change, first_mix: Mix) -> Effect:
+    """Return the effect of a change that would apply from its step on. `first_mix` has the sources of the config."""
     after = before.after([*before.changes, change])
     lines = []
     jumps = []
     for key, new in before.resolved(change).items():
         if key == MIX:
             mixes = before.history_at(change.step).mixes
-            old = _mix(mixes[-1][1]) if mixes else "the sources of the start"
-            lines.append(f"{key}: {old} -> {_mix(new)}")
+            old = mixes[-1][1] if mixes else first_mix
+            lines.append(f"{key}: {_mix(old)} -> {_mix(new)}")
+            if (kept := _shared_weight(old, new)) < REST_SHARE:
+                jumps.append(f"{100 * (1 - kept):.0f} % of the training text is replaced")
             continue
         old = _value(before.newest, key)
         lines.append(f"{key}: {'not set' if old is None else old} -> {'not set' if new is None else new}")
@@ -48,11 +52,39 @@ def effect_of(before: Steering, change: Change) -> Effect:
         jumps.append(f"the learning rate {_jump(*rates)} at once")
     elif max(peaks) > RATE_FACTOR * min(peaks):  # a new warm-up hides it for now
         jumps.append(f"the highest learning rate {_jump(*peaks)}")
+    elif later := _later_jump(before, after, change.step):
+        jumps.append(later)
     rest = before.total_steps - change.step
     new_rest = after.total_steps - change.step
-    if new_rest < REST_SHARE * rest:
+    if new_rest < REST_SHARE * rest or after.total_steps >= SIZE_FACTOR * before.total_steps:
         jumps.append(f"the run ends after {new_rest:,} more steps, and not after {rest:,}")
     return Effect(lines, jumps)
+
+
+def _later_jump(before: Steering, after: Steering, step: int) -> str:
+    """Return what is drastic in the rest of a schedule; empty if nothing is."""
+    old = _remaining_rates(before, step)
+    new = _remaining_rates(after, step)
+    if max(sum(old), sum(new)) > RATE_FACTOR * min(sum(old), sum(new)):
+        return f"the mean learning rate of the remaining steps {_jump(sum(old), sum(new))}"
+    if new[-1] - old[-1] > after.newest.optimizer.lr / RATE_FACTOR:
+        return f"the run ends at a learning rate of {new[-1]:.3g}, and not of {old[-1]:.3g}"
+    return ""
+
+
+def _remaining_rates(steering: Steering, step: int) -> list[float]:
+    """Return the learning rates of evenly spaced steps, up to the run's last one."""
+    rest = max(0, steering.total_steps - 1 - step)
+    return [steering.learning_rate(step + rest * number // SAMPLED_STEPS) for number in range(SAMPLED_STEPS + 1)]
+
+
+def _shared_weight(old: Mix, new: Mix) -> float:
+    """Return the share of the samples that two mixes take from the same sources."""
+    shares = [Counter[str](), Counter[str]()]
+    for mix, share in zip((old, new), shares, strict=True):
+        for entry in mix:
+            share[entry["source"].rstrip("/")] += entry["weight"] / sum(other["weight"] for other in mix)
+    return float(sum((shares[0] & shares[1]).values()))
 
 
 def _value(settings: StepSettings, key: str) -> Any:

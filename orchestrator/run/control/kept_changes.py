@@ -96,11 +96,18 @@ class ChangeJournal:
         with self._edited(status) as notes:
             return notes
 
-    def add_due(self, status: MeshStatus, values: Mapping[str, Any]) -> None:
-        """Note a change that is given, and not decided yet."""
+    def add_due(self, status: MeshStatus, values: Mapping[str, Any]) -> Notes:
+        """Note a change that is given, and not decided yet, and return the journal."""
         with self._edited(status) as notes:
             notes.due |= values
             notes.due_since = len(owners_changes(status))
+            return notes
+
+    def withdraw(self, status: MeshStatus) -> Notes:
+        """Forget what is due, and return the journal."""
+        with self._edited(status) as notes:
+            notes.due = {}
+            return notes
 
     def listing(self, status: MeshStatus) -> list[str]:
         """Return a line for each change since the first start. It writes nothing, and raises nothing."""
@@ -156,13 +163,13 @@ class ChangeJournal:
             is_far_behind = status.commit + 2 * steering.longest_round < notes.current[-1].step
             if not (is_far_behind and status.phase == RunPhase.TRAINING):
                 current = notes.current
-        decided = {key for change in owners_changes(status)[notes.due_since :] for key in change.values}
+        decided = [item for change in owners_changes(status)[notes.due_since :] for item in change.values.items()]
         return replace(
             notes,
             founders=self._founders or notes.founders,
             has_checkpoint=notes.has_checkpoint or status.checkpoint is not None,
             current=current,
-            due={key: value for key, value in notes.due.items() if key not in decided},
+            due={key: value for key, value in notes.due.items() if (key, value) not in decided},
         )
 
     def _resumed(self, stored: Notes, start: str) -> Notes:
@@ -246,7 +253,7 @@ class ChangeKeeper:
             self._has_failed = True
             self._due = {}  # it may have been decided meanwhile
             return
-        if due and due != self._due:
+        if due and self._looks == 1:  # of later ones, `tessera set` tells its user
             self._notify(f"This change by `tessera set` is not in force yet, and is given again: {described(due)}")
         self._has_failed = False
         self._due = due

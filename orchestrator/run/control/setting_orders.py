@@ -24,6 +24,7 @@ from orchestrator.run.participants.run_settings import shared_settings_of
 from sharding.plan.steering import COUNTS_UPDATES, DECAY_START, LAST_STEP, MIX, STEERABLE, Change, Mix, StepSettings
 
 _RELATIVE = re.compile(r"now|\+[0-9](_?[0-9]){0,8}")
+_PLUS_IN_SECTION = re.compile(r":\s*['\"]?\+")
 
 
 def given_values(arguments: Sequence[str]) -> dict[str, Any]:
@@ -32,6 +33,7 @@ def given_values(arguments: Sequence[str]) -> dict[str, Any]:
     relative: dict[str, Any] = {}
     for argument in arguments:
         key, _, text = argument.partition("=")
+        key = key.strip()
         text = text.strip(" \t'\"")
         if key in COUNTS_UPDATES and _RELATIVE.fullmatch(text):
             relative[key] = "+0" if text == "now" else f"+{int(text)}"
@@ -39,6 +41,8 @@ def given_values(arguments: Sequence[str]) -> dict[str, Any]:
             if key in COUNTS_UPDATES:
                 raise ConfigError(f"{key} needs a whole number of steps after the plus, such as +5000.")
             raise ConfigError(f"{key} cannot be increased by a plus. Give its new value.")
+        elif text.startswith("{") and _PLUS_IN_SECTION.search(text):
+            raise ConfigError("Give a value with a plus as an argument of its own, such as train.steps=+5000.")
         else:
             given |= from_argument(argument)
     typed = validated(given)

@@ -85,7 +85,16 @@ def test_a_plus_adds(text):
     assert given_values([f"train.steps={text}"]) == {"train.steps": "+5000"}
 
 
-@pytest.mark.parametrize("argument", ["train.num_microbatches=+512", "optimizer.lr=+1e-4", "train.steps=+5e3"])
+@pytest.mark.parametrize(
+    "argument",
+    [
+        "train.num_microbatches=+512",
+        "train.num_microbatches =+512",
+        "train={steps: +5000}",
+        "optimizer.lr=+1e-4",
+        "train.steps=+5e3",
+    ],
+)
 def test_a_plus_that_cannot_add_is_refused(argument):
     with pytest.raises(ConfigError, match="plus"):
         given_values([argument])
@@ -97,6 +106,10 @@ def test_a_plus_that_cannot_add_is_refused(argument):
         ("optimizer.lr=3", "rises to 10,000 times"),
         ("optimizer.decay_start=5", "falls by 66.7 %"),
         ("train.steps=+10", "ends after 10 more steps, and not after 20,000"),
+        ("train.steps=6000000", "ends after 5,960,000 more steps"),
+        ("optimizer.schedule=constant", "ends at a learning rate of 0.0003"),
+        ("optimizer.min_lr_ratio=1", "ends at a learning rate of 0.0003"),
+        ("optimizer.decay_start=25000", "mean learning rate of the remaining steps falls"),
         ("train.num_microbatches=1", "train.num_microbatches falls"),
     ],
 )
@@ -147,6 +160,47 @@ def test_a_change_that_waits_for_its_round_outlives_a_stop(lab):
     lab.set("optimizer.lr=2e-4")
     lab.start(40_000)
     assert json.loads(lab.keeper().look(lab.now).settings) == {"optimizer.lr": 2e-4}
+
+
+def test_changes_whose_waits_were_interrupted_are_given_together_and_the_later_value_counts(lab):
+    with mock.patch.object(command, "give_order", side_effect=KeyboardInterrupt):
+        for arguments in (["optimizer.lr=3", "train.steps=+30000"], ["optimizer.lr=2e-4"]):
+            with pytest.raises(KeyboardInterrupt):
+                lab.set(*arguments)
+    values = {"optimizer.lr": 2e-4, "train.steps": "+30000"}
+    assert json.loads(lab.keeper().look(lab.now).settings) == values
+    lab.set("optimizer.warmup_steps=7")
+    assert [change.values for change in lab.now.changes] == [values | {"optimizer.warmup_steps": 7}]
+    assert lab.keeper().look(lab.now) is None
+
+
+@pytest.mark.parametrize(("later", "last_step"), [("optimizer.lr=2e-4", 70_000), ("train.steps=+40000", 80_000)])
+def test_a_command_that_still_waits_neither_repeats_its_change_nor_undoes_a_later_one(lab, later, last_step):
+    def overtaken(connection, send, is_decided):
+        with mock.patch.object(command, "give_order", lab._give):
+            lab.set(later)
+        return True
+
+    with mock.patch.object(command, "give_order", overtaken), contextlib.suppress(ConfigError):
+        lab.set("train.steps=+30000")
+    assert (len(lab.now.changes), lab.config.steering.after(lab.now.changes).total_steps) == (1, last_step)
+    assert lab.keeper().look(lab.now) is None
+
+
+def test_a_mix_that_drops_most_of_the_text_or_that_strangers_cannot_read_needs_a_yes(lab, monkeypatch):
+    lab.start(None, "data.source=/web", "layout.stages=2", "layout.max_model_share=1", "layout.reserved_stages=[-1]")
+    monkeypatch.setattr(command, "source_warning", lambda source: "It is private." * source.startswith("s3:"))
+    for mix, warnings in (
+        ({"/web": 3, "/code": 1}, []),
+        ({"/web": 1, "/code": 3}, ["Warning: 75 % of the training text is replaced."]),
+        ({"/web": 3, "s3://lab/code": 1}, ["Warning: It is private."]),
+    ):
+        settings = json.dumps({"data.mix": [{"source": name, "weight": weight} for name, weight in mix.items()]})
+        lab.now = replace(lab.now, changes=())
+        with mock.patch.object(command, "ordered_settings", return_value=settings):
+            said = lab.set("optimizer.lr=3e-4", answer="n").splitlines()
+        assert said[0].startswith("data.mix: 100% web -> ")
+        assert ([line for line in said if line.startswith("Warning")], lab.code) == (warnings, len(warnings))
 
 
 @pytest.mark.parametrize("how", ["chosen", "edited", "emptied"])
