@@ -33,10 +33,13 @@ spec:
             image: tessera:ray2.61.0-cpu
             env:
               - {name: XDG_STATE_HOME, value: /home/ray/state}
+              - &key-file {name: AWS_SHARED_CREDENTIALS_FILE, value: /etc/tessera-bucket-key/credentials}
             volumeMounts: # keys and reports outlive the pod
               - {name: state, mountPath: /home/ray/state, subPath: state}
               - {name: state, mountPath: /home/ray/tessera, subPath: reports}
-            envFrom: &bucket # the key for checkpoint.url; see docs/howto/kubernetes.md
+              # Without subPath, so that a renewed key reaches the running pods.
+              - &key-mount {name: bucket-key, mountPath: /etc/tessera-bucket-key, readOnly: true}
+            envFrom: &bucket # the service of checkpoint.url; see docs/howto/kubernetes.md
               - secretRef: {name: tessera-bucket, optional: true}
             securityContext: &no-privileges
               allowPrivilegeEscalation: false
@@ -54,6 +57,7 @@ spec:
         volumes:
           - name: state
             persistentVolumeClaim: {claimName: tessera-state}
+          - &key-volume {name: bucket-key, secret: {secretName: tessera-bucket-key, optional: true}}
   workerGroupSpecs:
     - groupName: gpu
       # One for each participant: layout.stages x layout.replicas. Workers that are added later do not join a run.
@@ -69,10 +73,13 @@ spec:
           terminationGracePeriodSeconds: 300
           tolerations:
             - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+          volumes: [*key-volume]
           containers:
             - name: ray-worker
               image: tessera:ray2.61.0-gpu
+              env: [*key-file]
               envFrom: *bucket
+              volumeMounts: [*key-mount]
               securityContext: *no-privileges
               ports:
                 - {name: metrics, containerPort: 8080}

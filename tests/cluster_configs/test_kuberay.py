@@ -69,11 +69,20 @@ def standard(name: str, kind: type):
 def test_the_heads_keys_and_the_reports_are_on_a_volume() -> None:
     pod = HEAD.template.spec
     (head,) = pod.containers
-    (volume,) = pod.volumes
+    (volume,) = (volume for volume in pod.volumes if volume.persistentVolumeClaim)
     assert volume.persistentVolumeClaim.claimName == standard("kuberay/state.yaml", PersistentVolumeClaim).metadata.name
     (state,) = (variable.value for variable in head.env if variable.name == "XDG_STATE_HOME")
     mounted = {mount.mountPath for mount in head.volumeMounts if mount.name == volume.name}
     assert mounted == {state, "/home/ray/tessera"}
+
+
+def test_every_pod_reads_the_buckets_key_from_a_file_that_kubernetes_renews() -> None:
+    for pod in (HEAD.template.spec, WORKERS.template.spec):
+        (container,) = pod.containers
+        (volume,) = (volume for volume in pod.volumes if volume.secret)
+        (mount,) = (mount for mount in container.volumeMounts if mount.name == volume.name)
+        (path,) = (variable.value for variable in container.env if variable.name == "AWS_SHARED_CREDENTIALS_FILE")
+        assert (path, mount.subPath, volume.secret.optional) == (f"{mount.mountPath}/credentials", None, True)
 
 
 def test_an_open_run_is_submitted_again_with_the_same_id_and_its_door_is_public() -> None:
