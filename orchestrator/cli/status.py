@@ -29,6 +29,7 @@ from orchestrator.telemetry.terminal.contributor import standing_line
 from orchestrator.telemetry.terminal.mesh_map import render_status, status_json
 
 WATCH_INTERVAL_S = 1.0
+PAGE_INTERVAL_S = 15.0
 _LIKE_A_HOST = re.compile(r"[\w.-]+:\d+(/|$)|[\w-]+(\.[\w-]+)+/")
 
 
@@ -42,7 +43,7 @@ def show_status(
         address: of the run's Ray cluster; empty to look it up by the run id.
         via: name of the participant to ask; empty for the first one that answers.
         as_json: print JSON instead of tables.
-        watch: repeat every second.
+        watch: repeat every second, or for a page as often as it is written.
         console: for the tables.
         verbose: show the figures of the protocol also for a club.
 
@@ -52,7 +53,12 @@ def show_status(
         from orchestrator.public_page.health import is_page, page_status
 
         if is_page(run_id):
-            return page_status(run_id, console, as_json)
+            code = page_status(run_id, console, as_json)
+            with contextlib.suppress(KeyboardInterrupt):
+                while watch and has_reader(console):
+                    time.sleep(PAGE_INTERVAL_S)
+                    code = page_status(run_id, console, as_json)
+            return code
     joins = [] if address else present_joins(run_id)
     for one in () if address or as_json else waiting_joins(run_id):
         console.print(one.sentence, highlight=False, markup=False, soft_wrap=True)

@@ -33,7 +33,7 @@ from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.joining.background import Waiting
 from orchestrator.joining.door_queue import RETRY_S, DoorQueue
-from orchestrator.joining.last_join import remember_join
+from orchestrator.joining.last_join import remember_join, remembered_settings
 from orchestrator.joining.minimums import contributor_config, costs, shortfalls
 from orchestrator.joining.role import RunEnded, StartOverError
 from orchestrator.joining.system import RunningSystem
@@ -109,9 +109,14 @@ class ContributorRole:
             f"You contribute to {client.line.run_id} as {client.name}, which is public. To get the credit of another "
             f"machine too, copy {shlex.quote(str(client.account.key_path))} there, and name it with --account."
         )
+        earlier = remembered_settings(self._folder)
         remember_join(self._folder, client.line.encode(), self._settings)  # the first wait may be long already
         terms = self.queue.terms()
-        config = contributor_config(client.line, client.name, terms, self._folder, self._own_settings)
+        try:
+            config = contributor_config(client.line, client.name, terms, self._folder, self._own_settings)
+        except ConfigError:  # or each later command without arguments would repeat the slip
+            remember_join(self._folder, client.line.encode(), earlier)
+            raise
         self._system.check_block(config, self._folder, self._block, console)
         self._system.check_machine(config, console, is_guest=True)
         machine = self._system.measure(config, self.queue.uplink_mbps(terms.min_up_mbps))

@@ -23,6 +23,13 @@ def remember_join(folder: Path, text: str, settings: Sequence[str]) -> None:
         file.write(json.dumps(["join", text, *settings]).encode())
 
 
+def remembered_settings(folder: Path) -> list[str]:
+    """Return the settings of the last `tessera join` in a folder."""
+    with contextlib.suppress(OSError, ValueError):
+        return _ARGUMENTS.validate_json((folder / FILE).read_bytes())[2:]
+    return []
+
+
 def last_join(run_id: str) -> list[str]:
     """Return the arguments of the newest `tessera join` for a run, or for any run if the id is empty; else none."""
     found = []

@@ -121,7 +121,10 @@ class PageFolder:
 
     def check_not_foreign(self) -> None:
         """Raise ForeignPageError if writing a page would replace a file that Tessera has not written."""
-        for name, mark in ((INDEX, UPDATED.encode()), (SUMMARY, b"tessera.page/")):
-            content = self.read(name)
-            if content and mark not in content:
-                raise ForeignPageError(f"its {name} is not Tessera's, and would be lost. Choose an empty folder")
+        marks = {INDEX: UPDATED.encode(), SUMMARY: b"tessera.page/"}
+        found = {name: content for name in marks if (content := self.read(name))}
+        foreign = [name for name, content in found.items() if marks[name] not in content]
+        if not found and b"tessera.page-state/" not in (self.read(STATE) or b""):  # a page's state is written first
+            foreign = [name for name in (STATE, NOW, PREVIEW) if self.read(name)]
+        if foreign:
+            raise ForeignPageError(f"its {foreign[0]} is not Tessera's, and would be lost. Choose an empty folder")

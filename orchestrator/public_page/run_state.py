@@ -18,6 +18,8 @@ SILENT_S = 30.0
 """The run counts as paused when its participants have not answered, or made no progress, for this long."""
 SLOW_ROUNDS = 3
 """With long rounds, progress is missed only after the time of this many."""
+FIRST_STEP_S = 1800.0
+"""The same before a start's first commit, when the length of a round is not known yet."""
 MISSED_CHECKPOINTS = 2
 """The newest checkpoint is too old after this many intervals."""
 PHASES = {
@@ -83,7 +85,8 @@ class RunState:
             return "starting", ""  # the founders have agreed to begin, and still build the model
         if any(since is not None and now - since >= SETTLE_S for since in (self._waiting_since, self._reported_at)):
             return "paused", _why_paused(status)
-        if status.latest is not None and now - self._progress_at > max(SILENT_S, SLOW_ROUNDS * _round_s(status)):
+        patience_s = FIRST_STEP_S if status.latest is None else max(SILENT_S, SLOW_ROUNDS * _round_s(status))
+        if now - self._progress_at > patience_s:
             return "paused", "no step is completed"
         return "training", ""
 

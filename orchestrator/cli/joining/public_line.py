@@ -59,7 +59,8 @@ def _verdict(files: OwnerFiles, line: PublicLine) -> list[str]:
             "The door is shut, since the run is stopped or has lost its driver. The command that has started the run "
             "opens it again, and those who use the line wait until then."
         )
-    warnings = [*obstacles, *note.warnings, *preflight.site_warnings(note.page, is_written=is_open)]
+    warnings = [*obstacles, *note.warnings]
+    warnings += preflight.site_warnings(note.page, is_written=is_open, run_id=line.run_id)
     if obstacles:
         first = f"This is the line of {line.run_id}, also after a resume. It has no secret. Before you publish it:"
     else:

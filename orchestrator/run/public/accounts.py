@@ -23,7 +23,10 @@ AccountCheck = Callable[[str, str], str]
 """Takes a public name, and the account's public key in hex, which the machine has proven to have. Returns why it may
 not contribute, or an empty text."""
 _KEY = re.compile(r"[0-9a-f]{64}")
-_TITLES = {"name": re.compile(r"(public|user|nick)?[ _]?name|user"), "key": re.compile(r"(public|account)?[ _]?key")}
+_TITLES = {
+    "name": re.compile(r"(your )?((public|user|nick)?[ _]?name|user)"),
+    "key": re.compile(r"(your )?(public|account)?[ _]?key"),
+}
 
 
 def account_check(setting: str, notify: Callable[[str], None] = log.warning) -> AccountCheck:
@@ -139,7 +142,9 @@ def _entry(number: int, line: str, columns: dict[str, int]) -> tuple[str, str]:
         name, key = (cells.get(columns.get(column, -1), "") for column in _TITLES)
         return name, key or "".join(keys)
     names = [word for word in words if word not in keys]
-    if keys and words.index(keys[0]) == 1:  # the rest is a note
+    first, *others = _cells(line)
+    has_notes = first in names and any(cell and cell not in keys and name_error(cell) for cell in others)
+    if has_notes or (keys and words.index(keys[0]) == 1):  # the rest is a note
         names = names[:1]
     if len(keys) > 1 or len(names) > 1:
         raise ValueError(f"line {number} has more than one name and one key. Put # before a note")

@@ -67,6 +67,9 @@ class BanList:
             self._lines.append((account, line))
             if account:
                 self._accounts[account] = found[2].strip()
+                following = folded(re.split(r'[\s,;"]', found[2].strip())[0])
+                if known.get(following, account) != account:
+                    problem = "bans only the first of its names. Give each one a line"
             if problem:
                 self._told.add(line)
                 if line not in told:

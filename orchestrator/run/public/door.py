@@ -137,7 +137,7 @@ class Door:
         self._look_alikes: dict[str, str] = {}
         """Each skeleton of the known names -> the first of them that has it."""
         for name_known, account in state.names.items():
-            self._remember(state.spellings.get(name_known, name_known), account)
+            self.reserve(state.spellings.get(name_known, name_known), account)
         self._entries = {_key(one.applicant): one for one in state.entries}
         self._next_number = 1 + max((one.number for one in state.entries), default=0)
         self._seats: set[str] = set()
@@ -226,10 +226,12 @@ class Door:
                 return self._spellings[name]
         return ""
 
-    def _remember(self, name: str, account: str) -> None:
+    def reserve(self, name: str, account: str) -> None:
+        """Give a name to an account that this door or another has admitted, unless one has it already."""
         key = folded(name)
         if key in self._names:
             return
+        self.changed = True
         self._names[key] = account
         self._spellings[key] = name
         for skeleton in skeletons(name):
@@ -248,7 +250,7 @@ class Door:
         entry.was_admitted = True
         entry.has_come = False
         self._seats.add(entry.seat)
-        self._remember(applicant.name, applicant.account)
+        self.reserve(applicant.name, applicant.account)
         self._admissions.append(now)
         self.changed = True
         return Admitted(entry.seat)

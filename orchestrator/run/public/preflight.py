@@ -23,8 +23,10 @@ from orchestrator.config.public import NO_INSTALL
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.corpus.selection import SHARDS_MANIFEST
 from orchestrator.installation.versions import VERSION
+from orchestrator.output.plain_names import visible
 from orchestrator.output.shareable import shareable
 from orchestrator.public_page.folder import INDEX, UPDATED, ForeignPageError, PageFolder, readers_url
+from orchestrator.public_page.health import read_summary
 from orchestrator.run.participants.invitations import read_invitation
 
 TIMEOUT_S = 5.0
@@ -135,7 +137,7 @@ def _install_warnings(source: str) -> list[str]:
     return []
 
 
-def site_warnings(url: str, *, is_written: bool) -> list[str]:
+def site_warnings(url: str, *, is_written: bool, run_id: str = "") -> list[str]:
     """Open the page's URL as a stranger's browser does. `is_written`: the page should be there by now."""
     if not url:
         return []
@@ -148,9 +150,13 @@ def site_warnings(url: str, *, is_written: bool) -> list[str]:
         advice = f"Make it public, or name its address in public.url, which may need /{INDEX} at its end"
         return [f"Strangers cannot read the page at {url} ({error}). {advice}."] if is_written else []
     is_listing = not is_written and re.search(rb"<title>(Index of|Directory listing)|<ListBucketResult", content)
-    if UPDATED.encode() in content or is_listing:
-        return []
-    return [f"{url} shows something else than the run's page. Name the address of public.page in public.url."]
+    advice = "Name the address of public.page in public.url."
+    if UPDATED.encode() not in content:
+        return [] if is_listing else [f"{url} shows something else than the run's page. {advice}"]
+    with contextlib.suppress(OSError, ValueError):
+        if run_id and (shown := read_summary(url).run_id) != run_id:
+            return [f"{url} shows the page of the run {visible(shown)}. {advice}"]
+    return []
 
 
 def is_listening(addresses: Iterable[str]) -> bool:

@@ -150,7 +150,7 @@ class DoorService:
         self._owner_files.write_note(DoorNote(socket.gethostname(), own, self._page, tuple(warnings)))
         if self.is_public or config.mesh.profile != "local":  # a trial on one machine is no mistake
             warnings = preflight.door_warnings(doors) + warnings
-        for warning in warnings + preflight.site_warnings(self._page, is_written=False):
+        for warning in warnings + preflight.site_warnings(self._page, is_written=False, run_id=config.run_id):
             self._say(f"Warning: {warning}")
         if config.public.page and not config.public.install:
             self._say("The page offers the Tessera that runs here as a wheel. public.install names another source.")
@@ -201,6 +201,8 @@ class DoorService:
         with self._lock:
             self._status = status
             if self._door is not None:
+                for machine in status.contributors:
+                    self._door.reserve(public_name(machine.name), machine.account)
                 now = self._clock()
                 self._joining_since = {name: self._joining_since.get(name, now) for name in joining(status)}
                 stuck = {name for name, since in self._joining_since.items() if now - since > JOINING_S}
@@ -290,11 +292,12 @@ class DoorService:
         """Return the answer to a request that its account has signed."""
         leaderboard = self.credit.leaderboard
         row = leaderboard.rows.get(account_id(request.key))
+        is_unknown = row is None and leaderboard.ranked > len(leaderboard.rows)  # the page may omit her row
         news = {
             "page": self._page,
             "credit": row.credit if row else 0,
             "rank": row.rank if row else 0,
-            "ranked": leaderboard.ranked,
+            "ranked": 0 if is_unknown else leaderboard.ranked,
             "state": "finished" if self._is_finished else self._run_state.at(self._clock())[0],
         }
         return self._verdict(request, source).model_copy(update=news)

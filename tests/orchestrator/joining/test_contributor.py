@@ -30,7 +30,7 @@ from orchestrator.joining.background import STARTED_AGAIN, Waiting
 from orchestrator.joining.clock import Clock
 from orchestrator.joining.contributor import MAX_FAILURES
 from orchestrator.joining.door_queue import DoorQueue
-from orchestrator.joining.last_join import remember_join
+from orchestrator.joining.last_join import last_join, remember_join
 from orchestrator.joining.role import RunEnded
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.public.messages import Answer
@@ -176,6 +176,14 @@ def test_a_wrong_limit_is_refused_before_any_door_is_asked(config):
         pass
     with pytest.raises(ConfigError, match="hours"):
         Home(sleep=pytest.fail).join("limits.hours=always")
+
+
+def test_a_mistyped_setting_is_not_remembered(config):
+    with opened(config):
+        Home(FINISHED).join("limits.up_mbps=40")
+        with pytest.raises(ConfigError, match="locl"):
+            Home().join("limits.up_mbps=40", "locl.threads=2")
+    assert last_join("lab")[2:] == ["limits.up_mbps=40"]
 
 
 def port_is_taken(config):

@@ -10,6 +10,7 @@ import time
 import zipfile
 from dataclasses import replace
 from importlib import metadata
+from unittest import mock
 
 import pytest
 from PIL import Image
@@ -18,6 +19,7 @@ from rich.console import Console
 from actors.interface.status import Event, RunPhase
 from actors.run_events.leadership import StepPaused
 from actors.run_events.run_end import RunStopping
+from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.installation.versions import VERSION
@@ -77,6 +79,10 @@ def test_a_run_trains_only_while_its_steps_advance():
     assert states(long_round, event=RunStopping("")) == "stopped"
     building = tuple(replace(member, state="joining") for member in STATUS.participants)
     assert states(replace(STATUS, latest=None, stages=2, participants=building)) == "starting"
+    hung = RunState()
+    for now in (0, 600, 3600):
+        hung.take_status(now, replace(STATUS, latest=None))
+        assert hung.at(now)[0] == ("paused" if now == 3600 else "training")
     silent = RunState()
     silent.take_status(0, long_round)
     assert silent.at(40)[0] == "paused"
@@ -147,6 +153,30 @@ def test_a_homepage_is_neither_replaced_nor_taken_for_the_page(run):
     assert [path.name for path in run.page.iterdir()] == ["index.html"]
     with served(run.page) as url:
         assert "something else" in site_warnings(url, is_written=False)[0]
+
+
+@pytest.mark.parametrize("name", ["state.json", "now.json", "preview.png"])
+def test_no_other_file_of_a_homepage_is_replaced(run, name):
+    run.page.mkdir()
+    (run.page / name).write_text("ours")
+    with pytest.raises(ValueError, match=f"{name} is not Tessera's"):
+        run.publish()
+    assert (run.page / name).read_text() == "ours"
+
+
+@pytest.mark.connected
+def test_the_page_of_another_run_is_not_taken_for_this_one(run):
+    run.publish()
+    with served(run.page) as url:
+        assert site_warnings(url, is_written=True, run_id=run.config.run_id) == []
+        assert "page of the run" in site_warnings(url, is_written=True, run_id="next")[0]
+
+
+def test_the_status_of_a_page_is_repeated_while_it_is_watched(run, monkeypatch, capsys):
+    run.publish()
+    monkeypatch.setattr("orchestrator.cli.status.time", mock.Mock(**{"sleep.side_effect": [None, KeyboardInterrupt]}))
+    main(["status", str(run.page), "--watch", "--json"])
+    assert capsys.readouterr().out.count('"healthy"') == 2
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from actors.participant.storage.state_dir import owner_folder
 from orchestrator.cli.joining.public_line import print_public_line
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
+from orchestrator.public_page.credit import Leaderboard
 from orchestrator.run.public import preflight
 from orchestrator.run.public.accounts import account_check
 from orchestrator.run.public.door import Admitted, Applicant, Door, DoorState, Refused, account_id
@@ -94,6 +95,29 @@ def test_each_way_to_name_an_account_bans_it(entry, encoding):
     assert said == []
 
 
+def test_a_second_name_on_a_line_of_bans_is_not_taken_for_a_remark_silently():
+    said = []
+    people = [("Ada", ADA), ("Eve", EVE)]
+    with opened(said=said) as service:
+        machines = [ContributorStatus(f"door_{name}-0-0000", account_id(key), 0) for name, key in people]
+        (owner_folder("lab") / "door" / "bans.txt").write_text("Ada, Eve\n")
+        assert len(service.look(status_of(contributors=tuple(machines)))) == 1
+    assert ["bans only the first of its names" in line for line in said] == [True]
+
+
+def test_a_name_that_another_door_has_admitted_is_taken_here_too():
+    with opened() as service:
+        service.look(status_of(contributors=(ContributorStatus("door2_Ada-0-0000", account_id(ADA), 0),)))
+        assert "somebody else is called" in ask(service, "\N{CYRILLIC CAPITAL LETTER A}da", EVE).refusal
+        assert not ask(service, "Ada", ADA).refusal
+
+
+def test_a_row_that_the_page_omits_is_not_answered_as_no_credit():
+    with opened() as service:
+        service.credit.leaderboard = Leaderboard.of([], omitted=5)
+        assert ask(service, "Ada", wants="news").ranked == 0
+
+
 def test_a_line_that_bans_nobody_is_named_once_and_stays_in_the_file():
     said = []
     path = owner_folder("lab") / "door" / "bans.txt"
@@ -111,6 +135,8 @@ def test_a_line_that_bans_nobody_is_named_once_and_stays_in_the_file():
     "text",
     [
         f"name,key\nAda,{ADA}\n",
+        f"Ada,ada@example.org,{ADA}\nBo,met at a conference\n",
+        f"Timestamp,Your name,Your key\n2026-05-03,Ada,{ADA}\n",
         f'Email;Public key;Name;Notes\nada@example.org;{ADA};Ada;"two cards; fast"\n',
         f"Ada,{ADA},met at the fair\n",
         f"Ada: {ADA}\n",
@@ -135,7 +161,7 @@ def test_an_entry_that_admits_nobody_and_a_missing_list_are_each_named_once(tmp_
 
 
 def test_answers_have_the_page_the_state_and_the_costs(monkeypatch):
-    monkeypatch.setattr(preflight, "site_warnings", lambda url, is_written: [])
+    monkeypatch.setattr(preflight, "site_warnings", lambda url, **options: [])
     with opened("public.url=https://lab.example/run") as service:
         answer = ask(service, "Ada", wants="terms")
         assert (answer.page, answer.state, answer.rank) == ("https://lab.example/run/", "training", 0)
