@@ -40,22 +40,40 @@ class Message:
     """Another name of the sender."""
     opens_topic: bool = False
     """Whether it is the notice to which the messages of a topic in a Telegram group reply."""
+    may_be_in_topic: bool = False
+    """Whether its program writes a message in a topic as a reply to that notice."""
 
 
 def by_topic(messages: Sequence[Message]) -> list[list[Message]]:
     """Return the messages of each topic of a group as a chat of its own. A reply is in the topic of what it quotes."""
-    if not any(message.opens_topic for message in messages):
-        return [list(messages)]
-    topic_of: dict[str, str] = {}
-    chats: dict[str, list[Message]] = {}
+    thread_of: dict[str, str] = {}
+    threads = []
     for message in messages:
         # What is quoted and not in the export may be the beginning of an older topic.
-        topic = message.id if message.opens_topic else topic_of.get(message.replies_to, message.replies_to)
+        thread = message.id if message.opens_topic else thread_of.get(message.replies_to, message.replies_to)
         if message.id:
-            topic_of[message.id] = topic
+            thread_of[message.id] = thread
+        threads.append(thread)
+    topics = set(threads) if any(message.opens_topic for message in messages) else _older_topics(messages, threads)
+    chats: dict[str, list[Message]] = {}
+    for message, thread in zip(messages, threads, strict=True):
         # The notice is no question, although messages reply to it.
-        chats.setdefault(topic, []).append(Message() if message.opens_topic else message)
+        chats.setdefault(thread if thread in topics else "", []).append(Message() if message.opens_topic else message)
     return list(chats.values())
+
+
+def _older_topics(messages: Sequence[Message], threads: Sequence[str]) -> set[str]:
+    """Return the threads that seem to be topics whose notices are outside the export's range of dates."""
+    ids = [int(message.id) for message in messages if message.id.isdecimal()]
+    exported = range(min(ids, default=0), max(ids, default=0) + 1)  # a message that is missing here was deleted
+    senders: dict[str, list[str]] = {}
+    for message, thread in zip(messages, threads, strict=True):
+        if message.may_be_in_topic and thread.isdecimal() and int(thread) not in exported:
+            senders.setdefault(thread, []).append(message.sender)
+    talks = {thread for thread, names in senders.items() if len(set(names)) > 1}
+    # Any chat has a few replies to older messages, but in a group with topics most messages are such replies.
+    has_topics = bool(talks) and 2 * sum(map(len, senders.values())) > sum(bool(message.sender) for message in messages)
+    return set(senders) if has_topics else talks
 
 
 def without_direction_marks(text: str) -> str:

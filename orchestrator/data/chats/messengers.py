@@ -48,6 +48,7 @@ def _telegram(message: Mapping[str, Any]) -> Message:
         replies_to="" if "reply_to_peer_id" in message else str(message.get("reply_to_message_id", "")),
         is_forwarded="forwarded_from" in message,
         account=str(message.get("from_id") or ""),
+        may_be_in_topic=True,
     )
 
 

@@ -270,3 +270,88 @@ def test_ten_times_the_folders_of_chats_take_ten_times_the_work():
         return next(count)
 
     assert lines_run(400) <= 12 * lines_run(40)
+
+
+def android(*said):
+    return "".join(f"28.03.25, 09:20 - {line}\n" for line in said)
+
+
+@pytest.mark.parametrize(
+    "placeholder",
+    [
+        "Daten.json (Datei angehängt)",
+        "Mein Plan.pages (Datei angehängt)",
+        "Film.mkv (fichier joint)",
+        "Plán 2.dwg (soubor byl přiložen)",
+        "Esta mensagem foi apagada",
+        "Bu mesaj silindi",
+        "Ta wiadomość została usunięta",
+        "Zmeškaný hlasový hovor",
+        "UMFRAGE:\nWann?\nOPTION: Mai (1 Stimme)",
+        "ОПРОС:\nКогда?\nВАРИАНТ: май (1 голос)\nВАРИАНТ: июнь (0 голосов)",
+        "live location shared",
+    ],
+)
+def test_any_file_notice_or_poll_is_counted_and_not_learned(tmp_path, placeholder):
+    chat = android("Jo: Beans?", f"Mira: {placeholder}", "Mira: In May.")
+    documents, said = read(write(tmp_path / "a.txt", chat), MIRA)
+    assert documents == LEARNED and "notices and placeholders (1," in said
+
+
+def test_a_chat_shows_its_own_words_for_an_attached_file(learned):
+    files = ["Mira: Mpango wangu.pages (faili imeambatishwa)", "Mira: IMG-20250328-WA0001.jpg (faili imeambatishwa)"]
+    assert learned(android("Jo: Beans?", *files, "Mira: In May."), name="a.txt") == LEARNED
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "beans.example (my site)",
+        "Try Node.js (joint work)",
+        "Bu mesaj silindi mi?",
+        "null\nis what it returns",
+        "Shopping:\nFor today\nBeans: white (2 kg)\nPeas: green (1 kg)",
+        "Then:\nFri 28/03/2025 9:20 - Dentist: bring the card",
+    ],
+)
+def test_a_persons_words_that_resemble_a_placeholder_stay(learned, text):
+    assert learned(android("Jo: Beans?", f"Mira: {text}"), name="a.txt") == [["Beans?", f"⟦{text}⟧"]]
+
+
+@pytest.mark.parametrize(
+    "dates",
+    [
+        ("31 Mar 2025,", "1 Apr 2025,", "1 Jun 2025,"),
+        ("Aug 31, 2025,", "Sept 1, 2025,", "Oct 1, 2025,"),
+        ("Mon, 31 Mar 2025", "Tue, 1 Apr 2025", "Sun, 1 Jun 2025"),
+        ("31 de mar. de 2025", "1 de abr. de 2025", "1 de jun. de 2025"),
+        ("31. März 2025,", "1. Apr. 2025,", "1. Juni 2025,"),
+        ("31 мар. 2025 г.,", "1 апр. 2025 г.,", "1 июн. 2025 г.,"),
+        ("2025. márc. 31.", "2025. ápr. 1.", "2025. jún. 1."),
+        ("31 มี.ค. 2568", "1 เม.ย. 2568", "1 มิ.ย. 2568"),
+        ("31 thg 3, 2025", "1 thg 4, 2025", "1 thg 6, 2025"),
+        ("2025/03/31(月)", "2025/04/01(火)", "2025/06/01(日)"),
+        ("1404/2/30,", "1404/2/31,", "1404/4/1,"),
+        ("27 Abc 2025,", "28 Abc 2025,", "28 Xyz 2025,"),
+    ],
+)
+def test_the_next_day_and_a_later_month_are_told_apart_in_any_date(learned, dates):
+    first, next_day, later = dates
+    lines = [f"{first} 23:50 - Jo: Beans?", f"{next_day} 0:10 - Mira: In May.", f"{next_day} 9:20 - Jo: Peas?"]
+    assert learned("\n".join([*lines, f"{later} 9:20 - Mira: Happy birthday!"]), name="a.txt") == LEARNED
+
+
+def test_topics_that_began_before_the_export_are_chats_too(learned):
+    said = [("Jo", "Beans?", 1), ("Jo", "Ferry?", 2), ("Jo", "Rain?", 3), ("Mira", "In May.", 1), ("Mira", "At 9.", 2)]
+    chat = telegram(*((*message, {"id": 50 + at, "reply_to_message_id": to}) for at, (*message, to) in enumerate(said)))
+    assert learned(chat) == [*LEARNED, ["Ferry?", "⟦At 9.⟧"]]
+
+
+@pytest.mark.parametrize(("quoted", "further"), [(1, {}), (55, {"reply_to_message_id": 55})], ids=["older", "deleted"])
+def test_replies_to_a_missing_message_do_not_divide_an_ordinary_chat(learned, quoted, further):
+    chat = telegram(
+        ("Jo", "Hello", {"id": 50}),
+        ("Jo", "Beans?", {"id": 60, "reply_to_message_id": quoted}),
+        ("Mira", "In May.", {"id": 61} | further),
+    )
+    assert learned(chat) == [["Hello\nBeans?", "⟦In May.⟧"]]
