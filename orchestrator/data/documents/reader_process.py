@@ -151,7 +151,7 @@ def read_isolated(reader: Reader, package: str, file: BinaryIO, path: str, remov
         file.seek(0)
         with Path(folder, "document").open("wb") as copy:
             shutil.copyfileobj(file, copy)
-        request = json.dumps([reader.__module__, reader.__name__, package, folder, path, limit]).encode()
+        request = json.dumps([reader.__module__, reader.__name__, package, folder, path, limit, MAX_TEXT]).encode()
         try:
             with _CHILD.lock:
                 passed = _CHILD.ask(request)
@@ -169,15 +169,17 @@ def read_isolated(reader: Reader, package: str, file: BinaryIO, path: str, remov
     return str(answer["text"])
 
 
-def _answer(reader: Reader, folder: str, path: str, limit: int) -> dict[str, object]:
+def _answer(reader: Reader, folder: str, path: str, limit: int, max_text: int) -> dict[str, object]:
     removed: Counter[str] = Counter()
     try:
         with Path(folder, "document").open("rb") as file:
             text = reader(file, path, removed, limit)
     except DataError as error:
         return {"error": str(error)}
-    if len(text) > MAX_TEXT:
-        return {"error": f"{path} has more than {MAX_TEXT >> 20} million characters, which is the limit; divide it."}
+    if len(text) > max_text:
+        return {
+            "error": f"{path} has more than {max_text / 2**20:g} million characters, which is the limit; divide it."
+        }
     return {"text": text, "removed": removed}
 
 
@@ -198,13 +200,13 @@ def _serve(memory: int) -> None:
     parent = os.dup(1)
     os.dup2(2, 1)  # a library may print
     for line in sys.stdin.buffer:
-        module, name, package, folder, path, limit = json.loads(line)
+        module, name, package, folder, path, limit, max_text = json.loads(line)
         try:
             reader = getattr(importlib.import_module(module), name)
             importlib.import_module(package)
             _limit(memory)
             os.write(parent, _READY)
-            Path(folder, "answer").write_text(json.dumps(_answer(reader, folder, path, limit)))
+            Path(folder, "answer").write_text(json.dumps(_answer(reader, folder, path, limit, max_text)))
         except (ImportError, OSError) as error:
             if not (isinstance(error, OSError) and error.errno == errno.ENOMEM):  # that is the limit of memory
                 reason = " ".join(f"{type(error).__name__}: {error}".split())

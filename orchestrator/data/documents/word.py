@@ -13,7 +13,7 @@ from xml.parsers.expat import ExpatError
 
 from orchestrator.data.documents.libraries import library
 from orchestrator.data.documents.reader_process import read_isolated
-from orchestrator.data.documents.word_parts import NUMBER, as_shown, parsed_parts
+from orchestrator.data.documents.word_parts import MAX_COLUMNS, NUMBER, as_shown, parsed_parts
 from orchestrator.data.errors import DataError
 
 NAME = "a Word document"
@@ -33,8 +33,7 @@ _DAMAGE = (
     RuntimeError,
 )
 _IGNORED = re.compile(r"An unrecognised element was ignored: .*?(\w+)")
-_MAX_COLUMNS = 64
-"""Word's own limit is 63."""
+_STRUCK = "~~"
 _HEADINGS = ("h1", "h2", "h3", "h4", "h5", "h6")
 
 
@@ -69,6 +68,7 @@ def _read(file: BinaryIO, path: str, removed: Counter[str], max_xml_bytes: int) 
         raise DataError(f"{path} is a damaged Word document; save it again in Word, or leave it out.") from error
     removed["the formulas of a Word document"] += any("oMath" in one.message for one in result.messages)
     for warning in result.messages:
+        removed["symbols of unknown fonts"] += "w:sym element" in warning.message
         ignored = _IGNORED.fullmatch(warning.message)
         if ignored and ignored[1] in with_text and "oMath" not in ignored[1]:
             removed[f"text in Word's element {ignored[1][:40]}"] += 1
@@ -118,13 +118,20 @@ class _TextWriter(HTMLParser):
             if self._tables == 1:
                 self._repeat_merged()
                 spans = dict(attrs)
-                columns = min(_MAX_COLUMNS, max(1, int(spans.get("colspan") or 1)))
+                columns = min(MAX_COLUMNS, max(1, int(spans.get("colspan") or 1)))
                 self._cell = len(self._parts), int(spans.get("rowspan") or 1), columns
             self._parts.append("| ")
         elif tag == "br":
             self._parts.append(" " if self._tables else "\n")
         elif tag == "sup":  # or 10 to the power of 3 would be 103
             self._parts.append("^")
+        elif tag == "s":
+            if self._parts[-1:] == [_STRUCK]:  # the struck text goes on in another format
+                self._parts.pop()
+            else:
+                self._parts.append(_STRUCK)
+        elif tag == "input":
+            self._parts.append("☒" if "checked" in dict(attrs) else "☐")
         elif tag == "a":
             self._is_link_back = bool(re.match(r"#(foot|end)note-ref-", dict(attrs).get("href") or ""))
 
@@ -143,6 +150,8 @@ class _TextWriter(HTMLParser):
             self._parts.append(" " if self._tables else "" if self._lists else "\n\n")
         elif tag == "li" and self._tables:
             self._parts.append(" ")
+        elif tag == "s":
+            self._parts.append(_STRUCK)
         elif tag == "a":
             self._is_link_back = False
 

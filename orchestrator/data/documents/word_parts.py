@@ -1,7 +1,7 @@
 """Rewrites the XML of a Word file into what its reader sees, where mammoth would read it otherwise.
 
 Hidden text goes, a word with a reading keeps its base, a numbered paragraph gets the number that Word shows, and a note
-that is referred to again is not repeated.
+that is referred to again is not repeated. Breaks, fields and rows that begin late get forms which mammoth knows.
 """
 
 from __future__ import annotations
@@ -18,6 +18,12 @@ NUMBER = re.compile("\ufdd0([^\ufdd1]*)\ufdd1")
 """The number of a paragraph in its text, between two code points that Unicode reserves for such uses."""
 _NO_XML = re.compile(r"(.*/)?(media|embeddings|fonts)/.*|.*\.(jpe?g|png|[ew]mf)", re.IGNORECASE)
 _WITH_TEXT = ("document", "footnotes", "endnotes")
+_BESIDE_TEXT = {"hdr": "headers and footers", "ftr": "headers and footers", "comments": "comments"}
+_WRAPPERS = ("fldSimple", "dir", "bdo", "customXml", "moveTo")
+"""Word shows what is in these elements as if they were not there."""
+_SYNONYMS = {"cr": "br", "ptab": "tab"}
+MAX_COLUMNS = 64
+"""Word's own limit is 63."""
 _LEVELS = 9
 _ROMAN = {
     "m": 1000, "cm": 900, "d": 500, "cd": 400, "c": 100, "xc": 90, "l": 50, "xl": 40, "x": 10, "ix": 9, "v": 5, "iv": 4,
@@ -43,9 +49,16 @@ def as_shown(archive: zipfile.ZipFile, removed: Counter[str]) -> tuple[io.BytesI
             _keep_visible(root, styles, removed, hidden=False)
             _refer_once(root)
             for paragraph in root.iterfind(".//{*}p"):
+                _show_breaks(paragraph)
+                _show_strikes(paragraph, styles)
                 numbering.label(paragraph)
+            for row in root.findall(".//{*}tr"):
+                _fill_row(row)
+            removed["charts and diagrams"] += len(root.findall(".//{*}chart") + root.findall(".//{*}relIds"))
             _collect_with_text(root, with_text)
             contents[name] = ElementTree.tostring(root, "utf-8")
+        elif _name(root) in _BESIDE_TEXT:
+            removed[_BESIDE_TEXT[_name(root)]] += sum(part.find(".//{*}t") is not None for part in root)
     file = io.BytesIO()
     with zipfile.ZipFile(file, "w") as rewritten:
         for name, content in contents.items():
@@ -117,6 +130,8 @@ def _keep_visible(parent: Element, styles: _Styles, removed: Counter[str], *, hi
         if kind == "ruby":
             removed["readings above words"] += 1
             kept += child.iterfind("{*}rubyBase//{*}t")
+        elif kind in _WRAPPERS:
+            kept += child
         elif not (kind == "p" and _is_gone(child, hides)):
             kept.append(child)
     parent[:] = kept
@@ -126,6 +141,44 @@ def _is_gone(paragraph: Element, hidden: bool) -> bool:
     """Whether a paragraph was hidden or deleted as a whole. It has no number then."""
     is_unseen = _is_on((_value(paragraph, "pPr/rPr/vanish"),), hidden) or _value(paragraph, "pPr/rPr/del") is not None
     return is_unseen and paragraph.find(".//{*}t") is None
+
+
+def _show_breaks(paragraph: Element) -> None:
+    """Turn every break between words into a line break or a tab, because mammoth writes nothing for the others."""
+    follows_text = False
+    for element in paragraph.iter():
+        kind = _name(element)
+        follows_text |= kind == "t"
+        if kind in _SYNONYMS:
+            element.tag = element.tag.removesuffix(kind) + _SYNONYMS[kind]
+        elif kind == "br" and follows_text:
+            element.attrib.clear()
+
+
+def _show_strikes(paragraph: Element, styles: _Styles) -> None:
+    """Mark each run that is struck through, also doubly or by a style, in the one way that mammoth reads."""
+    paragraph_style = _value(paragraph, "pPr/pStyle")
+    for run in paragraph.findall(".//{*}r"):
+        run_style = _value(run, "rPr/rStyle")
+        is_struck = any(
+            _is_on((_value(run, path), styles.value(run_style, path), styles.value(paragraph_style, path)), False)
+            for path in ("rPr/strike", "rPr/dstrike")
+        )
+        properties = run.find("{*}rPr")
+        if properties is not None:
+            properties[:] = [child for child in properties if _name(child) != "strike"]
+        if is_struck:
+            _add(_add(run, "rPr") if properties is None else properties, "strike")
+
+
+def _fill_row(row: Element) -> None:
+    """Give a row empty cells for the columns that it skips, so that each value stays under its heading."""
+    for side in ("gridBefore", "gridAfter"):
+        for _ in range(min(MAX_COLUMNS, int(_value(row, f"trPr/{side}") or 0))):
+            cell = _add(row, "tc")
+            if side == "gridBefore":
+                row.remove(cell)
+                row.insert(0, cell)
 
 
 def _refer_once(root: Element) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import sys
+import zlib
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -303,3 +304,144 @@ def test_one_bad_document_does_not_end_the_others(tmp_path):
     )
     config = DataConfig(str(tmp_path / "all"), cache=str(tmp_path / "cache"))
     assert write_shards(config, str(tmp_path / "shards"), shard_tokens=64).shards.record.documents == 1
+
+
+def test_a_row_that_skips_columns_keeps_its_values_under_their_headings(tmp_path):
+    def row(*texts, skips=""):
+        return f"<w:tr><w:trPr>{skips}</w:trPr>{''.join(f'<w:tc>{paragraph(text)}</w:tc>' for text in texts)}</w:tr>"
+
+    late = row("Berta", "7", skips='<w:gridBefore w:val="1"/>')
+    short = row("Monday", skips='<w:gridAfter w:val="2"/>')
+    text, _ = text_of(tmp_path, word(f"<w:tbl>{row('Day', 'Boat', 'Price')}{late}{short}</w:tbl>"))
+    assert text == "| Day | Boat | Price |\n| | Berta | 7 |\n| Monday | | |\n"
+
+
+def formatted(text, properties):
+    return f"<w:r><w:rPr>{properties}</w:rPr><w:t>{text}</w:t></w:r>"
+
+
+@pytest.mark.parametrize(
+    ("between", "shown"),
+    [
+        ("<w:r><w:cr/></w:r>", "\n"),
+        ("<w:r><w:ptab/></w:r>", "\t"),
+        ('<w:r><w:br w:type="page"/></w:r>', "\n"),
+        ('<w:r><w:br w:type="column"/></w:r>', "\n"),
+        (formatted("7", "<w:strike/>"), "~~7~~"),
+        (formatted("7", "<w:dstrike/>") + formatted("0", '<w:b/><w:rStyle w:val="Old"/>'), "~~70~~"),
+        (formatted("7", '<w:rStyle w:val="Old"/><w:strike w:val="off"/>'), "7"),
+        (f'<w:fldSimple w:instr="SEQ Figure">{run("3")}</w:fldSimple>', "3"),
+        (f'<w:dir w:val="rtl"><w:bdo w:val="rtl">{run("שלום")}</w:bdo></w:dir>', "שלום"),
+        (f"<w:customXml>{run('x')}{formatted('y', '<w:vanish/>')}</w:customXml>", "x"),
+    ],
+    ids=range(10),
+)
+def test_breaks_strikes_and_fields_come_as_word_shows_them(tmp_path, between, shown):
+    style = '<w:style w:type="character" w:styleId="Old"><w:rPr><w:strike/></w:rPr></w:style>'
+    text, _ = text_of(tmp_path, word(paragraph(run("Price") + between + run("9")), styles=style))
+    assert text == f"Price{shown}9\n"
+
+
+def test_a_heading_on_a_new_page_stays_whole_and_what_is_beside_the_text_is_named(tmp_path):
+    heading = paragraph('<w:r><w:br w:type="page"/></w:r>' + run("Beans"), '<w:pStyle w:val="Heading1"/>')
+    chart = paragraph('<w:r><w:drawing><c:chart xmlns:c="urn:chart"/></w:drawing></w:r>')
+    comment = f'<w:comment w:id="1">{paragraph("Really?")}</w:comment>'
+    text, said = text_of(tmp_path, word(heading, chart, comments=comment, hdr=paragraph("Draft")))
+    assert text == "# Beans\n"
+    assert "charts and diagrams (1," in said and "comments (1," in said and "headers and footers (1," in said
+
+
+@pytest.mark.parametrize(
+    ("footer", "count"),
+    [
+        ("Report 2024 | Page {} of 5 | Draft", 5),
+        ("Harbour Press - {} - Confidential", 5),
+        ("Harbour Press {} Confidential", 5),
+        ("Page {} of 2", 2),
+    ],
+)
+def test_a_footer_is_removed_wherever_its_number_is(tmp_path, footer, count):
+    pages = [[*body, footer.format(page)] for page, body in enumerate(BODIES[:count], start=1)]
+    text, said = text_of(tmp_path, pdf(*pages))
+    assert text.splitlines() == [line for body in BODIES[:count] for line in body]
+    assert f"running heads and page numbers ({count}," in said
+
+
+def drawn_with(operator, text, reset):
+    """Return a line for `pdf` that is drawn in another state."""
+    return f") Tj {operator} ({text}) Tj {reset} ("
+
+
+@pytest.mark.parametrize(
+    ("heading", "first", "has_numbers", "size"),
+    [
+        ("Results for {}", 2020, False, 11),
+        ("{} in figures", 2020, False, 11),
+        ("Room {}", 101, False, 11),
+        ("Question {}", 1, False, 11),
+        ("Voyage {}", 1, True, 11),
+        ("Voyage {}", 1, False, 16),
+    ],
+)
+def test_headings_that_count_something_else_than_pages_stay(tmp_path, heading, first, has_numbers, size):
+    bodies = [[heading.format(first + page), *body] for page, body in enumerate(BODIES[:4])]
+    pages = [
+        [drawn_with(f"/F {size} Tf", title, "/F 11 Tf"), *body, *[str(page)] * has_numbers]
+        for page, (title, *body) in enumerate(bodies, start=1)
+    ]
+    assert text_of(tmp_path, pdf(*pages))[0].splitlines() == [line for body in bodies for line in body]
+
+
+def test_a_journals_heads_are_removed_although_their_numbers_are_like_years(tmp_path):
+    heads = [f"Ferries and Tides {page}" if page % 2 else f"{page} Lind and Berg" for page in range(2020, 2028)]
+    pages = [[head, *body] for head, body in zip(heads, BODIES, strict=True)]
+    assert text_of(tmp_path, pdf(*pages))[0].splitlines() == [line for body in BODIES for line in body]
+
+
+def test_invisible_text_is_left_out_unless_it_is_what_was_recognised_in_a_scan(tmp_path):
+    def invisible(text):
+        return drawn_with("3 Tr", text, "0 Tr")
+
+    picture = ") Tj ET q 500 0 0 700 50 50 cm BI /W 1 /H 1 /CS /G /BPC 8 ID x EI Q BT 50 20 Td ("
+    recognised = "The ferry leaves at dawn, and it is back before the night falls."
+    pages = ["Seen.", invisible("Secret."), "More."], [invisible("Alone.")], [invisible(recognised), picture, "Copy"]
+    text, said = text_of(tmp_path, pdf(*pages))
+    assert text.splitlines() == ["Seen.", "More.", "Alone.", recognised, "Copy"]
+    assert "the invisible text of a page (1," in said
+
+
+def test_a_document_with_too_much_text_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(reader_process, "MAX_TEXT", 2**20)
+    assert len(text_of(tmp_path, word(paragraph("x" * (2**20 - 1))))[0]) == 2**20
+    says = refusal(write(tmp_path / "b.docx", word(paragraph("x" * 2**20))))
+    assert says == "has more than 1 million characters, which is the limit; divide it."
+
+
+def inflating_page():
+    """Return a PDF of about 500 kB whose one page has 300 MiB of instructions."""
+    packer = zlib.compressobj()
+    instructions = b"BT (a) Tj ET    " * 2**16
+    first = packer.compress(instructions) + packer.flush(zlib.Z_FULL_FLUSH)
+    further = packer.compress(instructions) + packer.flush(zlib.Z_FULL_FLUSH)  # it refers to nothing before it
+    packed = first + further * 299
+    objects = [
+        b"<< /Type /Catalog /Pages 2 0 R >>",
+        b"<< /Type /Pages /Kids [3 0 R] /Count 1 >>",
+        b"<< /Type /Page /Parent 2 0 R /Contents 4 0 R >>",
+        b"<< /Filter /FlateDecode /Length %d >>\nstream\n%b\nendstream" % (len(packed), packed),
+    ]
+    body = b"".join(b"%d 0 obj\n%b\nendobj\n" % numbered for numbered in enumerate(objects, start=1))
+    return b"%PDF-1.4\n" + body + b"trailer\n<< /Root 1 0 R >>\n%%EOF\n"
+
+
+@pytest.mark.slow
+def test_a_page_that_inflates_beyond_the_memory_is_left_out(tmp_path, monkeypatch):
+    monkeypatch.setattr(reader_process, "MAX_MEMORY", 2**28)
+    assert write(tmp_path / "a.pdf", inflating_page()).stat().st_size < 2**20
+    write(tmp_path / "b.pdf", PDF)
+    reader_process._CHILD.end()  # the next one gets that limit
+    try:
+        documents, said = read(tmp_path)
+    finally:
+        reader_process._CHILD.end()
+    assert documents == ["Die Größe der Beete.\n"] and "a.pdf (it is damaged, or needs more than the 256 MiB" in said
