@@ -17,18 +17,23 @@ from orchestrator.data.corpus.files import readable
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.saved_dataset import has_ids_already
 from orchestrator.data.corpus.selection import HELD_OUT, SPLIT, TRAIN
-from orchestrator.data.corpus.splits import ROWS, is_named_held_out
+from orchestrator.data.corpus.side_files import companions, is_named_companion
+from orchestrator.data.corpus.splits import ROWS, is_named_held_out, is_named_train
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
 
 NUMPY_MAGIC = b"\x93NUMPY"
 _ENDINGS = (".bin", ".npy", ".ds")
+_UNCLEAR_ENDINGS = (".dat", ".data", ".raw", ".tokens", ".tok", ".ids", ".mmap", ".memmap", ".u16", ".u32")
+"""Files that have ids only if NumPy's header or `data.id_type` says so. WikiText's `.tokens` are text."""
 _PEEKED_BYTES = 4096
 _BYTE_ORDER_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 _PACKED = re.compile(rb"\x1f\x8b\x08|BZh[1-9]1AY|\xfd7zXZ|\x28\xb5\x2f\xfd|PAR1|PK\x03\x04|%PDF-")
 _OF_TEXT = re.compile(r".*\.(txt|text|md|rst|tex|html?|xml|pdf|docx|zip|gz|bz2|xz|zstd?)", re.DOTALL)
 """The names of files that are read as text, whatever `data.id_type` says."""
-_BESIDE = re.compile(r".*\.(pkl|py|md|sh|idx|log|ya?ml|csv\.gz|ds\.(index|metadata|loss))|(.*/)?(meta|stats)\w*\.json")
+_BESIDE = re.compile(
+    r".*\.(pkl|py|md|sh|idx|log|ya?ml|csv\.gz|ds\.(index|metadata|loss))|(.*/)?(meta|stats|index)\w*\.json"
+)
 """What the scripts that write such files leave beside them."""
 
 
@@ -73,13 +78,19 @@ def bin_files(listing: Listing, source: str, reading: Reading, id_type: str = "a
     if is_named and not found and _has_ids(listing, listing.names[0], reading, id_type):
         found = listing.names
     if not found:
+        unclear = [name for name in listing.names if name.lower().endswith(_UNCLEAR_ENDINGS)]
+        found = unclear if all(_has_ids(listing, name, reading, id_type) for name in unclear) else []
+    if not found:
         return None
     names = set(listing.names)
+    arrays = set(found)
     indexed = {name for name in found if index_name(name) in names}
+    beside = companions(found) - indexed
+    found = [name for name in found if name not in beside]
     trained = [name for name in found if TRAIN.search(_own_name(name)) and not HELD_OUT.search(_own_name(name))]
     trained = trained or [name for name in found if TRAIN.search(name.lower()) and not HELD_OUT.search(name.lower())]
-    others = names.difference(found)
-    if not trained and not indexed and not all(_BESIDE.fullmatch(name.lower()) for name in others):
+    is_corpus = trained or indexed or any(is_named_train(name) and not HELD_OUT.search(name.lower()) for name in found)
+    if not is_corpus and not all(_BESIDE.fullmatch(name.lower()) for name in names - arrays):
         return None
     first = (trained or found)[0]
     is_typed = first in indexed or (is_named and id_type != "auto")
@@ -90,11 +101,16 @@ def bin_files(listing: Listing, source: str, reading: Reading, id_type: str = "a
         taken = sorted([*trained, *(name for name in rest if name in indexed or _has_index(listing, name))])
     else:
         taken = [name for name in found if is_named or not HELD_OUT.search(name.lower())]
+    if not taken and reading.is_validation:
+        taken = found
     if not taken:
         raise DataError(f"data.source '{source}' has only a {SPLIT} ({found[0]}); name a file to read it.")
     for name in sorted(names.difference(taken, map(index_name, taken))):
-        is_split = name.lower().endswith(_ENDINGS) and HELD_OUT.search(name.lower())
+        is_split = name in arrays and HELD_OUT.search(name.lower())
         reading.notes.add(Topic.LEFT, SPLIT if is_split else "beside token ids", name)
+    if not is_named:
+        for name in filter(is_named_companion, taken):
+            reading.notes.add(Topic.TAKEN, "part of the corpus, although named like labels or masks", name)
     return BinFiles(source, dataclasses.replace(listing, names=taken))
 
 

@@ -40,7 +40,10 @@ def open_corpus(config: DataConfig, notes: Notes | None = None) -> Corpus:
         raise DataError("data.source is empty; name a corpus, or leave the setting out to use Python's source code.")
     if config.source == STANDARD_LIBRARY:
         return StandardLibrary()
-    reading = Reading(config.encoding, config.format, config.split_at_marks, notes or Notes())
+    is_validation = config.source == config.validation
+    reading = Reading(
+        config.encoding, config.format, config.split_at_marks, notes or Notes(), is_validation=is_validation
+    )
     if config.source == EXAMPLE_FACTS:
         return TextFiles(str(FACTS), config.field, reading)
     if config.source == EXAMPLE_ORDINARY:

@@ -77,7 +77,7 @@ class TextFiles:
             except BadDocumentError as error:
                 refused = refused or error
                 refusals += 1
-                why = str(error).removeprefix(path).partition(";")[0].strip()
+                why = str(error).removeprefix(path).partition(";")[0].removesuffix(", or leave it out.").strip()
                 self._reading.notes.add_all([(Topic.LEFT, f"it {why}")], path.rpartition("/")[2])
             except Exception:
                 with readable(path):  # only now, as it would take a tenth of a small file's time
@@ -159,7 +159,7 @@ def selected_files(source: str, reading: Reading) -> Listing:
     """Return the files of a source that `selection` takes. Raises DataError when there are none."""
     check_encoding(reading.encoding)
     with readable(f"data.source '{source}'"):
-        listing = list_files(source, Selection(open_place(source)[0], reading.notes, source))
+        listing = list_files(source, Selection(open_place(source)[0], reading.notes, source, reading.is_validation))
     if not listing.names:
         if left := reading.notes.of(Topic.LEFT):
             files = ", ".join(f"{examples[0]} ({reason})" for reason, _, examples in left)

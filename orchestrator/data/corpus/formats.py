@@ -15,11 +15,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, BinaryIO, cast
 
-from orchestrator.data.corpus import warc
+from orchestrator.data.corpus import records, warc
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.document_files import read_document
 from orchestrator.data.corpus.embedded_pictures import may_have_pictures
-from orchestrator.data.corpus.encodings import as_utf8
+from orchestrator.data.corpus.encodings import SAMPLE_BYTES, as_utf8, is_binary
 from orchestrator.data.corpus.export_files import BESIDE_CHATS, chats_in, ratings_path, read_ratings
 from orchestrator.data.corpus.json_rows import begins_like_json, begins_with_row, has_rows_in_sequence, json_documents
 from orchestrator.data.corpus.messenger_files import (
@@ -48,6 +48,10 @@ _UNUSUAL = bytes(set(range(32)) - set(b"\t\n"))
 _WEB_PAGE = re.compile(rb"\s*<(!doctype html|html)", re.IGNORECASE)
 _SAYS_NOTHING = re.compile(r"[^.]*|.*\.(txt|text|dat|data|raw|train|out|\d+)", re.DOTALL)
 """Names of files that may have any content."""
+_DOCUMENT = re.compile(r".*\.(pdf|docx?|rtf|odt|pages|epub|pptx?)(\.(gz|bz2|xz|zstd?))*", re.DOTALL | re.IGNORECASE)
+"""Names of files that are one document. If such a file cannot be read, the others still are."""
+_PDF_HEADER_BYTES = 1024
+"""Programs that show a PDF look for its mark in that many bytes."""
 
 
 @dataclass(frozen=True)
@@ -111,6 +115,7 @@ _ZSTANDARD_FRAME = _begins(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
 _UNPACK = "unpack it and name its folder in data.source"
 _DECOMPRESS = "decompress it, or compress it with gzip or zstd"
 _AS_ROWS = "save its records as Parquet or JSON Lines"
+_AS_IDS = "if it has token ids, name it in data.source, decompressed and without data.format"
 _EXPORT = "save its text as a text file"
 _ZIP = _begins(rb"PK(\x03\x04|\x05\x06)")
 _OLD_OFFICE = _begins(rb"\xd0\xcf\x11\xe0")
@@ -126,6 +131,9 @@ ARCHIVE = Format("a zip archive", (".zip",), _ZIP, read=_read_export)
 PDF = Format(pdf.NAME, (".pdf",), _begins(rb"%PDF-"), read=partial(read_document, pdf.pdf_text))
 WORD = Format(word.NAME, (".docx",), _ZIP, read=partial(read_document, word.word_text))
 WARC = Format(warc.NAME, (".warc", ".wet"), _begins(rb"WARC/[01]\.\d+\r?\n"), read=warc.read_warc)
+MAILBOX = Format("a mailbox", (), read=records.read_mailbox)
+ARTICLES = Format("wikiextractor's articles", (), read=records.read_articles)
+POSTS = Format("Stack Exchange's dump", (), read=records.read_posts)
 WIKI = Format(
     "a dump of a wiki",
     (),
@@ -159,6 +167,7 @@ FORMATS = (
     Format("an Avro file", (".avro",), _begins(rb"Obj\x01"), advice=_AS_ROWS),
     Format("a container of records", (".tfrecord", ".tfrecords", ".array_record", ".mds", ".orc"), advice=_AS_ROWS),
     Format("a NumPy archive", (".npz",), _ZIP, advice="save its token ids with numpy.save"),
+    Format("a NumPy array", (), _begins(rb"\x93NUMPY"), advice=_AS_IDS),
     Format("an Arrow file", (".arrow", ".feather"), _begins(rb"ARROW1"), advice="save its table as Parquet"),
 )  # fmt: skip
 _CHOSEN = {"text": TEXT, "json": JSON, "csv": TABLE}
@@ -173,7 +182,7 @@ def read_file(stream: BinaryIO, field: str, path: str, reading: Reading | None =
     reading = reading or Reading()
     file = path.rpartition("/")[2]
     name = file.lower()
-    unpacking = Unpacking(path)
+    unpacking = Unpacking(path, _error_kind(path))
     raw = stream
     while True:
         beginning, stream = split_beginning(stream, _BEGINNING_BYTES)
@@ -199,15 +208,20 @@ def read_file(stream: BinaryIO, field: str, path: str, reading: Reading | None =
         if found is TEXT and OWN_BEGINNING.match(beginning):
             reading.notes.add(Topic.LEFT, OWN, file)
             return
+        if name.endswith(".doc") and is_binary(beginning[:SAMPLE_BYTES]):
+            raise BadDocumentError(f"{path} is in an old format of a word processor; save a copy as .docx.")
         found = _CHOSEN.get(reading.format) or _kind_of_text(found, beginning, field, path, name)
         if found is JSON and is_messenger_json(beginning, field):
             found = MESSENGER
+        if found is POSTS and records.stack_exchange_table(beginning, name) not in ("posts", "comments"):
+            reading.notes.add(Topic.LEFT, "beside Stack Exchange's posts", file)
+            return
     elif raw.seekable():
         stream = raw
     if found.read is None:
         raise _unreadable(found, path)
     if names_person(field) and found not in (MESSENGER, WHATSAPP, ARCHIVE):
-        if found in (TEXT, PDF, WORD):
+        if found in (TEXT, PDF, WORD, MAILBOX, ARTICLES, POSTS):
             raise DataError(
                 f"{path} is no export of WhatsApp, Telegram, Discord or Messenger, which data.field={field} is for; "
                 "leave it out, or give it a place of its own in data.mix."
@@ -250,6 +264,8 @@ def is_its_document(content: bytes, field: str, path: str, reading: Reading) -> 
         return False
     if names_person(field) or may_have_pictures(content) or content.startswith(b"AuthorID"):
         return False
+    if records.is_mailbox(content, path.lower()):
+        return False
     if content[:1].isdigit() and is_whatsapp_text(content, field, path.rpartition("/")[2]):
         return False
     try:
@@ -268,6 +284,12 @@ def _kind_of_text(named: Format, beginning: bytes, field: str, path: str, name: 
         return JSON
     if named is TEXT and is_whatsapp_text(beginning, field, name):
         return WHATSAPP
+    if named is TEXT and records.is_mailbox(beginning, name):
+        return MAILBOX
+    if named is TEXT and records.has_articles(beginning):
+        return ARTICLES
+    if named is TEXT and records.stack_exchange_table(beginning, name):
+        return POSTS
     if named is TEXT and _SAYS_NOTHING.fullmatch(name):
         if begins_like_json(beginning, len(beginning) < _BEGINNING_BYTES):
             return JSON
@@ -276,9 +298,9 @@ def _kind_of_text(named: Format, beginning: bytes, field: str, path: str, name: 
 
 
 def check_name(path: str) -> None:
-    """Raise DataError when a file's name says that it cannot be read."""
+    """Raise DataError when a file's name says that it cannot be read, unless it is only one document."""
     found = _named(path.lower())
-    if found is not None and found.advice:
+    if found is not None and found.advice and not _DOCUMENT.fullmatch(path):
         raise _unreadable(found, path)
 
 
@@ -293,16 +315,19 @@ def _recognise(beginning: bytes, path: str, name: str) -> Format:
     """Return the format by the content, or else by the name. Raises DataError when the name is wrong."""
     check_pointer(beginning, path)
     named = _named(name)
-    if named is WORD and _OLD_OFFICE.match(beginning):
+    if (named is WORD or name.endswith(".doc")) and _OLD_OFFICE.match(beginning):
         raise BadDocumentError(
             f"{path} is encrypted, or in Word's old format; save a copy as .docx without a password."
         )
     if _ANY_MARK.match(beginning):
         fitting = [each for each, mark in _MARKED if mark.match(beginning)]
         return named if named in fitting else fitting[0]
+    if named is PDF and b"%PDF-" in beginning[:_PDF_HEADER_BYTES]:
+        return PDF
     if named is not None and named.beginning is not None:
-        kind = BadDocumentError if named in (PDF, WORD) else DataError
-        raise kind(f"{path} cannot be read as {named.name}, which its name says; check its name and the file itself.")
+        raise _error_kind(path)(
+            f"{path} cannot be read as {named.name}, which its name says; check its name and the file itself."
+        )
     return named or TEXT
 
 
@@ -311,4 +336,8 @@ def _named(name: str) -> Format | None:
 
 
 def _unreadable(found: Format, path: str) -> DataError:
-    return DataError(f"{path} is {found.name}: {found.advice}, or leave it out.")
+    return _error_kind(path)(f"{path} is {found.name}: {found.advice}, or leave it out.")
+
+
+def _error_kind(path: str) -> type[DataError]:
+    return BadDocumentError if _DOCUMENT.fullmatch(path) else DataError

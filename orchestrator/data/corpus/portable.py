@@ -13,12 +13,12 @@ from pathlib import Path
 
 from orchestrator.data.corpus.conversations import Conversation, Document
 from orchestrator.data.corpus.files import TextFiles
-from orchestrator.data.corpus.formats import MESSENGER, PDF, WHATSAPP, WORD
+from orchestrator.data.corpus.formats import ARTICLES, MAILBOX, MESSENGER, PDF, POSTS, WHATSAPP, WORD
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes, Topic
 
-_REWRITTEN = frozenset(one.name for one in (MESSENGER, WHATSAPP, PDF, WORD))
+_REWRITTEN = frozenset(kind.name for kind in (MESSENGER, WHATSAPP, PDF, WORD, MAILBOX, ARTICLES, POSTS))
 
 
 def write_portable(source: Path, field: str, target: Path, notes: Notes) -> bool:

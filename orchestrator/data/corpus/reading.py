@@ -32,6 +32,8 @@ class Reading:
     """The notes that receive what is left out or changed."""
     rated_down: RatedDown = field(default_factory=dict)
     """What the file beside an export of ChatGPT says about its answers."""
+    is_validation: bool = False
+    """Whether the source is `data.validation`, where a folder of held-out splits is what the user means."""
 
 
 def row_too_large(place: str, cause: str = "") -> DataError:

@@ -1,6 +1,6 @@
 """Decides which files of a folder or pattern are no corpus. A file that `data.source` names itself is always read.
 
-Only names and content decide, never the settings of a run, so that all machines select the same files.
+Only names and content decide, and whether the source is `data.validation`, so all machines select the same files.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from orchestrator.data.corpus.export_files import BESIDE_CHATS, exports_in
 from orchestrator.data.corpus.side_files import PEEKED_BYTES, address_lists, is_about, side_arrays, side_files
 from orchestrator.data.corpus.splits import HELD_OUT as HELD_OUT
 from orchestrator.data.corpus.splits import HELD_OUT_SPLITS as HELD_OUT_SPLITS
+from orchestrator.data.corpus.splits import ROWS, held_out_files, is_named_held_out
 from orchestrator.data.corpus.splits import TRAIN as TRAIN
-from orchestrator.data.corpus.splits import held_out_files
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes, Topic
 
@@ -35,6 +35,8 @@ _NOT_DEFAULT = "not in the default train split of the dataset's card"
 _ARRAY = "NumPy array beside the corpus"
 _OF_WRITER = "a writer's bookkeeping"
 SPLIT = "test or validation split"
+_OTHER_SPLIT = "in another split than train, says the dataset's card"
+_MAYBE_SPLIT = f"part of the corpus, although named like a {SPLIT}"
 _FILES = {
     _LITTER: r".*(zone\.identifier|com\.dropbox\.attr\w+)(:\$data)?|(eh)?thumbs\.db"
     r"|desktop\.ini|icon\r|~\$.*|.*~|#.*#|_success|nohup\.out|.*\.(lnk|webloc|swp|bak|tmp|crc|crdownload|pyc)",
@@ -43,7 +45,8 @@ _FILES = {
     _MODEL: r"(tokenizer|tokenizer_config)(\.\d+|-[0-9a-f]{32})?\.json|(special_tokens_map|added_tokens)\.json"
     r"|(tokenizer|spiece)\.model|chat_template\.jinja|.*\.(safetensors|gguf|onnx|ckpt|pth?)",
     _OF_WRITER: r"_(common_)?metadata|_(started|committed)_\w+",
-    "checksum or signature": r".*\.(md5|sha\d*|b3|crc32c?)(sums?)?(\.txt)?|.*\.(gz|zstd?|xz|bz2|parquet)\.(sig|asc)",
+    "checksum or signature": r".*\.(md5|sha\d*|b3|crc32c?)(sums?)?(\.txt)?|.*\.etag"
+    r"|.*\.(gz|zstd?|xz|bz2|parquet)\.(sig|asc)",
     "unfinished download": r".*\.(incomplete|aria2)|.*\.(gz|zstd?|xz|bz2|parquet|jsonl)\.(part|partial)",
     "no text": r".*\.(png|jpe?g|gif|webp|bmp|ico|tiff?|heic|mp[34]|wav|flac|ogg|mov|woff2?|ttf|otf|so|dylib|dll|exe)",
 }
@@ -70,10 +73,11 @@ _CARD_BEGINNING = re.compile(
 class Selection:
     """Each method takes the folder that is searched, with its last slash, and paths relative to it."""
 
-    def __init__(self, file_system: Any, notes: Notes, source: str = "") -> None:
+    def __init__(self, file_system: Any, notes: Notes, source: str = "", is_validation: bool = False) -> None:
         self._file_system = file_system
         self._notes = notes
         self._source = source
+        self._is_validation = is_validation
         self._has_card = False
 
     def leave(self, path: str, reason: str) -> None:
@@ -148,7 +152,7 @@ class Selection:
         if card.choices:
             self._report_choices(root, card.choices)
         side = side_files(paths, peek)
-        held_out = held_out_files([path for path in paths if path not in side])
+        held_out = held_out_files([path for path in paths if path not in side], by_pairs=not self._is_validation)
         default = set(card.default)
         taken = []
         for path in paths:
@@ -158,8 +162,12 @@ class Selection:
                 self.leave(path, SPLIT)
             elif default and path not in default:
                 self.leave(path, _NOT_DEFAULT)
+            elif path in card.other_splits and not self._is_validation:
+                self.leave(path, _OTHER_SPLIT)
             else:
                 taken.append(path)
+                if not (default or self._is_validation) and ROWS.fullmatch(path.lower()) and is_named_held_out(path):
+                    self._notes.add(Topic.TAKEN, _MAYBE_SPLIT, path)
         return taken
 
     def _not_downloaded(self, root: str, lists: list[str]) -> DataError:

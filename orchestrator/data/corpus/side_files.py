@@ -12,17 +12,28 @@ PEEKED_BYTES = 2**13
 
 _ABOUT = re.compile(
     r"(readme|licen[cs]e|copying|notice|citation|changelog)([._-]\w+)?(\.(md|txt|rst))?"
+    r"|licen[cs]e[._-](cc0?|odc|odbl|cdla|apache|mit|bsd|[al]?gpl|mpl)([._-](by|sa|nc|nd|clause|v?\d+))*(\.(md|txt))?"
     r"|dataset_(infos?|dict)\.json|dataset-metadata\.json|(md5|sha\d*|check)_?sums?(\.\w+)?"
 )
-_ABOUT_DOWNLOAD = re.compile(r"(licen[cs]es|datasheet|terms([_-]of[_-]use)?)(\.(md|txt|rst))?")
+_ABOUT_DOWNLOAD = re.compile(r"(licen[cs]es|datasheet|data(set)?[_-]?card|terms([_-]of[_-]use)?)(\.(md|txt|rst))?")
 """Names that a person's own texts may have, too."""
 _SCRIPT = re.compile(r"[^/]*\.(py|sh|ipynb)")
+_OF_PIPELINE = re.compile(r"(scripts?|tools)/.*\.(py|sh|ipynb|slurm|sbatch)|(.*/)?logs?/.*\.(log|out|err)")
+_OF_LOGS = re.compile(r"(?<![a-z])logs?(?![a-z])", re.IGNORECASE)
+_NUMBERED = re.compile(r"\d\d")
+_TEXT_SHARD = re.compile(r".*\.te?xt\.(gz|bz2|xz|zstd?)|(.*[/._-])?train[._-]?\d[\d_-]*(of[\d_-]+)?\.txt", re.DOTALL)
 _BOOKKEEPING = re.compile(
     r"(.*[._-])?(stats|statistics|meta|metadata|manifest|index|licenses|languages|results|croissant|schema|summary)"
     r"\.(jsonl?|csv|tsv|ya?ml)|.*\.paths(\.gz)?|wget-log.*|robots\.txt|index\.html.*|(download|wget|aria2c?)\.log"
+    r"|task_\d{5}\.log"
 )
+_FILE = rb"\S+\.(gz|zstd?|xz|bz2|parquet|jsonl?)"
+_SIZE_OR_TIME = rb"(\d[\d.,:+TZ-]*+([kKMGT]i?)?B?|[kKMGT]i?B|Bytes|Jan|Feb|Mar|Apr|May|Ju[nl]|Aug|Sep|Oct|Nov|Dec)"
 _LISTED = re.compile(
-    rb"(\w+://\S+|[0-9a-fA-F]{32,128}([ \t*]+.+)?|\S+\.(gz|zstd?|xz|bz2|parquet|jsonl?)([ \t]+\w+)*|#.*)?\s*"
+    rb"(\w+://\S+|[0-9a-fA-F]{32,128}([ \t*]+.+)?|" + _FILE + rb"([ \t]+\w+)*|#.*"
+    rb"|[\w-]+ ?\(.+\) ?= ?[0-9a-fA-F]{32,128}"  # the checksums of BSD and OpenSSL
+    rb"|[ \t]+(out|dir|checksum)=\S+"  # aria2's options of an address
+    rb"|total \d\S*|(-[rwx-]{9}\S? +\d+ +\S+ +\S+)?[ \t]*+(" + _SIZE_OR_TIME + rb"[ \t]++){1,6}" + _FILE + rb")?\s*"
 )
 """A line of a list of addresses, checksums or files."""
 _ADDRESS = re.compile(rb"^\w+://\S+\.(gz|zstd?|xz|bz2|parquet|jsonl?)(\?\S*)?\s*$", re.MULTILINE)
@@ -37,8 +48,13 @@ _NO_IDS = re.compile(
     r"(?<![a-z])(labels|lengths|lens|masks?|offsets|idx|index|indices|embeddings|scores|weights)(?![a-z])"
 )
 """Words in the names of arrays that accompany token ids."""
+_COMPANION = re.compile(
+    r"(?<![a-z])((attention|attn|loss|labels?|pad(ding)?)[_-]?masks?|(pos(ition)?|(token[_-]?)?type|segment|doc(ument)?"
+    rf"|seq(uence)?|label|target)[_-]?(ids?|lens|lengths)|positions|targets|label|sizes)(?![a-z])|{_NO_IDS.pattern}"
+)
+_IDS = re.compile(r"(?<![a-z])(inputs?|tokens?|ids)(?![a-z])")
 _MAX_PEEKED = 200
-"""With more other files than this, a folder is no download of rows."""
+"""With more other files than this, apart from lists, a folder is no download."""
 
 
 def is_about(path: str) -> bool:
@@ -50,11 +66,9 @@ def side_files(paths: Sequence[str], peek: Callable[[str], bytes]) -> set[str]:
     """Return the files that only describe the files of rows among `paths`. `peek` returns the beginning of one."""
     rows = {path for path in paths if ROWS.fullmatch(path.lower()) and not is_about(path)}
     if not rows:
-        return set()
+        return _beside_text_shards(paths, peek)
     others = [path for path in paths if path not in rows]
-    side = set()
-    if len(others) <= _MAX_PEEKED:
-        side = {path for path in others if _is_list(peek(path)) or _BOOKKEEPING.fullmatch(_name(path))}
+    side = _lists_and_bookkeeping(others, lambda path: _is_list(peek(path)))
     packed = {path for path in rows if COMPRESSED.search(path.lower()) or path.lower().endswith(".parquet")}
     loose = rows - packed
     if packed and len(loose) <= _MAX_PEEKED:
@@ -64,19 +78,90 @@ def side_files(paths: Sequence[str], peek: Callable[[str], bytes]) -> set[str]:
     if packed:
         side |= {path for path in others if _ABOUT_DOWNLOAD.fullmatch(_name(path))}
     described = set(filter(_is_card_or_script, others))
+    described |= _of_pipeline(packed, others)
     if side.union(described).issuperset(others):  # among a person's texts, a README or a script is one of them
         return side | described
     return side | {path for path in described if is_about(path)} if packed else set()
 
 
+def _beside_text_shards(paths: Sequence[str], peek: Callable[[str], bytes]) -> set[str]:
+    """Return the side files of a corpus of plain text. A list among texts is one only if it names a file of those."""
+    shards = {path for path in paths if _TEXT_SHARD.fullmatch(path.lower())}
+    if not shards:
+        return set()
+    names = {_name(path).encode("utf-8", "replace") for path in shards}
+
+    def lists_shards(path: str) -> bool:
+        beginning = peek(path)
+        return _is_list(beginning) and not names.isdisjoint(re.split(rb"[\s/*()?=]+", beginning.lower()))
+
+    others = [path for path in paths if path not in shards]
+    side = _lists_and_bookkeeping(others, lists_shards)
+    rest = [path for path in others if path not in side]
+    if len(rest) > _MAX_PEEKED:
+        return set()
+    lists = set(filter(lists_shards, side))
+    is_download = bool(lists) or any(_NUMBERED.search(_name(path)) or TRAIN.search(_name(path)) for path in shards)
+    unknown = set(rest) - _of_pipeline(shards, rest)
+    if is_download and all(_is_card_or_script(path) or _has_addresses(peek(path)) for path in unknown):
+        return set(others)
+    return lists
+
+
+def _of_pipeline(shards: set[str], others: Sequence[str]) -> set[str]:
+    """Return the scripts and logs of what has made or fetched numbered shards, unless the shards are logs too."""
+    if not any(_NUMBERED.search(_name(path)) for path in shards) or any(map(_OF_LOGS.search, shards)):
+        return set()
+    return {path for path in others if _OF_PIPELINE.fullmatch(path.lower())}
+
+
+def _lists_and_bookkeeping(paths: Sequence[str], is_list: Callable[[str], bool]) -> set[str]:
+    """Return those among the paths; none if too many other files show that they are part of a corpus of texts."""
+    found = set()
+    for seen, path in enumerate(paths, start=1):
+        if _BOOKKEEPING.fullmatch(_name(path)) or is_list(path):
+            found.add(path)
+        elif seen - len(found) > _MAX_PEEKED:
+            return set()
+    return found
+
+
 def address_lists(paths: Sequence[str], peek: Callable[[str], bytes]) -> list[str]:
     """Return the lists of the addresses of a corpus's files, if `paths` have only those and what describes them."""
-    if len(paths) > _MAX_PEEKED:
-        return []
-    rest = [path for path in paths if not (_is_card_or_script(path) or _BOOKKEEPING.fullmatch(_name(path)))]
-    if not all(_name(path).endswith((".txt", ".urls", ".list", ".lst")) for path in rest):
-        return []
-    return rest if all(_is_list(beginning) and _ADDRESS.search(beginning) for beginning in map(peek, rest)) else []
+    lists = []
+    for path in paths:
+        if _is_card_or_script(path) or _BOOKKEEPING.fullmatch(_name(path)):
+            continue
+        if not (_name(path).endswith((".txt", ".urls", ".list", ".lst")) and _has_addresses(peek(path))):
+            return []
+        lists.append(path)
+    return lists
+
+
+def _has_addresses(beginning: bytes) -> bool:
+    return bool(_ADDRESS.search(beginning)) and _is_list(beginning)
+
+
+def is_named_companion(path: str) -> bool:
+    """Whether a file's name says that it has masks, labels, positions or the like, and no token ids."""
+    return bool(_COMPANION.search(_name(path)))
+
+
+def companions(paths: Sequence[str]) -> set[str]:
+    """Return the arrays that accompany another one, as `train_mask.bin` does `train.bin` or `train_input_ids.npy`.
+
+    Without that other file, a word such as `labels` may be the subject of a corpus.
+    """
+    named = {path for path in paths if _COMPANION.search(path.lower())}
+    if not named:
+        return set()
+    of_ids = {_array_stem(path, _IDS) for path in paths if path not in named}
+    return {path for path in named if _array_stem(path, _COMPANION) in of_ids}
+
+
+def _array_stem(path: str, content: re.Pattern[str]) -> tuple[str, ...]:
+    """Return the words of a path without its ending, and without those that say what the array has."""
+    return tuple(re.findall(r"[^\W_]+", content.sub("", path.lower().rpartition(".")[0])))
 
 
 def side_arrays(paths: Sequence[str]) -> set[str]:
@@ -84,7 +169,8 @@ def side_arrays(paths: Sequence[str]) -> set[str]:
     arrays = {path for path in paths if path.lower().endswith(".npy")}
     if not arrays:
         return set()
-    if any(_is_corpus(path, arrays) for path in paths if path not in arrays):
+    beside = arrays | companions([path for path in paths if path.lower().endswith((".npy", ".bin"))])
+    if any(_is_corpus(path, arrays) for path in paths if path not in beside):
         return arrays
     named = {path for path in arrays if _NO_IDS.search(_name(path))}
     return set() if all(path in named or _is_card_or_script(path) for path in paths) else named

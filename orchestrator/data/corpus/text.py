@@ -88,7 +88,8 @@ def _check_text(document: bytes, path: str, first_line: int, reading: Reading) -
     if is_binary(document[:SAMPLE_BYTES]):
         raise DataError(
             f"{path} is not text, nor a known format; leave it out of data.source, for example with a pattern such as "
-            "DIR/*.txt, or set data.encoding if it is text after all."
+            "DIR/*.txt, or set data.encoding if it is text after all, or decompress it and set data.id_type if it has "
+            "token ids."
         )
     try:
         document.decode()

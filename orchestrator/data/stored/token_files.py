@@ -35,6 +35,21 @@ _MEGATRON_MAGIC = b"MMIDIDX\0\0"
 _MEGATRON_TYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
 _LARGEST_UPPER_HALF = 15
 """The upper 16 bits of a 32-bit id are at most this, as no vocabulary has more than a million tokens."""
+_MIN_EVIDENCE = 32
+"""The numbers in a sample from which a share of them says something."""
+_MAX_STRAY_SHARE = 0.05
+_IGNORED_LABEL = -100
+_OTHER_FORMATS = {
+    "a packed file of lit-gpt": rb"LITPKDS",
+    "a safetensors file": rb'.{4}\0{4}\{\s*".{0,2000}"(dtype|data_offsets)"',
+    "a pickle": rb"\x80[\x04\x05]\x95.{4}\0{4}|\x80[\x02\x03](c[\w.]+\n\w+\n|[\]}]q\0[(\]KMJXc]|\x8a\x0al\xfc\x9cF)",
+    "an HDF5 file": rb"\x89HDF\r\n\x1a\n",
+    "an Arrow file": rb"ARROW1\0\0",
+    "a GGUF file": rb"GGUF[\x01-\x03]\0\0\0",
+    "an SQLite database": rb"SQLite format 3\0",
+    "an index of Megatron or fairseq": rb"MMIDIDX\0\0|TNTIDX\0\0",
+}
+"""How files begin that have more than ids. Each mark is too long for ids to have it by chance."""
 
 
 @dataclass(frozen=True)
@@ -82,6 +97,11 @@ def open_token_file(place: Place, name: str, size: int, id_type: str, vocab_size
         return _sized(_megatron(place, name, index.size), size, where, "index")
     if magic in _LLM_C_DATES and 0 <= version < 256:
         raise DataError(f"{where} is a file of llm.c, but not one of token ids to train on; leave it out.")
+    if other := _other_format(place, name, size, beginning):
+        raise DataError(
+            f"{where} is {other}, whose header would be learned as token ids; load the ids with the library that wrote "
+            "them and save them with numpy.save, or leave it out."
+        )
     dtype = np.dtype("uint16" if id_type == "auto" else id_type).newbyteorder("<")
     if size % dtype.itemsize:
         number = "an odd number of" if dtype.itemsize == 2 else f"{size:,}"
@@ -95,19 +115,66 @@ def open_token_file(place: Place, name: str, size: int, id_type: str, vocab_size
     return TokenFile(name, "", dtype, size // dtype.itemsize)
 
 
+def _other_format(place: Place, name: str, size: int, beginning: bytes) -> str:
+    """Return the name of a file's format if it is a known one that is not read."""
+    for other, mark in _OTHER_FORMATS.items():
+        if re.match(mark, beginning, re.DOTALL):
+            return other
+    # litdata has no mark. The number of items comes first, then where each begins, and then the size of the file.
+    items, first = struct.unpack_from("<II", beginning.ljust(8, b"\0"))
+    if not (items and first == 4 * (items + 2) <= size):
+        return ""
+    return "a chunk of litdata" if int.from_bytes(place.part(name, first - 4, first), "little") == size else ""
+
+
 def _check_narrow(sample: bytes, vocab_size: int, where: str) -> None:
     """Raise DataError if the bytes of a file without a header could be wider ids than those of nanoGPT."""
     halves = np.frombuffer(sample, "<u2")
     lower = int(halves[::2].max())
     upper = int(halves[1::2].max())
-    words = np.frombuffer(sample, "<u4")
-    is_lopsided = len(words) >= 32 and upper <= _LARGEST_UPPER_HALF and lower > 4 * upper
-    if lower and (is_lopsided or words.max() < vocab_size):
-        likely = "uint32" if words[1::2].any() else "int64"
+    words = np.frombuffer(sample, "<i4")
+    is_lopsided = len(words) >= _MIN_EVIDENCE and upper <= _LARGEST_UPPER_HALF and lower > 4 * upper
+    fits_vocabulary = 0 <= words.min() <= words.max() < vocab_size
+    if lower and (is_lopsided or fits_vocabulary or _are_mostly_wide(words)):
+        narrower = "int32" if words.min() < 0 else "uint32"
+        likely = "int64" if np.isin(words[1::2], (0, -1)).all() else narrower
         raise DataError(
             f"{where} seems to have ids of 32 or 64 bits and no header; say their type with data.id_type={likely}, or "
             "put the index that was written with it, such as Megatron's .idx, beside it."
         )
+    if found := _foreign_type(sample):
+        kind = "big-endian" if found.startswith(">") else "floating-point"
+        raise DataError(
+            f"{where} seems to have {kind} ids and no header; convert them with numpy.save('ids.npy', "
+            f"numpy.fromfile(FILE, '{found}').astype('int32')), or set data.id_type=uint16 if they do have 16 bits."
+        )
+
+
+def _are_mostly_wide(words: Tokens) -> bool:
+    """Whether signed 32-bit numbers are ids, apart from padding such as -1 and a few stray values.
+
+    Ids of 16 bits are large as often in the upper half of such a number as in the lower, however they are padded.
+    """
+    if np.count_nonzero(words == _IGNORED_LABEL) >= _MIN_EVIDENCE:
+        return True
+    ids = words[(words >= 0) | (words < _IGNORED_LABEL)]
+    large_lower = np.count_nonzero((ids & 0xFFFF) > _LARGEST_UPPER_HALF)
+    large_upper = np.count_nonzero((ids >> 16 & 0xFFFF) > _LARGEST_UPPER_HALF)
+    return bool(large_lower >= _MIN_EVIDENCE and large_upper <= _MAX_STRAY_SHARE * large_lower)
+
+
+def _foreign_type(sample: bytes) -> str:
+    """Return NumPy's name of the type of the ids if `data.id_type` has none for it; else nothing."""
+    for name, width in (("<f8", 8), ("<f4", 4)):
+        with np.errstate(invalid="ignore"):
+            values = np.unique(np.frombuffer(sample, name, len(sample) // width))  # padding counts once
+            is_id = (values == np.floor(values)) & (np.abs(values) < (_LARGEST_UPPER_HALF + 1) << 16)
+        if len(values) >= _MIN_EVIDENCE and is_id.mean() >= 1 - _MAX_STRAY_SHARE:
+            return name
+    swapped = np.frombuffer(sample, ">i4")
+    if not _are_mostly_wide(swapped):
+        return ""
+    return ">i8" if np.isin(swapped[::2], (0, -1)).all() else ">i4"
 
 
 def _sized(file: TokenFile, size: int, where: str, part: str = "header") -> TokenFile:

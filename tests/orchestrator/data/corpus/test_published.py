@@ -287,9 +287,17 @@ def test_the_ids_are_those_of_datasets_with_transformers_tokenizer(tmp_path):
         tokenizer_file=str(tmp_path / "learned.json"), eos_token="<|endoftext|>"
     )
     theirs.save_pretrained(tmp_path / "model")
-    for layout in ("FineWeb", "FineWeb 2", "the Pile", "SlimPajama", "C4", "The Stack"):
+    # `datasets` takes these two by their files, because it would also read Dolma's attributes and the lists.
+    patterns = {"DCLM": "global-shard_*/*/*", "Dolma": "documents/*.json.gz"}
+    for layout in ("FineWeb", "FineWeb 2", "the Pile", "SlimPajama", "C4", "The Stack", *patterns):
         folder = downloaded(tmp_path / layout.replace(" ", "_"), LAYOUTS[layout])
-        rows = datasets.load_dataset(str(folder), split="train", streaming=True, cache_dir=str(tmp_path / "cache"))
+        rows = datasets.load_dataset(
+            str(folder),
+            data_files=patterns.get(layout),
+            split="train",
+            streaming=True,
+            cache_dir=str(tmp_path / "cache"),
+        )
         texts = [row.get("text") or row["content"] for row in rows]
         expected = [token for ids in theirs(texts).input_ids for token in (*ids, theirs.eos_token_id)]
         assert open_ids(DataConfig(str(folder), tokenizer=str(tmp_path / "model"))).ids[:].tolist() == expected, layout
