@@ -223,8 +223,7 @@ NAMES |= {
     for name in ("Given", "JOIN_S", "logging_failures")
 }
 NAMES |= {
-    f"orchestrator.run.driver.{name}": f"orchestrator.run.ending.site_ending.{name}"
-    for name in ("CLEAN_UP_S", "STOP_REASON")
+    f"orchestrator.run.driver.{name}": f"orchestrator.run.site_ending.{name}" for name in ("CLEAN_UP_S", "STOP_REASON")
 }
 RETIRED = {
     "actors.accounting.messages": "VocabularyPart",

@@ -48,8 +48,6 @@ from orchestrator.run.ending.interrupts import (
     install_sigterm_handler,
     sigterm_raises,
 )
-from orchestrator.run.ending.site_ending import EXIT_CODES as EXIT_CODES
-from orchestrator.run.ending.site_ending import SiteEnding, hand_over_lines, stop_reason
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s
 from orchestrator.run.features.averaging_advice import expected_slow_averaging
 from orchestrator.run.features.choice import features_of
@@ -88,6 +86,8 @@ from orchestrator.run.participants.report import (
 from orchestrator.run.participants.specs import churn_schedule, fault_schedule, initial_participants, participants_here
 from orchestrator.run.preparation.pretrained_start import check_libraries, fetch_weights
 from orchestrator.run.preparation.resolve import resolve_config
+from orchestrator.run.site_ending import EXIT_CODES as EXIT_CODES
+from orchestrator.run.site_ending import SiteEnding, hand_over_lines, stop_reason
 from orchestrator.run.trying_out import show_model_in_use
 from orchestrator.telemetry.report.history import carry_history
 from orchestrator.trustee.members import member_key, member_trustee

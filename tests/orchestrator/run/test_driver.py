@@ -27,9 +27,8 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.storage.retry import RetryPolicy
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.run import driver
+from orchestrator.run import driver, site_ending
 from orchestrator.run.cluster.connection import ClusterUnreachableError
-from orchestrator.run.ending import site_ending
 from orchestrator.run.ending.errors import RunFailedError, TerminatedError
 from orchestrator.run.participants import launcher
 from orchestrator.run.participants.launcher import check_unused
