@@ -52,6 +52,8 @@ class Topic(StrEnum):
     """The people who have written in the exports of messengers, besides the person whose answers are learned."""
     TRANSCRIPT = "transcript"
     """Exports of WhatsApp that are read as plain text."""
+    DOUBTFUL = "doubtful"
+    """Files that are read although their names say that they may be something else, by what that is."""
     CONFIGURATIONS = "configurations"
     """Configurations of a dataset that are read together, by their names. The example says how to choose one."""
 

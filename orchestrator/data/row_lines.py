@@ -32,6 +32,12 @@ def row_lines(notes: Notes) -> Iterator[str]:
         yield f"The names of special tokens inside turns are read as those tokens: {names}."
     if notes.total(Topic.ENDLESS):
         yield "Warning: the chat template writes no known end token after an answer, so answers may not end."
+    for what, number, files in notes.of(Topic.DOUBTFUL):
+        others = f" and {number - 1:,} more" if number > 1 else ""
+        yield (
+            f"Warning: the corpus includes {files[0]}{others}, although named like {what}. A pattern in data.source "
+            "can leave files out."
+        )
     for configurations, _, advice in notes.of(Topic.CONFIGURATIONS):
         yield f"Warning: several configurations are read together ({configurations}), and may overlap; {advice[0]}."
 

@@ -110,7 +110,7 @@ def bin_files(listing: Listing, source: str, reading: Reading, id_type: str = "a
         reading.notes.add(Topic.LEFT, SPLIT if is_split else "beside token ids", name)
     if not is_named:
         for name in filter(is_named_companion, taken):
-            reading.notes.add(Topic.TAKEN, "part of the corpus, although named like labels or masks", name)
+            reading.notes.add(Topic.DOUBTFUL, "labels or masks", name)
     return BinFiles(source, dataclasses.replace(listing, names=taken))
 
 

@@ -36,7 +36,6 @@ _ARRAY = "NumPy array beside the corpus"
 _OF_WRITER = "a writer's bookkeeping"
 SPLIT = "test or validation split"
 _OTHER_SPLIT = "in another split than train, says the dataset's card"
-_MAYBE_SPLIT = f"part of the corpus, although named like a {SPLIT}"
 _FILES = {
     _LITTER: r".*(zone\.identifier|com\.dropbox\.attr\w+)(:\$data)?|(eh)?thumbs\.db"
     r"|desktop\.ini|icon\r|~\$.*|.*~|#.*#|_success|nohup\.out|.*\.(lnk|webloc|swp|bak|tmp|crc|crdownload|pyc)",
@@ -167,7 +166,7 @@ class Selection:
             else:
                 taken.append(path)
                 if not (default or self._is_validation) and ROWS.fullmatch(path.lower()) and is_named_held_out(path):
-                    self._notes.add(Topic.TAKEN, _MAYBE_SPLIT, path)
+                    self._notes.add(Topic.DOUBTFUL, f"a {SPLIT}", path)
         return taken
 
     def _not_downloaded(self, root: str, lists: list[str]) -> DataError:

@@ -113,7 +113,7 @@ def test_what_accompanies_the_ids_is_left_out_and_named(taken: str, left: list[s
 )
 def test_a_corpus_that_is_only_named_like_labels_is_read_and_pointed_out(files: dict[str, bytes]) -> None:
     corpus = opened(files)
-    assert len(corpus.ids) == 2 * len(IDS) and "named like labels" in str(corpus.notes.of(Topic.TAKEN))
+    assert len(corpus.ids) == 2 * len(IDS) and "labels" in str(corpus.notes.of(Topic.DOUBTFUL))
 
 
 def test_a_set_to_train_on_displaces_no_other_file() -> None:
