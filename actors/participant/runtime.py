@@ -587,12 +587,17 @@ class ParticipantRuntime:
     def keeps_report(self) -> bool:
         """Whether this participant writes the report and renews the claim of the store when no driver does.
 
-        That is the first reachable member of the view; guests and sites without the store come last.
+        That is the first reachable member of the view; guests and sites without the store come last. Each of several
+        founding sites has a driver and a report of its own, and so chooses among its own participants.
         """
         if self._steps is None:
             return False
         context = self._steps.protocol.context
-        here = [member.peer_id for member in context.view.members if member.peer_id in context.peers.reachable]
+        mesh = self.spec.mesh
+        members = list(context.view.members)
+        if mesh.participants and not (mesh.joins or mesh.hosted):
+            members = [member for member in members if member.name in mesh.participants]
+        here = [member.peer_id for member in members if member.peer_id in context.peers.reachable]
         guests = set(context.decision.tickets.values())
         here = [peer for peer in here if peer not in guests] or here
         return next(chain((peer for peer in here if has_store(context, peer)), here), "") == self.transport.peer_id

@@ -40,3 +40,21 @@ def test_a_driver_gets_every_record_whole_from_whichever_participant_is_left(mon
         reporter = FallbackReporter(replace(third.spec, sink=object()))
         world.until(lambda: reporter.snapshot(third.runtime).end is not None, 5, "a report without a driver")
         assert list(reporter.snapshot(third.runtime).records) == records
+
+
+def test_each_founding_site_has_one_participant_that_keeps_its_report() -> None:
+    sites = (["s0r0", "s0r1"], ["s0r2", "s0r3", "s0r4"])
+    with RuntimeWorld(1, [5], spec(1, 5, steps=50, num_microbatches=5)) as world:
+        committed(world, 1)
+        for home in world.up():
+            (names,) = (names for names in sites if home.name in names)
+            home.runtime.spec = replace(home.runtime.spec, mesh=replace(home.spec.mesh, participants=names))
+
+        def keepers():
+            return [
+                [home for home in world.up() if home.name in names and home.runtime.keeps_report] for names in sites
+            ]
+
+        assert list(map(len, keepers())) == [1, 1]
+        world.crash(keepers()[1][0])
+        world.until(lambda: list(map(len, keepers())) == [1, 1], 60, "another keeper")
