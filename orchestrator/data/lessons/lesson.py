@@ -35,8 +35,9 @@ DISTILLED_EVERY = 4
 MIN_SIMILAR = 400
 """At least this many similar questions are made, since a small lesson is repeated and should get fresh ones."""
 MIN_STEPS = 20
-MIN_STEPS_WITH_SIMILAR = 40
-"""To tell a subject from others takes longer than to learn an answer by heart."""
+MIN_STEPS_WITH_SIMILAR = (40, 50, 60)
+"""For one new answer, two, and more. To tell a subject from others takes longer than to learn an answer by heart.
+After 41 steps, a model has mixed up the words of five facts."""
 SMALL_LESSON = 120
 """A lesson with up to this many samples has twice the similar questions. A larger one has enough steps for them."""
 LEARNED_LOSS = 0.005
@@ -75,6 +76,14 @@ class LessonPlan:
     """The steps of one pass."""
     similar: int = 0
     """The questions about other subjects on which the model is kept close to its base."""
+
+    @property
+    def least_steps(self) -> int:
+        """The steps that a run takes although one pass is shorter."""
+        if not self.similar:
+            return MIN_STEPS
+        answers = sum(source.answers for source in self.new)
+        return MIN_STEPS_WITH_SIMILAR[min(answers, len(MIN_STEPS_WITH_SIMILAR)) - 1]
 
 
 class Lesson:

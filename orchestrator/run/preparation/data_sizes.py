@@ -18,7 +18,7 @@ from orchestrator.config.pretrained import warmup_steps
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import ROSTER
 from orchestrator.data.config import NO_CORPUS
-from orchestrator.data.lessons.lesson import LEARNED_LOSS, MIN_PASSES, MIN_STEPS, MIN_STEPS_WITH_SIMILAR
+from orchestrator.data.lessons.lesson import LEARNED_LOSS, MIN_PASSES, MIN_STEPS
 from orchestrator.data.lessons.rows import MAX_TOKENS, fits_a_lesson, rows_of
 from orchestrator.data.samples.source import DataDescription, OpenTokens, describe
 from orchestrator.run.checkpoints.progress import Progress
@@ -167,8 +167,7 @@ def _resumed_length(config: RunConfig) -> int:
 
 def _counted(train: TrainConfig, found: DataDescription, begun: Progress) -> TrainConfig:
     if found.lesson is not None:
-        least = MIN_STEPS_WITH_SIMILAR if found.lesson.similar else MIN_STEPS
-        steps = train.epochs * found.lesson.steps or max(least, found.lesson.steps)
+        steps = train.epochs * found.lesson.steps or max(found.lesson.least_steps, found.lesson.steps)
         return replace(
             train, steps=max(1, begun.steps_for(steps * train.num_microbatches * train.microbatch_size, train))
         )

@@ -9,7 +9,7 @@ from pydantic import TypeAdapter
 
 from actors.interface.counted_tokens import StepSamples, plain_ids
 from actors.steps.core.shard_jobs import Purpose
-from orchestrator.data.lessons.lesson import Lesson
+from orchestrator.data.lessons.lesson import Lesson, LessonPlan, SourceUse
 from orchestrator.data.lessons.question_noise import QuestionNoise
 from orchestrator.data.lessons.scores import Scores, reported_scores, set_figures
 from orchestrator.data.lessons.similar_questions import SimilarQuestions
@@ -121,6 +121,12 @@ def test_similar_questions_are_only_distilled_and_every_new_row_is_still_trained
         for batch in batches
     )
     assert len(distilled) == (1 + share) * lesson.plan.steps and not any("Orlo" in text for text in distilled)
+
+
+@pytest.mark.parametrize(("answers", "similar", "steps"), [(1, 400, 40), (2, 400, 50), (5, 400, 60), (5, 0, 20)])
+def test_several_facts_with_similar_questions_get_more_steps(answers, similar, steps):
+    plan = LessonPlan((SourceUse(answers, answers, 30 * answers),), 0, 0, 0, 300, 8, similar)
+    assert plan.least_steps == steps
 
 
 def test_a_version_that_leaks_is_held_back_but_not_for_words_that_were_likely_before():
