@@ -29,7 +29,7 @@ from pydantic import TypeAdapter
 from benchmarks.open.journey import RUN, Story, busy_s
 from benchmarks.testbed import s3_server
 from benchmarks.testbed.loopback_club import LoopbackFriend
-from benchmarks.testbed.netlab.club import HANGS_S
+from benchmarks.testbed.netlab.club import HANGS_S, say
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.public_page.health import state_at
 from orchestrator.public_page.summary import Summary
@@ -225,9 +225,14 @@ class Unattended(Story):
         self.visitor.true_states = {"training"}
 
     def await_checkpoints(self) -> None:
-        """Wait until all checkpoints that were due are written, or the next one is nearly due."""
-        limit = self.step // INTERVAL * INTERVAL + INTERVAL - LEAD
-        self.wait(lambda: not self.missed_checkpoints() or self.step >= limit, "the checkpoints")
+        """Wait until the newest checkpoint that was due is written, or the next one is due, which replaces it.
+
+        Otherwise, on a machine that has become faster, one outage would follow the other without a break.
+        """
+        due = self.step // INTERVAL * INTERVAL
+        self.wait(lambda: due not in self.missed_checkpoints() or self.step >= due + INTERVAL, "the checkpoint")
+        if due in self.missed_checkpoints():
+            say(f"the checkpoint of step {due} is missed")
 
     def missed_checkpoints(self, *, has_stopped: bool = False) -> list[int]:
         """Return the steps at which a checkpoint was due, and of which the bucket has none. A stop makes one due."""
@@ -265,6 +270,7 @@ def play(folder: Path) -> dict[str, float]:
             steps_lost = story.replace_driver(OFF_S)
             visitor.true_states = {"training"}
             story.lose_bucket()
+            story.await_checkpoints()
             story.replace_key()
             story.await_checkpoints()
             story.lose_second_site()
