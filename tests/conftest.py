@@ -13,7 +13,7 @@ from hypothesis import settings
 
 from orchestrator.run.local.local_cluster import use_loopback, use_token
 from tests.durations import Recorder, file_of, recorded
-from tests.effort import SERIES, VARIABLE, by_effort, is_selected, series_of
+from tests.effort import FIRST_CLUB, SERIES, VARIABLE, by_effort, is_selected, series_of
 from tests.spare_files import SPARE_FILES, Claims, place_of
 
 pytest_plugins = ["tests.checkpoint.support.store_urls", "tests.checkpoint.support.seaweed"]
@@ -34,10 +34,17 @@ def _may_have_rest(path: Path) -> bool:
     return re.search(rb"mark\.(slow|system)|pytestmark", path.read_bytes()) is not None
 
 
+def _may_have_first(path: Path) -> bool:
+    is_all_rest = re.search(rb"^pytestmark = [^#\n]*mark\.(slow|system)\b", path.read_bytes(), re.MULTILINE)
+    return not is_all_rest or path.match(file_of(FIRST_CLUB))
+
+
 def pytest_ignore_collect(collection_path: Path) -> bool | None:
-    """`--rest` does not import the files that have no test for it, which takes each process half a minute."""
-    is_rest = os.environ.get(VARIABLE) == "rest"
-    return (is_rest and collection_path.match("test_*.py") and not _may_have_rest(collection_path)) or None
+    """A tier does not import the files that have no test for it, which takes each process half a minute."""
+    may_have_tests = {"first": _may_have_first, "rest": _may_have_rest}.get(os.environ.get(VARIABLE, ""))
+    if may_have_tests is None or not collection_path.match("test_*.py"):
+        return None
+    return not may_have_tests(collection_path) or None
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -34,7 +34,7 @@ from orchestrator.trustee.key_folder import local_keys
 from tests.orchestrator.hosting.homes import Machines, copy_kept_files
 from tests.releases.clubs import PEOPLE, state_home
 
-pytestmark = pytest.mark.connected
+pytestmark = [pytest.mark.connected, pytest.mark.slow]
 
 
 def rules(homes, name):

@@ -40,6 +40,7 @@ def test_nobody_gets_more_than_its_share() -> None:
     assert [what for what in REACHED if not reached[what]] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hole", HOLES)
 def test_a_planted_hole_is_found(hole: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Other seeds are tried if a change of the protocol has made this one miss it."""
