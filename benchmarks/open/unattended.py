@@ -13,6 +13,7 @@ import math
 import os
 import re
 import shutil
+import statistics
 import socket
 import subprocess
 import sys
@@ -46,6 +47,7 @@ WITHOUT_KEY_S = 30.0
 OFF_S = 75.0
 """The time for which the driver and the second site are away. It exceeds the minute in which the page has to say so."""
 MICROBATCHES = 6
+ROUND = 4
 SETTINGS = (
     f"run_id={RUN}",
     "layout.stages=3",
@@ -57,7 +59,7 @@ SETTINGS = (
     f"train.num_microbatches={MICROBATCHES}",
     "train.seq_len=32",
     "train.validate_every=0",
-    "averaging.interval=4",
+    f"averaging.interval={ROUND}",
     "limits.compute_share=0.25",
     f"checkpoint.interval={INTERVAL}",
     "checkpoint.keep_last=100",
@@ -185,10 +187,20 @@ class Unattended(Story):
             (site.folder / ".aws" / "credentials").write_text(text)
 
     def slow_down(self) -> None:
-        """Make the batch large enough that a step takes `STEP_S`, however fast this machine is."""
-        seconds = min(float(line["seconds"]) for line in self.owner.steps(RUN))
-        if seconds < STEP_S:
-            self.owner.run("set", RUN, f"train.num_microbatches={math.ceil(MICROBATCHES * STEP_S / seconds)}")
+        """Enlarge the batch until a step takes about `STEP_S`, however fast this machine is.
+
+        A step's time grows more slowly than its batch, so each size is measured.
+        """
+        microbatches = MICROBATCHES
+        while (seconds := self._seconds_a_step()) < 0.9 * STEP_S:
+            microbatches = math.ceil(microbatches * STEP_S / seconds)
+            self.owner.run("set", RUN, f"train.num_microbatches={microbatches}")
+
+    def _seconds_a_step(self) -> float:
+        """Wait for the next round to end, and return the mean time of its steps."""
+        last = self.step + ROUND
+        self.wait(lambda: self.step >= last, "a round to time")
+        return statistics.fmean(float(line["seconds"]) for line in self.owner.steps(RUN)[-ROUND:])
 
     def _before_checkpoint(self) -> int:
         """Wait until a checkpoint is about to be due, and return its step."""
@@ -231,8 +243,8 @@ class Unattended(Story):
         """
         due = self.step // INTERVAL * INTERVAL
         self.wait(lambda: due not in self.missed_checkpoints() or self.step >= due + INTERVAL, "the checkpoint")
-        if due in self.missed_checkpoints():
-            say(f"the checkpoint of step {due} is missed")
+        if missed := self.missed_checkpoints():
+            say(f"the checkpoints of these steps are missing: {missed}")
 
     def missed_checkpoints(self, *, has_stopped: bool = False) -> list[int]:
         """Return the steps at which a checkpoint was due, and of which the bucket has none. A stop makes one due."""
@@ -263,12 +275,12 @@ def play(folder: Path) -> dict[str, float]:
         story.come(ada)
         story.wait(lambda: story.has_joined(ada), "the contributor")
         story.wait(lambda: story.step, "the first round")
-        story.slow_down()
         visitor = story.visitor
         with visitor.watching():
             visitor.true_states = {"training", "no news"}
             steps_lost = story.replace_driver(OFF_S)
             visitor.true_states = {"training"}
+            story.slow_down()
             story.lose_bucket()
             story.await_checkpoints()
             story.replace_key()
