@@ -263,7 +263,8 @@ def play(folder: Path) -> dict[str, float]:
         bucket = stack.enter_context(s3_server.s3_server(_keys("first-key"), _free_ports(len(s3_server.PORTS))))
         variables = {"AWS_ENDPOINT_URL": bucket.endpoint, "AWS_DEFAULT_REGION": s3_server.REGION}
         variables["AWS_EC2_METADATA_DISABLED"] = "true"
-        temps = [stack.enter_context(tempfile.TemporaryDirectory(prefix="tm-", dir="/tmp")) for _ in range(3)]
+        folders = [tempfile.TemporaryDirectory(prefix="tm-", dir="/tmp", ignore_cleanup_errors=True) for _ in range(3)]
+        temps = [stack.enter_context(temporary) for temporary in folders]
         lab = JobLab(folder / "lab", temps[0], variables)
         second = LoopbackFriend(folder / "second", temps[1], variables)
         ada = LoopbackFriend(folder / "Ada", temps[2], variables)

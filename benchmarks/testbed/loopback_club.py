@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import sys
 import tempfile
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import psutil
 
-from benchmarks.testbed.netlab.club import Club, Friend
+from benchmarks.testbed.netlab.club import HANGS_S, Club, Friend
 from benchmarks.testbed.netlab.router import SiteConfig
 
 MARK = "TESSERA_TEST_MEMBER"
@@ -32,10 +33,22 @@ class LoopbackFriend(Friend):
         self.process = self.spawn(self.command, "output.txt")
 
     def _kill_all(self) -> None:
-        for process in psutil.process_iter():
-            with contextlib.suppress(psutil.Error):
-                if process.environ().get(MARK) == self._environment[MARK]:
+        deadline = time.monotonic() + HANGS_S
+        # A process may start another before it is killed, and one that is dying may still write to its folder.
+        while living := [process for process in psutil.process_iter() if self._is_own(process)]:
+            for process in living:
+                with contextlib.suppress(psutil.Error):
                     process.kill()
+            if time.monotonic() > deadline:
+                raise RuntimeError(f"{len(living)} processes of {self.name} do not end.")
+            time.sleep(0.1)
+
+    def _is_own(self, process: psutil.Process) -> bool:
+        """A process that has ended has no environment."""
+        try:
+            return process.environ().get(MARK) == self._environment[MARK]
+        except psutil.Error:
+            return False
 
 
 @contextlib.contextmanager
