@@ -45,11 +45,10 @@ def finish(world: MonthsWorld) -> None:
 
 
 FRESH_SEEDS = range(480_180, by_effort(quick=480_181, usual=480_181, long=480_198))
+FURTHER_SEEDS = by_effort(quick=(), usual=(), long=(38, 771_043, 480_051, 950_107, 960_123, 970_041))
 
 
-@pytest.mark.parametrize(
-    "seed", [13, 38, 771_043, 771_017, 480_051, 910_005, 950_107, 960_123, 970_041, 970_170, *FRESH_SEEDS]
-)
+@pytest.mark.parametrize("seed", [13, 771_017, 910_005, 970_170, *FURTHER_SEEDS, *FRESH_SEEDS])
 def test_a_drawn_world_holds(seed):
     """In seeds 13 and 38, members once differed about whose store still fails, and nobody completed a checkpoint.
 
