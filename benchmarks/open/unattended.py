@@ -14,7 +14,6 @@ import os
 import re
 import shutil
 import socket
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -197,10 +196,10 @@ class Unattended(Story):
             self.owner.run("set", RUN, f"train.num_microbatches={microbatches}")
 
     def _seconds_a_step(self) -> float:
-        """Wait for the next round to end, and return the mean time of its steps."""
-        last = self.step + ROUND
-        self.wait(lambda: self.step >= last, "a round to time")
-        return statistics.fmean(float(line["seconds"]) for line in self.owner.steps(RUN)[-ROUND:])
+        """Wait for two more rounds, and return the time of their fastest step: other work only slows one down."""
+        last = self.step + 2 * ROUND
+        self.wait(lambda: self.step >= last, "two rounds to time")
+        return min(float(line["seconds"]) for line in self.owner.steps(RUN)[-2 * ROUND :])
 
     def _before_checkpoint(self) -> int:
         """Wait until a checkpoint is about to be due, and return its step."""
