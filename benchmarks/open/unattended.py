@@ -130,8 +130,14 @@ class Visitor:
 
         def watch() -> None:
             right_at = time.monotonic()
+            last = None
             while not ended.wait(1.0):
-                if self.state() in ("", *self.true_states):
+                state = self.state()
+                seen = f"the page says: {state or 'nothing'}; true is: {' or '.join(sorted(self.true_states))}"
+                if seen != last:
+                    say(seen)
+                    last = seen
+                if state in ("", *self.true_states):
                     right_at = time.monotonic()
                 self.longest_wrong_s = max(self.longest_wrong_s, time.monotonic() - right_at)
 

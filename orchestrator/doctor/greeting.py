@@ -17,7 +17,7 @@ from actors.transport.connections.sockets import own_addresses
 from actors.transport.gossip.access_link import FRAME_BYTES
 from actors.transport.gossip.gossip_connection import MAX_FRAME, FrameKind
 from actors.transport.security.identity import Identity
-from actors.transport.security.tls import client_context
+from actors.transport.security.tls import client_context, dial
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.schema import Lane
 from orchestrator.config.run_config import ConfigError
@@ -87,10 +87,7 @@ class Greeter:
     def _greet(self, address: str) -> tuple[str, str]:
         """Return why the participant refuses, and what to do; empty if it does not."""
         context = client_context(self.identity, gossip=True)
-        with (
-            socket.create_connection(split_address(address), TIMEOUT_S) as plain,
-            context.wrap_socket(plain) as connection,
-        ):
+        with dial(context, *split_address(address), TIMEOUT_S) as connection:
             write_frame(connection, FrameKind.HELLO, self.hello)
             theirs = LINK_MESSAGES.decode(read_frame(connection))
             if self.dial_back is not None:

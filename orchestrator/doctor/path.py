@@ -15,7 +15,7 @@ from actors.transport.connections.messages import LINK_MESSAGES, Observed
 from actors.transport.connections.sockets import address_of, loss_of, set_options
 from actors.transport.gossip.access_link import FRAME_BYTES
 from actors.transport.gossip.gossip_connection import FrameKind
-from actors.transport.security.tls import client_context
+from actors.transport.security.tls import client_context, dial
 from actors.transport.wire.errors import WireError
 from orchestrator.doctor.finding import Finding, Level, good
 from orchestrator.doctor.greeting import TIMEOUT_S, Greeter, read_frame, write_frame
@@ -127,11 +127,7 @@ def measure_speed(greeter: Greeter, addresses: Sequence[str]) -> PathSpeed | Non
     """Measure against the first participant that allows it. Takes up to 6 MB each way."""
     context = client_context(greeter.identity, gossip=True)
     for address in addresses[:MAX_TRIES]:
-        with (
-            contextlib.suppress(OSError, WireError),
-            socket.create_connection(split_address(address), TIMEOUT_S) as plain,
-            context.wrap_socket(plain) as connection,
-        ):
+        with contextlib.suppress(OSError, WireError), dial(context, *split_address(address), TIMEOUT_S) as connection:
             set_options(connection, None)
             write_frame(connection, FrameKind.HELLO, greeter.hello)
             read_frame(connection)

@@ -23,6 +23,7 @@ from actors.discovery.port_mapping import mapped_port
 from actors.interface.listen_address import ListenAddress
 from actors.transport.connections.address import join_address, split_address
 from actors.transport.gossip.access_link import DIAL_BACK_S, NONCE_BYTES, answer_prefix, dial_back_request
+from actors.transport.security.tls import dial
 from orchestrator.config.run_config import RunConfig
 from orchestrator.doctor.finding import Finding, Level, good
 from orchestrator.doctor.greeting import Greeter, greet_all
@@ -109,9 +110,8 @@ def check_participant(address: str) -> Iterator[Finding]:
     try:
         host, port = split_address(address)
         began = time.monotonic()
-        with socket.create_connection((host, port), TIMEOUT_S) as connection:
-            took = time.monotonic() - began
-            certificate = _certificate(connection)
+        certificate = _certificate(host, port)
+        took = time.monotonic() - began
     except ValueError as error:
         yield Finding(address, Level.PROBLEM, str(error), "Correct the address")
     except socket.gaierror as error:
@@ -133,12 +133,12 @@ def check_participant(address: str) -> Iterator[Finding]:
         yield _described(address, certificate, took)
 
 
-def _certificate(connection: socket.socket) -> x509.Certificate:
+def _certificate(host: str, port: int) -> x509.Certificate:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE  # nothing is trusted: the answer is only shown
-    with context.wrap_socket(connection) as secured:
-        der = secured.getpeercert(binary_form=True)
+    with dial(context, host, port, TIMEOUT_S) as connection:
+        der = connection.getpeercert(binary_form=True)
     if der is None:
         raise ssl.SSLError("no certificate")
     return x509.load_der_x509_certificate(der)

@@ -5,6 +5,8 @@ Host names are not checked: the public key in the certificate identifies a peer,
 
 from __future__ import annotations
 
+import contextlib
+import socket
 import ssl
 
 from cryptography import x509
@@ -78,3 +80,25 @@ def peer_id_of(connection: ssl.SSLObject | ssl.SSLSocket) -> str:
     if not isinstance(key, Ed25519PublicKey):
         raise IdentityError("the peer's certificate is not for an Ed25519 key")
     return key.public_bytes(serialization.Encoding.Raw, serialization.PublicFormat.Raw).hex()
+
+
+def dial(context: ssl.SSLContext, host: str, port: int, timeout: float) -> ssl.SSLSocket:
+    """Return a blocking connection whose handshake is done. Raises OSError.
+
+    The socket is wrapped before it connects. Python 3.11 loses a socket that its peer resets before it is wrapped.
+    """
+    failure = OSError(f"{host} has no address")
+    for family, kind, protocol, _, address in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM):
+        with contextlib.ExitStack() as stack:
+            try:
+                plain = socket.socket(family, kind, protocol)
+                connection = stack.enter_context(context.wrap_socket(plain, do_handshake_on_connect=False))
+                connection.settimeout(timeout)
+                connection.connect(address)
+            except OSError as error:
+                failure = error
+                continue
+            connection.do_handshake()
+            stack.pop_all()
+            return connection
+    raise failure

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import socket
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
@@ -12,7 +11,7 @@ from typing import TypeVar
 from actors.steps.consensus.decision import REFERENCE
 from actors.transport.connections.address import split_address
 from actors.transport.gossip.gossip_connection import FrameKind
-from actors.transport.security.tls import client_context, peer_id_of
+from actors.transport.security.tls import client_context, dial, peer_id_of
 from actors.transport.wire.errors import WireError
 from checkpoint.compat.moved import deprecated
 from checkpoint.sealing.charter import Charter
@@ -31,10 +30,7 @@ class Network:
 
     def exchange(self, greeter: Greeter, address: str, request: bytes) -> tuple[str, bytes]:
         """Return the peer id at an address, and its answer. Raises OSError, ValueError, WireError."""
-        with (
-            socket.create_connection(split_address(address), TIMEOUT_S) as plain,
-            client_context(greeter.identity, gossip=True).wrap_socket(plain) as connection,
-        ):
+        with dial(client_context(greeter.identity, gossip=True), *split_address(address), TIMEOUT_S) as connection:
             peer_id = peer_id_of(connection)
             # All at once, or the peer would use this connection for its gossip to this machine's participant.
             frames = (FrameKind.HELLO, greeter.hello), (FrameKind.NOTICE, request), (FrameKind.BYE, b"")
