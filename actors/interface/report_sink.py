@@ -42,5 +42,8 @@ class ReportSinkOpener(Protocol):
     def leave_events(self, events: Sequence[Event]) -> None:
         """Leave events for the process that writes the report."""
 
+    def written_decisions(self, after: int) -> Sequence[ProvenDecision]:
+        """Return the next decisions after a slot that this node has written without a driver. Raises OSError."""
+
     def add_tallies(self, tallies: Sequence[Tally]) -> None:
         """Add serving records to those that the driver has written. Raises OSError."""

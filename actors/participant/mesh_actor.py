@@ -10,7 +10,7 @@ import asyncio
 import os
 import signal
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any
 
 import ray
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from actors.interface.spec import ParticipantSpec
     from actors.interface.status import MeshStatus, PollAnswer
     from actors.participant.gateway_socket import GatewayAccess
+    from actors.steps.consensus.proof import ProvenDecision
 
 MAX_CALLS = 64
 """Ray calls that are answered at the same time; others wait."""
@@ -200,6 +201,10 @@ class MeshActor:
     def spec(self) -> ParticipantSpec:
         """Return what this participant was created with, for a driver that takes the place of its first one."""
         return self._spec
+
+    def written_decisions(self, after: int) -> Sequence[ProvenDecision]:
+        """See `ReportSinkOpener.written_decisions`."""
+        return () if self._spec.sink is None else self._spec.sink.written_decisions(after)
 
     def audit(self) -> dict[str, Any]:
         """Deprecated: see `ParticipantProcess.audit`."""

@@ -92,6 +92,8 @@ class PagePublisher:
         self._url = ""
         self._state = RunState()
         self._figures: deque[Figure] = deque(maxlen=MAX_FIGURES)
+        self.run_continues = False
+        """Whether other sites go on. The page then has no outcome, and soon says that there is no news."""
         self._outcome = ""
         self._problem = ""
         self._is_told = False
@@ -134,7 +136,8 @@ class PagePublisher:
 
     def close(self, outcome: str = "", failure: str = "") -> None:
         """Write the last version, for CLOSE_S seconds at most."""
-        self._outcome = outcome and ("finished" if outcome == "finished" else "stopped")
+        if outcome and not self.run_continues:
+            self._outcome = "finished" if outcome == "finished" else "stopped"
         self._closing.set()
         self._wake.set()
         self._thread.join(CLOSE_S)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import time
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -38,6 +39,7 @@ from sharding.plan.steering import Steering
 
 PREVIEW_S = 900.0
 """The time between two versions of the picture for links."""
+BEHIND = "the page lacks the newest steps until the run is resumed"
 
 
 @dataclass
@@ -150,6 +152,16 @@ class PageWriter:
             self._folder.write(PREVIEW, render_preview(summary))
             self._previewed_at = summary.updated
 
+    def publish_end(self) -> None:
+        """Write the last version of a run that has finished without a driver, with the texts of the version before."""
+        data = self._folder.read(SUMMARY)
+        if data is None:
+            return
+        last = _SUMMARY.validate_json(data)
+        if last.state != "finished":
+            ended = replace(last, state="finished", updated=round(time.time(), 3), reason="", problems=[], online={})
+            self.publish(replace(ended, omitted_rows=0, joining=replace(last.joining, line="", queue=0)), is_last=True)
+
     def _follow(self, tail: LedgerTail, *, is_complete: bool) -> None:
         genesis = tail.genesis
         if genesis is None or not genesis.is_known:
@@ -236,6 +248,7 @@ class PageWriter:
         steps, tokens, seconds = (sum(one[place] for one in curves.recent) for place in range(3))
         return replace(
             now,
+            problems=[*now.problems, BEHIND] if self.warning else now.problems,
             step=standings.commit,
             tokens=standings.tokens,
             tokens_per_s=tokens / seconds if seconds > 0 else None,

@@ -41,7 +41,7 @@ from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.checkpoints.store_claim import claimed_store, continued_claim
 from orchestrator.run.cluster.connection import ClusterUnreachableError, connect_to_ray
 from orchestrator.run.cluster.shard_resources import share_cluster
-from orchestrator.run.ending.errors import RunFailedError, StopRequestedError
+from orchestrator.run.ending.errors import AlreadyFinishedError, RunFailedError, StopRequestedError
 from orchestrator.run.ending.interrupts import (
     INTERRUPTED,
     ignored_interrupts,
@@ -107,11 +107,26 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console, 
 
     Raises ValueError for a config that cannot be used, or if the run is already under way.
     """
-    say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
     note = orphaned_run(config)
     living = None if note is None else find_living_site(note, config, _connect_at)
     if living is not None:
         return _attach(config, living, command_line, console, watch)
+    try:
+        return _start(config, command_line, local, console, watch)
+    except AlreadyFinishedError as error:
+        if not (submission_id() and config.layout.reserved_stages):
+            raise
+        from orchestrator.run.features.door import publish_end
+
+        # An open run's job is repeated until it succeeds, and the run may have finished between two attempts.
+        console.print(f"There is nothing left to train. {error}", highlight=False, markup=False, soft_wrap=True)
+        publish_end(config, console)
+        return EXIT_CODES["finished"]
+
+
+def _start(config: RunConfig, command_line: str, local: bool, console: Console, watch: Watch | None) -> int:
+    """Begin or resume a run, and return the exit code."""
+    say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
     settings = command_settings(config)
     news: list[RunEvent] = []
     # A club's host has seen the model and the data of a training run while she has gathered its members.
@@ -297,15 +312,16 @@ class Driver:
                             cluster.save_errors(folder / LIBRARY_LOG)
                     cluster.close()
                 self._open_report(start, resumes)
+                telemetry.run_continues = self.is_outlived
                 for feature in self._features:
                     feature.ended()
                 telemetry.finish(outcome, failure)
-        telemetry.run_continues = self.is_outlived
         return self._show_end(outcome, failure)
 
     def _context(self, config: RunConfig) -> DriverContext:
         is_named = self._config.checkpoint.resumed is not None
-        return DriverContext(config, self._folder, self.telemetry, self._say, self._started, is_named)
+        has_attached = self._living is not None
+        return DriverContext(config, self._folder, self.telemetry, self._say, self._started, is_named, has_attached)
 
     def _open_report(self, start: RunConfig, resumes: bool) -> None:
         """Open the report files, once. A start with new journals first keeps the steps of the old ones."""

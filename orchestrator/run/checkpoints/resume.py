@@ -34,6 +34,7 @@ from orchestrator.run.checkpoints.held_out import about_validation, held_out_aft
 from orchestrator.run.checkpoints.progress import Progress
 from orchestrator.run.checkpoints.resumed_changes import resumed_changes
 from orchestrator.run.checkpoints.scoring import with_scoring
+from orchestrator.run.ending.errors import AlreadyFinishedError
 from orchestrator.saved.best import best_checkpoint, resumed_best
 from orchestrator.saved.changed_settings import (
     changed_settings,
@@ -150,8 +151,10 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     config = _with_saved_tokens(config, manifest, report_event)
     updates = config.codec_steps.updates_before(manifest.id.commit)
     history = resumed_changes(manifest, config)
-    if config.site.trains and updates >= history.values.get(LAST_STEP, config.train.steps):
-        raise ConfigError(
+    last_step = history.values.get(LAST_STEP, config.train.steps)
+    if config.site.trains and updates >= last_step:
+        is_own_end = updates == last_step and settings.resume == settings.url
+        raise (AlreadyFinishedError if is_own_end else ConfigError)(
             f"checkpoint.resume: commit {manifest.id.commit} is not before the end of the run. "
             f"Set train.steps to more than {updates}."
         )

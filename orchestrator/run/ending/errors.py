@@ -1,6 +1,8 @@
-"""How a run can end before its last step."""
+"""How a command can end without training its run to the last step."""
 
 from __future__ import annotations
+
+from orchestrator.config.run_config import ConfigError
 
 
 class RunFailedError(Exception):
@@ -14,6 +16,10 @@ class RunFailedError(Exception):
     def __init__(self, reason: str, damaged_checkpoint: tuple[int, int] | None = None) -> None:
         super().__init__(reason)
         self.damaged_checkpoint = damaged_checkpoint
+
+
+class AlreadyFinishedError(ConfigError):
+    """The run that a command would continue has trained its last step."""
 
 
 class TerminatedError(KeyboardInterrupt):

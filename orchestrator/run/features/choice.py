@@ -12,6 +12,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.run.control.kept_changes import ChangeKeeper
 from orchestrator.run.features.averaging_advice import AveragingWatch
+from orchestrator.run.features.catching_up import CatchingUp
 from orchestrator.run.features.evaluations import ScheduledEvaluations, evaluation_job
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.features.missed_records import MissedRecords
@@ -26,6 +27,8 @@ def features_of(context: DriverContext) -> Iterator[Feature]:
     """
     config = context.config
     site = config.site
+    if context.has_attached:  # first, since other features begin at the report's newest step
+        yield CatchingUp(context)
     yield VoterRemoval(context)
     if config.layout.reserved_stages and site.founds and site.trains:
         from orchestrator.run.features.door import DoorAndPage

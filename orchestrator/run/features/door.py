@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 
+from rich.console import Console
+
 from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import owner_folder_at
 from actors.run_events.driver import TelemetryOutputDelayed
@@ -11,8 +13,11 @@ from actors.transport.security.identity import Owner
 from orchestrator.config.run_config import RunConfig
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.output.shareable import shareable
+from orchestrator.public_page.folder import PageFolder
 from orchestrator.public_page.publisher import PagePublisher, public_install_command
+from orchestrator.public_page.writer import PageWriter
 from orchestrator.run.features.feature import DriverContext, Feature
+from orchestrator.run.participants.report import report_folder
 from orchestrator.run.public.service import DoorService
 
 
@@ -80,3 +85,22 @@ class DoorAndPage(Feature):
     def finish(self) -> None:
         """Tell those in the queue that the run is complete."""
         self._door.finish()
+
+    def ended(self) -> None:
+        """Keep the page from saying "stopped" while other sites go on."""
+        if self._publisher is not None:
+            self._publisher.run_continues = self.context.telemetry.run_continues
+
+
+def publish_end(config: RunConfig, console: Console) -> None:
+    """Let the page of a run say that it has finished, if this site has the owner's key."""
+    owner_folder = owner_folder_at(config.site, config.run_id)
+    if not (config.public.page and (owner_folder / "owner.key").exists()):
+        return
+    try:
+        folder = PageFolder(config.public.page)
+        PageWriter(
+            folder, report_folder(config), config.run_id, Owner.load(owner_folder), config.steering
+        ).publish_end()
+    except (OSError, ValueError) as error:
+        console.print(f"The public page is not up to date: {error}", highlight=False, markup=False, soft_wrap=True)

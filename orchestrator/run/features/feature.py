@@ -32,6 +32,8 @@ class DriverContext:
     """The participants of this site. The driver keeps the list up to date."""
     is_checkpoint_named: bool = False
     """Whether the user has named the checkpoint to resume from."""
+    has_attached: bool = False
+    """Whether this driver has taken the place of a dead one."""
 
     @property
     def is_owner(self) -> bool:

@@ -20,11 +20,15 @@ from actors.interface.report_sink import ReportSink
 from actors.interface.status import Event
 from actors.participant.storage.stable_storage import has_begun
 from actors.steps.consensus.contributors import MachineName
+from actors.steps.consensus.proof import ProvenDecision
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.lessons.scores import reported_scores
+from orchestrator.ledger.ledger_file import NAME as LEDGER
+from orchestrator.ledger.ledger_tail import LedgerTail
 from orchestrator.ledger.serving_file import add_tallies
-from orchestrator.output.files import Journal
+from orchestrator.output.files import Journal, placed_lines
+from orchestrator.run.ending.errors import AlreadyFinishedError
 from orchestrator.run.participants.invitations import first_participants
 from orchestrator.telemetry.telemetry import Telemetry
 from orchestrator.telemetry.terminal.contributor import ContributorDisplay
@@ -33,6 +37,8 @@ LIBRARY_LOG = "libraries.log"
 """The file in the report's folder with what Ray and other libraries of the driver print."""
 PROBE_BYTES = 1 << 16
 """The bytes that are written to the report folder before the run. A full disk refuses this many."""
+MAX_ANSWER_BYTES = 32 << 20
+"""The size at which an answer with decisions ends. The driver then asks again."""
 Watch = Callable[[RunConfig, Path, Telemetry], None]
 """Takes the resolved config, the report folder and the telemetry of a run that begins, to add an output."""
 
@@ -85,7 +91,7 @@ def check_not_finished(config: RunConfig, folder: Path) -> None:
     except (OSError, ValueError, KeyError, TypeError):
         return
     if outcome == "finished":
-        raise ConfigError(
+        raise AlreadyFinishedError(
             f"Run {config.run_id} has finished: its report is in {folder}. An invitation is for one run: for another, "
             "change run_id and use `tessera invite` again."
         )
@@ -182,6 +188,23 @@ class ReportOpener:
         for event in events:
             journal.append(dataclasses.asdict(event))
         journal.close()
+
+    def written_decisions(self, after: int) -> list[ProvenDecision]:
+        """Return the next decisions after a slot, unless the folder is that of a driver, who has them already."""
+        path = Path(self.folder) / LEDGER
+        _, _, first_line = next(placed_lines(path), (0, 0, {}))
+        if not first_line or "genesis" in first_line:
+            return []
+        tail = LedgerTail(path)
+        tail.look()
+        found = []
+        weight = 0
+        for proven in tail.after(after, is_complete=True):
+            found.append(proven)
+            weight += proven.weight
+            if weight > MAX_ANSWER_BYTES:
+                break
+        return found
 
     def add_tallies(self, tallies: Sequence[Tally]) -> None:
         """Add serving records to those that the driver has written. Raises OSError."""

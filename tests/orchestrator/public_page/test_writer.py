@@ -241,6 +241,13 @@ def publish_until_closed(run, page):
     return sink, problems
 
 
+def test_the_last_page_of_a_site_that_leaves_a_living_run_does_not_say_stopped(run):
+    sink, _ = publish_until_closed(run, run.page)
+    sink.run_continues = True
+    sink.close("stopped")
+    assert summary(run)["state"] == "training"
+
+
 def test_the_last_page_has_the_end_of_the_run(run):
     sink, problems = publish_until_closed(run, run.page)
     run.train(2)
@@ -282,11 +289,22 @@ def test_a_missed_change_of_members_costs_that_start_and_not_the_page(run):
     page = run.writer()
     page.publish(run.now, is_last=True)
     assert "missed changes" in page.warning
+    assert summary(run)["problems"] == [writer.BEHIND]
     run.start(1, (0, 4))
     run.train(1)
     run.publish()
     found = check_page(str(run.page), lambda *_: None)
     assert (found.problems, found.step, len(found.missing_steps)) == ([], 5, 1)
+
+
+def test_a_run_that_has_finished_without_a_driver_gets_its_last_page(run):
+    run.train(2)
+    run.publish()
+    run.train(3)
+    run.writer().publish_end()
+    found = summary(run)
+    assert (found["state"], found["step"], found["total_steps"]) == ("finished", 5, 100)
+    assert is_proven(run)
 
 
 def test_a_ledger_that_takes_the_place_of_another_is_followed(run):

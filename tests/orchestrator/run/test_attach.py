@@ -1,5 +1,6 @@
 """Which command takes the place of a dead driver, and what is said meanwhile. A system test really attaches."""
 
+import contextlib
 import json
 import socket
 from dataclasses import replace
@@ -10,12 +11,16 @@ import pytest
 from orchestrator.cli.status import missing_without_driver
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
+from orchestrator.public_page.health import read_summary
 from orchestrator.run import attach, driver
+from orchestrator.run.ending.errors import AlreadyFinishedError
 from orchestrator.run.ending.interrupts import INTERRUPTED
+from orchestrator.run.features import door
 from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.orphans import command_settings, orphaned_run
 from orchestrator.run.local.ray_job import DESCRIPTION, job_exit_code
 from orchestrator.run.local.run_claim import claimed_run
+from tests.orchestrator.public_page.open_run import SETTINGS, OpenRun
 from tests.orchestrator.run.test_driver import Participant, Scene, raises
 
 LINE = ["train.steps=50", "checkpoint.url=s3://user:secret@lab/model"]
@@ -102,3 +107,21 @@ def test_only_a_stop_by_the_owner_is_a_successful_job(monkeypatch, is_job, has_s
     monkeypatch.setattr(INTERRUPTED, "is_set", lambda: has_signal)
     assert job_exit_code(code) == result
     assert job_exit_code(code, run_continues=True) == code
+
+
+@pytest.mark.parametrize(("is_job", "is_open"), [(True, True), (True, False), (False, True)])
+def test_the_repeated_job_of_an_open_run_that_has_finished_succeeds(tmp_path, monkeypatch, is_job, is_open):
+    scene = Scene(tmp_path, monkeypatch)
+    monkeypatch.setenv(DESCRIPTION, json.dumps({"metadata": {"job_submission_id": "night"}}) if is_job else "")
+    monkeypatch.setattr(driver, "resolve_checkpoint", raises(AlreadyFinishedError("It has finished.")))
+    with contextlib.closing(OpenRun(tmp_path)) as run:
+        run.train(2)
+        run.publish()
+        monkeypatch.setattr(door, "owner_folder_at", lambda site, run_id: tmp_path / "owner")
+        settings = ["run_id=open", *SETTINGS, f"public.page={run.page}"] if is_open else []
+        if is_job and is_open:
+            assert scene.start(*settings) == 0
+        else:
+            with pytest.raises(ConfigError, match="has finished"):
+                scene.start(*settings)
+    assert read_summary(str(run.page)).state == ("finished" if is_job and is_open else "training")

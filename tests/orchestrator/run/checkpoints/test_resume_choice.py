@@ -14,6 +14,7 @@ from checkpoint.storage.store import Store
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
+from orchestrator.run.ending.errors import AlreadyFinishedError
 from tests.checkpoint.support.small_checkpoint import save, write
 
 STEPS = 40
@@ -44,6 +45,14 @@ def chosen(given: RunConfig, skip: frozenset[CheckpointId] = frozenset()) -> tup
 def test_a_run_without_resume_starts_fresh() -> None:
     found, reported = chosen(config())
     assert (found, reported) == (CheckpointConfig(), [])
+
+
+@pytest.mark.parametrize(("steps", "is_own_store"), [(39, True), (39, False), (10, True)])
+def test_only_a_run_whose_own_store_ends_at_its_last_step_counts_as_finished(store_folder, steps, is_own_store):
+    given = config(resume=str(store_folder), url=str(store_folder) if is_own_store else "")
+    with pytest.raises(ConfigError, match="not before the end") as refusal:
+        chosen(dataclasses.replace(given, train=dataclasses.replace(given.train, steps=steps)))
+    assert isinstance(refusal.value, AlreadyFinishedError) == (steps == 39 and is_own_store)
 
 
 def test_a_run_can_resume_from_the_commit_before_its_last_step(store_folder: Path) -> None:
