@@ -33,6 +33,8 @@ MIN_WORK_S = 900.0
 STARTED_AGAIN = "TESSERA_STARTED_AGAIN"
 """The variable that is set in the environment of a command that has started itself again. No user waits for its
 errors."""
+AS_SERVICE = "TESSERA_SERVICE"
+"""The variable that a service file sets. Nobody would start a service again that has given up."""
 PROGRAM = (sys.executable, "-m", "orchestrator")
 BACKGROUND = "--background"
 SERVICE = "--service"
@@ -84,6 +86,7 @@ ExecStart={command}
 WorkingDirectory={_unit_folder(str(Path.cwd()))}
 # A service does not have your shell's variables, such as a bucket's key or HF_TOKEN. Write them into this file.
 EnvironmentFile=-%h/.config/tessera/environment
+Environment={AS_SERVICE}=1
 # The participant finishes its work, and leaves, before its processes end.
 KillMode=mixed
 TimeoutStopSec=600
@@ -128,7 +131,7 @@ def _launchd_agent(run_id: str) -> str:
         "Label": f"tessera.{run_id}",
         "ProgramArguments": ["/bin/sh", "-c", with_variables, "tessera", sys.executable, *own_command(SERVICE)[1:]],
         "WorkingDirectory": str(Path.cwd()),
-        "EnvironmentVariables": {"TESSERA_LAUNCHD": "1"},  # see `orchestrator.__main__`
+        "EnvironmentVariables": {"TESSERA_LAUNCHD": "1", AS_SERVICE: "1"},  # see `orchestrator.__main__`
         "RunAtLoad": True,
         "KeepAlive": {"SuccessfulExit": False},
         "ThrottleInterval": 60,

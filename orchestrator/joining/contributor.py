@@ -43,6 +43,7 @@ from orchestrator.output.files import write_atomic
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.public.client import DoorClient
+from orchestrator.run.public.messages import Terms
 from orchestrator.telemetry.terminal.contributor import Standing
 
 NEWS_S = 15.0
@@ -50,6 +51,8 @@ NEWS_S = 15.0
 MAX_FAILURES = 5
 STEADY_S = 600.0
 """The command ends after `MAX_FAILURES` participants in a row that have each ended sooner, in one start of the run."""
+SERVICE_PAUSE_S = 900.0
+"""A service does not end for such failures, or for a minimum that it misses. It tries again after this time."""
 ATTEMPTS = "attempts.json"
 
 
@@ -85,7 +88,7 @@ class ContributorRole:
     def __init__(
         self, client: DoorClient, settings: Sequence[str], waiting: Waiting, system: RunningSystem, block: str = ""
     ) -> None:
-        self.queue = DoorQueue(client, waiting, system.clock)
+        self.queue = DoorQueue(client, waiting, system.clock, system.has_finished)
         self._client = client
         self._settings = settings
         self._waiting = waiting
@@ -119,15 +122,24 @@ class ContributorRole:
             raise
         self._system.check_block(config, self._folder, self._block, console)
         self._system.check_machine(config, console, is_guest=True)
-        machine = self._system.measure(config, self.queue.uplink_mbps(terms.min_up_mbps))
-        self._notify(machine.sentence)
-        if missed := list(shortfalls(config, terms, machine)):
-            raise ConfigError(f"Run {client.line.run_id} cannot use this machine: {'; and '.join(missed)}.")
+        self._await_minimums(config, terms)
         if sentence := costs(config, terms):
             self._notify(sentence)
         if page := Standing.read(self._folder).page:
             self._notify(f"The run's page: {page}")
         self._notify("From now on, `tessera join` without arguments brings you back.")
+
+    def _await_minimums(self, config: RunConfig, terms: Terms) -> None:
+        """A service starts with the machine, when a game or an upload may be using what the run needs."""
+        while True:
+            machine = self._system.measure(config, self.queue.uplink_mbps(terms.min_up_mbps))
+            self._notify(machine.sentence)
+            missed = "; and ".join(shortfalls(config, terms, machine))
+            if not missed:
+                return
+            if not self._system.is_service:
+                raise ConfigError(f"Run {self._client.line.run_id} cannot use this machine: {missed}.")
+            self._waiting.wait(f"run {self._client.line.run_id} cannot use it now: {missed}", SERVICE_PAUSE_S)
 
     @contextlib.contextmanager
     def site(self) -> Iterator[RunConfig]:
@@ -147,8 +159,9 @@ class ContributorRole:
 
     def admitted(self) -> Ticket:
         """Wait for a ticket, and give the participant's subfolder its key and its certificate."""
-        if self._attempts.failures:
-            pause_s = RETRY_S * 2**self._attempts.failures / 4
+        failures = self._attempts.failures
+        if failures:
+            pause_s = RETRY_S * 2**failures / 4 if failures < MAX_FAILURES else SERVICE_PAUSE_S
             self._waiting.wait("it is out of the run for now, and will ask the door again", pause_s)
         allowance = Allowance(limits_config(self._settings).limits, self._folder)
         while True:
@@ -221,7 +234,7 @@ class ContributorRole:
             self._notify(reason)
         was_steady = self._system.clock.monotonic() - self._began >= STEADY_S
         failures = 0 if was_steady else self._attempts.failures + 1
-        if failures >= MAX_FAILURES:
+        if failures >= MAX_FAILURES and not self._system.is_service:
             raise ConfigError(f"This machine has failed {failures} times to take part. The lines above say why.")
         self._store(Attempts(self._attempts.start, failures))
 

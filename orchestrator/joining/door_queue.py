@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 from typing import Literal
 
 from orchestrator.config.run_config import ConfigError
@@ -18,6 +19,8 @@ from orchestrator.telemetry.terminal.contributor import Standing
 RETRY_S = 10.0
 """The seconds between two requests while no door answers."""
 MAX_SILENCE_S = 14 * 86400.0
+PAGE_S = 600.0
+"""The seconds between two looks at the run's page while no door answers. A finished run has no door."""
 LOW_RATES = 4
 MEASUREMENTS = 24
 """An uplink is too slow after `LOW_RATES`. Without any rate it counts as enough: others could keep a door busy."""
@@ -34,9 +37,17 @@ class DoorQueue:
     """Asks a run's doors, however long they are closed.
 
     Its waits raise RunFinishedError, ConfigError if the run refuses this machine for good, and KeyboardInterrupt.
+    `has_finished` is asked with the run's page and its id while no door answers.
     """
 
-    def __init__(self, client: DoorClient, waiting: Waiting, clock: Clock) -> None:
+    def __init__(
+        self,
+        client: DoorClient,
+        waiting: Waiting,
+        clock: Clock,
+        has_finished: Callable[[str, str], bool] = lambda page, run_id: False,
+    ) -> None:
+        self._has_finished = has_finished
         self.client = client
         self._run_id = client.line.run_id
         self._waiting = waiting
@@ -92,10 +103,15 @@ class DoorQueue:
     def _ask(self, wants: Literal["terms", "ticket", "news"]) -> Answer:
         """Return an answer that is no refusal."""
         heard_at = self._clock.monotonic()
+        page_due_at = heard_at
         while True:
             try:
                 answer = self.client.ask(wants)
             except NoDoorError as error:
+                if self._clock.monotonic() >= page_due_at:
+                    page_due_at = self._clock.monotonic() + PAGE_S
+                    if self._has_finished(Standing.read(self._waiting.folder).page, self._run_id):
+                        raise RunFinishedError from None
                 if self._clock.monotonic() - heard_at > MAX_SILENCE_S:
                     raise ConfigError(f"Run {self._run_id} has not answered for two weeks ({error}).") from None
                 self._waiting.wait(f"run {self._run_id} does not answer ({error})", RETRY_S)

@@ -19,7 +19,7 @@ from actors.interface.config import MeshConfig
 from orchestrator.config.run_config import RunConfig
 from orchestrator.doctor.command import check_before_hosting, check_before_joining, show_connection
 from orchestrator.doctor.greeting import Greeter, check_reachable
-from orchestrator.joining.background import STARTED_AGAIN
+from orchestrator.joining.background import AS_SERVICE, STARTED_AGAIN
 from orchestrator.joining.clock import CLOCK, Clock, repeating
 from orchestrator.joining.minimums import Machine, measure
 from orchestrator.joining.role import RunEnded
@@ -50,6 +50,23 @@ class JoiningSystem:
     def is_restarted(self) -> bool:
         """Whether the command has started itself again, so that no person has just typed it."""
         return STARTED_AGAIN in os.environ
+
+    @property
+    def is_service(self) -> bool:
+        """Whether systemd or launchd has started the command."""
+        return AS_SERVICE in os.environ
+
+    def has_finished(self, page: str, run_id: str) -> bool:
+        """Return whether the public page at a URL says that this run has finished."""
+        from orchestrator.public_page.health import read_summary
+
+        if not page.startswith(("https://", "http://")):
+            return False
+        try:
+            summary = read_summary(page)
+        except ValueError:
+            return False
+        return (summary.run_id, summary.state) == (run_id, "finished")
 
     def repeating(self, work: Callable[[], object], every_s: float, name: str) -> AbstractContextManager[None]:
         """Do some work again and again beside the block."""

@@ -26,7 +26,7 @@ from orchestrator.cli.main import main
 from orchestrator.config.run_config import ConfigError
 from orchestrator.joining import minimums
 from orchestrator.joining.account import own_account
-from orchestrator.joining.background import STARTED_AGAIN, Waiting
+from orchestrator.joining.background import AS_SERVICE, STARTED_AGAIN, Waiting
 from orchestrator.joining.clock import Clock
 from orchestrator.joining.contributor import MAX_FAILURES
 from orchestrator.joining.door_queue import DoorQueue
@@ -197,6 +197,33 @@ def test_a_machine_that_fails_again_and_again_waits_longer_each_time_and_then_en
     with opened(config), pytest.raises(ConfigError, match="failed 5 times"):
         home.join()
     assert [waited.count(failures) for failures in range(1, MAX_FAILURES)] == [5, 10, 20, 40]
+
+
+def test_a_service_outlasts_a_busy_machine_and_many_failures(config, monkeypatch):
+    monkeypatch.setenv(AS_SERVICE, "1")
+    waited = []
+
+    def sleep(seconds):
+        waited.append(len(home.configs))
+        home.free = 64 << 30
+
+    home = Home(*[RunEnded("failed")] * (MAX_FAILURES + 1), FINISHED, sleep=sleep)
+    home.free = 1 << 20
+    with opened(config):
+        assert home.join() == 0
+    assert [waited.count(failures) for failures in range(MAX_FAILURES + 2)] == [900, 5, 10, 20, 40, 900, 900]
+    assert "cannot use it now" in home.terminal.getvalue()
+
+
+@pytest.mark.parametrize(("run_id", "state"), [("lab", "finished"), ("lab", "stopped"), ("other", "finished")])
+def test_a_machine_that_was_away_at_the_end_reads_it_on_the_page(config, monkeypatch, run_id, state):
+    pages = {"https://lab.example/": SimpleNamespace(run_id=run_id, state=state)}
+    monkeypatch.setattr("orchestrator.public_page.health.read_summary", pages.pop)
+    with opened(replace(config, public=replace(config.public, url="https://lab.example/"))):
+        Home(RunEnded("stopped", is_interrupted=True)).join()
+    home = Home(sleep=lambda seconds: (joined_folder("lab", "Ada") / LEAVE).touch())
+    assert home.join() == (0 if (run_id, state) == ("lab", "finished") else 130)
+    assert not pages
 
 
 def test_those_who_wait_hear_their_place_and_the_end_of_the_run(config, tmp_path, monkeypatch):
