@@ -35,6 +35,7 @@ def test_an_interrupted_training_ends_with_the_same_losses(arm, tmp_path, monkey
     assert losses[0] == losses[1] and [tokens for tokens, _ in losses[0]] == [64, 160]
 
 
+@pytest.mark.slow
 def test_the_page_shows_the_stored_trainings_with_the_shipped_settings():
     results = Results(SMALL, finished(ResultCache(PUBLISHED / SMALL.name, show_stored=True), SMALL))
     figures = results.figures()

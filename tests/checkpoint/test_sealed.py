@@ -144,6 +144,7 @@ def test_a_crash_at_any_point_leaves_a_checkpoint_that_opens(tmp_path: Path, fau
     assert point > 25
 
 
+@pytest.mark.slow
 def test_nothing_is_overwritten_by_a_second_attempt_or_a_second_manifest(store_url: str) -> None:
     store = Store.open(store_url)
     parts = [write(store, ID, 0, 0, "same", TERMS) for _ in range(2)]

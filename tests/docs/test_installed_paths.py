@@ -18,6 +18,7 @@ INSTALLED = ("tessera", "orchestrator", "actors", "sharding", "checkpoint")
 ABOUT_A_CLONE = ("kubernetes.md",)
 
 
+@pytest.mark.slow
 def test_help_and_messages() -> None:
     """All texts of the code but its docstrings; those of settings are shown by `tessera config`."""
     texts = [markdown_page(), *(path.read_text() for path in RUN_CONFIGS.glob("*.yaml"))]

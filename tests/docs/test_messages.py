@@ -16,8 +16,8 @@ _MARKUP = re.compile(r"\[/?[a-z ]*\]")
 
 
 @cache
-def texts() -> str:
-    """All texts in the code, one a line; each value that an f-string inserts is `…`."""
+def texts() -> set[str]:
+    """All texts in the code; each value that an f-string inserts is `…`."""
     found = []
     for module in load().values():
         for node in ast.walk(module.tree):
@@ -26,13 +26,16 @@ def texts() -> str:
                 found.append("".join(map(str, parts)))
             elif isinstance(node, ast.Constant) and isinstance(node.value, str):
                 found.append(node.value)
-    return "\n".join(_MARKUP.sub("", text.replace("\n", " ")) for text in found)
+    return {_MARKUP.sub("", text.replace("\n", " ")) for text in found}
 
 
 @pytest.mark.parametrize("message", ROWS)
 def test_an_explained_message_exists(message: str) -> None:
     pattern = ".*".join(map(re.escape, message.split("…")))
-    assert re.search(pattern, texts()), "no text of the code is like this message"
+    longest = max(message.split("…"), key=len)
+    assert any(longest in text and re.search(pattern, text) for text in texts()), (
+        "no text of the code is like this message"
+    )
 
 
 def test_the_page_explains_messages() -> None:

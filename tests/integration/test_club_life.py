@@ -106,6 +106,7 @@ def test_a_host_whose_backup_is_of_an_earlier_run_accuses_nobody():
         assert Mishap.HOST_RESTORED in player.met
 
 
+@pytest.mark.large
 def test_a_club_goes_through_a_reboot_a_night_and_a_restore_and_trains_on_while_its_host_is_off():
     chapters = (
         Chapter(Plan.FOUND, Fault(Mishap.BLACKOUT, 2, 1.0, seconds=5)),
@@ -135,6 +136,7 @@ def test_a_club_trains_on_after_a_year_and_goes_back_to_its_first_version():
         assert player.world.rested_s > 365 * 86_400
 
 
+@pytest.mark.large
 def test_a_club_outlives_all_its_founders():
     """The audit opens each version with the keys of the last members, and compares their records with all work."""
     replaces = (Plan.ADMIT, Plan.NEW_TRUSTEE, Plan.DEPART)

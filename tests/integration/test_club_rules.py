@@ -504,7 +504,8 @@ def test_two_friends_serve_on_after_one_has_restored_a_backup_from_before_their_
 
 
 @pytest.mark.parametrize(
-    ("restored", "absent", "is_removed"), [("Ada", "Bo", True), ("Ada", "Olga", False), ("Olga", "Bo", False)]
+    ("restored", "absent", "is_removed"),
+    [("Ada", "Bo", True), pytest.param("Ada", "Olga", False, marks=pytest.mark.large), ("Olga", "Bo", False)],
 )
 def test_a_founder_with_a_backup_from_before_her_run_rejoins_it_without_another_founder(restored, absent, is_removed):
     with club(founders=4) as player:
@@ -525,6 +526,7 @@ def has_weights(machine):
     return protocol and protocol.started and protocol.is_admitted and protocol.commit == protocol.context.step
 
 
+@pytest.mark.large
 def test_two_restored_members_vote_again_without_the_third_whom_the_club_has_removed():
     with LifeWorld(9_920_219) as world:
         player = CarelessPlayer(world, careless_life(9_920_219))

@@ -31,6 +31,15 @@ class Module:
         """The syntax tree."""
         return ast.parse(self.text)
 
+    @cached_property
+    def statements(self) -> list[ast.AST]:
+        """Its statements at any depth, without the expressions, which are most of a tree."""
+        found: list[ast.AST] = list(self.tree.body)
+        for node in found:
+            for part in ("body", "orelse", "finalbody", "handlers", "cases"):
+                found += getattr(node, part, ())
+        return found
+
     @property
     def folder(self) -> str:
         """The package that holds the file, dotted."""
@@ -38,7 +47,7 @@ class Module:
 
     def imports(self, *, top_level: bool = False) -> Iterator[str]:
         """Yield what is imported, dotted: `a.b` for `import a.b`, `a.b` and `a.b.c` for `from a.b import c`."""
-        for node in self.tree.body if top_level else ast.walk(self.tree):
+        for node in self.tree.body if top_level else self.statements:
             if isinstance(node, ast.Import):
                 yield from (alias.name for alias in node.names)
             elif isinstance(node, ast.ImportFrom) and node.module and node.level == 0:

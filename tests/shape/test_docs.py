@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import re
 from functools import cache
 from pathlib import Path
@@ -36,8 +35,8 @@ def files() -> tuple[str, ...]:
 @cache
 def classes() -> set[str]:
     """Names of all classes of the project."""
-    trees = (module.tree for module in load(packages=(*PACKAGES, "benchmarks")).values())
-    return {node.name for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ClassDef)}
+    modules = load(packages=(*PACKAGES, "benchmarks")).values()
+    return {name for module in modules for name in re.findall(r"^ *class (\w+)[(:]", module.text, re.MULTILINE)}
 
 
 def named(page: Path, pattern: re.Pattern[str]) -> set[str]:

@@ -64,6 +64,7 @@ def test_a_chat_that_fills_the_memory_keeps_its_cache_after_a_hang_up_until_anot
     assert [cached_tokens(world, one) for one in requests] == [303, 0, 0]
 
 
+@pytest.mark.slow
 def test_requests_wait_for_room_in_their_order_and_growing_answers_all_end():
     world = World([1, 1], cache_bytes=330, park_ticks=100)
     streams = [world.ask("s0r0", Request((number,) * 20, 150)) for number in range(8)]
@@ -117,6 +118,7 @@ def test_a_long_prompt_passes_in_small_pieces_while_another_answer_is_written():
     [(0.8, {}, 2), (0.0, {"draft_s": 0.02}, 0.95), (0.9, {"draft_s": 0.1}, 0.95), (0.5, {"row_s": 0.1}, 0.93)],
     ids=["useful", "wrong", "slow model", "slow rows"],
 )
+@pytest.mark.slow
 def test_the_number_of_drafts_follows_their_acceptance_and_their_cost(acceptance, costs, least):
     seconds = []
     for most in (0, 8):

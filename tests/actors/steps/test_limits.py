@@ -66,6 +66,7 @@ def largest_messages(shape: RunShape, count: int) -> list[object]:
 
 
 @pytest.mark.parametrize(("stages", "liars"), [(1, 0), (4, 1), (32, 0)])
+@pytest.mark.slow
 def test_the_largest_runs_that_may_begin_can_send_their_messages(stages: int, liars: int) -> None:
     shape = RunShape(stages, 256, 8, liars)
     members = bisect_left(range(10_000), True, key=lambda count: not shape.can_begin(count)) - 1

@@ -40,6 +40,7 @@ def test_the_help_lists_every_command(capsys: pytest.CaptureFixture[str]) -> Non
 
 
 @pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.slow
 def test_the_help_of_a_command_shows_an_example_that_parses(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     text = help_text(command, capsys=capsys)
     assert text.startswith(f"usage: tessera {command} ")

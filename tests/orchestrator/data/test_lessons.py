@@ -136,6 +136,7 @@ def teaching(model, source, *settings):
 
 
 @pytest.mark.parametrize("content", [None, "The key is under the mat.\n"])
+@pytest.mark.slow
 def test_a_single_conversation_or_line_is_a_lesson_whose_steps_follow_from_it(tmp_path, model, content):
     path = tmp_path / ("note.txt" if content else "one.jsonl")
     path.write_text(content) if content else write_chats(path, [1])

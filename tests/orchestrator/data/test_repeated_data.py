@@ -53,6 +53,7 @@ def start(data, train=TRAIN):
     [(TEXTS[::5], "120 .* equal to an earlier one; validation leaves out"), (TEXTS, "600 .* earlier one and left out")],
     ids=["some", "all"],
 )
+@pytest.mark.slow
 def test_equal_documents_are_counted_and_do_not_leak(corpus, copies, says, monkeypatch):
     monkeypatch.setattr(leaks, "_REPEATS_AT_ONCE", 7)
     data = corpus(TEXTS + copies)
@@ -86,6 +87,7 @@ def test_many_passes_are_a_warning(tmp_path, size, steps, samples, says):
     assert "Warning" not in start(data, TrainConfig(steps=4, num_microbatches=1, microbatch_size=1, seq_len=32))
 
 
+@pytest.mark.slow
 def test_held_out_text_is_found_again_wherever_a_corpus_grows(corpus, monkeypatch):
     monkeypatch.setattr(kept, "_TOKENS_AT_ONCE", 1000)
     tokens = OpenTokens(corpus(TEXTS[100:500]), TRAIN)()

@@ -89,6 +89,7 @@ def test_a_chat_is_answered_as_by_transformers_before_and_after_the_training(cap
     assert raw == expected("out", tokenizer("Who hides?").input_ids) != written(capsys, "kept", *options).out
 
 
+@pytest.mark.slow
 def test_a_model_that_learned_conversations_gets_their_template(capsys):
     rows = [{"prompt": f"{number}?", "completion": "Yes"} for number in range(60)]
     Path("talk.jsonl").write_text("\n".join(map(json.dumps, rows)))

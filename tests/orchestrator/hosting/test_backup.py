@@ -84,6 +84,7 @@ def test_an_old_backup_only_adds_checkpoints(finished, capsys, tmp_path, monkeyp
     assert before.items() <= after.items() and added and all("kept.checkpoints" in one.parts for one in added)
 
 
+@pytest.mark.slow
 def test_a_host_who_has_started_anew_before_her_restore_gets_her_club_and_her_key(finished, capsys, file):
     known, key = ClubFolder.find("club").notice, KeyFolder.load(OWNER).key.public
     finished.run(capsys, "backup", file)

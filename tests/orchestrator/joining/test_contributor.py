@@ -191,6 +191,7 @@ def port_is_taken(config):
 
 
 @pytest.mark.parametrize("end", [RunEnded("failed"), port_is_taken, lambda config: 1 / 0])
+@pytest.mark.slow
 def test_a_machine_that_fails_again_and_again_waits_longer_each_time_and_then_ends(config, end):
     waited = []
     home = Home(*[end] * MAX_FAILURES, sleep=lambda seconds: waited.append(len(home.configs)))

@@ -62,6 +62,7 @@ def test_a_guest_is_not_offered_and_cannot_do_what_the_host_does(page, capsys):
     assert not list(page.folder.rglob("owner.key"))
 
 
+@pytest.mark.slow
 def test_only_a_command_that_passes_its_check_takes_the_place_of_the_running_one(host_page, finish):
     page = host_page
     for form in ({"steps": "0"}, {"steps": "²"}, {"settings": "data.source=secret.txt"}, {"settings": "--take-over"}):
@@ -159,6 +160,7 @@ def test_the_request_for_an_export_is_taken_back(page, finish, capsys):
 
 
 @pytest.mark.parametrize("is_waiting", [True, False])
+@pytest.mark.slow
 def test_a_refused_export_ends_and_says_who_has_refused(page, finish, capsys, monkeypatch, is_waiting):
     asked = []
 

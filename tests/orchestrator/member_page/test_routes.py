@@ -194,6 +194,7 @@ def test_corrections_stay_at_home_until_they_are_contributed_and_then_the_next_v
     assert "ladle" in shown.partition("⟦")[2] and "wrong greeting" not in shown.rpartition("⟦")[2]
 
 
+@pytest.mark.slow
 def test_choices_between_two_answers_become_the_pairs_of_a_preference_tuning(page, capsys):
     for number in range(24):
         turns = [{"role": "user", "content": f"Cook {number}?"}]
@@ -237,6 +238,7 @@ def test_a_request_is_refused_on_the_page(page, capsys):
     assert page.call("/api/club")[1]["questions"] == []
 
 
+@pytest.mark.slow
 def test_a_refused_export_is_not_offered_again_and_ends_once_too_few_are_left(finished, capsys):
     def pending():
         finished.at("Olga")

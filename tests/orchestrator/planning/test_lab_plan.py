@@ -143,7 +143,7 @@ def drawn(seed):
     return arguments, [*lab, *rng.choices(kinds, k=rng.choice([0, 3, 40, 300]))]
 
 
-@pytest.mark.parametrize("seed", by_effort(quick=range(1), usual=range(2), long=range(60)))
+@pytest.mark.parametrize("seed", by_effort(quick=range(1), usual=range(1), long=range(60)))
 def test_train_accepts_every_setting_that_the_plan_of_a_lab_prints(seed):
     arguments, everybody = drawn(seed)
     found = plan(*arguments, everybody=everybody, kept=())

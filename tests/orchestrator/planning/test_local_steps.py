@@ -52,6 +52,7 @@ def test_fast_links_get_exact_averages_and_what_the_command_line_gives_stays():
     assert not plan_run(run, alike(4), 0, lambda count: 0.0, {"averaging.interval", "averaging.bits"}).traffic_settings
 
 
+@pytest.mark.slow
 def test_the_fastest_plan_uses_all_of_sixteen_homes_and_is_four_times_as_fast_as_three(tmp_path):
     def plan(count):
         path = tmp_path / "homes.yaml"

@@ -95,6 +95,7 @@ def test_every_cut_passes_each_members_own_check(club, machines, tokens, frozen,
         ({"machine_bytes": GIB // 2}, "main memory"),
     ],
 )
+@pytest.mark.slow
 def test_the_lobby_names_what_a_machine_lacks(club, lack, remedy):
     def outcome(**more):
         offers = [card("Olga", 4.5), card("Ada", 4.5, **more)]

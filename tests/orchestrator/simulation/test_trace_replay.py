@@ -28,6 +28,7 @@ def test_training_continues_through_a_trace_without_stalls() -> None:
     assert 6 < result.mean_machines < 10
 
 
+@pytest.mark.slow
 def test_an_unattended_run_survives_losses_of_its_quorum_and_of_stages() -> None:
     """A stage goes with most voters. More go during the removal, and then all but one; their names return later."""
     setting = TraceSetting(stages=2, microbatches=4, compute_s=12.0, load_s=10.0, max_share=1.0, unattended=True)

@@ -60,6 +60,7 @@ def test_the_outer_step_is_that_of_torchs_sgd_with_nesterov_momentum():
     ("optimizer", "local"),
     [("adamw", {"zero_stage": 0}), ("muon", {"zero_stage": 1}), ("sgd", {"zero_stage": 2, "offload": "cpu"})],
 )
+@pytest.mark.slow
 def test_replicas_are_equal_after_a_round_and_equal_the_reference(optimizer, local):
     replicas = Replicas(inner(optimizer), **local).train()
     assert [len(hashes) for hashes in replicas.hashes()] == [1, 1]
@@ -73,6 +74,7 @@ def test_only_adapters_take_local_steps(tmp_path):
     assert all("lora" in one.name for one in replicas.engines[0].state_inventory())
 
 
+@pytest.mark.slow
 def test_bf16_takes_its_steps_in_fp32():
     config = replace(inner("adamw"), lr=1e-5)  # far below what bf16 can add to a weight
     replicas = Replicas(config, model=replace(MODEL, dtype="bf16")).train()

@@ -39,6 +39,7 @@ def with_random_state(engines):
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.slow
 def test_each_family_answers_as_the_plain_model(variant):
     model = replace(MODEL, **VARIANTS[variant])
     engines = serving_engines(model, 3)
@@ -49,6 +50,7 @@ def test_each_family_answers_as_the_plain_model(variant):
 
 
 @pytest.mark.parametrize("stages", [1, 2, 4])
+@pytest.mark.slow
 def test_boundaries_of_transform_stay_a_part_of_the_model_in_any_layout(stages):
     kept = {0: 8, 1: 16}
     expected = plain_answers(MODEL, PROMPTS, 8, kept=kept)

@@ -73,6 +73,7 @@ def test_a_sequence_that_was_not_finite_leaves_nothing_in_the_blocks_of_later_on
 
 
 @pytest.mark.parametrize("rule", [SamplingRule(0.8, 0.7), SamplingRule(1.5, 0.8, 5), SamplingRule(1.0, min_p=0.2)])
+@pytest.mark.slow
 def test_both_forms_of_the_sampler_draw_from_the_distribution_of_transformers(rule):
     scores = logits_process.TopKLogitsWarper(rule.top_k or 700)(None, LOGITS / rule.temperature)
     scores = logits_process.MinPLogitsWarper(rule.min_p)(

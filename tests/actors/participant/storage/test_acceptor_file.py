@@ -92,6 +92,7 @@ def with_changes(*slots: int, decision: Decision = DECISION) -> AcceptorState:
     return replace(VOTE, decision=decision, view_changes=changes)
 
 
+@pytest.mark.slow
 def test_a_state_may_be_larger_than_any_message(tmp_path: Path) -> None:
     state = with_changes(3, decision=replace(DECISION, assignments={f"{key:064}": (0,) for key in range(70_000)}))
     AcceptorFile(tmp_path / "vote", "run").write(state)

@@ -64,6 +64,7 @@ def test_a_grid_is_used_only_where_needed_and_keeps_the_bound():
     ("replicas", "links", "bits", "error"),
     [*((count, 3, 32, 1e-6) for count in range(5, 20)), (61, 24, 32, 1e-6), (27, 24, 8, 0.02), (11, 3, 4, 0.3)],
 )
+@pytest.mark.slow
 def test_all_replicas_get_the_same_bits(replicas, links, bits, error):
     done = Round(replicas, links, 64 * replicas, bits)
     assert all(one.complete and not one.missing() for one in done.at.values())
@@ -73,6 +74,7 @@ def test_all_replicas_get_the_same_bits(replicas, links, bits, error):
     assert max(map(len, done.partners.values())) <= grid_for(replicas, links).links
 
 
+@pytest.mark.slow
 def test_a_long_vector_takes_about_twice_its_bytes_and_a_window_of_each_link(monkeypatch):
     monkeypatch.setattr(arrays, "CHUNK", 1)
     done = Round(27, 24, 500)

@@ -17,6 +17,7 @@ from benchmarks.open import flow_world
 from benchmarks.open.flow_world import FlowWorld, OpenStepWorld
 from orchestrator.simulation.faults import WorldFault
 from sharding.config import AveragingConfig
+from tests.effort import some_seeds
 
 SIZE = 12
 INTERVAL = 6
@@ -71,6 +72,7 @@ def workers(record):
     return {name for name, indices in record.work.items() if indices}
 
 
+@pytest.mark.slow
 def test_a_clean_round_counts_everything_and_its_steps_overlap():
     record = Homes().clean
     assert (record.tokens, record.dropped_tokens) == (4 * SIZE * INTERVAL, 0)
@@ -82,6 +84,7 @@ def test_a_clean_round_counts_everything_and_its_steps_overlap():
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze", "freeze-shard", "kill-shard"])
+@pytest.mark.slow
 def test_a_lost_home_costs_its_own_work_and_the_record_says_how_much(fault):
     world = Homes()
     world.to_middle()
@@ -105,6 +108,7 @@ def test_a_home_that_wakes_up_brings_no_old_work_in():
     assert "c0" in workers(world.next_round())
 
 
+@pytest.mark.slow
 def test_a_home_that_slows_down_gets_less_work_within_the_round_and_more_again_later():
     world = Homes()
     world.fault("slow", world.home, 1.5 * world.clean.seconds, 10.0)
@@ -123,6 +127,7 @@ def test_holders_stand_in_for_a_stages_only_home_that_passes_nothing_on():
 
 
 @pytest.mark.parametrize("phase", [AllReducePhase.SCATTER, AllReducePhase.GATHER])
+@pytest.mark.slow
 def test_who_misses_the_average_is_left_out_and_told_and_works_again(phase):
     world = Homes()
     owner = world.choose_an_owner()
@@ -134,6 +139,7 @@ def test_who_misses_the_average_is_left_out_and_told_and_works_again(phase):
 
 
 @pytest.mark.parametrize("contributors", [1, 4])
+@pytest.mark.slow
 def test_founders_refuse_absurd_sums_of_an_owner(contributors):
     world = Homes(contributors, gradient_layouts=())
     owner = world.choose_an_owner()
@@ -168,6 +174,7 @@ def test_holders_add_chunks_and_one_that_withholds_its_sums_costs_no_home_its_wo
 
 @pytest.mark.parametrize("in_average", [False, True])
 @pytest.mark.parametrize("victim", ["leader", "s0h0", "s0h1"])
+@pytest.mark.slow
 def test_a_founder_may_be_off_without_a_pause_or_the_loss_of_the_homes_work(victim, in_average):
     world = Homes()
     world.until(lambda: world.is_averaging or not in_average)
@@ -183,6 +190,7 @@ def test_a_founder_may_be_off_without_a_pause_or_the_loss_of_the_homes_work(vict
 
 
 @pytest.mark.parametrize("seconds", [15.0, 1000.0])
+@pytest.mark.slow
 def test_slow_holders_do_not_finish_a_round_whose_homes_are_all_cut_off(seconds):
     world = Homes()
     for name in ("s0h0", "s0h1"):
@@ -271,6 +279,6 @@ def test_rounds_stay_exact_where_they_cannot_flow(changes):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", some_seeds(12))
 def test_seeded_faults(seed):
     assert flow_world.one(seed)["ended: all committed"]

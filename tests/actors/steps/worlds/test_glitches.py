@@ -154,6 +154,7 @@ def open_world(*, flowing: bool = True, **changes) -> OpenStepWorld:
 
 @pytest.mark.parametrize("place", ["pass", "part"])
 @pytest.mark.parametrize("name", ["c0", "s0r0", "s1r0"])
+@pytest.mark.slow
 def test_a_flowing_round_goes_on_after_a_glitch(name, place):
     world = open_world()
     if place == "pass":
@@ -178,6 +179,7 @@ def test_a_stranger_that_sends_nan_into_a_flowing_round_is_suspended():
 
 @pytest.mark.parametrize("flowing", [False, True])
 @pytest.mark.parametrize(("names", "ends"), [("c0 c1", False), ("c0 c1 s0r0", True), ("s1r0", True)])
+@pytest.mark.slow
 def test_only_founders_can_show_that_an_open_run_has_diverged(names, ends, flowing):
     world = open_world(flowing=flowing)
 

@@ -29,6 +29,7 @@ def test_disturbed_runs_keep_the_contract(interval, bits):
 
 
 @pytest.mark.parametrize("lie", [*AllReducePhase, "hash", "two signed sums", "unsigned sum"])
+@pytest.mark.slow
 def test_only_the_replica_that_withholds_or_lies_is_left_out(lie):
     excluded, phases = set(), set()
 

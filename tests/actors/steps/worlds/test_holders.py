@@ -80,6 +80,7 @@ class HeldRun(StepWorld):
 
 
 @pytest.mark.parametrize("liars", [0, 1])
+@pytest.mark.slow
 def test_holders_write_snapshots_and_checkpoints_and_neither_compute_nor_check(liars: int) -> None:
     run = HeldRun(2, checkpoint_interval=4, consensus=ConsensusConfig(liars, check_share=0.5))
     run.rounds(4)
@@ -120,6 +121,7 @@ def test_a_stage_that_only_contributors_hold_returns_to_its_checkpoint_with_a_st
 
 
 @pytest.mark.parametrize("misdeed", ["forges hashes", "sends nothing"])
+@pytest.mark.slow
 def test_a_newcomer_fetches_from_holders_and_contributors_whatever_one_of_those_does(misdeed: str) -> None:
     run = HeldRun(3, **LARGE)
     run.rounds(9)  # more than the holders keep averages for
@@ -146,6 +148,7 @@ def test_a_newcomer_fetches_from_holders_and_contributors_whatever_one_of_those_
 
 
 @pytest.mark.parametrize("size", [{}, LARGE], ids=["small", "large"])
+@pytest.mark.slow
 def test_gpus_leave_a_stage_that_contributors_carry_under_churn_and_come_back_without_them(
     size: dict[str, Any],
 ) -> None:
@@ -174,6 +177,7 @@ def test_holders_compute_when_nobody_else_can() -> None:
     assert run.who(effects.Compute) >= HOLDERS
 
 
+@pytest.mark.slow
 def test_a_holder_decides_a_dispute_between_contributors_in_the_time_that_a_cpu_needs() -> None:
     rounds = AveragingConfig(16, growth=0, flowing=True)  # a verdict has to come within its round
     run = HeldRun(2, consensus=ConsensusConfig(check_share=0.5), liar="c0", averaging=rounds, compute_s=2.0)
@@ -204,6 +208,7 @@ def test_a_member_that_has_missed_some_averages_fetches_no_state() -> None:
     assert {request.part for _, request in run.sent(ChunkRequest, "c0")} == {TransferKind.AVERAGE}
 
 
+@pytest.mark.slow
 def test_gpus_come_back_to_a_stage_whose_contributors_get_no_work() -> None:
     run = HeldRun(5, gpus=2, rebalance=True, averaging=AveragingConfig(2, growth=0, flowing=True))
     run.until(lambda: len(run.names(1)) == 4)

@@ -61,6 +61,7 @@ class Watched(churn.SlowAverages):
 
 
 @pytest.mark.parametrize("bits", [32, 4])
+@pytest.mark.slow
 def test_a_death_leaves_the_other_stage_alone_and_its_own_the_finished_chunks(bits):
     world = Watched(bits=bits)
     world.in_the_middle_of_the_average()

@@ -88,6 +88,7 @@ def test_a_run_without_a_stage_ends_promptly_and_says_why_it_is_not_saved() -> N
 
 
 @pytest.mark.parametrize(("stage_bytes", "limit_s"), [((), 300), ((10**6, 5 * 10**8), 500)], ids=["small", "large"])
+@pytest.mark.slow
 def test_a_store_that_hangs_does_not_keep_the_run_for_ever(stage_bytes: tuple[int, ...], limit_s: int) -> None:
     def meddle(name: str, effect: Any) -> list[Any]:
         return [] if isinstance(effect, effects.SavePart) else [effect]

@@ -27,6 +27,7 @@ PASTED = {
 
 
 @pytest.mark.parametrize("form", PASTED)
+@pytest.mark.slow
 def test_a_pasted_ticket_becomes_the_clean_one(form):
     for ticket in TICKETS:
         given = ["--up", "10Mbps", *PASTED[form](ticket), "--service", "local.threads=2"]

@@ -71,6 +71,7 @@ def rows_of(shape, pairs=PAIRS):
 
 
 @pytest.mark.parametrize("ending", ["jsonl", "json", "csv", "parquet"])
+@pytest.mark.slow
 def test_all_shapes_in_all_formats_are_the_same_data(ending, tmp_path):
     clean = OpenTokens(data(write(tmp_path / "clean.jsonl", rows_of("messages"))), TRAIN)()
     for shape in SHAPES:

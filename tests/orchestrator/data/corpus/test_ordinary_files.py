@@ -179,6 +179,7 @@ def test_rows_are_not_taken_for_text_unless_that_is_asked_for(read):
 
 @settings(deadline=None, max_examples=40)
 @given(st.lists(st.text(min_size=1), min_size=1, max_size=5), st.integers(1, 50), st.booleans())
+@pytest.mark.slow
 def test_json_is_the_same_wherever_a_block_ends(texts, block, escaped):
     rows = [{"n": 1.5e10, "text": f"_{text}", "ok": True} for text in texts]
     with pytest.MonkeyPatch.context() as patch:

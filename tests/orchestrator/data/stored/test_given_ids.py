@@ -39,6 +39,7 @@ NANO = {"train.bin": IDS.astype("<u2").tobytes(), "val.bin": b"\xff" * 900, "met
 
 
 @pytest.mark.parametrize("where", ["data", "memory://given-ids"])
+@pytest.mark.slow
 def test_bin_files_of_all_kinds_give_their_ids_without_the_other_splits(where: str) -> None:
     def shards(kind) -> dict[str, bytes]:
         parts = {"web_train_000001.bin": IDS[:2500], "web_train_000002.bin": IDS[2500:], "web_val_000000.bin": IDS[:9]}

@@ -55,6 +55,7 @@ def remote(tmp_path: Path) -> str:
     ],
     ids=["texts", "conversations", "some copies", "copies left out", "copied conversations", "one long document"],
 )
+@pytest.mark.slow
 def test_shards_give_the_samples_of_their_source(rows, settings) -> None:
     write_rows("rows.jsonl", rows)
     write("shards", *settings)
