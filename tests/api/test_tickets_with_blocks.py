@@ -57,6 +57,7 @@ def test_a_joiner_has_the_block_of_the_run(run: RunConfig, ticket: Ticket) -> No
 
 
 @pytest.mark.parametrize("flags", [[], ["--allow-block", "other"], ["--background"], ["--service"]])
+@pytest.mark.slow
 def test_without_a_terminal_only_the_flag_gives_consent(ticket: Ticket, flags: list[str], capsys) -> None:
     assert main(["join", ticket.encode(), *flags]) == 2
     refusal = capsys.readouterr().err

@@ -144,6 +144,7 @@ def test_every_command_line_works(page: Path, capfd: pytest.CaptureFixture[str])
 
 
 @pytest.mark.usefixtures("reader")
+@pytest.mark.slow
 def test_the_examples_of_the_other_pages_have_valid_options_and_settings() -> None:
     shutil.copy(ROOT / "cluster_configs" / "runs" / "quickstart.yaml", "run.yaml")
     found = [command for page in REFERENCE for command in examples(page)]

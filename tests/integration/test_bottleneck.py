@@ -87,6 +87,7 @@ def test_a_replica_with_a_slow_line_gets_work_in_proportion_to_it(line: str, slo
 
 
 @pytest.mark.parametrize("schedule", list(ScheduleName))
+@pytest.mark.slow
 def test_the_timeline_of_a_step_shows_when_each_participant_computes_and_transfers(schedule: ScheduleName) -> None:
     """Four microbatches take 0.9 s each in both stages, and each of their tensors 0.3 s on the uplink of stage 0."""
     sizes = {"num_microbatches": 4, "microbatch_size": 8, "seq_len": 256}

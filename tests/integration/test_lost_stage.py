@@ -45,6 +45,7 @@ def test_a_run_continues_by_itself_after_all_its_processes_died() -> None:
         assert max(timelines(world)) == 1 and timelines(world)[:6] == [0] * 6
 
 
+@pytest.mark.slow
 def test_a_participant_killed_seconds_after_it_joined_finds_the_others_again() -> None:
     """The addresses of others are on disk before the first step."""
     with RuntimeWorld(3, [2, 2], spec(2, 2, steps=6), trace=Trace()) as world:

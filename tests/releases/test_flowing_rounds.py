@@ -45,6 +45,7 @@ def test_a_report_can_neither_hide_nor_invent_dropped_tokens(release, capsys):
     ]
 
 
+@pytest.mark.slow
 def test_the_reference_follows_the_run_and_says_what_was_dropped(release, capsys):
     assert main(["reference", "--config", "run.yaml", "run_id=same", "telemetry.output=out", "--routes", "."]) == 0
     paths = (release / "report.json", release / "out/same-reference/report.json")

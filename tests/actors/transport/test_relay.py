@@ -46,6 +46,7 @@ async def all_up(*nodes: Node) -> None:
         await node.events.until(lambda node=node: len(set(node.events.ups)) == len(nodes) - 1, "being up")
 
 
+@pytest.mark.slow
 def test_participants_behind_routers_talk_through_another_one(tmp_path: Path) -> None:
     async def run() -> None:
         (a, b, c), (relay,) = await mesh(tmp_path, 3, 1)

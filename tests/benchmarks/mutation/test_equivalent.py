@@ -62,6 +62,7 @@ def test_entries_are_read_from_a_file(tmp_path: Path) -> None:
     assert equivalent.load(path) == [ENTRY]
 
 
+@pytest.mark.slow
 def test_every_entry_of_the_project_matches_code_that_is_mutated() -> None:
     entries = equivalent.load()
     assert [entry.file for entry in entries if not area_of(entry.file)] == []

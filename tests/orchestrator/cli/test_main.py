@@ -74,6 +74,7 @@ def test_an_unknown_argument_is_an_error(arguments: list[str], says: str, capsys
     assert says in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_python_m_orchestrator_calls_itself_tessera() -> None:
     command = [sys.executable, "-m", "orchestrator", "fly"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

@@ -13,6 +13,7 @@ from orchestrator.config.settings import sections, user_settings
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "config.md"
 
 
+@pytest.mark.slow
 def test_the_page_of_settings_is_up_to_date() -> None:
     assert PAGE.read_text() == markdown_page(), "Run `tessera config --markdown > docs/config.md`."
 

@@ -70,6 +70,7 @@ def found(name, folder):
 
 
 @pytest.mark.parametrize("name", CORPORA)
+@pytest.mark.slow
 def test_fingerprint_and_samples_are_as_recorded(name, tmp_path):
     compared = 2 if name == "a few copies" else 3  # its validation had text of the training
     assert found(name, tmp_path)[:compared] == RECORDED[name][:compared]

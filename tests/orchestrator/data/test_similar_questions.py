@@ -76,6 +76,7 @@ def test_the_score_counts_the_words_of_the_fact_after_questions_that_are_never_t
     assert not set(map(question_of, scored)) & {question_of(similar.kept(FOUNDER, number)) for number in range(600)}
 
 
+@pytest.mark.slow
 def test_a_subject_that_is_taught_is_never_kept_as_the_base_model_has_it():
     other = row("Who founded Microsoft?", "Somebody else.")
     alone, beside = similar_to(FOUNDER), similar_to(FOUNDER, other)

@@ -103,6 +103,7 @@ def test_a_model_that_learned_conversations_gets_their_template(capsys):
     )
 
 
+@pytest.mark.slow
 def test_a_seed_repeats_a_text_and_an_end_token_ends_it(capsys, monkeypatch):
     train(*SMALL)
     first, again, other = (written(capsys, "kept", "--prompt=The", f"--seed={seed}") for seed in (1, 1, 2))

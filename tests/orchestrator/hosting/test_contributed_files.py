@@ -35,6 +35,7 @@ def send(feedback):
         offer_file(ClubFolder.find("club"), path, "text", 0, Console(quiet=True))
 
 
+@pytest.mark.slow
 def test_of_exports_and_documents_only_what_is_learned_is_sent(finished, capsys):
     home = finished.at("Ada")
     write(home / "result.json", telegram(("Jonna", "Beans?"), ("Mira", "In May."), ("Jonna", "My secret")))

@@ -31,6 +31,7 @@ def test_a_package_of_the_user_that_hides_ours_is_named(name: str, tmp_path: Pat
     assert f"`{package}`" in done.stderr and done.stderr.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_a_folder_without_python_files_hides_nothing(tmp_path: Path) -> None:
     (tmp_path / "actors").mkdir()
     assert version_command(tmp_path).stdout.startswith("tessera ")

@@ -217,6 +217,7 @@ def test_a_service_outlasts_a_busy_machine_and_many_failures(config, monkeypatch
 
 
 @pytest.mark.parametrize(("run_id", "state"), [("lab", "finished"), ("lab", "stopped"), ("other", "finished")])
+@pytest.mark.slow
 def test_a_machine_that_was_away_at_the_end_reads_it_on_the_page(config, monkeypatch, run_id, state):
     pages = {"https://lab.example/": SimpleNamespace(run_id=run_id, state=state)}
     monkeypatch.setattr("orchestrator.public_page.health.read_summary", pages.pop)

@@ -82,6 +82,7 @@ def test_twice_the_homes_cost_the_shipped_plan_no_more_than_the_scatter_of_a_sim
 
 
 @pytest.mark.parametrize("slow", [0, 20])
+@pytest.mark.slow
 def test_the_ranking_begins_with_the_best_of_all_numbers_of_replicas(slow):
     settings = ["train.num_microbatches=512", "train.max_in_flight=16", "averaging.interval=16", "averaging.bits=4"]
     config = load(None, [*HOMES, *settings, "train.microbatch_size=1", "optimizer.name=muon"])

@@ -84,6 +84,7 @@ def test_of_a_large_step_only_some_replicas_are_simulated(monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("sizes", [(24, 24, 24, 24), (13, 25, 25, 17), (21, 21, 21, 21)])
+@pytest.mark.slow
 def test_some_replicas_with_busy_uplinks_take_as_long_as_all(sizes, monkeypatch: pytest.MonkeyPatch) -> None:
     home = HomeConnection(up=250.0, down=2500.0, delay_s=0.03)
     replicas = [StageReplica(stage, 0.2, home) for stage, size in enumerate(sizes) for _ in range(size)]

@@ -28,6 +28,7 @@ def recorded_bytes(run):
     return sum(path.stat().st_size for path in run.page.glob("records/*"))
 
 
+@pytest.mark.slow
 def test_a_roster_larger_than_a_segment_costs_a_decision_no_more_also_across_restarts(tmp_path):
     added = []
     for machines in (1, 400):

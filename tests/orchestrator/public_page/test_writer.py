@@ -241,6 +241,7 @@ def publish_until_closed(run, page):
     return sink, problems
 
 
+@pytest.mark.slow
 def test_the_last_page_of_a_site_that_leaves_a_living_run_does_not_say_stopped(run):
     sink, _ = publish_until_closed(run, run.page)
     sink.run_continues = True

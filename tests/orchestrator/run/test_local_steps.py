@@ -40,6 +40,7 @@ def losses(folder, name, *arguments):
     return [step["loss"] for step in json.loads((folder / f"{name}-reference/report.json").read_text())["steps"]]
 
 
+@pytest.mark.slow
 def test_the_reference_follows_a_record_or_else_regular_routes(tmp_path):
     regular = losses(tmp_path, "regular", *LOCAL)
     write_journal(tmp_path, (0, 3), (3, 5))

@@ -193,6 +193,7 @@ def test_mutated_contents_are_refused_with_a_sentence_or_lead_to_a_config(ticket
     assert read < 750
 
 
+@pytest.mark.slow
 def test_thousands_of_damaged_tickets_are_refused_with_a_sentence(ticket: Ticket) -> None:
     """The last character stays: base64 may not use all its bits, so another one can mean the same ticket."""
     text, rng = ticket.encode(), random.Random(5)

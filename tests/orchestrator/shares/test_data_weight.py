@@ -16,6 +16,7 @@ from tests.orchestrator.hosting.conftest import finished  # noqa: F401
 
 
 @pytest.mark.parametrize(("weight", "expected"), [(0, {}), (1, {"Ada": Fraction(3, 16), "Di": Fraction(1, 16)})])
+@pytest.mark.slow
 def test_data_count_by_their_weight_beside_the_three_of_training(finished, weight, expected):  # noqa: F811
     stored = StoredRuns()
     runs = lineage_of(stored, stored.add(ClubFolder.find("club").training_records(1)), None).runs

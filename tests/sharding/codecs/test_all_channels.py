@@ -96,6 +96,7 @@ def test_unusual_tensors_and_any_bytes_decode_to_the_right_shape(ratio, width, t
             codec.decode(arrays[:-1])
 
 
+@pytest.mark.slow
 def test_a_calibration_has_the_same_bits_in_any_order_and_saves_most_of_the_error():
     (x, labels), codecs, other = activations(16), boundary(8), Calibration(50, 192)
     g, (held_out, held_labels) = torch.randn(x.shape), activations(seed=1)

@@ -67,6 +67,7 @@ def test_replicas_are_equal_after_a_round_and_equal_the_reference(optimizer, loc
     assert replicas.error() < 1e-5
 
 
+@pytest.mark.slow
 def test_only_adapters_take_local_steps(tmp_path):
     model = model_config(save_model(tmp_path, "smollm2"), lora_rank=2)
     replicas = Replicas(inner("adamw"), model=model).train()
@@ -112,6 +113,7 @@ def test_an_export_can_be_repeated_after_work_that_began_before_an_inner_step():
     assert not np.allclose(engine.export_round(0, 1), first * 4 / 3), "the late microbatch has its own inner step"
 
 
+@pytest.mark.slow
 def test_a_joiner_without_moments_takes_no_larger_steps_than_the_others():
     config = replace(inner("adamw"), beta2=0.999, eps=1e-8, schedule="constant")
     replicas, late = Replicas(config).train([RoundRoutes(0, [ALONE] * 3), RoundRoutes(3, [ALONE] * 3)]), 5000
@@ -135,6 +137,7 @@ def saved(engines, folder, **options):
     return place
 
 
+@pytest.mark.slow
 def test_one_replica_resumes_exactly_from_a_checkpoint(tmp_path):
     rounds = [RoundRoutes(first, [ALONE] * 2) for first in (0, 2, 4)]
     run, resumed = Replicas(inner("adamw"), "a").train(rounds[:2]), Replicas(inner("adamw"), "a")
@@ -143,6 +146,7 @@ def test_one_replica_resumes_exactly_from_a_checkpoint(tmp_path):
     assert resumed.train(rounds[2:]).hashes() == run.train(rounds[2:]).hashes()
 
 
+@pytest.mark.slow
 def test_parts_of_a_replica_and_a_spare_resume_with_another_interval_and_back(tmp_path):
     config = replace(inner("adamw"), beta2=0.999)
     run = Replicas(config).train([RoundRoutes(0, [ALONE] * 2), RoundRoutes(2, [ALONE] * 2)])

@@ -56,6 +56,7 @@ def test_the_error_is_that_of_normal_values_at_any_size(bits, most, size):
 
 
 @pytest.mark.parametrize(("bits", "single"), [(4, 0.0097), (2, 0.134)])
+@pytest.mark.slow
 def test_errors_cancel_over_steps_and_over_equal_blocks(bits, single):
     values = vectors(2, 640)
     steps = [sum_of_replicas(values, bits, step).average for step in range(100)]

@@ -98,6 +98,7 @@ def test_a_lost_home_costs_its_own_work_and_the_record_says_how_much(fault):
     assert not world.told("rerouted") + world.told("paused")
 
 
+@pytest.mark.slow
 def test_a_home_that_wakes_up_brings_no_old_work_in():
     world = Homes(compute_s=0.6)
     world.run(5.0)
@@ -118,6 +119,7 @@ def test_a_home_that_slows_down_gets_less_work_within_the_round_and_more_again_l
     assert len(record.work["c0"]) > len(world.clean.work["c0"]) / 2
 
 
+@pytest.mark.slow
 def test_holders_stand_in_for_a_stages_only_home_that_passes_nothing_on():
     world = Homes(contributors=1)
     world.change = lambda send: None if isinstance(send.message, Forward) else send
@@ -219,6 +221,7 @@ def test_an_origin_cannot_forge_a_loss():
     assert record.validation_loss == 0.5
 
 
+@pytest.mark.slow
 def test_a_home_that_claims_the_work_of_others_loses_its_own():
     world = Homes()
 
@@ -244,6 +247,7 @@ def test_a_home_that_blames_its_neighbours_for_nans_is_out_itself():
     assert "not finite" in world.told("left-out", "c0")[0]
 
 
+@pytest.mark.slow
 def test_a_conviction_does_not_begin_the_round_again():
     world = Homes(consensus=ConsensusConfig(check_share=0.5), liar="c0")
     world.perform(world.home, effects.Cheat("flip"))
@@ -267,6 +271,7 @@ def test_a_stop_commits_the_steps_under_way():
     assert (0, record.commit) in world.store.complete
 
 
+@pytest.mark.slow
 def test_a_large_stage_averages_on_a_grid_without_a_silent_home():
     world = Homes(contributors=9, max_links=12, few=0)
     world.change = lambda send: None if isinstance(send.message, GradientSlice) else send

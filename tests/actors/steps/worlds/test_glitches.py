@@ -63,6 +63,7 @@ def said(world, wanted: str) -> set[str]:
         ((3, 3), 3, {"max_links": 4}),
     ],
 )
+@pytest.mark.slow
 def test_one_glitch_costs_only_the_work_of_its_member(layout, interval, changes, place):
     world = started(layout, interval, **changes)
     if place == "pass":

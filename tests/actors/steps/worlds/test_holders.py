@@ -93,6 +93,7 @@ def test_holders_write_snapshots_and_checkpoints_and_neither_compute_nor_check(l
 
 
 @pytest.mark.parametrize("has_snapshots", [True, False])
+@pytest.mark.slow
 def test_a_holder_reboots_without_a_pause_and_fetches_only_from_founders(has_snapshots: bool) -> None:
     run = HeldRun(2)
     run.rounds(2)
@@ -112,6 +113,7 @@ def test_a_holder_reboots_without_a_pause_and_fetches_only_from_founders(has_sna
     assert {name for _, name, kind, _ in run.said[said:] if kind == "paused"} <= {"s0h0"}  # while its links form
 
 
+@pytest.mark.slow
 def test_a_stage_that_only_contributors_hold_returns_to_its_checkpoint_with_a_stand_in() -> None:
     run = HeldRun(8, gpus=2, rebalance=True, checkpoint_interval=4, on_stage_lost=LostStagePolicy.ROLLBACK)
     run.until(lambda: len(run.names(1)) == 4 and run.store.complete)

@@ -107,6 +107,7 @@ def test_a_short_average_begins_anew():
     assert not world.resumed
 
 
+@pytest.mark.slow
 def test_a_newcomer_is_admitted_during_an_average_without_disturbing_it_and_works_in_the_next_round():
     world = Watched()
     world.until(lambda: world.orders)
@@ -119,6 +120,7 @@ def test_a_newcomer_is_admitted_during_an_average_without_disturbing_it_and_work
     assert world.commits[8].work[new]
 
 
+@pytest.mark.slow
 def test_a_member_that_leaves_shortens_no_round():
     world = Watched()
     world.until(lambda: world.up()[0].core.context.plan.routes)
@@ -130,6 +132,7 @@ def test_a_member_that_leaves_shortens_no_round():
     assert leaver.peer not in world.commits[8].work and not world.passed
 
 
+@pytest.mark.slow
 def test_whoever_has_sent_more_than_it_declared_leaves_no_chunk_behind_by_dying(monkeypatch):
     monkeypatch.setattr(arrays, "CHUNK", 1)  # each owner has judged all parts by its first chunk, and gets a second
     world = Watched((7, 3), consensus=ConsensusConfig(check_share=0.01))

@@ -90,6 +90,7 @@ def test_a_round_is_one_decision_and_each_replica_steps_between_the_work_of_two_
     ],
     ids=str,
 )
+@pytest.mark.slow
 def test_checkpoints_and_rare_validations_end_a_round_and_frequent_ones_do_not(changes, ends, validated) -> None:
     world = RoundWorld(2, [2, 1], num_microbatches=2, **changes)
     assert world.settle(600) == ""

@@ -60,6 +60,7 @@ def dismissal_of(world: StepWorld, names: list[str]) -> RemoveVoters:
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.slow
 def test_the_owner_can_continue_a_run_that_has_lost_its_quorum(seed: int) -> None:
     world, lost = survivors_only(seed)
     stuck = max(world.decided)

@@ -144,6 +144,7 @@ STEPS = st.lists(st.sampled_from(["bulk", "spare", "carry", "ack", "break"]), ma
 
 @settings(max_examples=200, deadline=None)
 @given(STEPS, st.integers(1, 1500))
+@pytest.mark.slow
 def test_any_interleaving_loses_and_repeats_no_message(steps: list[str], limit: int) -> None:
     async def run() -> None:
         line, bulk, spare = Receiver(), 0, 0

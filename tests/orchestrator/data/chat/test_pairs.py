@@ -33,6 +33,7 @@ def as_numpy_prints(turns):
 
 @settings(max_examples=150, derandomize=True, deadline=None)
 @given(st.data(), st.lists(TEXTS, min_size=6, max_size=6, unique=True), st.booleans(), st.booleans())
+@pytest.mark.slow
 def test_drawn_rows_lose_nothing(data, texts, has_system, has_history):
     prompt = [SYSTEM | {"content": texts[0]}] * has_system + [user(texts[1]), answer(texts[2])] * has_history
     prompt.append(user(texts[3]))

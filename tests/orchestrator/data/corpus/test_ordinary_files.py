@@ -121,6 +121,7 @@ def test_quotes_and_line_breaks_in_cells_are_text(read):
     ],
     ids=lambda value: value[:12],
 )
+@pytest.mark.slow
 def test_what_is_ambiguous_is_refused_with_its_cause(read, name, content, says):
     assert says in refusal(read, name, content)
 
