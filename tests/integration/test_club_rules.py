@@ -422,6 +422,7 @@ def test_the_mail_of_a_start_goes_with_its_run():
         assert counts[2] <= counts[0]
 
 
+@pytest.mark.large
 def test_weekly_versions_add_only_their_own_lines_to_the_state():
     figures = years.figures(members=3, early=2, late=4)
     assert figures["entries"] > 3 * 4 and figures["start_bytes_ratio"] <= 1.5

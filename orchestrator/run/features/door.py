@@ -99,8 +99,7 @@ def publish_end(config: RunConfig, console: Console) -> None:
         return
     try:
         folder = PageFolder(config.public.page)
-        PageWriter(
-            folder, report_folder(config), config.run_id, Owner.load(owner_folder), config.steering
-        ).publish_end()
+        writer = PageWriter(folder, report_folder(config), config.run_id, Owner.load(owner_folder), config.steering)
+        writer.publish_end()
     except (OSError, ValueError) as error:
         console.print(f"The public page is not up to date: {error}", highlight=False, markup=False, soft_wrap=True)

@@ -81,6 +81,7 @@ def test_a_host_quantises_only_what_does_not_fit(tmp_path, shape, wanted):
     assert chosen.train.num_microbatches * chosen.train.microbatch_size == 8
 
 
+@pytest.mark.large
 def test_a_host_can_follow_the_plan_for_70b_and_says_what_a_third_card_costs(tmp_path):
     model = [f"model.pretrained={write_config(tmp_path, shape_of('llama-3.3-70b'))}", "data.tokenizer=bytes"]
     config = load(CLUB, [*model, "train.seq_len=2048", *LARGE_STEP], defaults=DEFAULTS)
