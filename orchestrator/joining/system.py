@@ -6,7 +6,9 @@ calls stay in one process, and whose threads take turns.
 
 from __future__ import annotations
 
+import contextlib
 import os
+import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -25,6 +27,8 @@ from orchestrator.joining.minimums import Machine, measure
 from orchestrator.joining.role import RunEnded
 from orchestrator.joining.ticket_config import advertised, greeter, joining_config, known_addresses
 from orchestrator.run.participants.tickets import Ticket
+
+PAGE_ANSWER_S = 15.0
 
 
 class Run(Protocol):
@@ -57,16 +61,24 @@ class JoiningSystem:
         return AS_SERVICE in os.environ
 
     def has_finished(self, page: str, run_id: str) -> bool:
-        """Return whether the public page at a URL says that this run has finished."""
+        """Return whether the public page at a URL says, within `PAGE_ANSWER_S`, that this run has finished."""
         from orchestrator.public_page.health import read_summary
 
         if not page.startswith(("https://", "http://")):
             return False
-        try:
-            summary = read_summary(page)
-        except ValueError:
-            return False
-        return (summary.run_id, summary.state) == (run_id, "finished")
+        is_finished = threading.Event()
+
+        def read() -> None:
+            with contextlib.suppress(ValueError):
+                summary = read_summary(page)
+                if (summary.run_id, summary.state) == (run_id, "finished"):
+                    is_finished.set()
+
+        # A store waits minutes for a silent server, and the door may be back long before.
+        reader = threading.Thread(target=read, name="the run's page", daemon=True)
+        reader.start()
+        reader.join(PAGE_ANSWER_S)
+        return is_finished.is_set()
 
     def repeating(self, work: Callable[[], object], every_s: float, name: str) -> AbstractContextManager[None]:
         """Do some work again and again beside the block."""

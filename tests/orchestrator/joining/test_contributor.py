@@ -5,6 +5,7 @@
 import contextlib
 import importlib
 import subprocess
+import threading
 from dataclasses import replace
 from datetime import datetime
 from io import StringIO
@@ -226,6 +227,19 @@ def test_a_machine_that_was_away_at_the_end_reads_it_on_the_page(config, monkeyp
     home = Home(sleep=lambda seconds: (joined_folder("lab", "Ada") / LEAVE).touch())
     assert home.join() == (0 if (run_id, state) == ("lab", "finished") else 130)
     assert not pages
+
+
+def test_a_silent_page_does_not_keep_a_machine_from_the_door(monkeypatch):
+    answers = threading.Event()
+
+    def read_summary(page):
+        answers.wait(600)
+        return SimpleNamespace(run_id="lab", state="finished")
+
+    monkeypatch.setattr("orchestrator.public_page.health.read_summary", read_summary)
+    monkeypatch.setattr("orchestrator.joining.system.PAGE_ANSWER_S", 0.01)
+    assert not Home().has_finished("https://lab.example/", "lab")
+    answers.set()
 
 
 def test_those_who_wait_hear_their_place_and_the_end_of_the_run(config, tmp_path, monkeypatch):
