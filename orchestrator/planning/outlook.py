@@ -34,7 +34,7 @@ class LabOutlook:
     alone: LabAlone | None
     """None if the model does not fit the lab's machines."""
     gain: float | None
-    """The days of the lab alone, over the measured ones of the open run."""
+    """The days of the lab alone, over the measured ones of the open run. A subspace never reaches that loss."""
     lab: LabNeeds
     contributor: ContributorNeeds | None
     improvements: list[Improvement]
@@ -46,7 +46,7 @@ def lab_outlook(plan: RunPlan) -> LabOutlook | None:
         return None
     days = days_to_loss(plan)
     alone = lab_alone(plan)
-    gain = None if alone is None else alone.days / days.measured
+    gain = None if alone is None or plan.chosen.model.subspace else alone.days / days.measured
     return LabOutlook(days, alone, gain, lab_needs(plan), contributor_needs(plan), improvements(plan))
 
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from rich.table import Table
 from rich.text import Text
 
+from orchestrator.config.subspace_cost import subspace_warning
 from orchestrator.planning.figures import DAY_S
 from orchestrator.planning.improvements import Improvement
 from orchestrator.planning.lab_needs import GIB, ContributorNeeds, LabNeeds
@@ -32,23 +33,32 @@ def outlook_table(plan: RunPlan, outlook: LabOutlook) -> Table:
 
 def outlook_rows(plan: RunPlan, outlook: LabOutlook) -> Iterator[tuple[str, str]]:
     """Yield the label and the text of each of these lines."""
-    best = plan.best
-    used = outlook.contributor.machines if outlook.contributor else 0
-    yield (
-        "Open run",
-        f"{_days(outlook.days.measured)} to the loss that exact training has after {count(plan.tokens)} tokens, with "
-        f"{used:,} contributors. Churn leaves {share(best.goodput)} of {count(best.tokens_per_s)} tokens/s"
-        + (f", and that loss takes {best.token_factor:.1f} times the tokens." if best.token_factor > 1 else "."),
-    )
-    yield "Lab alone", _alone(outlook)
-    if best.token_factor > 1:
-        yield "Range", _range(outlook.days)
+    yield from _time_rows(plan, outlook)
     yield "The lab needs", _lab(outlook.lab)
     if outlook.contributor is not None:
         yield "A home needs", _contributor(outlook.contributor)
     elif not all(machine.lab for machine in plan.participants):
         yield "A home needs", "The best layout uses none of these: they lack the memory for a stage, or are too slow."
     yield "Helps most", _improvements(outlook.improvements)
+
+
+def _time_rows(plan: RunPlan, outlook: LabOutlook) -> Iterator[tuple[str, str]]:
+    best = plan.best
+    used = outlook.contributor.machines if outlook.contributor else 0
+    work = (
+        f"{count(plan.tokens)} tokens, with {used:,} contributors. "
+        f"Churn leaves {share(best.goodput)} of {count(best.tokens_per_s)} tokens/s"
+    )
+    if channels := plan.chosen.model.subspace:
+        yield "Open run", f"{_days(plan.seconds(best) / best.goodput / DAY_S)} for {work}."
+        yield "Lab alone", f"It is probably faster. {subspace_warning(channels)}"
+        return
+    if best.token_factor > 1:
+        work += f", and that loss takes {best.token_factor:.1f} times the tokens"
+    yield "Open run", f"{_days(outlook.days.measured)} to the loss that exact training has after {work}."
+    yield "Lab alone", _alone(outlook)
+    if best.token_factor > 1:
+        yield "Range", _range(outlook.days)
 
 
 def _days(days: float) -> str:

@@ -119,6 +119,12 @@ def test_only_narrow_boundaries_need_remote_code():
     assert not list(export_note(plan("model.subspace=48", "optimizer.decay_embeddings=false")))
 
 
+def test_the_plan_of_a_subspace_promises_no_gain_and_no_loss():
+    text = " ".join(printed(plan("model.subspace=48", "optimizer.decay_embeddings=false")).split())
+    assert "probably learns like a much smaller one" in text
+    assert not any(claim in text for claim in ("Contributors make", "to the loss that", "Reaching the loss", "Range"))
+
+
 def test_a_lab_with_too_few_machines_for_the_stages_is_told_so():
     with pytest.raises(ConfigError, match="one of the lab's machines in each stage, and the lab has 1"):
         plan(cards=1)
