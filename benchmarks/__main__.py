@@ -25,6 +25,7 @@ scripts/bench serve [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench tickets [--json PATH] [section.key=value ...]
 scripts/bench club [--only versions feedback] [--corrections N] [--output FOLDER] [--json PATH]
 scripts/bench members [--output FOLDER] [--json PATH]
+scripts/bench idle [--only member contributor] [--seconds N] [--json PATH]
 scripts/bench months [--seeds N] [--first K] [--jobs J] [--plant FAULT] [--json PATH]
 scripts/bench years [--members N] [--versions N N] [--json PATH]
 scripts/bench weeks [--only versions documents leaks] [--versions N] [--facts FILE] [--control] [--json PATH]
@@ -45,7 +46,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import checkpoint, club, corpus, elastic, members, months, tickets, years
+from benchmarks import checkpoint, club, corpus, elastic, idle, members, months, tickets, years
 from benchmarks.averaging import command as averaging
 from benchmarks.cheating import command as cheating
 from benchmarks.codecs import command as codecs
@@ -97,6 +98,7 @@ BENCHMARKS = {
     "tickets": tickets,
     "club": club,
     "members": members,
+    "idle": idle,
     "months": months,
     "years": years,
     "weeks": weeks,

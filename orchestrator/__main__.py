@@ -1,9 +1,13 @@
 """The `tessera` command, also as `python -m orchestrator`."""
 
+import gc
 import os
 import sys
 
 from orchestrator.installation.import_path import HiddenPackageError, check_packages
+
+YOUNG_OBJECTS = 50_000
+"""Garbage is collected after this many new objects. With the default of 700, it is searched all through the imports."""
 
 
 def main() -> int:
@@ -11,6 +15,7 @@ def main() -> int:
     if sys.platform == "win32":
         sys.stderr.write("tessera: On Windows, Tessera runs inside WSL2: run `wsl --install`, and install it there.\n")
         return 2
+    gc.set_threshold(YOUNG_OBJECTS)
     try:
         check_packages()
         from orchestrator.cli.main import main as run_command

@@ -161,6 +161,11 @@ class PollAnswer:
     """Timeline and commit of the checkpoint that the run could not begin with because it is damaged."""
     decisions: tuple[ProvenDecision, ...] = ()
 
+    @property
+    def has_news(self) -> bool:
+        """Whether it has anything but the phase."""
+        return bool(self.records or self.events or self.decisions)
+
 
 @dataclass(frozen=True)
 class MeshStatus:

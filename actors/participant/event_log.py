@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sized
@@ -141,9 +143,18 @@ class EventLog:
         self.damaged_checkpoint: tuple[int, int] | None = None
         """Timeline and commit of the checkpoint that the run could not begin with because it is damaged."""
         self._stopped = self._left = False
+        self._has_grown = asyncio.Event()
+
+    async def next_entry(self, timeout_s: float) -> None:
+        """Wait until an event, a decision or a record is added, or the time is over."""
+        self._has_grown.clear()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._has_grown.wait()
 
     def add(self, event: RunEvent) -> None:
         """Keep an event, with its sentence."""
+        self._has_grown.set()
         self._count += 1
         self.events.append((self._count, Event.of(event, self._clock.wall(), self._name)))
         if self.archive is not None and isinstance(event, MemberJoined):
@@ -151,6 +162,7 @@ class EventLog:
 
     def decided(self, proven: ProvenDecision) -> None:
         """Keep a decision."""
+        self._has_grown.set()
         self.decisions.append(proven)
         if self.archive is not None:
             self.archive.decided(proven)
@@ -181,6 +193,7 @@ class EventLog:
 
     def committed(self, record: CommitRecord, omitted_details: bytes = b"") -> None:
         """Keep a record; see `Committed`."""
+        self._has_grown.set()
         self.records.append(record)
         self.gets_summaries = bool(omitted_details)
         if omitted_details:

@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
-from actors.participant.checkpoints import check_store
-from actors.participant.process import ParticipantProcess
+from actors.shards.idle_worker import IdleWorker
 from actors.shards.memory_fit import FreeMemory, free_memory
 from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.level_order import LevelOrder
@@ -51,6 +50,9 @@ class MeshActor:
     """
 
     def __init__(self, spec: ParticipantSpec) -> None:
+        # A driver imports this class only to call it, and needs none of the protocols' several hundred modules.
+        from actors.participant.process import ParticipantProcess
+
         keep_heap(KEPT_HEAP)
         context = ray.get_runtime_context()
         me = context.current_actor
@@ -59,6 +61,7 @@ class MeshActor:
         self._process = ParticipantProcess(spec, lambda: ray.kill(me, no_restart=True))
         threading.Thread(target=self._loop.run_forever, name="mesh", daemon=True).start()
         self._listen_for_signals()
+        self._idle = IdleWorker()
         begin = self._process.come_back if context.was_current_actor_reconstructed else self._process.end_unless_started
         asyncio.run_coroutine_threadsafe(begin(), self._loop)
 
@@ -97,6 +100,8 @@ class MeshActor:
 
         Raises CannotStartError if this machine cannot use the run's checkpoint store.
         """
+        from actors.participant.checkpoints import check_store
+
         check_store(self._spec)
         opened: tuple[str, bytes, bool] = self._wait(self._process.open(new_run=new_run))
         return opened
@@ -119,7 +124,13 @@ class MeshActor:
 
     def poll(self, era: int, step: int, event: int, slot: int) -> PollAnswer:
         """Return new commits, events and decisions. Also the driver's heartbeat; see `ParticipantProcess.poll`."""
+        self._idle.wake()
         answer: PollAnswer = self._call(lambda: self._process.poll(era, step, event, slot))
+        return answer
+
+    def await_news(self, era: int, step: int, event: int, slot: int) -> tuple[PollAnswer, MeshStatus | None]:
+        """Answer `poll` and `status` as soon as there is news; see `ParticipantProcess.await_news`."""
+        answer: tuple[PollAnswer, MeshStatus | None] = self._wait(self._process.await_news(era, step, event, slot))
         return answer
 
     def stop(self, reason: str, *, save: bool = True, failed: bool = False) -> bool:
@@ -183,6 +194,7 @@ class MeshActor:
 
     def api_keys(self, known: int) -> KeyList | None:
         """Return the owner's list of API keys; see `AccountsDriver.api_keys`."""
+        self._idle.wake()  # a request waits for this call
         keys: KeyList | None = self._call(lambda: self._process.api_keys(known))
         return keys
 

@@ -40,7 +40,7 @@ from actors.participant.gateway_socket import GatewayAccess, GatewaySocket
 from actors.participant.notice_answer import notice_answer
 from actors.participant.preemption import PreemptionNotice
 from actors.participant.process_lifetime import CHECK_INTERVAL_S, ProcessLifetime
-from actors.participant.processor_watch import INTERVAL_S, ProcessorWatch, read_times
+from actors.participant.processor_watch import ProcessorWatch, read_times
 from actors.participant.runtime import Endpoint, ParticipantRuntime
 from actors.participant.storage.participant_folder import ParticipantFolder
 from actors.run_events.participant import AddressChanged, RoomAwaited, StateInDoubt
@@ -70,6 +70,10 @@ Part = TypeVar("Part")
 DRIVER_LEASE_S = 10.0
 """The driver polls several times a second. After this time without a poll, a participant writes the report. With less
 time, a busy driver and a participant both write; with more, the report is out of date for longer."""
+NEWS_WAIT_S = DRIVER_LEASE_S / 2
+"""How long a driver that has nothing to show waits in one call."""
+SLOW_CHECK_S = 2.0
+"""The time between two looks at something that rarely changes, and is not urgent."""
 MAX_LAUNCH_S = 600.0
 """Time from the creation of this process to `start`. The driver gives up earlier, so less time ends slow launches. With
 more, processes stay longer after a driver that has died."""
@@ -315,7 +319,7 @@ class ParticipantProcess:
     async def _follow_into_lan(self, runtime: ParticipantRuntime) -> None:
         """Listen in the local network once another member does: this one may have been away when a ticket was made."""
         while all(on_loopback(one.address) for one in runtime.gossip.view.members if one.address):  # noqa: ASYNC110
-            await asyncio.sleep(CHECK_INTERVAL_S)
+            await asyncio.sleep(SLOW_CHECK_S)
         await self.listen_in_lan()
 
     def _restart(self, why: StateInDoubt) -> None:
@@ -343,7 +347,7 @@ class ParticipantProcess:
             if runtime.phase() is not RunPhase.STARTING:
                 times = await asyncio.to_thread(read_times, [os.getpid(), *runtime.shard_processes()])
                 self.processors.take(time.monotonic(), times)
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(self.processors.interval_s)
 
     async def _leave_on_notice(self) -> None:
         await PreemptionNotice(self._spec.preemption_notice, self._spec.preemption_url).wait()
@@ -359,7 +363,8 @@ class ParticipantProcess:
         reporter = FallbackReporter(self._spec)
         lifetime = ProcessLifetime(time.monotonic())
         while not lifetime.is_over(runtime, time.monotonic()):
-            await asyncio.sleep(CHECK_INTERVAL_S)
+            is_watched = runtime.log.ended_at is None and not self._driver_is_gone
+            await asyncio.sleep(SLOW_CHECK_S if is_watched else CHECK_INTERVAL_S)
             if self._driver_is_gone:
                 await self._write_report(reporter, runtime)
         try:
@@ -401,6 +406,12 @@ class ParticipantProcess:
         if self._runtime is not None:
             self._runtime.fetch_details(era, step, among_others=True)
         return self._log.news(protocol, era, step, event, slot)
+
+    async def await_news(self, era: int, step: int, event: int, slot: int) -> tuple[PollAnswer, MeshStatus | None]:
+        """Wait until `poll` has news, or for `NEWS_WAIT_S`. Return its answer, and the status once there is one."""
+        if not self.poll(era, step, event, slot).has_news:
+            await self._log.next_entry(NEWS_WAIT_S)
+        return self.poll(era, step, event, slot), None if self._runtime is None else self.status()
 
     def address(self) -> str:
         """Return host:port; empty before it listens."""

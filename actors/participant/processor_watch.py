@@ -16,6 +16,9 @@ from actors.run_events.participant import ProcessorsShort, ProcessorWait
 
 INTERVAL_S = 2.0
 """The seconds between two measurements. A shortage counts if two in a row show it."""
+IDLE_INTERVAL_S = 15.0
+"""The same while the processes use less than `IDLE_SHARE` of a core. A measurement reads a hundred files."""
+IDLE_SHARE = 0.03
 MIN_WAIT = 0.1
 """Share of the time. A process that hardly runs may wait longer than it runs, and still delay nobody."""
 GROWTH = 1.3
@@ -72,8 +75,12 @@ def _longest_wait(before: ProcessorTimes, after: ProcessorTimes) -> float:
     return longest
 
 
+def _total_run(times: ProcessorTimes) -> float:
+    return sum(ran for threads in times.threads.values() for ran, _ in threads.values())
+
+
 class ProcessorWatch:
-    """Pure: the caller measures every `INTERVAL_S`.
+    """Pure: the caller measures every `interval_s`.
 
     Args:
         name: of the participant.
@@ -89,6 +96,7 @@ class ProcessorWatch:
         self._previous: tuple[float, float] | None = None
         """Length and wait of the last interval if it was short of processors; zeros once they are in the sums."""
         self._short_s = self._waited_s = self._reported_s = 0.0
+        self.interval_s = INTERVAL_S
         self.share = 0.0
         """The fraction of the time that the participant waits for a processor now; 0 without a shortage."""
 
@@ -100,6 +108,8 @@ class ProcessorWatch:
             return
         seconds = now - last[0]
         waited = min(seconds, _longest_wait(last[1], times))
+        is_idle = waited <= MIN_WAIT * seconds and _total_run(times) - _total_run(last[1]) < IDLE_SHARE * seconds
+        self.interval_s = IDLE_INTERVAL_S if is_idle else INTERVAL_S
         if waited <= MIN_WAIT * seconds:
             self._previous = None
             self.share = 0.0

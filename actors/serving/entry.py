@@ -154,7 +154,10 @@ class Entry:
 
     def state_requested(self, key: int) -> None:
         """Say whether a request would find a route, once the replicas have answered."""
-        self._questions[key] = self._used_at = self._context.ticks
+        now = self._context.ticks
+        self._questions[key] = now
+        # Unlike a request, a question keeps the replicas reporting only until it has its answer.
+        self._used_at = max(self._used_at, now - LINGER_TICKS + PATIENCE_TICKS + GRACE_TICKS)
         if not self._own_problem() and not all(self._has_status()):
             self._ask()
         self._tell_state()

@@ -24,6 +24,7 @@ from actors.serving.draft_models import draft_source, has_room
 from actors.shards import direct_channel
 from actors.shards.forking import HUGE_PAGES
 from actors.shards.group import BuiltStage, JobResult, ShardTimes
+from actors.shards.idle_worker import IdleWorker
 from actors.shards.memory_fit import free_memory
 from actors.shards.priority import lower_priority
 from actors.shards.processors import SPINS, serving_threads
@@ -93,6 +94,7 @@ class ShardActor:
         self._slow = 1.0
         self._slow_until = 0.0
         self._vectors = MappedVectors()
+        self._idle = IdleWorker()
 
     def build(self) -> BuiltStage:
         """Build the stage; return what this rank holds."""
@@ -158,6 +160,7 @@ class ShardActor:
 
     def run(self, job: Job, tensors: tuple[np.ndarray, ...]) -> JobResult:
         """Run a job on this rank's slice of a microbatch."""
+        self._idle.wake()
         began = time.perf_counter()
         codec_s = self._stopwatch.seconds[Activity.CODEC]
         with self._explaining_memory(in_pass=True), self._stopwatch.during(ACTIVITIES[job.kind]):
@@ -172,6 +175,7 @@ class ShardActor:
 
     def generate(self, batch: Batch) -> Computed:
         """Compute a batch of generation."""
+        self._idle.wake()
         began = time.perf_counter()
         with self._explaining_memory(), self._stopwatch.during(Activity.OTHER):
             result: Computed = (self._drafting or self._generator).generate(batch)
@@ -218,6 +222,7 @@ class ShardActor:
 
         part: takes the gradient or has the average, in the place of the answer's or the operation's own.
         """
+        self._idle.wake()
         if isinstance(operation, Recompute):
             return self._recompute(operation)
         with self._explaining_memory(), self._stopwatch.during(Activity.OTHER):
@@ -230,6 +235,7 @@ class ShardActor:
             else:
                 exported = self._shard.execute(operation, self._vectors.open(part))
                 answer = dataclasses.replace(exported, values=exported.values[:0].copy())
+        self._idle.wake()  # however long that took, a Ray call of `hashed` or `finish` may follow
         return answer
 
     def _recompute(self, request: Recompute) -> Answer:

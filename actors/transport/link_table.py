@@ -137,7 +137,7 @@ class LinkTable:
 
     async def _tick(self) -> None:
         """Let links send pings and notice lost peers. If this process did not run, the peers get more time."""
-        interval = min(0.25, self._profile.ping_s / 4)
+        interval = self._profile.ping_s / 4
         while True:
             due = self._loop.time() + interval
             await asyncio.sleep(interval)

@@ -100,6 +100,10 @@ class Store:
         """Whether it is a folder of this machine."""
         return self._local
 
+    def local_path(self, path: str) -> str:
+        """Return where a store that `is_local` has a file or a folder."""
+        return self._full(path)
+
     def put(self, path: str, data: bytes | bytearray | memoryview) -> None:
         """Write or replace a file atomically. Raises StoreError."""
         operation = self._put_local if self._local else self._put_object

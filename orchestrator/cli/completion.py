@@ -1,12 +1,12 @@
-"""Completes commands, options, settings, their values and run ids in a shell, through argcomplete."""
+"""Completes commands, options, settings, their values and run ids in a shell, through argcomplete.
+
+Every command imports this module, so each completer imports what it needs.
+"""
 
 from __future__ import annotations
 
 import argparse
 from collections.abc import Callable
-
-from orchestrator.config.settings import user_settings
-from orchestrator.run.local.active_runs import ActiveRun, runs_folder
 
 SHELLS = ("bash", "zsh", "fish")
 
@@ -33,6 +33,8 @@ def complete_with(action: argparse.Action, completer: Callable[..., list[str]]) 
 
 def complete_assignment(prefix: str, **_: object) -> list[str]:
     """Return the settings as `section.key=`, or after the `=` the allowed values of one."""
+    from orchestrator.config.settings import user_settings
+
     key, equals, _value = prefix.partition("=")
     if not equals:
         return [f"{known}=" for known in user_settings() if "[]" not in known]
@@ -43,9 +45,13 @@ def complete_assignment(prefix: str, **_: object) -> list[str]:
 
 def complete_setting(**_: object) -> list[str]:
     """Return the keys that `tessera config` explains."""
+    from orchestrator.config.settings import user_settings
+
     return list(user_settings())
 
 
 def complete_run(**_: object) -> list[str]:
     """Return the ids of the runs that have a note on this machine."""
+    from orchestrator.run.local.active_runs import ActiveRun, runs_folder
+
     return sorted({run.run_id for path in runs_folder().glob("*.json") if (run := ActiveRun.read(path))})

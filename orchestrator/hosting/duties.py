@@ -13,7 +13,7 @@ from functools import cache, partial
 from pathlib import Path
 
 from actors.limits.config import LimitsConfig
-from actors.participant.storage.state_dir import NOTICE
+from actors.participant.storage.state_dir import NOTICE, mail_folder
 from actors.transport.security.identity import Identity
 from checkpoint.admissions import stored_applicants
 from checkpoint.compat.moved import deprecated, moved_name
@@ -122,6 +122,17 @@ class Duties:
         """The last one of the log that this member has."""
         head = stored_head(self._folder)
         return head.state.entry if head else 0
+
+    @property
+    def folders(self) -> list[Path]:
+        """Those in which a new file may give `look` something to do."""
+        mail = mail_folder(self._folder)
+        return [
+            self._folder,
+            mail / mailbox.LOG,
+            mail / mailbox.REQUESTS,
+            mail / mailbox.run_folder(self._folder.parent.name),
+        ]
 
     def look(self, addresses: Sequence[str] = (), *, has_run: bool = False, is_paced: bool = False) -> None:
         """Do all that is due. Raises ValueError and OSError, and the next call tries again.

@@ -142,12 +142,22 @@ class GuestCommand:
         """Do the guest's duties while the run lasts, and call `stop` if the club turns out to be in a later one."""
         system = self._system
         self._stop = stop
+        ticks_with_host = 0
+
+        def tick() -> list[life.Event]:
+            # A host who is in this run has not begun another one. So her presence counts as progress, like a step.
+            nonlocal ticks_with_host
+            if self._charters and system.is_voting(self._charters[-1].host):
+                ticks_with_host += 1
+            return [life.Tick(steps() + ticks_with_host, self._duties.entry)]
+
+        def do_duties() -> None:
+            self._duties.look(self._addresses, has_run=True, is_paced=True)
+
         try:
             with (
-                system.repeating(
-                    lambda: self._duties.look(self._addresses, has_run=True, is_paced=True), TICK_S, "duties"
-                ),
-                self._driver.in_background(lambda: [life.Tick(steps(), self._duties.entry)], system.repeating),
+                system.repeating(system.on_changes(self._duties.folders, do_duties), TICK_S, "duties"),
+                self._driver.in_background(tick, system.repeating),
             ):
                 yield
         finally:

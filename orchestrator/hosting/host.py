@@ -13,6 +13,7 @@ from rich.console import Console
 
 from actors.limits.allowance import LEAVE
 from actors.messaging.gossip_driver import read_saved
+from actors.participant.storage.state_dir import CORRECTIONS, HEARD
 from checkpoint.compat.moved import moved_name
 from orchestrator.config.home_threads import with_most_cores
 from orchestrator.config.loading import as_settings
@@ -297,13 +298,19 @@ class HostCommand:
         notice = self._started
         assert notice is not None
 
-        def events() -> list[life.Event]:
+        def tell_news() -> None:
             corrections = left_corrections(folder, self._owner.ca_pem, notice.charters)
-            return [*corrections, *heard_members(folder), life.Tick(steps(), self._duties.entry)]
+            events: list[life.Event] = [*corrections, *heard_members(folder), life.Tick(steps(), self._duties.entry)]
+            for event in events:
+                self._driver.tell(event)
 
+        def do_duties() -> None:
+            self._duties.look(self._members(), has_run=True, is_paced=True)
+
+        with_news = [*self._duties.folders, folder / self._training.name, folder / CORRECTIONS, folder / HEARD]
         with (
-            system.repeating(lambda: self._duties.look(self._members(), has_run=True, is_paced=True), TICK_S, "duties"),
-            self._driver.in_background(events, system.repeating),
+            system.repeating(system.on_changes(self._duties.folders, do_duties), TICK_S, "duties"),
+            system.repeating(system.on_changes(with_news, tell_news), TICK_S, "notices"),
         ):
             yield
 

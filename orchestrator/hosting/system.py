@@ -56,6 +56,10 @@ class System(JoiningSystem):
 
     # A guest
 
+    def is_voting(self, name: str) -> bool:
+        """Whether a member is known to be present in this machine's run, which is neither starting nor paused."""
+        return False
+
     def uplink_mbps(self, greeter: Greeter, address: str) -> float:
         """Measure the guest's uplink to a member; 0 if that fails."""
         speed = measure_speed(greeter, [address])

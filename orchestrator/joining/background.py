@@ -23,6 +23,7 @@ from orchestrator.joining.ticket_file import without_secret
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.local.join_lock import joined_folder, joined_folders, running_join
 from orchestrator.run.participants.pasted_ticket import with_clean_ticket
+from orchestrator.telemetry.sinks.wandb_sink import end_service
 
 WAIT_INTERVAL_S = 1.0
 """Time between two looks at the clock while a machine may not work."""
@@ -203,6 +204,7 @@ def comes_back(folder: Path, outcome: str, worked_s: float, *, has_slept: bool =
 
 def start_again() -> None:
     """Replace this process by one with the same command line, because Ray cannot be started twice in one process."""
+    end_service()
     os.execve(sys.executable, own_command(), {**os.environ, STARTED_AGAIN: "1"})
 
 

@@ -10,7 +10,7 @@ import contextlib
 import os
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Protocol
@@ -18,6 +18,7 @@ from typing import Protocol
 from rich.console import Console
 
 from actors.interface.config import MeshConfig
+from checkpoint.storage.folder_watch import FolderWatch
 from orchestrator.config.run_config import RunConfig
 from orchestrator.doctor.command import check_before_hosting, check_before_joining, show_connection
 from orchestrator.doctor.greeting import Greeter, check_reachable
@@ -83,6 +84,16 @@ class JoiningSystem:
     def repeating(self, work: Callable[[], object], every_s: float, name: str) -> AbstractContextManager[None]:
         """Do some work again and again beside the block."""
         return repeating(work, every_s, name)
+
+    def on_changes(self, folders: Iterable[Path], work: Callable[[], object]) -> Callable[[], object]:
+        """Return a function for `repeating` that does the work only now and then while the folders are quiet."""
+        watch = FolderWatch(folders)
+
+        def work_if_due() -> None:
+            if watch.is_due():
+                work()
+
+        return work_if_due
 
     def check_machine(self, config: RunConfig, console: Console, *, is_guest: bool) -> None:
         """Raise ConfigError if it could not take part."""

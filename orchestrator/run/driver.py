@@ -470,6 +470,8 @@ class Driver:
             on_status,
             after=telemetry.newest if self._site.returns or self._living is not None else None,
             is_patient=config.mesh.hosted,
+            # A lab's door and page need a fresh status, and living actors may be of a release that cannot wait.
+            rests=(config.mesh.hosted or is_contributor(config)) and self._living is None,
         )
         try:
             self.is_outlived = False  # from here on, the run is this driver's to stop

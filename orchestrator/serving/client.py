@@ -62,6 +62,7 @@ class EntryConnection:
         self._has_others = has_others
         self.is_open = True
         self._keys = count(1)
+        self._is_asked = asyncio.Event()
         self._queues: dict[int, asyncio.Queue[Message | None]] = {}
         self._silent = 0
         self._writer.write(access.secret)
@@ -71,6 +72,7 @@ class EntryConnection:
         """Yield (word, values...) of each reply, until the caller closes it. Raises EntryLostError."""
         key = next(self._keys)
         queue = self._queues[key] = asyncio.Queue()
+        self._is_asked.set()
         try:
             self._send(word, key, *values)
             while self.is_open or not queue.empty():
@@ -108,6 +110,10 @@ class EntryConnection:
     async def _ping(self) -> None:
         """Count pings and not seconds, so that a stall of this process is not taken for one of the entry."""
         while self._silent <= (SILENT_PINGS if self._has_others() else LOST_PINGS):
+            if not self._queues:
+                self._silent = 0
+                self._is_asked.clear()
+                await self._is_asked.wait()
             await asyncio.sleep(PING_S)
             self._silent = self._silent + 1 if self._queues else 0
             if self._silent > 1:

@@ -24,6 +24,7 @@ from checkpoint.sealing.keys import PublicKey
 from checkpoint.sealing.requests import KeyAnswer, KeyRequest, is_withdrawn
 from checkpoint.sealing.resealing import charters_after, present_keys
 from checkpoint.sealing.shares import KeySet
+from checkpoint.storage.folder_watch import FolderWatch
 from checkpoint.storage.holding_marks import marked_holdings
 from checkpoint.storage.store import FileInfo, Store
 from orchestrator.trustee.dealer import DEALER, keys_for_dealer
@@ -326,8 +327,11 @@ def answering(trustees: Sequence[Answerer]) -> Iterator[None]:
 
 def answer_until(ended: threading.Event, trustees: Sequence[Answerer]) -> None:
     """Let these trustees answer requests as they come."""
-    pause_s = LOCAL_POLL_S if all(one.store.is_local for one in trustees) else REMOTE_POLL_S
+    are_local = all(trustee.store.is_local for trustee in trustees)
+    pause_s = LOCAL_POLL_S if are_local else REMOTE_POLL_S
+    requests = FolderWatch({trustee.store.local_path(mailbox.REQUESTS) for trustee in trustees})
     while not ended.is_set():
-        for trustee in trustees:
-            trustee.answer_all()
+        if not are_local or requests.is_due():
+            for trustee in trustees:
+                trustee.answer_all()
         ended.wait(pause_s)

@@ -83,3 +83,6 @@ def join_group(rank: int, world_size: int, rendezvous: str, device: str) -> None
     store = stores.HashStore() if world_size == 1 else stores.FileStore(rendezvous, world_size)
     backend = accelerator(device).collectives if world_size > 1 else "gloo"
     dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=COLLECTIVE_TIMEOUT)
+    if world_size == 1 and (groups := sys.modules.get("deepspeed.utils.groups")) is not None:
+        # DeepSpeed would clone the group, and each group of gloo has a thread that wakes every 10 ms.
+        vars(groups)["_WORLD_GROUP"] = dist.group.WORLD

@@ -24,6 +24,7 @@ FORBIDDEN = {
 }
 WITHOUT_TORCH = (
     "actors.participant.mesh_actor",
+    "actors.participant.process",
     "actors.participant.runtime",
     "actors.shards.ray_group",
     "actors.transport.tcp",

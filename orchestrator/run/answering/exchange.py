@@ -20,8 +20,12 @@ from orchestrator.run.answering.run_keys import signed_keys
 log = logging.getLogger("tessera.gateway")
 INTERVAL_S = 2.0
 """The seconds between two questions to each participant, and so between two versions of the file."""
+IDLE_INTERVAL_S = 10.0
+"""The same while no request is served."""
 KEYS_S = 0.1
 """The seconds between two looks at the file of keys. A revocation needs that long to leave this site."""
+NO_KEYS_S = 1.0
+"""The same while there is no key to revoke."""
 
 
 class Exchange:
@@ -59,12 +63,15 @@ class Exchange:
                     valid = now
                     self._keys = signed_keys(now, self._owner[0], self._run.run_id, self._keys.number)
                     tasks.create_task(self.once())
-                await asyncio.sleep(KEYS_S)
+                await asyncio.sleep(KEYS_S if valid else NO_KEYS_S)
 
     async def _collect(self) -> None:
         while True:
+            before = dict(self._news)
             await self.once()
-            await asyncio.sleep(INTERVAL_S)
+            are_supplied = all(news.has_vocabulary for news in self._news.values())
+            is_idle = bool(before) and self._news == before and are_supplied
+            await asyncio.sleep(IDLE_INTERVAL_S if is_idle else INTERVAL_S)
 
     async def once(self, timeout_s: float = ANSWER_S) -> None:
         """Ask all participants, and write the records if there are new ones."""

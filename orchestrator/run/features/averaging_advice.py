@@ -9,9 +9,6 @@ from actors.run_events.base import RunEvent
 from actors.run_events.driver import SlowAveraging
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.config.run_config import RunConfig
-from orchestrator.planning.layouts.forecasts import LayoutForecasts
-from orchestrator.planning.run_plan import configured_run
-from orchestrator.planning.traffic_settings import INTERVALS
 
 # Of a run's time: above the first the run says so, and the advice aims at the second.
 MOST_SHARE = 0.2
@@ -39,6 +36,10 @@ def expected_slow_averaging(config: RunConfig, *, local: bool) -> SlowAveraging 
         emulate = dataclasses.replace(emulate, up_mbps=assumed)
     if config.layout.replicas < 2 or not (emulate.up_mbps or emulate.down_mbps or emulate.overrides):
         return None
+    # Most runs need no advice, and so none of the planner.
+    from orchestrator.planning.layouts.forecasts import LayoutForecasts
+    from orchestrator.planning.run_plan import configured_run
+
     on_gpu = config.local.device != "cpu" and config.ray.gpus_per_shard > 0
     flops = config.local.world_size * (GPU_FLOPS if on_gpu else CORE_FLOPS * config.local.threads)
     participants, layout = configured_run(dataclasses.replace(config, emulate=emulate), lambda count: flops)
@@ -77,6 +78,8 @@ class AveragingWatch:
 def _advice(config: RunConfig, share: float, *, measured: bool, up_mbps: float = 0.0) -> SlowAveraging | None:
     if share <= MOST_SHARE:
         return None
+    from orchestrator.planning.traffic_settings import INTERVALS
+
     now = config.steering.newest.averaging
     fewer_bytes = share / max(1 - share, 1e-9) * (1 - ADVISED_SHARE) / ADVISED_SHARE
     bits = min(ADVISED_BITS, now.bits)

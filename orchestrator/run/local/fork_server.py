@@ -16,10 +16,10 @@ import signal
 import socket
 import sys
 from collections.abc import Iterable
-from typing import TypedDict
+from typing import Any, TypedDict
 
 POLL_S = 0.2
-"""How soon a client learns that its fork has ended."""
+"""How soon a client learns that its fork has ended, where the system cannot tell the server."""
 REQUEST_TIMEOUT_S = 60.0
 TITLE_ROOM = " " * 200
 """An argument for a server, because Ray writes the name of an actor over the command line of its process."""
@@ -55,7 +55,7 @@ def serve(listener: socket.socket) -> Request | None:
     gc.enable()
     waiting: dict[int, socket.socket] = {}
     while True:
-        readable, _, _ = select.select([sys.stdin, listener, *waiting.values()], [], [], POLL_S)
+        readable = _wait([sys.stdin, listener, *waiting.values()], waiting)
         for pid, client in list(waiting.items()):
             _look_after(pid, waiting, kill=client in readable or sys.stdin in readable)
         if sys.stdin in readable:
@@ -63,6 +63,19 @@ def serve(listener: socket.socket) -> Request | None:
         if listener in readable and (request := _fork(listener, waiting)) is not None:
             listener.close()
             return request
+
+
+def _wait(files: list[Any], forks: Iterable[int]) -> list[Any]:
+    """Wait until a file can be read or a fork has ended, and return what can be read."""
+    with contextlib.ExitStack() as stack:
+        timeout_s = None
+        try:
+            for pid in forks:
+                files.append(os.pidfd_open(pid))
+                stack.callback(os.close, files[-1])
+        except (AttributeError, OSError):  # it needs Linux 5.3
+            timeout_s = POLL_S
+        return select.select(files, [], [], timeout_s)[0]
 
 
 def _fork(listener: socket.socket, waiting: dict[int, socket.socket]) -> Request | None:

@@ -33,7 +33,7 @@ from actors.shards.priority import NO_MEMORY_MONITOR, NORMAL_PRIORITY, shard_env
 from orchestrator.installation.import_path import ROOT
 from orchestrator.run.local.forked_workers import can_fork, start_servers, stop_servers, workers_forked
 from orchestrator.run.local.ray_privacy import private_api_server
-from orchestrator.run.local.ray_without_dashboard import WITHOUT_STATISTICS, only_what_actors_need
+from orchestrator.run.local.ray_without_dashboard import WITHOUT_STATISTICS, driver_settings, only_what_actors_need
 from sharding.measurement.amd import amd_cards
 from sharding.parts import REGISTERED
 
@@ -244,6 +244,7 @@ def main() -> None:
                 object_store_memory=options["object_store_mb"] << 20,
                 _temp_dir=os.path.join(options["temp"], "r"),  # Ray opens it to all users, but not its parent
                 _node_ip_address="127.0.0.1",
+                _system_config=None if options["dashboard"] else driver_settings(),
                 num_cpus=os.cpu_count(),
                 num_gpus=gpu_count(),
                 configure_logging=True,
@@ -255,16 +256,31 @@ def main() -> None:
         sys.stdout.flush()
         return
     signal.signal(signal.SIGTERM, lambda *_: terminated.set())
-    sys.stdout.write(f"RAY {ray.get_runtime_context().gcs_address}\n")
+    address = ray.get_runtime_context().gcs_address
+    sys.stdout.write(f"RAY {address}\n")
     sys.stdout.flush()
+    node = _disconnect()
     if sys.stdin.readline().strip() != "end":
         with contextlib.suppress(OSError):  # the terminal may be closed
             os.write(options["terminal"], DRIVER_ENDED.encode())
+        ray.init(address, logging_level=logging.WARNING, log_to_driver=False)
+        signal.signal(signal.SIGTERM, lambda *_: terminated.set())  # Ray has replaced the handler
         _wait_for_participants(terminated)
         shutil.rmtree(options["temp"], ignore_errors=True)
-    ray.shutdown()
+        ray.shutdown()
+    node.kill_all_processes(check_alive=False, allow_graceful=True)
     if servers is not None:
         stop_servers(servers)
+
+
+def _disconnect() -> Any:
+    """Disconnect from the cluster without ending it, and return Ray's head node. A connected process keeps polling."""
+    from ray._private import worker
+
+    node = worker._global_node
+    worker._global_node = None
+    worker.shutdown()
+    return node
 
 
 def _wait_for_participants(terminated: threading.Event) -> None:

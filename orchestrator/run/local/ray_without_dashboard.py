@@ -8,17 +8,46 @@ from collections.abc import Iterator
 from typing import Any
 from unittest import mock
 
+_SLOW_TIMERS_MS = {
+    # These serve an autoscaler, other nodes or a person who debugs Ray.
+    "gcs_pull_resource_loads_period_milliseconds": 60_000,
+    "report_worker_backlog_interval_ms": 60_000,
+    "ray_syncer_message_refresh_interval_ms": 30_000,
+    "health_check_period_ms": 30_000,
+    "raylet_liveness_self_check_interval_ms": 60_000,
+    "debug_dump_period_milliseconds": 600_000,
+    "io_context_monitor_probe_interval_ms": 30_000,
+    "io_context_event_loop_lag_collection_interval_ms": 60_000,
+    # These fire up to ten times a second, for tasks and objects. A run has actors, and its tensors bypass Ray.
+    "raylet_report_resources_period_milliseconds": 500,
+    "raylet_check_gc_period_milliseconds": 10_000,
+    "kill_idle_workers_interval_ms": 5_000,
+    "object_manager_timer_freq_ms": 5_000,
+    "local_fs_monitor_interval_ms": 10_000,
+    "free_objects_period_milliseconds": 5_000,
+    "core_worker_internal_heartbeat_ms": 3_000,
+}
 WITHOUT_STATISTICS = {
+    **{f"RAY_{name}": str(period) for name, period in _SLOW_TIMERS_MS.items()},
+    # Ray would keep an unused worker for each core, and each of them takes 0.8 % of one.
+    "RAY_num_workers_soft_limit": "0",
+    "RAY_idle_worker_killing_time_threshold_ms": "20000",
     "RAY_enable_metrics_collection": "0",
     "RAY_task_events_report_interval_ms": "0",
     "RAY_event_stats": "0",
 }
-"""Without these variables, each of Ray's processes reports its statistics."""
+"""Without these variables, each of Ray's processes reports its statistics, and wakes many times a second."""
 AGENT_COMMAND = "--dashboard_agent_command="
 IDLE_AGENT = '/bin/sh -c "read line"'
 """A raylet needs some process as its agent. This one ends when the raylet closes its standard input."""
 AGENT_PORTS = ("METRICS_AGENT_PORT_NAME", "METRICS_EXPORT_PORT_NAME", "DASHBOARD_AGENT_LISTEN_PORT_NAME")
 NO_PORT = -1
+
+
+def driver_settings() -> dict[str, int]:
+    """Return those of `WITHOUT_STATISTICS` that a driver needs, as Ray's system config. It has its own environment."""
+    names = ("task_events_report_interval_ms", "report_worker_backlog_interval_ms", "core_worker_internal_heartbeat_ms")
+    return {name: int(os.environ.get(f"RAY_{name}", WITHOUT_STATISTICS[f"RAY_{name}"])) for name in names}
 
 
 @contextlib.contextmanager

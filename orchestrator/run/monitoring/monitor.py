@@ -30,6 +30,9 @@ SERVING_POLL_INTERVAL_S = 1.0
 a shard."""
 POLLS_PER_STEP = 8
 """Long steps are polled less often, but not less than such a run: each poll takes processor time from the shards."""
+QUIET_S = 5.0
+"""After this time without news, a monitor that `rests` stops polling, and lets its participants answer when they have
+some."""
 POLL_TIMEOUT_S = 0.5
 """How long one round of polling waits for answers. Those that are late are taken in a later round."""
 ABSENT_POLL_INTERVAL_S = 2.0
@@ -125,6 +128,7 @@ class RunMonitor:
         on_status: called about once a second with the status that a participant reports.
         after: the last commit that the report has from an earlier driver.
         is_patient: wait without a limit for participants that do not answer, as a hosted run does.
+        rests: wait for news while there is none. `on_status` and `renew` are then called only every few seconds.
     """
 
     def __init__(
@@ -141,7 +145,10 @@ class RunMonitor:
         on_status: Callable[[MeshStatus], None] = lambda status: None,
         after: CommitRecord | None = None,
         is_patient: bool = False,
+        rests: bool = False,
     ) -> None:
+        self._rests = rests
+        self._news_at = time.monotonic()
         self._on_status = on_status
         self._is_patient = is_patient
         self._renew = renew
@@ -171,12 +178,14 @@ class RunMonitor:
     def wait_for_end(self, interval_s: float = POLL_INTERVAL_S) -> str:
         """Return `finished` or `stopped`, as the participants report it. Raises RunFailedError, StopRequestedError."""
         while True:
-            self._poll()
+            is_resting = self._rests and time.monotonic() - self._news_at > QUIET_S
+            self._poll(awaits_news=is_resting)
             self._forward_commits()
             step = max(self._order.step, self._round_step)
             self._faults.inject_due(step, self._telemetry.event)
             self._churn.perform_due(step, self._telemetry.report)
-            self._forward_status()
+            if not is_resting:
+                self._forward_status()
             phases = {participant.phase for participant in self._polled}
             if self._end_is_reported():
                 self._faults.inject_due(self._order.step, self._telemetry.event)
@@ -187,6 +196,8 @@ class RunMonitor:
                 return "stopped"
             if phases == {"left"} and time.monotonic() - self._answered_at > END_GRACE_S:
                 return "stopped"  # their processes have ended, and the run continues at other sites
+            if is_resting and any(participant.pending is not None for participant in self._polled):
+                continue  # `_poll` has waited
             time.sleep(max(interval_s, min(self._step_s / POLLS_PER_STEP, SERVING_POLL_INTERVAL_S)))
 
     def _end_is_reported(self) -> bool:
@@ -230,18 +241,21 @@ class RunMonitor:
             time.sleep(POLL_INTERVAL_S)
         self._forward_commits(skip_gaps=True)
 
-    def _poll(self) -> None:
+    def _poll(self, *, awaits_news: bool = False) -> None:
         self._polled += [PolledParticipant(launched) for launched in self._started[len(self._polled) :]]
         now = time.monotonic()
         self._excuse_sleep(now)
         for participant in self._polled:
             if participant.is_due(now):
                 participant.polled_at = now
-                participant.pending = participant.launched.actor.poll.remote(
+                actor = participant.launched.actor
+                call = actor.await_news if awaits_news else actor.poll
+                participant.pending = call.remote(
                     self._order.era, self._order.step, participant.last_event, participant.last_slot
                 )
         pending = [participant.pending for participant in self._polled if participant.pending is not None]
-        ready, _ = ray.wait(pending, num_returns=len(pending), timeout=POLL_TIMEOUT_S)
+        timeout_s = SERVING_POLL_INTERVAL_S if awaits_news else POLL_TIMEOUT_S
+        ready, _ = ray.wait(pending, num_returns=len(pending), timeout=timeout_s)
         for participant in self._polled:
             if participant.pending is None:
                 continue
@@ -269,12 +283,15 @@ class RunMonitor:
         pending = participant.pending
         participant.pending = None
         try:
-            answer: PollAnswer = ray.get(pending)
+            result: PollAnswer | tuple[PollAnswer, MeshStatus | None] = ray.get(pending)
         except (ray.exceptions.RayActorError, ray.exceptions.ObjectLostError) as error:  # large answers stay behind
             participant.is_dead = isinstance(error, ray.exceptions.ActorDiedError)
             self._mark_lost(participant, "its mesh process died", died=True)
             return
+        answer, status = result if isinstance(result, tuple) else (result, None)
         self._answered_at = time.monotonic()
+        if answer.has_news or answer.phase != participant.phase:
+            self._news_at = self._answered_at
         if participant.phase == "lost":
             name = participant.launched.spec.name
             self._telemetry.report(ParticipantAnswers(name), name)
@@ -290,6 +307,9 @@ class RunMonitor:
             self._telemetry.event(event)
         if answer.failure and answer.phase == "failed":
             raise RunFailedError(answer.failure, answer.damaged_checkpoint)
+        if status is not None and participant.phase not in ABSENT:
+            with contextlib.suppress(ray.exceptions.RayError):
+                self._take_status(status, participant)
 
     def _mark_lost(self, participant: PolledParticipant, reason: str, *, died: bool = False) -> None:
         participant.is_stopping &= not died
@@ -317,12 +337,14 @@ class RunMonitor:
             call = present.launched.actor.status.remote()
             ready, _ = ray.wait([call], timeout=1.0)
             if ready:
-                status = ray.get(call)
-                self._no_quorum_since = None if _has_quorum(status) else self._no_quorum_since or time.monotonic()
-                self._round_step = max(status.round_losses, default=-1) + 1
-                self._telemetry.status(status)
-                self._on_status(status)
-                self._renew(present.launched.actor)
+                self._take_status(ray.get(call), present)
+
+    def _take_status(self, status: MeshStatus, participant: PolledParticipant) -> None:
+        self._no_quorum_since = None if _has_quorum(status) else self._no_quorum_since or time.monotonic()
+        self._round_step = max(status.round_losses, default=-1) + 1
+        self._telemetry.status(status)
+        self._on_status(status)
+        self._renew(participant.launched.actor)
 
 
 def _has_quorum(status: MeshStatus) -> bool:

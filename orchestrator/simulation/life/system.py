@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
@@ -92,6 +92,9 @@ class SimulatedSystem(CommandSystem):
     @property
     def is_restarted(self) -> bool:
         return Program.current().is_restarted
+
+    def on_changes(self, folders: Iterable[Path], work: Callable[[], object]) -> Callable[[], object]:
+        return work  # the times of files are real, so a seed would not replay
 
     def repeating(self, work: Callable[[], object], every_s: float, name: str) -> AbstractContextManager[None]:
         return in_background(work)

@@ -10,6 +10,7 @@ import os
 import queue
 import re
 import secrets
+import sys
 import threading
 from collections.abc import Mapping
 from pathlib import Path
@@ -62,7 +63,7 @@ class WandbSink:
             "name": run_id,
             "config": shareable(config),
         }
-        self._queue: queue.Queue[dict[str, Any]] = queue.Queue(maxsize=MAX_QUEUED_STEPS)
+        self._queue: queue.Queue[dict[str, Any] | None] = queue.Queue(maxsize=MAX_QUEUED_STEPS)
         self._closing = threading.Event()
         self._exit_code = 0
         self._dropped = 0
@@ -108,6 +109,8 @@ class WandbSink:
         """Let wandb finish, for CLOSE_S seconds at most."""
         self._exit_code = 0 if outcome in ("", "finished") else 1
         self._closing.set()
+        with contextlib.suppress(queue.Full):  # then the thread does not wait for the queue
+            self._queue.put_nowait(None)
         self._thread.join(CLOSE_S)
         if self._thread.is_alive():
             log.warning("wandb did not finish within %.0f s; its last steps may be missing", CLOSE_S)
@@ -191,12 +194,10 @@ class WandbSink:
 
     def _next(self) -> dict[str, Any] | None:
         """Return the next step to log; None once the run has ended and the queue is empty."""
-        while True:
-            try:
-                return self._queue.get(timeout=0.2)
-            except queue.Empty:
-                if self._closing.is_set():
-                    return None
+        try:
+            return self._queue.get(block=not self._closing.is_set())
+        except queue.Empty:
+            return None
 
 
 def _remove_exit_hook() -> None:
@@ -205,6 +206,14 @@ def _remove_exit_hook() -> None:
         import wandb
 
         wandb.teardown()
+
+
+def end_service() -> None:
+    """End wandb's own process. It ends with this one, but would stay for good if this one replaces its program."""
+    if "wandb" in sys.modules:
+        ending = threading.Thread(target=_remove_exit_hook, name="tessera-wandb-end", daemon=True)
+        ending.start()
+        ending.join(CLOSE_S)
 
 
 def change_values(change: Change) -> dict[str, Any]:

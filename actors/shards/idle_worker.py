@@ -1,0 +1,56 @@
+"""Lets the main thread of an idle Ray actor sleep.
+
+Ray wakes that thread every 10 ms to run Python's signal handlers, which takes 0.6 % of a core, and has no setting for
+it. So while the actor has no work, a handler keeps the thread waiting. That thread also hands Ray's calls to the
+others, so the first call after a pause is late by up to `NAP_S`. Peers, microbatches and tokens do not go through Ray.
+"""
+
+from __future__ import annotations
+
+import _thread
+import signal
+import threading
+import time
+from types import FrameType
+
+IDLE_S = 5.0
+"""An actor is idle after this time without work."""
+NAP_S = 0.25
+AWAKE_S = 0.01
+"""The time between two naps, in which Ray hands out the calls that have come."""
+_SIGNAL = signal.SIGURG
+"""Only its handler is used. The signal is never sent, so it interrupts no system call."""
+
+
+class IdleWorker:
+    """An actor makes one in its constructor, and calls `wake` whenever it gets work."""
+
+    def __init__(self) -> None:
+        self._has_work = threading.Event()
+        self._has_work.set()
+        if threading.current_thread() is threading.main_thread() and _is_ray_worker():
+            signal.signal(_SIGNAL, self._nap)
+            threading.Thread(target=self._ask_for_naps, name="naps", daemon=True).start()
+
+    def wake(self) -> None:
+        """End a nap at once, and allow none for `IDLE_S`. Any thread may call it."""
+        self._has_work.set()
+
+    def _ask_for_naps(self) -> None:
+        while True:
+            if self._has_work.is_set():
+                self._has_work.clear()
+                time.sleep(IDLE_S)
+            else:
+                _thread.interrupt_main(_SIGNAL)
+                time.sleep(NAP_S + AWAKE_S)
+
+    def _nap(self, number: int, frame: FrameType | None) -> None:
+        if frame is not None and frame.f_code.co_name == "main_loop":  # anywhere else, the thread has work
+            self._has_work.wait(NAP_S)
+
+
+def _is_ray_worker() -> bool:
+    import ray
+
+    return bool(ray.is_initialized() and ray.get_runtime_context().worker.mode == ray.WORKER_MODE)
