@@ -114,3 +114,21 @@ def test_membership_draws_only_from_the_generator_it_was_given() -> None:
     assert used == {"Random"}
     for module in inside("actors.membership"):
         assert "random.Random(" not in module.text, f"{module.name} makes a generator of its own"
+
+
+@pytest.mark.parametrize(
+    ("first", "spared"),
+    [
+        ("orchestrator.cli.main", {"orchestrator.config.run_config", "numpy", "ray"}),
+        (
+            "orchestrator.run.driver",
+            {"actors.steps.protocol", "actors.transport.tcp", "orchestrator.planning.run_plan"},
+        ),
+    ],
+)
+def test_a_command_starts_without_what_it_may_not_need(first: str, spared: set[str]) -> None:
+    imported = [first]
+    for name in imported:
+        if name in modules():
+            imported += set(modules()[name].imports(top_level=True)) - set(imported)
+    assert len(imported) > 20 and not spared & set(imported)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 from typing import Any
 
@@ -164,3 +165,18 @@ def test_a_damaged_checkpoint_is_named_in_the_failure() -> None:
     ours.failed("a file is damaged", stopped=False, damaged_checkpoint=(2, 39))
     assert ours.damaged_checkpoint == (2, 39)
     assert ours.events[-1][1].data == {"reason": "a file is damaged", "damaged_checkpoint": (2, 39)}
+
+
+def test_a_waiting_driver_is_woken_by_a_new_entry_and_not_by_an_old_one():
+    async def story():
+        log = EventLog("ann")
+        log.finished()
+        await log.next_entry(0)
+        waiting = asyncio.create_task(log.next_entry(1e6))
+        await asyncio.sleep(0)
+        assert not waiting.done()
+        log.finished()
+        await asyncio.sleep(0)
+        assert waiting.done()
+
+    asyncio.run(story())

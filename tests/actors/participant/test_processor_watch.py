@@ -57,3 +57,11 @@ def test_the_times_are_read_as_linux_writes_them(tmp_path: Path) -> None:
         (tmp_path / name).parent.mkdir(parents=True)
         (tmp_path / name).write_text(text)
     assert read_times([7, 9], tmp_path) == ProcessorTimes({7: {8: (1.5, 0.25)}}, 3.0)
+
+
+@pytest.mark.parametrize(("ran", "waited", "is_rare"), [(0.01, 0.01, True), (0.01, 1.5, False), (1.0, 0.0, False)])
+def test_an_idle_process_is_measured_rarely_but_a_starved_one_is_not(ran, waited, is_rare):
+    watch = ProcessorWatch("ann", "home", lambda event: None)
+    watch.take(0, ProcessorTimes({7: {7: (0, 0)}}))
+    watch.take(INTERVAL_S, ProcessorTimes({7: {7: (ran, waited)}}))
+    assert (watch.interval_s > INTERVAL_S) == is_rare

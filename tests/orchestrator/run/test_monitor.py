@@ -48,6 +48,20 @@ class FakeActor:
             remote=lambda: (lambda step: types.SimpleNamespace(round_losses={}, votes=self.votes), 0)
         )
 
+        self.await_news = types.SimpleNamespace(remote=self._await_news)
+
+    def _await_news(self, era, step, event, slot):
+        deadline = self._clock.now + 5
+
+        def ask(step):
+            answer = self._ask(step)
+            if answer is None or answer is DIED:
+                return answer
+            status = types.SimpleNamespace(round_losses={}, votes=self.votes)
+            return (answer, status) if answer.has_news or self._clock.now >= deadline else None
+
+        return ask, step
+
     def _ask(self, step: int) -> PollAnswer | None:
         return self._answer(self._clock.now - 1000.0, step)
 
@@ -231,3 +245,25 @@ def test_a_machine_that_has_slept_does_not_blame_its_participant(watch: Watch, m
     monkeypatch.setattr(Clock, "sleep", lambda clock, seconds: sleep(clock, night.pop() if night else seconds))
     outcome, telemetry = watch(lambda now, step: None if now < 36_005 else finishing()(now, step))
     assert (outcome, telemetry.events) == ("finished", [])
+
+
+def test_a_resting_monitor_calls_rarely_and_still_gets_news_at_once(watch):
+    statuses = []
+    times = []
+    committed_at = []
+
+    def answer(now, step):
+        times.append(now)
+        return answered("finished" if step == 6 else "training", RECORDS[step:] if now > 502 else [])
+
+    outcome, telemetry = watch(
+        answer, rests=True, on_status=statuses.append, check_commit=lambda record: committed_at.append(times[-1])
+    )
+    assert (outcome, telemetry.steps, telemetry.events) == ("finished", list(range(6)), [])
+    assert 80 < len(statuses) < 110 and max(committed_at) < 504
+
+
+@pytest.mark.parametrize("end", [None, DIED])
+def test_a_resting_monitor_notices_a_lost_participant(watch, end):
+    with pytest.raises(RunFailedError, match="No participant"):
+        watch(lambda now, step: answered("training") if now < 100 else end, rests=True)
