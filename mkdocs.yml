@@ -77,6 +77,7 @@ nav:
       - Several founding sites: howto/founding_sites.md
       - Plan it: planning.md
       - A recipe for long runs: howto/recipe.md
+      - Try your settings first: howto/trial.md
       - Published corpora: howto/corpora.md
       - A Ray cluster: howto/ray_cluster.md
       - Kubernetes: howto/kubernetes.md

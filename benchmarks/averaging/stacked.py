@@ -23,9 +23,10 @@ from sharding.codecs.gradient_layout import gradient_layout
 from sharding.model.rotary import rotary_tables
 from sharding.model.stage import whole_model
 from sharding.optimizers.builder import uses_muon
-from sharding.optimizers.exact_products import COEFFICIENTS, ITERATIONS, SMALLEST_NORM
+from sharding.optimizers.exact_products import SMALLEST_NORM
 from sharding.optimizers.matrix_updates import ADAMW_SIZE
 from sharding.optimizers.outer import outer_step
+from sharding.optimizers.stacked_muon import orthogonalized_stack
 from sharding.plan.partition import partition
 from sharding.plan.rounds import outer_rule
 
@@ -202,15 +203,3 @@ class StackedReplicas:
 
 def _with_norm(matrix: Tensor, norm: float) -> Tensor:
     return matrix * (norm / max(float(matrix.norm()), SMALLEST_NORM))
-
-
-def orthogonalized_stack(matrices: Tensor) -> Tensor:
-    """Muon's Newton-Schulz iteration on a stack of matrices."""
-    if matrices.shape[1] > matrices.shape[2]:
-        return orthogonalized_stack(matrices.mT).mT
-    a, b, c = COEFFICIENTS
-    x: Tensor = matrices / matrices.norm(dim=(1, 2), keepdim=True).clamp(min=SMALLEST_NORM)
-    for _ in range(ITERATIONS):
-        gram = x @ x.mT
-        x = torch.baddbmm(x, torch.baddbmm(gram, gram, gram, beta=b, alpha=c), x, beta=a)
-    return x

@@ -13,6 +13,7 @@ def add_commands(commands: Subcommands) -> None:
     """Declare the commands of this module."""
     _add_training_commands(commands)
     _add_data(commands)
+    _add_trial(commands)
     _add_plan(commands)
     _add_invite(commands)
     _add_doctor(commands)
@@ -103,6 +104,51 @@ def _data(options: argparse.Namespace, console: Console) -> int:
     from orchestrator.cli.config_commands import samples_command
 
     return samples_command(options, console)
+
+
+def _add_trial(commands: Subcommands) -> None:
+    trial = add_command(
+        commands,
+        "trial",
+        _trial,
+        "Train a run's settings at a small size, and say which plain model learns as much.",
+        "tessera trial --config my-runs/open_8b.yaml data.source=my-texts/ --minutes 60",
+    )
+    add_config_arguments(trial)
+    number = above_zero(int)
+    size = trial.add_mutually_exclusive_group()
+    size.add_argument(
+        "--minutes", type=above_zero(float), default=60.0, metavar="N", help="the time that it may take (default: 60)"
+    )
+    size.add_argument(
+        "--width", type=number, default=0, metavar="N", help="the small model's width, however long it takes"
+    )
+    trial.add_argument(
+        "--stages",
+        type=number,
+        default=0,
+        metavar="N",
+        help="its stages (default: as many of the run's as suit its width)",
+    )
+    trial.add_argument(
+        "--replicas",
+        type=number,
+        default=0,
+        metavar="N",
+        help="the replicas of each stage (default: layout.replicas, at least 2)",
+    )
+    trial.add_argument(
+        "--frozen", action="store_true", help="check the trial itself, with a model whose early stages never learn"
+    )
+    trial.add_argument(
+        "--out", default="", metavar="FOLDER", help="for its work and results (default: outputs/RUN-trial)"
+    )
+
+
+def _trial(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.cli.config_commands import trial_command
+
+    return trial_command(options, console)
 
 
 def _add_plan(commands: Subcommands) -> None:

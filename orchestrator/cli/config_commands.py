@@ -70,6 +70,20 @@ def samples_command(config: RunConfig, options: argparse.Namespace, console: Con
 
 
 @_with_config
+def trial_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
+    """Measure what the config's model is worth."""
+    from orchestrator.trial.command import TrialOptions, run_trial
+    from sharding.zero.heap import keep_heap
+
+    chosen = TrialOptions(options.minutes, options.width, options.stages, options.replicas, options.frozen)
+    config = prepared(config)
+    folder = absolute_path(options.out or f"{config.telemetry.output}/{config.run_id or 'run'}-trial", "--out")
+    keep_heap()
+    run_trial(config, chosen, folder, console)
+    return 0
+
+
+@_with_config
 def plan_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Show the predicted speed and the best layout."""
     from orchestrator.planning.command import show_plan

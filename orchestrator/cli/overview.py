@@ -9,7 +9,16 @@ from collections.abc import Iterator
 
 GROUPS = {
     "For a first look": ("quickstart", "open-demo"),
-    "For whoever prepares a training run": ("init", "config", "data", "tokenize", "plan", "simulate", "reference"),
+    "For whoever prepares a training run": (
+        "init",
+        "config",
+        "data",
+        "tokenize",
+        "trial",
+        "plan",
+        "simulate",
+        "reference",
+    ),
     "For the owner, who starts a run": ("host", "ticket", "relay", "stop", "train", "invite"),
     "For everybody who takes part": (
         "join",

@@ -68,12 +68,12 @@ def _final_senders(trace: RoundTrace) -> set[Seat]:
 class _Replica:
     """A copy of a stage with its inner optimizer. Frozen weights are shared."""
 
-    def __init__(self, stage: StageModule, optimizer: OptimizerConfig, weights: Tensor) -> None:
+    def __init__(self, stage: StageModule, optimizer: OptimizerConfig, weights: Tensor, reproducible: bool) -> None:
         self.stage = copy.deepcopy(stage, {id(one): one for one in stage.parameters() if not one.requires_grad})
         self._config = optimizer
         self._masters = MasterWeights(self.stage.named_parameters())
         self._parameters = list(self._masters.by_name.values())
-        self._updates = build_whole_optimizer(self._masters.by_name, optimizer)
+        self._updates = build_whole_optimizer(self._masters.by_name, optimizer, reproducible=reproducible)
         self.dropout: AdapterDropout | None = None
         self.probe: AttentionProbe | None = None
         self.load(weights)
@@ -87,7 +87,7 @@ class _Replica:
 
     @torch.no_grad()
     def weights(self) -> Tensor:
-        return parameters_to_vector(self._parameters)
+        return parameters_to_vector(self._parameters).cpu()
 
     def inner_step(self, lr: float, count: int, scale: float, stages: int) -> float:
         """Update with `scale` times the gradient, after `count` updates of the run. Return its norm."""
@@ -118,18 +118,19 @@ class _Replica:
 class _ReplicatedStage:
     """The replicas of a stage by name, and what they have in common. A new name is a replica that has joined."""
 
-    def __init__(self, stage: StageModule, optimizer: OptimizerConfig) -> None:
+    def __init__(self, stage: StageModule, optimizer: OptimizerConfig, reproducible: bool = True) -> None:
+        self._reproducible = reproducible
         self._stage = stage
         self._optimizer = optimizer
         trained = {name: one.detach() for name, one in stage.named_parameters() if one.requires_grad}
         self.shapes = {name: tuple(one.shape) for name, one in trained.items()}
-        self.start = parameters_to_vector(trained.values()).float()
+        self.start = parameters_to_vector(trained.values()).float().cpu()
         self.velocity = torch.zeros_like(self.start)
         self.replicas: dict[str, _Replica] = {}
 
     def replica(self, name: str) -> _Replica:
         if name not in self.replicas:
-            self.replicas[name] = _Replica(self._stage, self._optimizer, self.start)
+            self.replicas[name] = _Replica(self._stage, self._optimizer, self.start, self._reproducible)
         return self.replicas[name]
 
 
@@ -155,9 +156,19 @@ class ReplicatedModel:
         config: of the run; its model needs a vocabulary size.
         rounds: all rounds of the run, in order. Those of a calibration may be left out.
         steering: with the run's changes, if it had any.
+        device: where the replicas compute. As in a run, the processor averages.
+        reproducible: see `build_whole_optimizer`.
     """
 
-    def __init__(self, config: RunConfig, rounds: Iterable[RoundRoutes], steering: Steering | None = None) -> None:
+    def __init__(
+        self,
+        config: RunConfig,
+        rounds: Iterable[RoundRoutes],
+        steering: Steering | None = None,
+        *,
+        device: str = "cpu",
+        reproducible: bool = True,
+    ) -> None:
         self._steering = config.steering if steering is None else steering
         model = config.model
         stages = partition(config.model, config.layout.stages, config.layout.layers_per_stage)
@@ -165,10 +176,10 @@ class ReplicatedModel:
         self._averaging = config.averaging
         self._codec_steps = config.codec_steps
         self._rounds = iter(rounds)
-        modules = [build_stage(model, stage, config.train.seed) for stage in stages]
+        modules = [build_stage(model, stage, config.train.seed, device) for stage in stages]
         for module in modules:
             module.activation_checkpointing = config.local.activation_checkpointing
-        self._stages = [_ReplicatedStage(module, config.optimizer) for module in modules]
+        self._stages = [_ReplicatedStage(module, config.optimizer, reproducible) for module in modules]
         self._new_dropout = partial(AdapterDropout, rate=model.lora_dropout, seed=config.train.seed)
         self._new_probe = partial(AttentionProbe, config.train.attention_logit_every)
         self._attention_logit = 0.0
@@ -203,7 +214,7 @@ class ReplicatedModel:
         return x
 
     def _output(self, replica: _Replica, x: Tensor, labels: Tensor, id: PassId | None) -> Tensor:
-        context = replica.stage.context_of(labels.numpy())
+        context = replica.stage.context_of(labels.cpu().numpy(), str(labels.device))
         if id is not None:
             replica.probe = replica.probe or self._new_probe()
             context = replace(context, probe=replica.probe.for_pass(id.step))
@@ -352,7 +363,7 @@ class ReplicatedModel:
             y = output()
         message = codec.encode(y, known)
         flight.sent.append((y, message))
-        flight.inputs.append(codec.decode(message, "cpu", known).requires_grad_())
+        flight.inputs.append(codec.decode(message, str(y.device), known).requires_grad_())
 
     def _end_flowing_round(self, trace: RoundTrace, counted: Counter[Seat]) -> None:
         for number, (stage, layout) in enumerate(zip(self._stages, self._layouts_with_sums, strict=True)):
@@ -374,7 +385,7 @@ class ReplicatedModel:
         return found
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state between two rounds. It lacks Muon's momentum, and the calibration for a pretrained model."""
+        """Return the state between two rounds. It lacks a reproducible Muon's momentum, and a codec's calibration."""
         stages = [
             (stage.start, stage.velocity, {name: one.moments() for name, one in stage.replicas.items()})
             for stage in self._stages

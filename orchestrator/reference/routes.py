@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import random
+import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.round_trace import RoundTrace
+from actors.steps.consensus.round_trace import AveragedChunks, RoundTrace, Timing
+from actors.steps.schema.packed_work import PackedWork
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.rounds import undisturbed_rounds
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -48,6 +53,28 @@ def regular_routes(config: RunConfig) -> Iterator[RoundRoutes]:
     for steps in undisturbed_rounds(config):
         numbers = (range(step * microbatches, (step + 1) * microbatches) for step in steps)
         yield RoundRoutes(steps.start, [[(str(one % replicas),) * stages for one in step] for step in numbers])
+
+
+def flowing_routes(config: RunConfig) -> Iterator[RoundRoutes]:
+    """Yield rounds with drawn routes, in which half of a step's microbatches set out before the step before has ended.
+
+    No microbatch is dropped, since a plan counts those as lost time. The replicas have to divide a step's microbatches.
+    """
+    rng = random.Random(config.train.seed)
+    stages = config.layout.stages
+    size = config.train.num_microbatches
+    names = tuple(map(str, range(config.layout.replicas)))
+    averages = tuple(AveragedChunks(stage, 0, len(names), names) for stage in range(stages))
+    for steps in config.rounds.starting_at(0):
+        routes = []
+        for _ in steps:
+            shuffled = ([rng.sample(names, len(names)) for _ in range(stages)] for _ in range(size // len(names)))
+            waves = [zip(*seats, strict=True) for seats in shuffled]
+            routes.append([route for wave in waves for route in wave])
+        timings = np.full((stages, len(steps), size), Timing.BACKWARD, np.uint8)
+        timings[:-1, 1:, : size // 2] |= Timing.FORWARD_EARLY.value
+        nothing = PackedWork.of({}, [()] * stages, len(steps), size)
+        yield RoundRoutes(steps.start, routes, RoundTrace(nothing, zlib.compress(timings.tobytes()), (), averages))
 
 
 def recorded_steering(place: str, config: RunConfig) -> Steering:

@@ -225,7 +225,7 @@ class WholeModel:
     def logits(self, inputs: torch.Tensor, labels: torch.Tensor, coding: Coding, index: int | None) -> torch.Tensor:
         """Run a forward pass."""
         id = None if index is None else PassId(self._step, index)
-        context = self._whole.context_of(labels.numpy())
+        context = self._whole.context_of(labels.cpu().numpy(), str(labels.device))
         if id is not None:
             context = replace(context, probe=self._probe.for_pass(id.step))
         if context.is_distilled:  # unlike in a mesh, a codec that learns does not learn from the base model's rows
@@ -288,10 +288,12 @@ def train_steps(
     steps: CodecSteps,
     first: int = 0,
     steered: Steered | None = None,
+    device: str = "cpu",
 ) -> None:
     """Give a learner the microbatches of each step from `first` on, and call `on_step` after each and at the end.
 
     steered: the changes of a run that this one follows.
+    device: where the learner computes.
     """
     steering = steered.steering if steered else Steering(StepSettings(optimizer, train, EXACT), steps)
     samples = StepSamples(tokens, train, steps)
@@ -302,7 +304,7 @@ def train_steps(
     def sample_of(step: int, index: int, purpose: Purpose = Purpose.TRAIN) -> Sample:
         ids = samples.sample(step, index, purpose)
         ids = ids[:, : trimmed_length(ids[:, 1:]) + 1]  # `transform` has bits only for what is sent
-        inputs, labels = (torch.from_numpy(part).long() for part in (plain_ids(ids[:, :-1]), ids[:, 1:]))
+        inputs, labels = (torch.from_numpy(part).long().to(device) for part in (plain_ids(ids[:, :-1]), ids[:, 1:]))
         trains = purpose is Purpose.TRAIN
 
         def loss_of(logits: torch.Tensor) -> torch.Tensor:

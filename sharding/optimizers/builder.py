@@ -11,6 +11,7 @@ from torch import nn
 from sharding.config import OptimizerConfig
 from sharding.optimizers.matrix_updates import MatrixUpdates
 from sharding.optimizers.reproducible import SGD, AdamW, MomentumSGD, Muon, ReproducibleOptimizer, UpdateRule
+from sharding.optimizers.stacked_muon import replace_gradients_by_updates
 from sharding.parallel.local_ranks import LocalRanks
 from sharding.pretrained.names import is_adapter
 
@@ -45,9 +46,19 @@ def build_optimizer(
     return ReproducibleOptimizer([{**group, **others} for group in groups.values()], config.lr)
 
 
-def build_whole_optimizer(parameters: Mapping[str, nn.Parameter], config: OptimizerConfig) -> torch.optim.Optimizer:
-    """Build the same optimizer for plain torch: `step` does everything. It needs whole parameters and gradients."""
+def build_whole_optimizer(
+    parameters: Mapping[str, nn.Parameter], config: OptimizerConfig, *, reproducible: bool = True
+) -> torch.optim.Optimizer:
+    """Build the same optimizer for plain torch: `step` does everything. It needs whole parameters and gradients.
+
+    Unless it is `reproducible`, Muon is faster, and its last bits depend on the machine.
+    """
     optimizer = build_optimizer(parameters.items(), config)
+    if not reproducible:
+        matrices = [parameter for name, parameter in parameters.items() if uses_muon(config, name, parameter.shape)]
+        state = optimizer.state
+        optimizer.register_step_pre_hook(lambda *_: replace_gradients_by_updates(matrices, state, config.muon_momentum))
+        return optimizer
     updates = build_matrix_updates({name: one.shape for name, one in parameters.items()}, config)
 
     def replace_gradients(*_: object) -> None:

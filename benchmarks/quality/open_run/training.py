@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import random
 import time
-import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from unittest.mock import patch
 
@@ -13,16 +11,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from actors.steps.consensus.round_trace import AveragedChunks, RoundTrace, Timing
-from actors.steps.schema.packed_work import PackedWork
-from benchmarks.averaging.stacked import orthogonalized_stack
 from benchmarks.quality.open_run.arms import STAGES, Arm, Size
 from benchmarks.quality.training import speeches, validation_loss
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import CorpusTokens, OpenTokens
 from orchestrator.reference.local_steps import ReplicatedModel
-from orchestrator.reference.routes import RoundRoutes
+from orchestrator.reference.routes import flowing_routes
 from orchestrator.reference.training import Learner, ReferenceStep, WholeModel, train_steps
 from orchestrator.run.preparation.resolve import resolve_data
 from sharding.codecs.boundary import build_boundaries
@@ -33,6 +28,7 @@ from sharding.config import AveragingConfig
 from sharding.model.stage import whole_model
 from sharding.optimizers import matrix_updates
 from sharding.optimizers.builder import build_whole_optimizer
+from sharding.optimizers.stacked_muon import orthogonalized_stack
 from sharding.plan.codec_steps import Coding
 from sharding.plan.partition import partition
 
@@ -69,7 +65,7 @@ def train_arm(arm: Arm, size: Size, show: Callable[[int], None]) -> Trained:
     ends = [steps.stop for steps in config.rounds.starting_at(0)]
     wanted = np.linspace(0, config.train.steps, size.validations + 1)[1:]
     validated = {min(end for end in ends if end >= step) for step in wanted}
-    learner = ReplicatedModel(config, flowing_rounds(config)) if arm.has_rounds else _whole(arm, config)
+    learner = ReplicatedModel(config, flowing_routes(config)) if arm.has_rounds else _whole(arm, config)
     losses: list[tuple[int, float]] = []
 
     def on_step(step: ReferenceStep) -> None:
@@ -120,28 +116,6 @@ def _whole(arm: Arm, config: RunConfig) -> Learner:
         crossings.collect(collects_sums(LEARNING, step))
 
     return WholeModel(whole, config.optimizer, updates, begin_step, crossings.expect)
-
-
-def flowing_rounds(config: RunConfig) -> Iterator[RoundRoutes]:
-    """Yield rounds with drawn routes, in which half of a step's microbatches set out before the step before has ended.
-
-    About as many do in the 8B run. No microbatch is dropped, since a plan counts those as lost time.
-    """
-    rng = random.Random(config.train.seed)
-    stages = config.layout.stages
-    size = config.train.num_microbatches
-    names = tuple(map(str, range(config.layout.replicas)))
-    averages = tuple(AveragedChunks(stage, 0, len(names), names) for stage in range(stages))
-    for steps in config.rounds.starting_at(0):
-        routes = []
-        for _ in steps:
-            shuffled = ([rng.sample(names, len(names)) for _ in range(stages)] for _ in range(size // len(names)))
-            waves = [zip(*seats, strict=True) for seats in shuffled]
-            routes.append([route for wave in waves for route in wave])
-        timings = np.full((stages, len(steps), size), Timing.BACKWARD, np.uint8)
-        timings[:-1, 1:, : size // 2] |= Timing.FORWARD_EARLY.value
-        nothing = PackedWork.of({}, [()] * stages, len(steps), size)
-        yield RoundRoutes(steps.start, routes, RoundTrace(nothing, zlib.compress(timings.tobytes()), (), averages))
 
 
 @torch.no_grad()

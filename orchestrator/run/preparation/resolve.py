@@ -15,6 +15,7 @@ from orchestrator.config.checks import check_model_share
 from orchestrator.config.local_checks import check_deepspeed
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.schedule import schedule_warnings
+from orchestrator.config.subspace_cost import subspace_warning
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
 from orchestrator.data.fingerprint import difference
 from orchestrator.data.samples.source import describe
@@ -79,6 +80,8 @@ def resolve_config(
     config = resolve_data(config, console, report_event)
     if console is not None and model_boundaries(config.model, config.codec, config.layout):
         console.print(NO_PLAIN_LLAMA, markup=False, highlight=False, soft_wrap=True)
+    if console is not None and config.model.subspace and config.site.trains:
+        console.print(subspace_warning(config.model.subspace), markup=False, highlight=False, soft_wrap=True)
     if console is not None:
         for note in round_notes(config):
             console.print(note, markup=False, highlight=False, soft_wrap=True)

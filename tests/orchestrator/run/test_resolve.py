@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from rich.console import Console
 
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -65,3 +66,9 @@ def test_a_vocabulary_that_makes_a_stage_too_large_is_refused(corpus: str) -> No
         resolved(corpus, *larger)
     enough = str(caught.value).rpartition(" ")[2].rstrip(".")
     assert resolved(corpus, *larger, f"layout.max_model_share={enough}")
+
+
+@pytest.mark.parametrize("channels", [0, 48])
+def test_a_run_with_a_subspace_hears_what_that_costs(corpus, capsys, channels):
+    resolve_config(resolved(corpus, f"model.subspace={channels}", "optimizer.decay_embeddings=false"), Console())
+    assert ("learns like a much smaller one" in capsys.readouterr().out) == bool(channels)

@@ -1,0 +1,146 @@
+"""Reads what a model is worth from the losses of plain ones. Does not import torch.
+
+A model's *worth* is the size of the smallest plain model that reaches its loss on the same tokens, over its own size.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+from orchestrator.trial.arms import Role
+from orchestrator.trial.scale import Scale
+
+FORMAT = "tessera.trial/1"
+BY_DEPTH = (Role.SHALLOWER, Role.LAST_STAGE)
+BY_WIDTH = (Role.NARROWER,)
+JUDGED = (Role.BOUNDARIES, Role.ROUNDS, Role.FROZEN)
+LEAST_NOISE = 0.002
+"""Losses differ by at least this share by chance, also if two seeds happen to agree."""
+CLEAR_GAP = 4
+"""The plain model has to beat its last stage by this many times the noise."""
+
+
+@dataclass(frozen=True)
+class Trained:
+    """The result of one training."""
+
+    role: Role
+    label: str
+    parameters: int
+    """The parameters of its blocks."""
+    loss: float | None
+    """The loss on held-out text; None if the training has diverged."""
+    sample: str
+
+
+class Point(NamedTuple):
+    """A plain model."""
+
+    size: float
+    """Its parameters over those of the largest."""
+    loss: float
+
+
+class Worth(NamedTuple):
+    """A worth between 0 and 1."""
+
+    share: float
+    is_upper_bound: bool = False
+    """Whether even the smallest plain model, which has this size, is better."""
+
+    def __str__(self) -> str:
+        return f"less than {self.share:.2f}" if self.is_upper_bound else f"{self.share:.2f}"
+
+
+@dataclass(frozen=True)
+class Results:
+    """All trainings of a trial."""
+
+    scale: Scale
+    trainings: Sequence[Trained]
+
+    def of(self, role: Role) -> Trained:
+        """Return the first training with a role that every trial has."""
+        return next(trained for trained in self.trainings if trained.role is role)
+
+    @property
+    def judged(self) -> list[Trained]:
+        """The trainings that are no controls."""
+        return [trained for trained in self.trainings if trained.role in JUDGED]
+
+    def size(self, trained: Trained) -> float:
+        """Return a model's parameters over those of the plain one."""
+        return trained.parameters / self.of(Role.PLAIN).parameters
+
+    def curve(self, roles: Sequence[Role]) -> list[Point]:
+        """Return the plain model and those with these roles, the smallest first."""
+        chosen = (trained for trained in self.trainings if trained.role in (Role.PLAIN, *roles))
+        return sorted(Point(self.size(trained), trained.loss) for trained in chosen if trained.loss is not None)
+
+    def _loss(self, role: Role) -> float:
+        loss = self.of(role).loss
+        return math.inf if loss is None else loss
+
+    @property
+    def noise(self) -> float:
+        """How much a loss differs by chance."""
+        plain = self._loss(Role.PLAIN)
+        return max(LEAST_NOISE * plain, abs(self._loss(Role.RESEEDED) - plain))
+
+    @property
+    def doubt(self) -> str:
+        """Why no worth can be read; empty if one can."""
+        if any(trained.loss is None for trained in self.trainings if trained.role not in JUDGED):
+            return "A plain model has diverged, so there is nothing to judge by. Check the optimizer's settings."
+        gap = self._loss(Role.LAST_STAGE) - self._loss(Role.PLAIN)
+        curves = self.curve(BY_DEPTH), self.curve(BY_WIDTH)
+        if any(large.loss >= small.loss for curve in curves for small, large in pairwise(curve)):
+            reason = "a smaller plain model has learned as much as a larger one"
+        elif gap < CLEAR_GAP * self.noise:
+            reason = (
+                f"the plain model beats its last stage by only {gap:.3f}, and chance moves a loss by {self.noise:.3f}"
+            )
+        else:
+            return ""
+        return f"The controls are too close to judge: {reason}. Give the trial more time."
+
+    def worth(self, trained: Trained, shift: float = 0.0) -> Worth | None:
+        """Return a training's worth, as if its loss were higher by `shift`; None if it cannot be judged."""
+        if self.doubt or trained.loss is None:
+            return None
+        return min(_smallest_reaching(trained.loss + shift, self.curve(roles)) for roles in (BY_DEPTH, BY_WIDTH))
+
+    @property
+    def sentence(self) -> str:
+        """The answer, for all of the run's settings together."""
+        whole = [trained for trained in self.judged if trained.role is not Role.FROZEN][-1]
+        worth = self.worth(whole)
+        if worth is None:
+            return self.doubt or "The training with these settings has diverged, and the plain models have not."
+        return f"These settings learn like a plain model of {worth} times the size."
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the content of trial.json."""
+        worths = {str(trained.role): self.worth(trained) for trained in self.judged}
+        return {
+            "schema": FORMAT,
+            "sentence": self.sentence,
+            "worth": {role: None if worth is None else worth._asdict() for role, worth in worths.items()},
+            "scale": asdict(self.scale),
+            "trainings": [asdict(trained) for trained in self.trainings],
+        }
+
+
+def _smallest_reaching(loss: float, curve: Sequence[Point]) -> Worth:
+    """Between two plain models, the loss is taken to be linear in the logarithm of the size."""
+    if loss > curve[0].loss:
+        return Worth(curve[0].size, is_upper_bound=True)
+    for small, large in pairwise(curve):
+        if loss >= large.loss:
+            way = (small.loss - loss) / (small.loss - large.loss)
+            return Worth(small.size * math.pow(large.size / small.size, way))
+    return Worth(1.0)

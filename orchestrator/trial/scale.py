@@ -1,0 +1,83 @@
+"""The small model that stands in for a run's, and how long it trains. Does not import torch."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+
+from orchestrator.config.run_config import RunConfig
+from sharding.config import ModelConfig
+from sharding.plan.presets import block_parameters
+
+WIDTHS = (32, 48, 64, 96, 128, 192, 256, 384, 512, 768)
+TOKENS_PER_PARAMETER = 15
+"""With fewer, small models are as good as large ones, and a hollow model looks sound."""
+BLOCKS_PER_STAGE = 2
+CHANNELS_PER_STAGE = 16
+"""A narrow model gains nothing from many blocks, so it gets one stage for this many channels at most."""
+IDS_PER_CHANNEL = 8
+FEWEST_IDS = 512
+STEPS = 1024
+"""The batch is chosen for about this many steps, which are enough for many rounds."""
+MOST_STEP_TOKENS = 1 << 18
+
+
+@dataclass(frozen=True)
+class Scale:
+    """What all trainings of a trial have in common."""
+
+    width: int
+    layers: int
+    stages: int
+    replicas: int
+    vocab_size: int
+    seq_len: int
+    rows: int
+    """The sequences of a step, at all replicas together."""
+    steps: int
+
+    @property
+    def tokens(self) -> int:
+        """The tokens that each model trains on."""
+        return self.steps * self.rows * self.seq_len
+
+
+def scale_of(config: RunConfig, width: int, stages: int = 0, replicas: int = 0) -> Scale:
+    """Return the trial of a config at a width. With 0, the stages and the replicas follow from the config."""
+    stages = stages or max(2, min(config.layout.stages, width // CHANNELS_PER_STAGE))
+    replicas = replicas or max(2, config.layout.replicas)
+    useful_layers = min(config.model.num_layers, BLOCKS_PER_STAGE * width // CHANNELS_PER_STAGE)
+    layers = stages * max(BLOCKS_PER_STAGE, useful_layers // stages)
+    seq_len = min(config.train.seq_len, max(64, 2 * width // 64 * 64))
+    tokens = TOKENS_PER_PARAMETER * size_of(small_model(config.model, width, layers))
+    in_flight = 2 * replicas  # in a flowing round, a replica has one microbatch before its inner step, and one after
+    rows = in_flight * math.ceil(min(tokens / STEPS, MOST_STEP_TOKENS) / seq_len / in_flight)
+    vocab_size = max(FEWEST_IDS, IDS_PER_CHANNEL * width)
+    return Scale(width, layers, stages, replicas, vocab_size, seq_len, rows, math.ceil(tokens / rows / seq_len))
+
+
+def small_model(model: ModelConfig, width: int, layers: int) -> ModelConfig:
+    """Return a plain model with the proportions of another. The width is a multiple of 8."""
+    usual_head = 16 if width < 128 else 32
+    heads = next(count for count in range(max(2, width // usual_head), 0, -1) if width % (2 * count) == 0)
+    fewest_kv_heads = math.ceil(heads * model.num_kv_heads / model.num_heads)
+    return replace(
+        model,
+        hidden_size=width,
+        num_layers=layers,
+        num_heads=heads,
+        num_kv_heads=next(count for count in range(fewest_kv_heads, heads + 1) if heads % count == 0),
+        head_dim=0,
+        intermediate_size=multiple_of_8(width * model.intermediate_size / model.hidden_size),
+        subspace=0,
+    )
+
+
+def size_of(model: ModelConfig) -> int:
+    """Return the parameters of the blocks. In a small model, embedding and head would hide what they are worth."""
+    return model.num_layers * block_parameters(model)
+
+
+def multiple_of_8(channels: float) -> int:
+    """Return the nearest one above 0."""
+    return 8 * max(1, round(channels / 8))
