@@ -13,6 +13,7 @@ from pathlib import Path
 
 from rich.console import Console
 
+from actors.interface.status import RunPhase
 from actors.limits.allowance import LEAVE
 from orchestrator.config.run_config import RunConfig
 from orchestrator.hosting.life.events import RunEnded
@@ -61,6 +62,7 @@ class ThisMachine(ProcessSystem, CommandSystem):
     def __init__(self, command_line: str) -> None:
         super().__init__(command_line)
         self._page: MemberPage | None = None
+        self._running: runs.Watcher | None = None
         self._next: Sequence[str] = ()
         """The arguments of the command that the page has asked for in place of this one."""
         self._before: list[str] = json.loads(os.environ.pop(COMMAND_BEFORE, "[]"))
@@ -102,9 +104,18 @@ class ThisMachine(ProcessSystem, CommandSystem):
         """Return a run under Ray, which the page shows from now on."""
         self._before = []
         run = self._new_run(kind, config, console)
+        self._running = run.watcher
         if self._page is not None:
             self._page.run_now = lambda: RunNow.of(run.watcher.telemetry)
         return run
+
+    def is_voting(self, name: str) -> bool:
+        """Answer from the run's newest status."""
+        telemetry = self._running.telemetry if self._running else None
+        status = telemetry.newest_status if telemetry else None
+        if status is None or status.phase not in (RunPhase.TRAINING, RunPhase.SERVING):
+            return False
+        return any(vote.name == name and not vote.lost for vote in status.votes)
 
     def ended(self, folder: Path, end: RunEnded, console: Console, *, restarts: bool) -> int:
         """Return the exit code, or replace this process."""

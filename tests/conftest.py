@@ -6,15 +6,14 @@ import gc
 import os
 import re
 from collections.abc import Generator, Iterator
-from pathlib import Path
 
 import pytest
 from hypothesis import settings
 
 from orchestrator.run.local.local_cluster import use_loopback, use_token
-from tests.durations import Recorder, file_of, recorded
-from tests.effort import FIRST_CLUB, SERIES, VARIABLE, by_effort, is_selected, series_of
-from tests.spare_files import SPARE_FILES, Claims, place_of
+from tests.budget.recorder import Recorder
+from tests.budget.selection import Selection
+from tests.effort import by_effort
 
 pytest_plugins = ["tests.checkpoint.support.store_urls", "tests.checkpoint.support.seaweed"]
 TOOLS = re.compile("netlab:|chromium|firefox|promtool|seaweed|strace|miniupnpd", re.IGNORECASE)
@@ -30,60 +29,24 @@ use_token()  # Ray reads its token when it is imported, and some test modules im
 use_loopback()
 
 
-def _may_have_rest(path: Path) -> bool:
-    return re.search(rb"mark\.(slow|system)|pytestmark", path.read_bytes()) is not None
-
-
-def _may_have_first(path: Path) -> bool:
-    is_all_rest = re.search(rb"^pytestmark = [^#\n]*mark\.(slow|system)\b", path.read_bytes(), re.MULTILINE)
-    return not is_all_rest or path.match(file_of(FIRST_CLUB))
-
-
-def pytest_ignore_collect(collection_path: Path) -> bool | None:
-    """A tier does not import the files that have no test for it, which takes each process half a minute."""
-    may_have_tests = {"first": _may_have_first, "rest": _may_have_rest}.get(os.environ.get(VARIABLE, ""))
-    if may_have_tests is None or not collection_path.match("test_*.py"):
-        return None
-    return not may_have_tests(collection_path) or None
-
-
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--series", choices=SERIES, help="run only the tests of one series of scripts/test --rest")
-    parser.addoption("--claims", type=Path, help="a new folder, through which two series share the spare files")
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out the tests of other tiers and series. With several workers, the longest files come first."""
-    effort = os.environ.get(VARIABLE, "usual")
-    markers = {item: {mark.name for mark in item.iter_markers()} for item in items}
-    for path in {item.path for item in items if is_selected("rest", item.nodeid, markers[item])}:
-        if not _may_have_rest(path):
-            raise pytest.UsageError(f"No tier would run some tests of {path}. Write their markers in that file.")
-    for item in items:
-        if "system" in markers[item] and not item.path.is_relative_to(Path(__file__).parent / "system"):
-            raise pytest.UsageError(f"No series would run {item.nodeid}. System tests belong in tests/system/.")
-
-    takes_spare_files = config.getoption("claims") is not None
-
-    def runs(item: pytest.Item) -> bool:
-        in_series = config.getoption("series") in (None, series_of(markers[item], item.fixturenames))
-        is_spare = takes_spare_files and file_of(item.nodeid) in SPARE_FILES
-        return (in_series or is_spare) and is_selected(effort, item.nodeid, markers[item])
-
-    config.hook.pytest_deselected(items=[one for one in items if not runs(one)])
-    items[:] = filter(runs, items)
-    if takes_spare_files:
-        items.sort(key=lambda item: place_of(item.nodeid))
-    if hasattr(config, "workerinput"):  # alone, the order of the folders keeps the shared cluster from starting twice
-        seconds = recorded(effort)
-        items.sort(key=lambda item: -seconds.get(file_of(item.nodeid), 0))
+    parser.addoption("--part", help="run only first, rest, always, ci or the slice of this number; see scripts/test")
+    parser.addoption("--record", type=float, metavar="SPEED", help="store what the tests cost; see tests/README.md")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if config.getoption("claims") is not None:
-        config.pluginmanager.register(Claims(config.getoption("claims")))
-    if os.environ.get("TESSERA_RECORD") and not hasattr(config, "workerinput"):
-        config.pluginmanager.register(Recorder(os.environ.get(VARIABLE, "usual")))
+    if config.getoption("part") is not None:
+        config.pluginmanager.register(Selection(config.getoption("part"), config.rootpath))
+    if config.getoption("record"):
+        config.pluginmanager.register(Recorder(config.getoption("record")))
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Leave further seeds and sizes to `--long`. The shared cluster starts last, so that it does not idle."""
+    if by_effort(quick=True, usual=True, long=False):
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("large")])
+        items[:] = [item for item in items if not item.get_closest_marker("large")]
+    items.sort(key=lambda item: bool(item.get_closest_marker("system")) and "cluster" in item.fixturenames)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -11,13 +11,24 @@ concurrency:
   group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 jobs:
-  test:
+  parts:
     runs-on: ubuntu-latest
-    timeout-minutes: 120
+    outputs:
+      all: ${{ steps.list.outputs.all }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: |
+          jq -r '["--first", "--always"] + ([.slices[]] | unique | map("--slice \(.)")) | "all=\(tojson)"' \
+            tests/budget/costs.json >> "$GITHUB_OUTPUT"
+  test:
+    needs: parts
+    runs-on: ubuntu-latest
+    timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 60 }}
     strategy:
       fail-fast: false
       matrix:
-        tier: ${{ fromJSON(github.event_name == 'schedule' && '["--long"]' || '["--first", "--rest"]') }}
+        part: ${{ fromJSON(github.event_name == 'schedule' && '["--long"]' || needs.parts.outputs.all) }}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -29,7 +40,7 @@ jobs:
             scripts/constraints.txt
       - uses: mamba-org/setup-micromamba@v2
       # The clubs of the tests have network namespaces, which need root.
-      - run: sudo --preserve-env env "PATH=$PATH" TESSERA_HAS_TOOLS=1 .ci/run ${{ matrix.tier }}
+      - run: sudo --preserve-env env "PATH=$PATH" TESSERA_HAS_TOOLS=1 .ci/run ${{ matrix.part }}
   macos:
     runs-on: macos-15
     timeout-minutes: 60

@@ -76,7 +76,7 @@ def test_a_callback_sees_each_step_and_stops_a_run_in_a_thread_of_an_event_loop(
 @pytest.mark.usefixtures("untouched")
 @pytest.mark.parametrize(
     "error",
-    [ZeroDivisionError("mine"), KeyboardInterrupt(), pytest.param(SystemExit(3), marks=pytest.mark.large)],
+    [ZeroDivisionError("mine"), KeyboardInterrupt(), SystemExit(3)],
     ids=repr,
 )
 def test_what_a_callback_raises_reaches_the_caller_after_the_report_is_written(error: BaseException) -> None:

@@ -34,7 +34,7 @@ def test_a_machine_without_a_gpu_gets_one_sentence(monkeypatch: pytest.MonkeyPat
         main(["gpu"])
 
 
-@pytest.mark.large
+@pytest.mark.slow
 def test_the_proof_for_a_card_runs_on_a_pretended_one(capfd):
     assert main(["gpu", "--device", "pretended"]) == 0
     assert "has the CPU's bits in all updates; two ranks were started" in capfd.readouterr().err

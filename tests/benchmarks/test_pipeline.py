@@ -22,7 +22,7 @@ def test_a_contender_that_fails_ends_the_benchmark_with_its_output(tmp_path):
         contender.steps()
 
 
-@pytest.mark.large
+@pytest.mark.slow
 @pytest.mark.connected
 @pytest.mark.timeout(900)
 def test_all_contenders_have_the_losses_of_the_mesh(tmp_path):

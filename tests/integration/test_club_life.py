@@ -24,7 +24,6 @@ from orchestrator.simulation.life.world import LifeWorld
 from orchestrator.simulation.months.disks import caller
 from orchestrator.simulation.months.planted import planted
 from orchestrator.simulation.months.world import ModelLost, Stalled
-from tests.effort import by_effort
 
 pytestmark = pytest.mark.slow
 FOUND = Chapter(Plan.FOUND)
@@ -78,7 +77,7 @@ def test_the_audit_needs_the_keys_and_the_files_of_the_members_themselves():
             check_versions(player)
 
 
-@pytest.mark.parametrize("seed", [4, *by_effort(quick=(), usual=(), long=(20, 930_008, 940_034, 950_288, 9_930_536))])
+@pytest.mark.parametrize("seed", [4, 20, 930_008, 940_034, 950_288, 9_930_536])
 def test_a_drawn_life_holds(seed):
     """In seed 4, a founder of a serving run once took a decision from two members that were still in the run before.
 
@@ -106,7 +105,6 @@ def test_a_host_whose_backup_is_of_an_earlier_run_accuses_nobody():
         assert Mishap.HOST_RESTORED in player.met
 
 
-@pytest.mark.large
 def test_a_club_goes_through_a_reboot_a_night_and_a_restore_and_trains_on_while_its_host_is_off():
     chapters = (
         Chapter(Plan.FOUND, Fault(Mishap.BLACKOUT, 2, 1.0, seconds=5)),
@@ -136,7 +134,6 @@ def test_a_club_trains_on_after_a_year_and_goes_back_to_its_first_version():
         assert player.world.rested_s > 365 * 86_400
 
 
-@pytest.mark.large
 def test_a_club_outlives_all_its_founders():
     """The audit opens each version with the keys of the last members, and compares their records with all work."""
     replaces = (Plan.ADMIT, Plan.NEW_TRUSTEE, Plan.DEPART)

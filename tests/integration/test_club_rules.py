@@ -6,6 +6,7 @@ import json
 import shutil
 from dataclasses import replace
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 
@@ -20,6 +21,9 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.club_folder import REBUILT, club_named
 from orchestrator.hosting.folder.host_record import Training
 from orchestrator.hosting.folder.version_results import checkpoint_of
+from orchestrator.hosting.log import ordering
+from orchestrator.hosting.log.changes import Admit
+from orchestrator.hosting.log.ordering import next_entry
 from orchestrator.hosting.people.governance import RESTORED, Governance
 from orchestrator.hosting.people.leaving import leave_for_good
 from orchestrator.ledger.genesis import Genesis, founding_text
@@ -329,15 +333,28 @@ def test_layers_that_a_run_has_given_out_while_the_host_was_off_count_when_the_t
         assert player.world.held["Cy"] == {stage} == {cy.runtime.spec.stage.index}
 
 
-@pytest.mark.large
+def without_admissions(state, requests, *others):
+    return next_entry(state, [one for one in requests if not isinstance(one.intention.changes[0], Admit)], *others)
+
+
 def test_an_approval_from_before_the_host_admitted_alone_gives_no_second_stage():
-    with LifeWorld(12_001_007) as world:
-        player = CarelessPlayer(world, careless_life(12_001_007))
-        play(player)
-        assert player.met >= {"trustee rule", "newcomer"} and len(world.held["Di"]) == 1
+    with club() as player:
+        olga, ada, bo = player.members
+        crowded = sorted(one.runtime.spec.stage.index for one in player.members)[1]
+        cy = player.invite(f"mesh.stage={crowded}")
+        player.until(lambda: cy.peer and sees(bo, machine_code(cy.peer)), "Cy has applied")
+        with patch.object(ordering, "next_entry", without_admissions):  # the approval reaches the log late
+            approve(player, machine_code(cy.peer), bo)
+            change_rule(player, "host", ada, bo)
+            player.until(lambda: "Cy" in player.world.held, "the run has given Cy a stage")
+            assert player.world.held["Cy"] == {1 - crowded}
+        change_rule(player, "trustees", ada, bo)
+        player.until(lambda: olga.state.charter.seat(cy.peer), "Cy has a seat")
+        player.until(lambda: runs_under("trustees", olga, ada, bo, cy), "the next run begins")
+        train(player, 2, olga)
+        assert player.world.held["Cy"] == {1 - crowded} == {cy.runtime.spec.stage.index}
 
 
-@pytest.mark.large
 def test_a_founder_who_is_removed_before_the_first_decision_does_not_stall_the_club():
     with LifeWorld(1_261_043) as world:
         player = CarelessPlayer(world, careless_life(1_261_043))
@@ -422,7 +439,6 @@ def test_the_mail_of_a_start_goes_with_its_run():
         assert counts[2] <= counts[0]
 
 
-@pytest.mark.large
 def test_weekly_versions_add_only_their_own_lines_to_the_state():
     figures = years.figures(members=3, early=2, late=4)
     assert figures["entries"] > 3 * 4 and figures["start_bytes_ratio"] <= 1.5
@@ -506,7 +522,7 @@ def test_two_friends_serve_on_after_one_has_restored_a_backup_from_before_their_
 
 @pytest.mark.parametrize(
     ("restored", "absent", "is_removed"),
-    [("Ada", "Bo", True), pytest.param("Ada", "Olga", False, marks=pytest.mark.large), ("Olga", "Bo", False)],
+    [("Ada", "Bo", True), ("Ada", "Olga", False), ("Olga", "Bo", False)],
 )
 def test_a_founder_with_a_backup_from_before_her_run_rejoins_it_without_another_founder(restored, absent, is_removed):
     with club(founders=4) as player:
@@ -527,7 +543,6 @@ def has_weights(machine):
     return protocol and protocol.started and protocol.is_admitted and protocol.commit == protocol.context.step
 
 
-@pytest.mark.large
 def test_two_restored_members_vote_again_without_the_third_whom_the_club_has_removed():
     with LifeWorld(9_920_219) as world:
         player = CarelessPlayer(world, careless_life(9_920_219))

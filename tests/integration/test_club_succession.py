@@ -69,7 +69,6 @@ def test_a_succession_and_a_version_of_the_former_host_get_one_order():
         player.until(lambda: cy.notice.host == "Cy" and player._serves(), "all four serve version 2 under Cy")
 
 
-@pytest.mark.large
 def test_a_founder_who_has_taken_her_club_back_and_restores_an_older_backup_is_not_refused_for_the_clubs_settings():
     with LifeWorld(9_600_233) as world:
         player = CarelessPlayer(world, careless_life(9_600_233))
@@ -198,7 +197,6 @@ def test_a_successor_without_a_config_trains_on_the_accepted_files_and_a_refused
         assert [one.name for one in second.sources] == ["garden.txt"] and second.steps == first.steps
 
 
-@pytest.mark.large
 def test_a_successor_calls_the_restored_founder_who_takes_herself_for_the_host():
     with LifeWorld(9_800_315) as world:
         player = CarelessPlayer(world, careless_life(9_800_315))
@@ -206,7 +204,6 @@ def test_a_successor_calls_the_restored_founder_who_takes_herself_for_the_host()
         assert player.met >= {"take-over", "restore"}
 
 
-@pytest.mark.large
 def test_a_former_host_in_her_old_run_hides_no_successor_and_is_refused_by_no_rival():
     with LifeWorld(14_000_291) as world:
         player = CarelessPlayer(world, careless_life(14_000_291))

@@ -42,7 +42,7 @@ def test_replicas_that_drift_apart_at_a_loss_near_zero_are_not_convicted(monkeyp
     assert differing and all(is_local(*one) for one in differing)
 
 
-@pytest.mark.parametrize("replicas", [pytest.param(2, marks=pytest.mark.large), 3])
+@pytest.mark.parametrize("replicas", [2, 3])
 def test_a_replica_that_is_forty_times_as_fast_as_the_others_keeps_its_round(replicas: int, monkeypatch) -> None:
     monkeypatch.setattr(checked_run, "STAGES", 1)
     monkeypatch.setattr(checked_run, "REPLICAS", replicas)

@@ -46,10 +46,12 @@ def links(process):
     return data, data | {peer for peer, connections in transport.gossip._links.items() if connections}
 
 
-@pytest.mark.large
+@pytest.mark.slow
 @pytest.mark.connected
 @pytest.mark.usefixtures("quick", "patient")
-@pytest.mark.parametrize(("stages", "replicas"), [(4, 16), (2, 40)], ids=["64", "80 on grids"])
+@pytest.mark.parametrize(
+    ("stages", "replicas"), [(4, 16), pytest.param(2, 40, marks=pytest.mark.large)], ids=["64", "80 on grids"]
+)
 def test_they_commit_twenty_steps_through_the_death_of_their_leader(stages, replicas, tmp_path):
     base = base_spec(stages, replicas, steps=STEPS, num_microbatches=2 * replicas, local_snapshot_interval=0)
     base = replace(base, profile="wan", address=ListenAddress("127.0.0.1"), tokens=lambda: CountingTokens(base))

@@ -19,7 +19,7 @@ from orchestrator.verification.contributions import contributions
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("returns", [0, pytest.param(33, marks=pytest.mark.large)])
+@pytest.mark.parametrize("returns", [0, 33])
 def test_the_hosts_folder_proves_all_steps_after_its_absence_and_a_power_cut_of_all(tmp_path, monkeypatch, returns):
     """With 33 returns of a guest, the host misses more decisions and changes of view than participants remember."""
     # As in a large club, whose members hand their votes back.

@@ -45,10 +45,10 @@ def finish(world: MonthsWorld) -> None:
 
 
 FRESH_SEEDS = range(480_180, by_effort(quick=480_181, usual=480_181, long=480_198))
-FURTHER_SEEDS = by_effort(quick=(), usual=(), long=(38, 771_043, 480_051, 910_005, 950_107, 960_123, 970_041))
+REGRESSION_SEEDS = (13, 38, 480_051, 771_017, 771_043, 910_005, 950_107, 960_123, 970_041, 970_170)
 
 
-@pytest.mark.parametrize("seed", [13, 771_017, 970_170, *FURTHER_SEEDS, *FRESH_SEEDS])
+@pytest.mark.parametrize("seed", [*REGRESSION_SEEDS, *FRESH_SEEDS])
 def test_a_drawn_world_holds(seed):
     """In seeds 13 and 38, members once differed about whose store still fails, and nobody completed a checkpoint.
 
@@ -64,84 +64,68 @@ def test_a_drawn_world_holds(seed):
     assert world.step >= story_of(seed).steps or 0 < world.step == world.newest.best.last_commit
 
 
-@pytest.mark.large
 def test_a_stop_writes_its_checkpoint_again_if_a_disk_is_lost_before_its_part_is_copied():
     """The manifest once waited for that copy until the stop gave up, ten minutes later and without a checkpoint."""
     world = play(story_of(884_160))
     assert {Trouble.STOP, Trouble.WIPED_DISK} <= world.met
 
 
-@pytest.mark.large
 def test_the_records_have_a_step_that_was_decided_while_all_disks_were_full():
     assert Trouble.FULL_DISK in play(story_of(18_000_159)).met
 
 
-@pytest.mark.large
 def test_failed_checkpoints_do_not_pile_up_while_the_keepers_of_the_last_one_are_off():
     assert {Feature.KEEPERS, Trouble.SHUTDOWN, Trouble.STORE_OUTAGE} <= play(story_of(19_000_168)).met
 
 
-@pytest.mark.large
 def test_a_leader_that_takes_over_the_average_of_one_local_step_does_not_validate_the_moved_weights():
     assert {Feature.LOCAL_STEPS, Trouble.SHUTDOWN, Trouble.FULL_DISK} <= play(story_of(20_000_041)).met
 
 
-@pytest.mark.large
 def test_a_witness_that_learns_of_a_commit_after_its_restart_disputes_no_pass_of_that_round():
     assert {Trouble.SLEEP, Trouble.SHUTDOWN} <= play(story_of(9_200_038)).met
 
 
-@pytest.mark.large
 def test_a_replica_that_has_followed_a_woken_leader_is_not_disputed_under_the_plan_of_the_next_one():
     assert {Feature.LOCAL_STEPS, Trouble.SLEEP} <= play(story_of(9_920_032)).met
 
 
-@pytest.mark.large
 def test_the_leader_plans_again_when_one_report_has_another_replica_excluded_or_taken_back():
     assert {Trouble.LOST_SHARD, Trouble.PARTITION} <= play(story_of(9_920_061)).met
 
 
-@pytest.mark.large
 def test_a_leader_whose_disk_was_full_returns_to_the_newest_checkpoint_although_it_lacks_its_manifest():
     assert {Feature.KEEPERS, Trouble.FULL_DISK, Trouble.WIPED_DISK} <= play(story_of(9_920_131)).met
 
 
-@pytest.mark.large
 def test_a_run_begins_again_after_a_power_cut_before_its_first_snapshot_and_checkpoint():
     assert {Trouble.STORE_OUTAGE, Trouble.POWER_CUT} <= play(story_of(9_920_109)).met
 
 
-@pytest.mark.large
 def test_a_stop_ends_once_more_leaders_than_may_lie_have_said_that_a_stage_is_lost():
     assert {Feature.LIARS, Trouble.STOP, Trouble.LOST_SHARD} <= play(story_of(9_920_248)).met
 
 
-@pytest.mark.large
 def test_the_last_validation_outlasts_a_partition_that_is_too_short_to_break_a_link():
     assert {Trouble.STOP, Trouble.PARTITION} <= play(story_of(12_001_000)).met
 
 
-@pytest.mark.large
 def test_a_keeper_whose_disk_is_full_keeps_the_checkpoint_that_the_newest_manifest_calls_the_best():
     assert {Feature.PATIENCE, Trouble.FULL_DISK, Trouble.WIPED_DISK} <= play(story_of(13_000_207)).met
 
 
-@pytest.mark.large
 def test_failed_attempts_are_deleted_although_the_run_has_named_no_checkpoint_yet():
     assert Trouble.STORE_OUTAGE in play(story_of(9_200_200)).met
 
 
-@pytest.mark.large
 def test_a_replica_without_momentum_disputes_no_local_steps_of_the_only_other_one():
     assert {Feature.LOCAL_STEPS, Trouble.WIPED_DISK} <= play(story_of(9_200_242)).met
 
 
-@pytest.mark.large
 def test_a_member_that_doubts_announcements_finds_a_manifest_whose_copy_comes_late():
     assert {Feature.LIARS, Trouble.PARTITION, Trouble.STOP} <= play(story_of(9_300_045)).met
 
 
-@pytest.mark.large
 def test_the_named_one_of_two_rival_manifests_opens_if_the_run_ends_before_its_upgrade(monkeypatch):
     monkeypatch.setattr("orchestrator.simulation.months.world.NEWEST_LEVEL", 12)  # only level 11 has rivals
     world = play(story_of(9_300_492))

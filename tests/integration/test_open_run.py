@@ -49,7 +49,6 @@ def test_a_drawn_open_run_keeps_its_promises(seed):
     assert seeds.one(seed).keys() & sybil.LEAVING
 
 
-@pytest.mark.large
 def test_founders_who_all_restart_before_the_first_checkpoint_return_to_their_snapshots():
     assert "restart-all" in seeds.one(7_200_114, kind=(False, 0))
 

@@ -27,7 +27,7 @@ __all__ = ["one_rank"]
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize(("interval", "bits"), [(1, 8), pytest.param(4, 4, marks=pytest.mark.large)])
+@pytest.mark.parametrize(("interval", "bits"), [(1, 8), (4, 4)])
 def test_all_invariants_hold_with_rounded_averages_and_random_faults(interval, bits):
     """The drawn worlds of test_months.py have local steps with 4 bits, too."""
     count = by_effort(quick=1, usual=1, long=100)

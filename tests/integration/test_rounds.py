@@ -233,7 +233,6 @@ def final_loss(seed: int, *, kills: bool) -> tuple[float, int]:
         return world.invariants.steps[spec.train.steps].validation_loss, killed
 
 
-@pytest.mark.large
 @pytest.mark.usefixtures("one_rank")
 def test_one_of_nine_killed_in_every_fifth_round_costs_less_than_a_hundredth_of_the_loss() -> None:
     (undisturbed, _), (disturbed, killed) = final_loss(0, kills=False), final_loss(0, kills=True)

@@ -158,7 +158,7 @@ def committed(output: Path, run_id: str) -> int:
     return journal.read_text().count("\n") if journal.exists() else 0
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="package", autouse=True)
 def forks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Workers of the clusters that start from now on are forked. They have imported DeepSpeed for the CPU."""
     use_token()
@@ -177,7 +177,7 @@ def forks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 def forking(forks: None) -> dict[str, str]:
     """The variables with which all commands and workers of a club's member are forked.
 
-    Two thirds of a journey's processor time are imports otherwise. test_upgrade.py also starts a member without it.
+    Two thirds of a journey's processor time are imports otherwise. upgrade.py also starts a member without it.
     """
     kept = {name: os.environ[name] for name in (ADDRESS, "RAY_AUTH_MODE", "RAY_AUTH_TOKEN")}
     return kept | {COMMANDS: "1", "PYTHONPATH": f"{STARTUP}{os.pathsep}{ROOT}"}

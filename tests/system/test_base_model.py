@@ -14,7 +14,6 @@ from tests.orchestrator.data.chat.models import smollm
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.large
 def test_the_answers_of_the_export_end_by_themselves(tmp_path):
     settings = (
         f"model.pretrained={real_model()}",

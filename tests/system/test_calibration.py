@@ -16,7 +16,6 @@ from tests.system.test_pretrained import LORA, SIZES, write_rows
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.large
 def test_a_mesh_calibrates_as_the_reference_and_again_for_other_boundaries(cluster, tmp_path):
     settings = [
         f"model.pretrained={save_model(tmp_path / 'model', 'smollm2', **SIZES)}",

@@ -21,12 +21,16 @@ from checkpoint.states.state_file import open_state
 from checkpoint.storage.store import Store
 from tests.orchestrator.data.chat.models import model_folder
 from tests.sharding.pretrained.models import save_model
+from tests.system.fork_server import fork_server
+from tests.system.upgrade import check_that_the_old_release_is_refused, next_release, upgrade_without_losing_a_step
 
 WHY_NOT = unavailable(nat=True)
 pytestmark = [pytest.mark.system, pytest.mark.skipif(WHY_NOT is not None, reason=f"netlab: {WHY_NOT}")]
 LAYERS = 6
+STEPS = 120
+"""The upgrade takes about half of them, since the club trains while its people type."""
 OWN = ["model.pretrained=./model"]
-TRAINING = [*OWN, "codec.name=dense", "train.seq_len=128", "train.steps=40"]
+TRAINING = [*OWN, "codec.name=dense", "train.seq_len=128", f"train.steps={STEPS}"]
 
 
 def readable_layers(friend):
@@ -53,24 +57,30 @@ def check_daily_use(guest, report):
         assert bool(reply["usage"]["prompt_tokens_details"]["cached_tokens"]) == is_cached
 
 
-def test_friends_train_through_a_power_cut_and_then_serve_and_export_by_consent(tmp_path, forking):
+def test_friends_train_through_an_upgrade_and_a_power_cut_and_then_serve_and_export_by_consent(tmp_path, forking):
     source = tmp_path / "model"
     save_model(source, "llama 2", num_hidden_layers=LAYERS, vocab_size=512, tie_word_embeddings=True)
     model_folder(source)
-    with club(tmp_path, ["Olga", "Ada", "Bo"], up_mbps=20, variables=forking) as friends:
+    newer = next_release(tmp_path / "next")
+    with (
+        fork_server(newer) as newer_server,
+        club(tmp_path, ["Olga", "Ada", "Bo"], up_mbps=20, variables=forking) as friends,
+    ):
         olga, ada, bo = friends.friends
         for one in friends.friends:
             shutil.copytree(source, one.folder / "model")
         friends.begin(*TRAINING)
         friends.invite(ada, *OWN)
         friends.invite(bo, *OWN)
-        friends.train_until(13)
+        friends.train_until(3)
+        upgrade_without_losing_a_step(friends, newer, newer_server)
         for one in friends.friends:
             one.cut_power()
-        assert len(friends.steps()) < 40
+        assert len(friends.steps()) < STEPS
         held = [readable_layers(one) for one in friends.friends]
         assert all(held) and sum(map(len, held)) == len(set().union(*held)) == LAYERS
-        assert "train.steps=40" in olga.run(*olga.command, "train.steps=41", code=2)
+        assert f"train.steps={STEPS}" in olga.run(*olga.command, "train.steps=41", code=2)
+        check_that_the_old_release_is_refused(olga)
 
         for one in (bo, olga, ada):
             one.switch_on()
@@ -92,7 +102,7 @@ def test_friends_train_through_a_power_cut_and_then_serve_and_export_by_consent(
                 assert not readable_layers(one)
                 store = Store.open(str(one.site_folder / "kept.checkpoints"))
                 manifest, _ = newest_good(store)
-                assert (manifest.id.commit, manifest.seal.threshold, len(manifest.seal.trustees)) == (40, 2, 3)
+                assert (manifest.id.commit, manifest.seal.threshold, len(manifest.seal.trustees)) == (STEPS, 2, 3)
                 assert len(list(one.folder.rglob("trustee.key"))) == 1
 
         exported = friends.export(ada, nobody_can_read_it)
@@ -104,13 +114,12 @@ def test_friends_train_through_a_power_cut_and_then_serve_and_export_by_consent(
         reference = json.loads(olga.said("outputs/club-reference/report.json"))
 
     losses = [step["loss"] for step in report["steps"]]
-    assert len(losses) == 40 and losses == pytest.approx([step["loss"] for step in reference["steps"]], abs=1e-5)
+    assert len(losses) == STEPS and losses == pytest.approx([step["loss"] for step in reference["steps"]], abs=1e-5)
     trained, base = transformers.AutoModelForCausalLM.from_pretrained(exported), load_file(source / "model.safetensors")
     for name in (f"model.layers.{layer}.mlp.up_proj.weight" for layer in range(LAYERS)):
         assert not torch.equal(trained.state_dict()[name], base[name])
 
 
-@pytest.mark.large
 def test_friends_tune_on_pairs_stop_early_and_serve_and_export_their_best_step(tmp_path, forking):
     """Their model is a mixture of experts in 4 bits, in stages of transformers' modules."""
     source = model_folder(save_tiny_model("qwen3_moe", tmp_path / "model", vocab_size=320))

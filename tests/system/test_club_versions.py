@@ -241,8 +241,7 @@ def test_a_finished_club_trains_on_with_a_restored_machine_and_goes_back(tmp_pat
         assert "Steps: 44," in (club.export(bo, arguments=["--version", "2"]) / "README.md").read_text()
 
 
-@pytest.mark.parametrize("trains_on", [False, pytest.param(True, marks=pytest.mark.large)])
-def test_a_club_with_versions_comes_back_changes_a_trustee_and_trains_on(tmp_path, forking, trains_on):
+def test_a_club_with_versions_comes_back_changes_a_trustee_and_trains_on(tmp_path, forking):
     homes, port = unpack_club(TWO_VERSIONS, tmp_path), free_ports(1)[0]
     with loopback_club({name: homes[name] for name in PEOPLE}, forking) as club:
         _, ada, bo = club.friends
@@ -256,13 +255,11 @@ def test_a_club_with_versions_comes_back_changes_a_trustee_and_trains_on(tmp_pat
             ),
             "a run under the rule that the release has left open",
         )
-        if trains_on:
-            replace_lost_key(club, ada, versions=2)
-            club.train_on("--continue", *MORE, "train.steps=4")
-            club.await_trained(3)
+        replace_lost_key(club, ada, versions=2)
+        club.train_on("--continue", *MORE, "train.steps=4")
+        club.await_trained(3)
         for model, expected in json.loads((FOLDER / "e267680" / "answers.json").read_text()).items():
             assert answer(ada, model)[0] == pytest.approx(expected, abs=1e-5)
-        if trains_on:
-            third = json.loads(bo.run("versions", "--json"))[2]
-            assert "garden.jsonl" in {one["name"] for one in third["sources"]}
-            assert "Steps: 24," in (club.export(ada) / "README.md").read_text()
+        third = json.loads(bo.run("versions", "--json"))[2]
+        assert "garden.jsonl" in {one["name"] for one in third["sources"]}
+        assert "Steps: 24," in (club.export(ada) / "README.md").read_text()

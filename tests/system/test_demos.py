@@ -1,4 +1,4 @@
-"""`tessera quickstart` and `tessera open-demo` as users run them. Both take minutes, so they belong to `--long`."""
+"""`tessera quickstart` and `tessera open-demo` as users run them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from orchestrator.demos import janitor, open_demo
 from orchestrator.installation.import_path import PACKAGES, ROOT
 
-pytestmark = [pytest.mark.system, pytest.mark.large, pytest.mark.usefixtures("no_forks")]
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("no_forks")]
 
 
 def tessera(folder: Path, *arguments: str, sources: Path = ROOT) -> tuple[int, str]:

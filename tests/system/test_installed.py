@@ -97,13 +97,7 @@ PRINTS = {
     r"The run has stopped after \d\d? steps. Its model is in /\S+\n",
 }
 """Example -> all that it prints."""
-IN_CI = {("git URL", "README")}
-CASES = [
-    pytest.param(source, example, marks=() if (source, example) in IN_CI else pytest.mark.large)
-    for source in ("wheel", "git URL")
-    for example in PRINTS
-]
-"""CI runs each way to install, the wheel in the test above, and `--long` each of them with every example."""
+CASES = [(source, example) for source in ("wheel", "git URL") for example in PRINTS]
 
 
 @pytest.mark.parametrize(("python", "example"), CASES, indirect=["python"], scope="module")

@@ -50,7 +50,6 @@ class Site:
         self.ray.close()
 
 
-@pytest.mark.large
 def test_two_sites_stop_resume_restart_and_serve_a_sealed_model(tmp_path: Path) -> None:
     url = str(tmp_path / "store")
     settings = [*SMALL, *PACED, "layout.stages=2", "layout.replicas=1", "train.steps=2000", "checkpoint.interval=3"]

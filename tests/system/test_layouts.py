@@ -108,7 +108,6 @@ LAYOUTS = [
 first one, replicas of one stage are unlike."""
 
 
-@pytest.mark.large
 def test_a_run_can_resume_with_another_layout(cluster: Cluster, tmp_path: Path) -> None:
     """With momentum, so that the optimizer's state matters."""
     bench = cluster.bench

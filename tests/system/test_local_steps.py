@@ -14,7 +14,6 @@ from tests.system.conftest import SMALL
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.large
 def test_a_mesh_equals_the_reference_and_resumes_with_exact_averages(cluster, tmp_path):
     settings = [
         *("layout.stages=2", "layout.replicas=2", "codec.name=dense", f"checkpoint.url={tmp_path / 'kept'}"),

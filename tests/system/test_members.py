@@ -54,7 +54,6 @@ def test_members_behind_routers_train_and_serve_without_the_host_and_name_a_succ
     assert "Bo/phone" in {one["key"] for one in statement["api_keys"]}
 
 
-@pytest.mark.large
 def test_a_successor_with_a_new_port_takes_over_and_trains_on_what_the_former_host_has_accepted(tmp_path, forking):
     with club(tmp_path, ["Olga", "Ada", "Bo", "Cy"], members.UP_MBPS, symmetric="Cy", variables=forking) as friends:
         settings = [*members.SMALL, "averaging.interval=2", "checkpoint.interval=4"]

@@ -50,7 +50,6 @@ def test_killed_and_paused_members_are_declared_dead_by_all_and_can_return(lab: 
     assert not falsely
 
 
-@pytest.mark.large
 def test_a_partitioned_mesh_merges_without_its_first_member(lab: MeshLab) -> None:
     """n0, through which all others joined, is killed during the partition. No member restarts."""
     lab.start_mesh(NAMES)

@@ -15,7 +15,6 @@ pytestmark = pytest.mark.system
 OWN = "model.pretrained=./model"
 
 
-@pytest.mark.large
 def test_the_club_says_why_and_cuts_again_and_trains_once_she_has_mended_it(tmp_path, forking):
     source = tmp_path / "model"
     save_model(source, "llama 2", num_hidden_layers=6, vocab_size=512, tie_word_embeddings=True)

@@ -1,6 +1,6 @@
 """The real Codex, Ollama and converter to GGUF, if they are on the path. They need only loopback:
 
-unshare --net sh -c 'ip link set lo up; HF_HUB_OFFLINE=1 scripts/test --long tests/system/test_other_programs.py'
+unshare --net sh -c 'ip link set lo up; HF_HUB_OFFLINE=1 scripts/test tests/system/test_other_programs.py'
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.orchestrator.gateway import support
 from tests.orchestrator.gateway.test_agents import turns, vocabulary_of
 from tests.ports import free_ports
 
-pytestmark = [pytest.mark.connected, pytest.mark.slow, pytest.mark.large]
+pytestmark = [pytest.mark.connected, pytest.mark.slow]
 CODEX_CONFIG = """
 model = "our/model"
 model_provider = "tessera"

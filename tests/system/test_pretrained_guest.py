@@ -18,7 +18,6 @@ from tests.system.fork_server import FORKED
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.large
 def test_a_guest_gets_the_frozen_weights_from_a_replica(cluster, tmp_path):
     source = save_model(tmp_path / "model", "qwen3", torch.bfloat16, "20KB", num_hidden_layers=4, num_key_value_heads=2)
     same = [f"model.pretrained={source}", "model.lora_rank=2", "data.tokenizer=bytes", "optimizer.lr=0.003"]

@@ -242,7 +242,6 @@ def test_a_job_is_found_by_its_name_and_leaves_nothing_when_it_is_stopped(head: 
     assert [group for group in list_placement_groups(address=head.url) if group.state != "REMOVED"] == []
 
 
-@pytest.mark.large
 def test_two_people_with_a_bucket_are_hosted_by_a_job_and_then_from_python(seaweed, head, tmp_path, monkeypatch):
     """The guest has a key with the guide's policy, limits its traffic, and learns the endpoint from the host."""
     from ray.job_submission import JobSubmissionClient

@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 
+import psutil
 import pytest
 
 from benchmarks.serve.measures import answer_with_kill
@@ -24,7 +25,7 @@ pytestmark = pytest.mark.system
 TOKENS = 24
 
 
-@pytest.mark.large
+@pytest.mark.skipif(psutil.virtual_memory().total < 20 << 30, reason="needs 14 GiB of memory beside the other tests")
 def test_smollm2_in_four_stages_answers_as_transformers_alone_among_eight_and_after_a_kill(cluster):
     source = real_model(MODEL)
     prompts, theirs = chat_prompts(), Transformers()

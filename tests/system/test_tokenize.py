@@ -81,7 +81,6 @@ def kill(process: subprocess.Popen[bytes]) -> None:
     process.wait()
 
 
-@pytest.mark.large
 def test_two_nodes_of_which_one_is_killed_write_the_shards_of_one_process(no_forks: None, tmp_path: Path) -> None:
     """Both nodes are in one network namespace, since Ray has no second node on 127.0.0.1."""
     if why := unavailable():

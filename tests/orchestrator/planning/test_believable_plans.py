@@ -66,7 +66,6 @@ def test_the_printed_settings_start_and_one_more_machine_never_makes_the_plan_wo
 
 
 @pytest.mark.slow
-@pytest.mark.large
 def test_further_machines_displace_no_plan_by_one_with_a_better_estimate_or_another_optimizer():
     arguments = [*HOMES, "train.num_microbatches=128", "train.microbatch_size=4"]
     costs = [plan(arguments, [card()] * count).best.cost_s() for count in (7, 8, MANY_MACHINES)]
@@ -74,7 +73,6 @@ def test_further_machines_displace_no_plan_by_one_with_a_better_estimate_or_anot
 
 
 @pytest.mark.slow
-@pytest.mark.large
 def test_twice_the_homes_cost_the_shipped_plan_no_more_than_the_scatter_of_a_simulation():
     fewer, more = (planned({"count": count}).best for count in (300, 600))
     assert more.cost_s() <= 1.01 * fewer.cost_s()

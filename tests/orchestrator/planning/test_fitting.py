@@ -81,7 +81,6 @@ def test_a_host_quantises_only_what_does_not_fit(tmp_path, shape, wanted):
     assert chosen.train.num_microbatches * chosen.train.microbatch_size == 8
 
 
-@pytest.mark.large
 def test_a_host_can_follow_the_plan_for_70b_and_says_what_a_third_card_costs(tmp_path):
     model = [f"model.pretrained={write_config(tmp_path, shape_of('llama-3.3-70b'))}", "data.tokenizer=bytes"]
     config = load(CLUB, [*model, "train.seq_len=2048", *LARGE_STEP], defaults=DEFAULTS)
@@ -100,7 +99,6 @@ def test_a_third_home_never_slows_two_down(tmp_path):
     assert any("any two people from different stages" in note for note in notes(three))
 
 
-@pytest.mark.large
 def test_a_plan_says_when_shorter_rows_would_allow_two_stages(tmp_path):
     plan = planned(
         tmp_path, "llama-3.3-70b", 4, "train.seq_len=8192", "train.num_microbatches=16", "train.microbatch_size=1"
@@ -122,7 +120,6 @@ def test_a_chat_is_slower_with_int8_than_with_wider_or_narrower_weights(tmp_path
     assert "int8 is widened" in next(chat_speed(plans[0]))
 
 
-@pytest.mark.large
 def test_six_bits_are_taken_where_int8_does_not_fit_and_a_chat_stays_readable(tmp_path):
     model = [f"model.pretrained={write_config(tmp_path, shape_of('llama-3.1-8b'))}", "data.tokenizer=bytes"]
     config = load(CLUB, [*model, "train.seq_len=512"], defaults=DEFAULTS)
@@ -135,7 +132,6 @@ def test_six_bits_are_taken_where_int8_does_not_fit_and_a_chat_stays_readable(tm
     assert list(dict.fromkeys(kinds)) == ["int8", "int6", "nf4"]
 
 
-@pytest.mark.large
 def test_a_chat_with_70b_counts_the_drafts_that_the_shipped_config_chooses_if_they_fit(tmp_path):
     drafted, plain = (planned(tmp_path, "llama-3.3-70b", 3, *one) for one in ((), ["serve.draft_model="]))
     assert 1.3 < drafted.chat_tokens_per_s / plain.chat_tokens_per_s < 1 / (1 - 0.7)

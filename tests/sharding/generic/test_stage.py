@@ -28,7 +28,7 @@ LORA = {"lora_rank": 2, "lora_targets": ["all-linear"]}
 
 
 @pytest.mark.usefixtures("one_rank")
-@pytest.mark.parametrize("family", ["qwen3_5_moe", "gemma4", pytest.param("gpt_oss", marks=pytest.mark.large), "gpt2"])
+@pytest.mark.parametrize("family", ["qwen3_5_moe", "gemma4", "gpt_oss", "gpt2"])
 def test_logits_losses_tokens_and_exports_are_those_of_transformers(family, tmp_path):
     outcome = compare(str(write_model(family)), tmp_path / "work")
     assert outcome.is_equal, (outcome.refusal, outcome.errors)

@@ -201,7 +201,6 @@ def test_an_honest_leader_keeps_its_turn_for_a_round_that_is_far_longer_than_tho
 
 
 @pytest.mark.slow
-@pytest.mark.large
 def test_all_messages_of_a_round_with_many_microbatches_and_stages_fit_on_the_wire() -> None:
     registry, sent = build_registry(), Counter[str]()
 

@@ -61,7 +61,7 @@ class Member(Recorder):
             await passes(STEP_S)
 
 
-@pytest.mark.large
+@pytest.mark.slow
 @pytest.mark.connected
 def test_relays_keep_their_bound_and_the_living_stay_in_the_view(tmp_path, monkeypatch):
     monkeypatch.setattr(JumpingSelector, "_is_moving", lambda self: False)  # it would ask ten thousand sockets

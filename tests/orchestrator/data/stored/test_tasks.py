@@ -153,9 +153,8 @@ def encoded(monkeypatch) -> list[bytes]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "rows", [TEXTS[:14] * 2, pytest.param(CHATS[:90] * 2, marks=pytest.mark.slow)], ids=["texts", "conversations"]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("rows", [TEXTS[:14] * 2, CHATS[:90] * 2], ids=["texts", "conversations"])
 def test_after_a_kill_in_any_write_it_continues_to_the_same_bytes(rows, monkeypatch) -> None:
     """The store is one without atomic writes: the interrupted file stays, with half of its content."""
     write_rows("rows.jsonl", rows)

@@ -12,6 +12,7 @@ import types
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -87,7 +88,10 @@ def test_ray_gets_a_folder_inside_the_private_one(short: Path, monkeypatch: pyte
     monkeypatch.setattr(sys, "argv", ["local_cluster", json.dumps(options)])
     monkeypatch.setattr(sys, "stdin", io.StringIO("end\n"))
     monkeypatch.setattr(local_cluster.signal, "signal", lambda *_: None)
+    node = Mock()
+    monkeypatch.setattr(local_cluster, "_disconnect", lambda: node)
     local_cluster.main()
+    node.kill_all_processes.assert_called_once()
     assert Path(given["_temp_dir"]).parent == short
 
 
