@@ -17,8 +17,8 @@ from orchestrator.trial.training import ExactModel
 from sharding.model.loss import mean_cross_entropy
 from sharding.plan.codec_steps import Coding
 
-SLOWDOWN = {Role.BOUNDARIES: 1.6, Role.ROUNDS: 4.0}
-"""The time of these trainings over that of the plain one, as measured on a processor at the two smallest widths."""
+SLOWDOWN = {Role.BOUNDARIES: 1.6, Role.ROUNDS: 3.5}
+"""The time of these trainings over that of the plain one, as measured on a processor at the smallest width."""
 FIXED_SHARE = 0.2
 """The part of the plain model's time that a smaller one does not save."""
 TIMED_PASSES = 7

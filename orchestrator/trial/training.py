@@ -6,6 +6,7 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -88,7 +89,8 @@ class ExactModel(WholeModel):
 def train_arm(arm: Arm, device: str, state_file: Path, on_progress: Callable[[int], None]) -> Trained:
     """Begin or continue a training whose config has its data. `on_progress` gets the number of finished steps."""
     config = arm.config
-    tokens = OpenTokens(config.data, config.train)()
+    # A seed changes only weights and routes: all models read the same text, and are judged on the same.
+    tokens = OpenTokens(config.data, replace(config.train, seed=0))()
     learner = _learner(arm, device)
     first_step = 0
     saved_at = time.monotonic()
