@@ -249,10 +249,8 @@ class RunMonitor:
             if participant.is_due(now):
                 participant.polled_at = now
                 actor = participant.launched.actor
-                call = actor.await_news if awaits_news else actor.poll
-                participant.pending = call.remote(
-                    self._order.era, self._order.step, participant.last_event, participant.last_slot
-                )
+                known = self._order.era, self._order.step, participant.last_event, participant.last_slot
+                participant.pending = actor.await_news.remote(*known) if awaits_news else actor.poll.remote(*known)
         pending = [participant.pending for participant in self._polled if participant.pending is not None]
         timeout_s = SERVING_POLL_INTERVAL_S if awaits_news else POLL_TIMEOUT_S
         ready, _ = ray.wait(pending, num_returns=len(pending), timeout=timeout_s)
