@@ -89,7 +89,7 @@ class ExactModel(WholeModel):
 def train_arm(arm: Arm, device: str, state_file: Path, on_progress: Callable[[int], None]) -> Trained:
     """Begin or continue a training whose config has its data. `on_progress` gets the number of finished steps."""
     config = arm.config
-    # A seed changes only weights and routes: all models read the same text, and are judged on the same.
+    # The seed changes only weights and routes: all models read the same text, and are judged on the same.
     tokens = OpenTokens(config.data, replace(config.train, seed=0))()
     learner = _learner(arm, device)
     first_step = 0

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
+from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
+from pydantic import TypeAdapter
 from rich.console import Console
 
 from orchestrator.trial.arms import Role
@@ -57,6 +59,11 @@ def test_what_cannot_be_judged_gets_no_figure(losses, words):
     assert json.loads(json.dumps(found.as_json(), allow_nan=False))["worth"] == {"boundaries": None}
     assert not any(loss_table(found).columns[-1].cells)
     assert words in "".join(ElementTree.fromstring(plot(found)).itertext())
+
+
+def test_stored_results_give_their_answer_again():
+    stored = (Path(__file__).parents[2] / "releases" / "trial" / "trial.json").read_text()
+    assert TypeAdapter(Results).validate_json(stored).as_json() == json.loads(stored)
 
 
 def test_what_a_model_writes_stays_text():
