@@ -2,7 +2,7 @@
 
 Ray wakes that thread every 10 ms to run Python's signal handlers, which takes 0.6 % of a core, and has no setting for
 it. So while the actor has no work, a handler keeps the thread waiting. That thread also hands Ray's calls to the
-others, so the first call after a pause is late by up to `NAP_S`. Peers, microbatches and tokens do not go through Ray.
+others, so the first call after a pause is late by up to a nap. Peers, microbatches and tokens do not go through Ray.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ _SIGNAL = signal.SIGURG
 class IdleWorker:
     """An actor makes one in its constructor, and calls `wake` whenever it gets work."""
 
-    def __init__(self) -> None:
+    def __init__(self, nap_s: float = NAP_S) -> None:
+        self._nap_s = nap_s
         self._has_work = threading.Event()
         self._has_work.set()
         if threading.current_thread() is threading.main_thread() and _is_ray_worker():
@@ -43,11 +44,11 @@ class IdleWorker:
                 time.sleep(IDLE_S)
             else:
                 _thread.interrupt_main(_SIGNAL)
-                time.sleep(NAP_S + AWAKE_S)
+                time.sleep(self._nap_s + AWAKE_S)
 
     def _nap(self, number: int, frame: FrameType | None) -> None:
         if frame is not None and frame.f_code.co_name == "main_loop":  # anywhere else, the thread has work
-            self._has_work.wait(NAP_S)
+            self._has_work.wait(self._nap_s)
 
 
 def _is_ray_worker() -> bool:

@@ -94,7 +94,7 @@ class ShardActor:
         self._slow = 1.0
         self._slow_until = 0.0
         self._vectors = MappedVectors()
-        self._idle = IdleWorker()
+        self._idle = IdleWorker(nap_s=2.0)  # its work comes over a socket, and ends a nap at once
 
     def build(self) -> BuiltStage:
         """Build the stage; return what this rank holds."""

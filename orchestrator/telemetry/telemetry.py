@@ -127,7 +127,7 @@ class Telemetry:
         if config.ray_metrics:
             telemetry.add("ray metrics", lambda: RayMetrics(run_id))
         if config.wandb != "disabled":
-            arguments = (config.wandb, config.wandb_project, run_id, folder, resolved_config)
+            arguments = (config.wandb, config.wandb_project, run_id, folder, resolved_config, total_steps > 0)
             telemetry.add("wandb", lambda: WandbSink(*arguments))
         return telemetry
 

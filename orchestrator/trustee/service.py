@@ -39,6 +39,8 @@ RUNS = f"{mailbox.TRUST}/runs"
 # Between two looks for requests. A bucket charges for each.
 LOCAL_POLL_S = 0.3
 REMOTE_POLL_S = 5.0
+QUIET_POLL_S = 1.0
+"""The same for a folder to which no request has come lately."""
 
 
 class TooEarlyError(Exception):
@@ -334,4 +336,6 @@ def answer_until(ended: threading.Event, trustees: Sequence[Answerer]) -> None:
         if not are_local or requests.is_due():
             for trustee in trustees:
                 trustee.answer_all()
-        ended.wait(pause_s)
+            ended.wait(pause_s)
+        else:
+            ended.wait(QUIET_POLL_S)

@@ -49,7 +49,9 @@ class WandbSink:
     checkpoint folder, or joins again, continues the curves. After a failure, it connects again.
     """
 
-    def __init__(self, mode: str, project: str, run_id: str, folder: Path, config: Mapping[str, Any]) -> None:
+    def __init__(
+        self, mode: str, project: str, run_id: str, folder: Path, config: Mapping[str, Any], trains: bool = True
+    ) -> None:
         if mode not in MODES:
             raise ValueError(f"telemetry.wandb={mode} must be one of {', '.join(MODES)}.")
         os.environ.setdefault("WANDB_ERROR_REPORTING", "false")  # its reports go to its makers, also when it is offline
@@ -65,6 +67,7 @@ class WandbSink:
         }
         self._queue: queue.Queue[dict[str, Any] | None] = queue.Queue(maxsize=MAX_QUEUED_STEPS)
         self._closing = threading.Event()
+        self._trains = trains
         self._exit_code = 0
         self._dropped = 0
         self._id = ""
@@ -119,8 +122,13 @@ class WandbSink:
 
     def _work(self) -> None:
         """Connect, and do so again after each failure, until the run ends. Steps wait in the queue meanwhile."""
+        if not self._trains:  # it may never have a figure, and wandb's own process polls all the time
+            self._unlogged = self._next()
+            if self._unlogged is None:
+                return
         try:
-            self._unlogged = self._next() if self._id_file.exists() else None
+            if self._trains and self._id_file.exists():
+                self._unlogged = self._next()
             id_ = self._id_file.read_text() if self._unlogged is not None and self._unlogged["step"] > 0 else ""
         except (OSError, ValueError):  # the curves begin anew
             id_ = ""
