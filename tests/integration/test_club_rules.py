@@ -24,6 +24,7 @@ from orchestrator.hosting.folder.version_results import checkpoint_of
 from orchestrator.hosting.log import ordering
 from orchestrator.hosting.log.changes import Admit
 from orchestrator.hosting.log.ordering import next_entry
+from orchestrator.hosting.people import routine
 from orchestrator.hosting.people.governance import RESTORED, Governance
 from orchestrator.hosting.people.leaving import leave_for_good
 from orchestrator.ledger.genesis import Genesis, founding_text
@@ -343,16 +344,18 @@ def test_an_approval_from_before_the_host_admitted_alone_gives_no_second_stage()
         crowded = sorted(one.runtime.spec.stage.index for one in player.members)[1]
         cy = player.invite(f"mesh.stage={crowded}")
         player.until(lambda: cy.peer and sees(bo, machine_code(cy.peer)), "Cy has applied")
+        off(player, cy)
         with patch.object(ordering, "next_entry", without_admissions):  # the approval reaches the log late
             approve(player, machine_code(cy.peer), bo)
             change_rule(player, "host", ada, bo)
+            player.until(lambda: runs_under("host", olga, ada, bo), "a run begins that knows of no seat")
+        on(player, cy)
+        with patch.object(routine, "_enter_holders"):  # as if the host were off, she does not enter the run's choice
             player.until(lambda: "Cy" in player.world.held, "the run has given Cy a stage")
-            assert player.world.held["Cy"] == {1 - crowded}
-        change_rule(player, "trustees", ada, bo)
-        player.until(lambda: olga.state.charter.seat(cy.peer), "Cy has a seat")
-        player.until(lambda: runs_under("trustees", olga, ada, bo, cy), "the next run begins")
-        train(player, 2, olga)
-        assert player.world.held["Cy"] == {1 - crowded} == {cy.runtime.spec.stage.index}
+            change_rule(player, "trustees", ada, bo)
+            player.wait(30)
+        assert player.world.held["Cy"] == {1 - crowded}
+        assert ada.state.charter.seat(cy.peer) is None
 
 
 def test_a_founder_who_is_removed_before_the_first_decision_does_not_stall_the_club():
