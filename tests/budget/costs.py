@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Collection
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -56,7 +57,9 @@ class Costs:
         path.write_text(json.dumps(asdict(self), indent=1, sort_keys=True) + "\n")
 
     def of(self, tests: Collection[str]) -> Cost:
-        return Cost(sum(self.processor_s[test] for test in tests), sum(self.serial_s.get(test, 0) for test in tests))
+        """The sums are exact: a set has another order in each worker, and all must choose and sort alike."""
+        processor_s = math.fsum(self.processor_s[test] for test in tests)
+        return Cost(processor_s, math.fsum(self.serial_s.get(test, 0) for test in tests))
 
     @property
     def quick(self) -> set[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from itertools import permutations
 from pathlib import Path
 
 import pytest
@@ -61,6 +62,11 @@ def test_a_growing_suite_gets_another_slice_and_other_files_keep_theirs():
     costs.processor_s["a::test_more"] = 2 * tenth
     costs.assign_slices()
     assert costs.slices == {"a": 1, "b": 2, "c": 2}
+
+
+def test_a_cost_does_not_depend_on_the_order_of_its_tests():
+    seconds = {"a": 0.1, "b": 0.2, "c": 0.3}
+    assert set(map(Costs({}, seconds, seconds).of, permutations(seconds))) == {(0.6, 0.6)}
 
 
 def test_journeys_that_mostly_wait_fill_a_slice_too():
