@@ -113,6 +113,10 @@ class Reader:
         """Return the names of all tensors."""
         return frozenset(self._entries)
 
+    def shape(self, name: str) -> tuple[int, ...]:
+        """Return the whole shape of one of the `names`."""
+        return self._entries[name][0][1].slice.shape
+
     def read(self, wanted: Sequence[SliceLike]) -> Generator[tuple[TensorSlice, Tensor]]:
         """Yield the wanted slices with their values on the CPU, one at a time.
 

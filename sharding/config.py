@@ -214,6 +214,9 @@ class OptimizerConfig:
     """`wsd`: the updates before the decay. Empty: nine tenths of the schedule. `tessera set` also takes `now`."""
     decay_embeddings: bool = True
     """Whether weight_decay also applies to the token embedding. It applies to the head in either case."""
+    embedding_lr_ratio: Annotated[float, Interval(gt=0, le=1_000)] = 1.0
+    """Learning rate of the token embedding, relative to `lr`. A new embedding starts with values that are larger than
+    those of other matrices by the root of the hidden size, and learns as fast as they do with that ratio."""
 
 
 AVERAGING_BITS = (32, 16, 8, 4, 2)
@@ -298,6 +301,12 @@ class CodecConfig:
     bits: Annotated[float, Interval(ge=0, le=8)] = 0.0
     """`transform` with model.pretrained: bits of a value in each direction, from 3 to 8, in the place of `ratio` and
     without a calibration. It is meant for two stages, and a plan with it has no more. 0: `ratio` decides."""
+    rotate: bool = False
+    """`transform` for a new model, up to 6x and without model.subspace: activations are rotated before they are
+    rounded, and gradients get half of the bits. The model learns more from the same bytes."""
+    predicted_ids: Annotated[int, Interval(ge=0, le=65_536)] | None = None
+    """`transform` for a new model, up to 6x or with model.subspace: token ids below this have a prediction of their
+    own, which makes their rounding more accurate. Empty: 1,024."""
 
     @property
     def even_bits(self) -> float:

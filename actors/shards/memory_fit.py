@@ -14,6 +14,7 @@ from actors.serving.cache_room import MAX_PARKED_STATES
 from actors.serving.messages import MAX_VERSIONS
 from actors.steps.pipeline.schedules import HOLDER_IN_FLIGHT, schedule_of
 from actors.steps.state_transfer.provider import kept_averages
+from sharding.codecs.gradient_layout import codec_sums
 from sharding.devices import BF16_CAPABILITY
 from sharding.generation.batch import cache_bytes_per_token
 from sharding.generation.memory import serving_memory
@@ -104,7 +105,8 @@ def stage_memory(
     layout = run.layout
     flying = min(schedule_of(train).in_flight(layout.stages), math.ceil(train.num_microbatches / layout.replicas))
     work = Microbatches(train.microbatch_size, train.seq_len, flying, schedule_of(train).weights_apart)
-    duties = Duties(True, layout.replicas, run.averaging, train.local_snapshot_interval > 0, checkpoints, checks)
+    sums = codec_sums(run.model, stage, run.codec)
+    duties = Duties(True, layout.replicas, run.averaging, train.local_snapshot_interval > 0, checkpoints, checks, sums)
     return estimate_memory(run.model, stage, run.optimizer, run.local, work, on_gpu=on_gpu, duties=duties)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 from unittest.mock import patch
@@ -31,8 +31,7 @@ from orchestrator.data.samples.source import CorpusTokens, OpenTokens
 from orchestrator.reference.local_steps import ReplicatedModel
 from orchestrator.reference.training import Learner, ReferenceStep, WholeModel, train_steps
 from orchestrator.run.preparation.resolve import resolve_data
-from sharding.codecs import transform
-from sharding.codecs.coefficients import prediction, table_size
+from sharding.codecs.coefficients import table_size
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.stage import whole_model
@@ -128,7 +127,5 @@ def _learner(arm: Arm, config: RunConfig) -> tuple[Learner, Resumable]:
 @contextmanager
 def _listed_ids(count: int) -> Iterator[None]:
     """Give so many ids a prediction of their own. The vectors that fill the missing channels stay the same."""
-    with ExitStack() as stack:
-        for module in (transform, prediction, table_size):
-            stack.enter_context(patch.object(module, "LISTED", count))
+    with patch.object(table_size, "LISTED", count):
         yield

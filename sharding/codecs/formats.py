@@ -134,6 +134,19 @@ class TransformFormat:
     """Whether a row has one coefficient of all tokens, as for activations, or all coefficients of one token."""
     has_signs: bool = False
     """Whether the signs of the first token's other channels come before the scale, as with `model.subspace`."""
+    has_gains: bool = False
+    """Whether it has activations although a row is a token, as with `codec.rotate`. Their gains precede the weights."""
+    listed: int | None = None
+    """Ids below this have a prediction of their own; None for `LISTED`."""
+
+    @property
+    def forward(self) -> bool:
+        """Whether it has activations."""
+        return self.by_channel or self.has_gains
+
+    def code_bits(self, tokens: int) -> float:
+        """Return the bits of a sent value in a sequence of this length, without the sizes, weights and gains."""
+        return 8 * self.arrays((tokens, self.width))[1].nbytes / (tokens * self.kept)
 
     def arrays(self, shape: Shape) -> tuple[ArraySpec, ...]:
         """Return the arrays of a tensor [..., T, D]. Their size is `bits` for each value, rounded down to a plane."""
@@ -143,7 +156,8 @@ class TransformFormat:
         scale = ArraySpec("uint16", (1,))
         plane = -(-columns // 8)
         signs = [ArraySpec("uint8", (-(-(self.width - self.kept) // 8),))] if self.has_signs else []
-        others = ArraySpec("uint8", (columns,)), *signs, scale
+        gains = [ArraySpec("uint8", (tokens,))] if self.has_gains else []
+        others = *gains, ArraySpec("uint8", (columns,)), *signs, scale
         left = tokens * self.width * self.bits / 8 - sum(array.nbytes for array in (sizes, *others))
         planes = ArraySpec("uint8", (max(rows, int(left / max(1, plane))), plane))
         return tuple(ArraySpec(array.dtype, (*batch, *array.shape)) for array in (sizes, planes, *others))
@@ -217,10 +231,15 @@ def message_format(codec: CodecConfig, model: ModelConfig, direction: Direction)
         bits = 2 * BF16_BITS / codec.ratio
         kept = model.subspace or sent_channels(width, codec.ratio)
         bits = min(bits, MOST_CHANNEL_BITS * kept / width)
+        if codec.rotate and kept == width and not model.subspace:
+            # With half of the bits, gradients do without a table.
+            listed = codec.predicted_ids if forward else 0
+            return TransformFormat(width, kept, bits / 2, by_channel=False, has_gains=forward, listed=listed)
         least = (kept + 8) * 9 / 8 / width  # a plane and a size for each token, and weights for each sequence
         backward = max(BACKWARD_SHARE * bits, min(least, bits / 2))
         has_signs = forward and model.subspace > 0
-        return TransformFormat(width, kept, bits - backward if forward else backward, forward, has_signs)
+        listed = codec.predicted_ids if model.subspace or kept == width else None  # an export has the usual table
+        return TransformFormat(width, kept, bits - backward if forward else backward, forward, has_signs, listed=listed)
     return DenseFormat(model.dtype if codec.dtype == "model" else codec.dtype)
 
 

@@ -47,10 +47,15 @@ def gradient_layout(model: ModelConfig, stage: StageSpec, codec: CodecConfig = D
     if model.lora_rank and model.trained_tokens:
         rows = (len(model.trained_tokens), table_width(model))
         tensors = [rows] * stage.embedding + tensors + [rows] * stage.head
+    return GradientLayout(tuple(tensors), codec_sums(model, stage, codec))
+
+
+def codec_sums(model: ModelConfig, stage: StageSpec, codec: CodecConfig) -> int:
+    """Return the number of sums from which a stage's codecs learn."""
     ends = [stage.index - 1] * (not stage.embedding) + [stage.index] * (not stage.head)
     formats = [message_format(codec.at(end), model, way) for end in ends for way in Direction]
-    sums = sum(sum(learned_sums(model.vocab_size, one.kept)) for one in formats if isinstance(one, TransformFormat))
-    return GradientLayout(tuple(tensors), sums)
+    learners = [format_ for format_ in formats if isinstance(format_, TransformFormat)]
+    return sum(sum(learned_sums(model.vocab_size, format_.kept, format_.listed)) for format_ in learners)
 
 
 @lru_cache(maxsize=1024)

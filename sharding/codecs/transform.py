@@ -15,6 +15,9 @@ Legend: B batch, T tokens, D hidden size, K channels that are sent.
 6. The sender adds the gradient of the rounding, so the model learns to send what is easy to round. Activations get 65 %
    of the bits, since their rounding costs most.
 
+With `codec.rotate`, activations are rotated like gradients, and both get the same bits. The levels then no longer clip
+a coefficient that is large in only a few tokens.
+
 With local steps or rounded averages, the sums from which it learns are collected at distances of an eighth of the steps
 so far: at most one round at 32 bits, and 16 rounds at 4.
 """
@@ -39,7 +42,6 @@ from sharding.codecs.coefficients.quantizers import (
     root_mean_square,
     to_logarithm,
 )
-from sharding.codecs.coefficients.table_size import LISTED
 from sharding.codecs.formats import TransformFormat
 from sharding.codecs.shared_memory import on_device
 
@@ -64,7 +66,8 @@ class TransformCodec:
     def __init__(self, format_: TransformFormat, dtype: torch.dtype, vocab_size: int, predicts: bool = True) -> None:
         self.format = format_
         self._dtype = dtype
-        self.prediction = Prediction(vocab_size, format_.kept, rate=predicts * (0.5 if format_.by_channel else 0.3))
+        rate = predicts * (0.5 if format_.forward else 0.3)
+        self.prediction = Prediction(vocab_size, format_.kept, rate, format_.listed)
         self._unpacked: tuple[Arrays, Tensor] | None = None
         """The last message with its coefficients, which `observe` needs right after the gradient."""
 
@@ -74,10 +77,11 @@ class TransformCodec:
         scale_B1 = root_mean_square(x_BTK.flatten(1), -1).bfloat16()
         x_BTK = x_BTK / scale_B1.float().clamp(min=TINY).unsqueeze(-1)
         planes = self.format.arrays(tuple(tensor.shape))[1].shape[-2]
-        if self.format.by_channel:
+        if self.format.forward:
             gains_BT1 = to_logarithm(root_mean_square(x_BTK, -1)).clamp_(min=1)
             z_BTK = self._unpredicted(x_BTK / from_logarithm(gains_BT1), known.ids)
-            parts = *encode_matrix(z_BTK.mT, planes), gains_BT1.squeeze(-1)
+            rounded = encode_matrix(z_BTK.mT, planes) if self.format.by_channel else encode_rotated(z_BTK, planes)
+            parts = *rounded[:2], gains_BT1.squeeze(-1), *rounded[2:]
         else:
             parts = encode_rotated(self._unpredicted(x_BTK, known.ids), planes)
         return tuple(np.ascontiguousarray(part.cpu().numpy()) for part in (*parts, scale_B1.view(torch.uint16)))
@@ -85,7 +89,7 @@ class TransformCodec:
     def decode(self, arrays: Arrays, device: str = "cpu", known: Known = NOTHING) -> Tensor:
         """Return the tensor, computed on `device`. Raises ValueError when this codec cannot have made the arrays."""
         x_BTK = self._sent_channels(arrays, device, known.ids)
-        if known.ids is None or not self.format.by_channel:
+        if known.ids is None or not self.format.forward:
             return pad(x_BTK, (0, self.format.width - self.format.kept)).to(self._dtype)
         return torch.cat((x_BTK, filling(known.ids, self.format.width - self.format.kept)), -1).to(self._dtype)
 
@@ -144,7 +148,7 @@ class TransformCodec:
         token, they would be clipped and make the others less accurate.
         """
         scale_B11 = on_device(arrays[-1], device).view(torch.bfloat16).float().unsqueeze(-1)
-        if not self.format.by_channel:
+        if not self.format.forward:
             return scale_B11
         return scale_B11 * from_logarithm(on_device(arrays[2], device)).unsqueeze(-1)
 
@@ -157,7 +161,7 @@ class TransformCodec:
     def _unpack(self, arrays: Arrays, device: str) -> Tensor:
         parts = [on_device(array, device) for array in arrays[:-1]]
         if not self.format.by_channel:
-            return decode_rotated(*parts)
+            return decode_rotated(parts[0], parts[1], parts[-1])
         return decode_matrix(parts[0], parts[1], parts[2].shape[1]).mT
 
     def _sent_channels(self, arrays: Arrays, device: str, ids: Tensor | None) -> Tensor:
@@ -172,4 +176,4 @@ class TransformCodec:
 
         A token's activation is predicted from its id and that before, its gradient from its id and the next one.
         """
-        return pad(ids, (2, 0) if self.format.by_channel else (1, 1), value=LISTED)
+        return pad(ids, (2, 0) if self.format.forward else (1, 1), value=self.prediction.unlisted)

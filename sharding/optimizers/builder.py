@@ -33,15 +33,17 @@ def build_optimizer(
 
     Raises ValueError for an unknown name.
     """
-    groups: dict[tuple[bool, bool], dict[str, Any]] = {}
+    groups: dict[tuple[bool, bool, float], dict[str, Any]] = {}
     for name, parameter in named_parameters:
-        is_exempt = name.startswith("embedding.") and not config.decay_embeddings
+        is_embedding = name.startswith("embedding.")
+        is_exempt = is_embedding and not config.decay_embeddings
         decays = _is_matrix(name, parameter.shape) and not is_exempt
         by_muon = uses_muon(config, name, parameter.shape)
         decay = config.weight_decay if decays else 0.0
         rule = Muon() if by_muon else _rule(config)
-        group = groups.setdefault((decays, by_muon), {"params": [], "rule": rule, "weight_decay": decay})
-        group["params"].append(parameter)
+        ratio = config.embedding_lr_ratio if is_embedding else 1.0
+        new = {"params": [], "rule": rule, "weight_decay": decay, "lr": ratio * config.lr, "lr_ratio": ratio}
+        groups.setdefault((decays, by_muon, ratio), new)["params"].append(parameter)
     others = {"betas": (config.beta1, config.beta2), "eps": config.eps, "momentum": config.momentum}
     return ReproducibleOptimizer([{**group, **others} for group in groups.values()], config.lr)
 
@@ -106,4 +108,4 @@ def _rule(config: OptimizerConfig) -> UpdateRule:
 def set_learning_rate(optimizer: torch.optim.Optimizer, lr: float) -> None:
     """Set the learning rate of every group."""
     for group in optimizer.param_groups:
-        group["lr"] = lr
+        group["lr"] = lr * group.get("lr_ratio", 1.0)

@@ -95,6 +95,8 @@ class Duties:
     """The same."""
     checks: bool = False
     """Whether it computes the microbatches of others again."""
+    codec_values: int = 0
+    """The size of what its codecs learn, which is about that of their sums."""
 
 
 @dataclass(frozen=True)
@@ -179,16 +181,20 @@ def estimate_memory(
         backward = BACKWARD_SHARE + RECORDED_SHARE * work.weights_apart
         passes = PASS_OVERHEAD * activations + backward * one + tile_bytes(model, size, on_gpu=False)
     passes += size * largest * share  # a parameter's gradient
+    learned = FP32 * duties.codec_values
+    passes += learned  # one microbatch's sums
     computing = MemoryParts(
         parameters=size * min(held, MAX_GATHERED) if zero == 3 else size * held + frozen,
-        optimizer_state=FP32 * matrices // local.world_size,
-        gradients=part,
+        optimizer_state=FP32 * matrices // local.world_size + learned,
+        gradients=part + learned,
         activations=activations,
         working=round(max(passes, update - activations)),  # the update comes after the passes
     )
     machine = _outside_the_engine(FP32 * trained, FP32 * (kinds * (trained - matrices) + matrices), local, duties)
     waiting = _waiting_on_host(model, stage, local, work, size) if on_gpu else 0
     machine = _sum(machine, MemoryParts(parameters=round(weights.embedding * share), activations=waiting))
+    # The sums are a part of the average, and the processor corrects a copy of the tables.
+    machine = _sum(machine, MemoryParts(averaging=learned // local.world_size, working=2 * learned))
     if offloads:
         machine = _sum(machine, partitions, state if local.offload == "cpu" else MemoryParts())
     else:

@@ -36,6 +36,7 @@ PAUSE_S = 0.002
 checkpoint."""
 OPTIMIZER_STATE = "optimizer."
 """The names of tensors that belong to the optimizer begin with this."""
+CODEC_STATE = f"{OPTIMIZER_STATE}codec."
 Key = tuple[int, int, int]
 """Timeline, commit and part."""
 Place = tuple[str, int, int]
@@ -228,11 +229,14 @@ def load_published(copy: Any, spec: ParticipantSpec, checkpoint: PublishedCheckp
 def _with_empty_averages(reader: Reader, inventory: Iterable[SliceLike]) -> Iterator[tuple[Any, Any]]:
     """Yield a stage's state in the order of its inventory.
 
-    Averages that the checkpoint lacks are zero, as at the beginning of a training run.
+    Averages that the checkpoint lacks are zero, as at the beginning of a training run. A codec whose settings give its
+    tables another size learns them anew.
     """
     slices = [TensorSlice.of(one) for one in inventory]
     saved = reader.names()
     missing = {one.name for one in slices if one.name.startswith(OPTIMIZER_STATE)} - saved
+    tables = [table for table in slices if table.name.startswith(CODEC_STATE) and table.name in saved]
+    missing |= {table.name for table in tables if reader.shape(table.name) != table.shape}
     with contextlib.closing(reader.read([one for one in slices if one.name not in missing])) as read:
         for one in slices:
             yield (one, empty(one).zero_()) if one.name in missing else next(read)

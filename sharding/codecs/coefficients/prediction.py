@@ -24,6 +24,8 @@ PRIOR = 4.0
 """An id that is seen this many times in a step gets half of its correction."""
 TURN = 0.3
 """Weight of the covariances in the orthogonal iteration of a step. With more, the basis follows their noise."""
+ROWS_AT_ONCE = 2 * (LISTED + 1)
+"""A larger table is corrected in blocks, since an exact product makes several copies in float64."""
 RIDGE = 1e-4
 """Share of the mean variance that is added to each, so that directions without any stay as they are."""
 
@@ -39,15 +41,18 @@ class Prediction:
         kept: number of channels.
         rate: share of a step's mean error by which each of a token's two vectors is corrected; at most 0.5. With 0,
             only the basis is learned.
+        listed: see `TransformFormat`.
     """
 
-    def __init__(self, vocab_size: int, kept: int, rate: float) -> None:
-        self._ids = min(vocab_size, LISTED) + 1
+    def __init__(self, vocab_size: int, kept: int, rate: float, listed: int | None = None) -> None:
+        self._parts = learned_sums(vocab_size, kept, listed)
+        self._ids = self._parts[0] // 2
+        self.unlisted = self._ids - 1
+        """An id that has no prediction of its own."""
         self._kept = kept
         self._rate = rate
         self._table_VK = torch.zeros(2 * self._ids, kept)
         self._basis_KK = torch.eye(kept)
-        self._parts = learned_sums(vocab_size, kept)
         self.sums_shape = torch.Size([sum(self._parts)])
         """The shape of what `observe` returns."""
 
@@ -70,11 +75,15 @@ class Prediction:
 
         The result has the same bits on all machines, because replicas prove their state by its hash.
         """
-        counts_V, errors, products = torch.split(sums.cpu().double().nan_to_num(0, 0, 0), self._parts)
+        counts_V, errors, products = torch.split(sums.cpu().nan_to_num(0, 0, 0), self._parts)
         basis_KK = self._basis_KK.cpu().double()
-        products_KK = products.view(self._kept, -1)
-        errors_VK = errors.view(-1, self._kept) / (counts_V.clamp(min=0) + PRIOR).unsqueeze(-1)
-        self._table_VK = (self._table_VK.cpu() + self._rate * precise_product(errors_VK, basis_KK.T)).float()
+        products_KK = products.double().view(self._kept, -1)
+        seen_V1 = (counts_V.double().clamp(min=0) + PRIOR).unsqueeze(-1)
+        self._table_VK = self._table_VK.cpu().clone()
+        for first in range(0, len(seen_V1), ROWS_AT_ONCE):
+            rows = slice(first, first + ROWS_AT_ONCE)
+            errors_VK = errors.view(-1, self._kept)[rows].double() / seen_V1[rows]
+            self._table_VK[rows] = self._table_VK[rows] + self._rate * precise_product(errors_VK, basis_KK.T)
         if not self._rate:
             self._table_VK.zero_()  # it may have been loaded from a run with other settings
         if (variances_K := products_KK.diagonal()).any():

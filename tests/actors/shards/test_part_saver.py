@@ -17,6 +17,7 @@ from checkpoint.format.errors import CheckpointError, IncompleteError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.receipts import FileRecord, PartReceipt, StageReceipt
+from checkpoint.format.slices import TensorSlice
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from tests.checkpoint.support.small_checkpoint import PARTS, STAGES, inventory, values, write
@@ -76,6 +77,27 @@ def held(folder: Path, saver: PartSaver, engine: Engine, parts: int) -> dict[str
     other.load_named_state = lambda tensors: found.update((item.name, v.clone()) for item, v in tensors)  # type: ignore[method-assign]
     load_checkpoint(other, (str(folder), 0, 5), 0, 1, reads=True)
     return found
+
+
+def test_a_codec_with_another_size_of_table_begins_anew_and_the_rest_is_loaded(tmp_path: Path) -> None:
+    def with_table(size: int) -> Engine:
+        engine = Engine()
+        table = TensorSlice("optimizer.codec.after.0.forward", "float32", (size,), (0,), (size,))
+        engine.slices = [*engine.slices, table]
+        engine.state[table.name] = torch.ones(size)
+        return engine
+
+    saved = with_table(4)
+    saver = PartSaver(saved, threading.Lock())
+    saver.begin((str(tmp_path), 0, 5), 0, 0, 1, "w", copy=True)
+    held(tmp_path, saver, saved, 1)
+    for size, expected in ((4, 1.0), (6, 0.0)):
+        resumed = with_table(size)
+        loaded = []
+        resumed.load_named_state = loaded.extend
+        load_checkpoint(resumed, (str(tmp_path), 0, 5), 0, 1, reads=True)
+        assert loaded.pop()[1].tolist() == [expected] * size
+        assert loaded and all(torch.equal(tensor, saved.state[item.name]) for item, tensor in loaded)
 
 
 def failure(saver: PartSaver, commit: int = 5, part: int = 0) -> str:

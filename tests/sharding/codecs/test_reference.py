@@ -83,12 +83,13 @@ UNLIKE_BOUNDARIES = CodecConfig(
 
 
 TRANSFORM = CodecConfig(name="transform", ratio=16)
+ROTATED = CodecConfig(name="transform", ratio=5, rotate=True, predicted_ids=40)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "codec",
-    [DENSE, CodecConfig(), CodecConfig(forward="int4", backward="int4"), TRANSFORM, UNLIKE_BOUNDARIES],
+    [DENSE, CodecConfig(), CodecConfig(forward="int4", backward="int4"), TRANSFORM, ROTATED, UNLIKE_BOUNDARIES],
     ids=str,
 )
 def test_the_reference_equals_stages_that_use_the_same_codec(codec: CodecConfig) -> None:

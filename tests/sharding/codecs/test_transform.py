@@ -71,6 +71,41 @@ def test_values_are_rounded_to_the_best_levels_and_right_on_average(bits: int, p
     assert ((decoded * x).sum() / x.square().sum()).item() == pytest.approx(1, abs=0.01)
 
 
+def test_rotated_activations_keep_a_rare_feature_that_the_levels_would_clip() -> None:
+    x = torch.randn(1, 1024, WIDTH, generator=torch.Generator().manual_seed(0))
+    x[0, ::128, 7] = 10
+
+    def received(rotate: bool) -> float:
+        model = ModelConfig(hidden_size=WIDTH, vocab_size=VOCABULARY)
+        codec = build_boundary(CodecConfig(name="transform", ratio=6, rotate=rotate), model).forward
+        known = Known(ids(1, 1023))
+        return codec.decode(codec.encode(x, known), known=known)[0, ::128, 7].mean().item()
+
+    assert received(False) < 6
+    assert received(True) == pytest.approx(10, rel=0.05)
+
+
+@pytest.mark.parametrize("tokens", [1, 64, 4096])
+def test_rotated_messages_have_half_of_the_bytes_in_each_direction(tokens: int) -> None:
+    model = ModelConfig(hidden_size=WIDTH, vocab_size=VOCABULARY)
+    for codec in build_boundary(CodecConfig(name="transform", ratio=4, rotate=True), model).learners.values():
+        x = torch.randn(1, tokens, WIDTH)
+        message = codec.encode(x, Known(ids(1, tokens - 1)))
+        assert sum(array.nbytes for array in message) == pytest.approx(tokens * WIDTH / 2, abs=WIDTH)
+        assert error(codec, x, ids(1, tokens)) < (0.02 if tokens > 1 else 1)
+
+
+def test_only_the_predicted_ids_are_learned_also_in_a_table_of_several_blocks() -> None:
+    def learned_error(predicted_ids: int | None) -> float:
+        settings = CodecConfig(name="transform", ratio=6, rotate=True, predicted_ids=predicted_ids)
+        codec = build_boundary(settings, ModelConfig(hidden_size=8, vocab_size=4000)).forward
+        x = torch.randn(VOCABULARY, 8, generator=torch.Generator().manual_seed(0))[ids(1, 512)]
+        teach(codec, x, 2900 + ids(1, 512))
+        return error(codec, x, 2900 + ids(1, 512))
+
+    assert learned_error(3000) < learned_error(None) / 20
+
+
 def test_rows_with_large_values_get_more_bits() -> None:
     """As many small rows as large ones: the small ones get one bit, so the large ones have three."""
     x = torch.randn(1, 500, 128, generator=torch.Generator().manual_seed(0))

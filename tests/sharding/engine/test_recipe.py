@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
 SETTINGS = f"""
     model.family=qwen3 model.mask_documents=true train.z_loss={Z_LOSS} train.attention_logit_every=1
     optimizer.decay_embeddings=false optimizer.schedule=wsd optimizer.decay_start=2 optimizer.min_lr_ratio=0
-    optimizer.lr=0.01 optimizer.warmup_steps=2 optimizer.eps={EPS} optimizer.momentum=0.9
+    optimizer.lr=0.01 optimizer.warmup_steps=2 optimizer.eps={EPS} optimizer.momentum=0.9 optimizer.embedding_lr_ratio=3
     model.hidden_size=32 model.num_layers=2 model.intermediate_size=48 codec.name=dense local.device=cpu
     layout.stages=2 layout.replicas=1 layout.max_model_share=1 train.steps={len(RATES)} train.num_microbatches=2
     train.microbatch_size=2 train.seq_len=23 train.validation_microbatches=1 train.validate_every=100
@@ -163,6 +163,10 @@ def test_the_reference_of_local_steps_equals_the_plain_loop(comparison):
     assert distance(comparison.exported(trained.weights), plain.model) < 1e-5
 
 
-@pytest.mark.parametrize("change", [{"z_loss": 0.0}, {"mask_documents": False}, {"decay_embeddings": True}], ids=str)
+@pytest.mark.parametrize(
+    "change",
+    [{"z_loss": 0.0}, {"mask_documents": False}, {"decay_embeddings": True}, {"embedding_lr_ratio": 1.0}],
+    ids=str,
+)
 def test_the_comparison_would_notice_a_missing_part(change, comparison):
     assert distance(comparison.plain("adamw", **change).model, comparison.plain("adamw").model) > 1e-3

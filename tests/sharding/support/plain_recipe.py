@@ -101,6 +101,7 @@ def train_plainly(
     mask_documents: bool = True,
     decay_embeddings: bool = False,
     subspace: int = 0,
+    embedding_lr_ratio: float = 3.0,
 ) -> PlainTraining:
     """Train a copy of a model on samples [steps, microbatches, B, T + 1]."""
     model = copy.deepcopy(initial)
@@ -120,7 +121,8 @@ def train_plainly(
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         for update in updates:
             for group in update.param_groups:
-                group["lr"] = rate
+                is_embedding = group["params"][0] is model.model.embed_tokens.weight
+                group["lr"] = rate * embedding_lr_ratio if is_embedding else rate
             update.step()
         trained.losses.append(loss.item())
     return trained
