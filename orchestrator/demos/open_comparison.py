@@ -16,9 +16,10 @@ from orchestrator.telemetry.format.text import count, loss, share, size
 FLOAT_BYTES = 4
 MAX_LOSS_ROWS = 5
 CAVEAT = (
-    "The control is one PyTorch process with the same model size, samples and optimizer, but without subspace, codec "
+    "The control is one PyTorch process with the same model size, samples and optimizer, but without codec "
     "and local steps. Its loss is measured. Its bytes are calculated: they are what the same machines would send in "
-    "32 bits, with an average in every step. A short run of a small model does not predict a large one."
+    "32 bits, with an average in every step. Such a short run with an untuned rate can beat its control, and does not "
+    "predict a large one."
 )
 
 

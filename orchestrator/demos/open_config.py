@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Sequence
+from importlib.util import find_spec
 
 from orchestrator.config.loading import given_keys, load
 from orchestrator.config.public import PublicConfig
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.config import EXAMPLE_SPEECHES
+from orchestrator.data.corpus.speeches import PACKAGE
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.participants.names import run_name
 from sharding.config import DENSE, AveragingConfig
@@ -24,9 +27,16 @@ SETTINGS = (
     "public.max_contributors=6",
     "public.title='A small open run'",
     "public.description='A lab and its contributors train one model. In this demo, all of them are on one machine.'",
-    "public.data=The source code of Python's standard library",
 )
 """What differs from the shipped config. Model, codec, averaging, optimizer, checks and sealing stay as they are."""
+ENGLISH = (
+    f"data.source={EXAMPLE_SPEECHES}",
+    "data.tokenizer=bpe",
+    "data.vocab_size=2048",
+    "public.data=The State of the Union addresses from 1950 to 1999",
+)
+WITHOUT_SPEECHES = ("public.data=The source code of Python's standard library",)
+"""For an installation without the extra `quickstart`, which has the English text."""
 _OWN_SETTINGS = (
     *("public.listen", "public.doors", "public.page", "public.url", "ray.address", "faults", "churn"),
     *("mesh.listen", "mesh.advertise", "mesh.invitation_dir", "mesh.profile"),
@@ -37,10 +47,14 @@ _OWN_SETTINGS = (
 
 def load_open_demo(settings: Sequence[str]) -> RunConfig:
     """Return the lab's config with the user's settings, still without addresses. Raises ConfigError."""
-    refused = sorted(given_keys(None, settings).intersection(_OWN_SETTINGS))
+    given = given_keys(None, settings)
+    refused = sorted(given.intersection(_OWN_SETTINGS))
     if refused:
         raise ConfigError(f"{refused[0]} cannot be set in the demo. For a run of your own, start from open_small.yaml.")
-    config = load(str(CONFIG), [*SETTINGS, *settings])
+    text: Sequence[str] = ENGLISH if find_spec(PACKAGE) else WITHOUT_SPEECHES
+    if given & {"data.source", "data.mix"}:
+        text = ()
+    config = load(str(CONFIG), [*SETTINGS, *text, *settings])
     if not config.layout.reserved:
         raise ConfigError("The demo needs layout.reserved_stages: without them, a run is not open.")
     return dataclasses.replace(config, run_id=config.run_id or run_name())

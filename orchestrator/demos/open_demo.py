@@ -10,6 +10,7 @@ import re
 import shlex
 import time
 from collections.abc import Callable
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from rich.text import Text
 
 from orchestrator.config.loading import as_settings, as_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.corpus.speeches import PACKAGE, REQUIREMENT
 from orchestrator.demos.janitor import STATE, VISITOR, swept_folder
 from orchestrator.demos.machines import TESSERA, Command, Lab, Machine
 from orchestrator.demos.open_comparison import comparison
@@ -32,6 +34,7 @@ from orchestrator.run.trying_out import COMMAND_VARIABLE
 from orchestrator.telemetry.format.text import count, duration, loss, shorten
 
 STRANGERS = ("Ada", "Bo")
+PROMPT = "The American people"
 POLL_S = 0.5
 WAIT_S = 600.0
 """The longest wait for a start or a stop. Both take less than a minute on a quiet machine."""
@@ -120,6 +123,8 @@ class _Demo:
 
     def run(self, limit_s: float) -> None:
         began = time.monotonic()
+        if self._config.data.source == "stdlib" and not find_spec(PACKAGE):
+            self._say(f"The demo trains on Python's source code. For English, run: pip install {REQUIREMENT}")
         job = self._start_lab()
         line = self._public_line()
         strangers = [self._start_stranger(name, line) for name in STRANGERS]
@@ -136,7 +141,18 @@ class _Demo:
         self._wait(lambda: control.exit_code is not None, "the control")
         if is_in_time:
             self._has_happened(lambda: all(stranger.exit_code is not None for stranger in strangers), GOODBYE_S)
-        self._show_result(time.monotonic() - began)
+        written = self._keep_model()
+        self._show_result(time.monotonic() - began, written)
+
+    def _keep_model(self) -> str:
+        """Export the sealed model while the lab still has its key, and return what it writes."""
+        store = self._config.checkpoint.url
+        export = self._lab.start("export", [*TESSERA, "export", store, str(self._folder / "model")])
+        options = ["--prompt", PROMPT, "--max-tokens", "24", "--temperature", "0.7", "--seed", "1", "--device", "cpu"]
+        sample = self._lab.start("generate", [*TESSERA, "generate", store, *options])
+        self._watched |= {"`tessera export`": export, "`tessera generate`": sample}
+        self._wait(lambda: None not in (export.exit_code, sample.exit_code), "the export")
+        return shorten(" ".join((PROMPT + sample.output()).split()), 200)
 
     def _start_lab(self) -> Command:
         self._say("Starting the lab's Ray cluster on 127.0.0.1. Ctrl+C ends everything.")
@@ -192,7 +208,7 @@ class _Demo:
         )
         self._say(f"\n{visitor_line(line, self._scratch)}\n")
 
-    def _show_result(self, seconds: float) -> None:
+    def _show_result(self, seconds: float, written: str) -> None:
         report = _read_report(self._folder)
         control = _read_report(self._folder / f"{self._config.run_id}-reference")
         run = self._summary()
@@ -201,7 +217,9 @@ class _Demo:
             self._say(credit_line(run))
         self._say("")
         self._console.print(comparison(report, control))
-        self._say(f"\nReport: {self._folder / 'report.html'}\nThe page as it ended: {self._folder / 'page/index.html'}")
+        self._say(f"\nThe model writes: {written}")
+        self._say(f"\nThe model, for transformers: {self._folder / 'model'}")
+        self._say(f"Report: {self._folder / 'report.html'}\nThe page as it ended: {self._folder / 'page/index.html'}")
 
     def _summary(self) -> Summary | None:
         with contextlib.suppress(OSError, ValueError):  # the page is not written yet

@@ -52,6 +52,8 @@ def test_strangers_earn_credit_and_nothing_is_left(tmp_path):
     credit = re.search("Credit in tokens.*", output)[0]
     assert all(name in credit for name in open_demo.STRANGERS)
     assert "validation loss after step" in output
+    assert re.search(r"The model writes: The American people\W+\w+", output)
+    assert Path(re.search(r"for transformers: (\S+)", output)[1], "model.safetensors").exists()
     scratch = Path(re.search(r"XDG_STATE_HOME=(\S+)", output)[1]).parent
     assert not scratch.exists() and not janitor.processes_in(scratch)
     assert not (tmp_path / "home").exists()

@@ -52,8 +52,16 @@ def printed(renderable) -> str:
 def test_the_lab_keeps_the_shipped_open_settings():
     shipped = load(str(CONFIG))
     config = load_open_demo([])
-    for section in ("model", "codec", "averaging", "optimizer", "consensus", "checkpoint", "data"):
+    for section in ("model", "codec", "averaging", "optimizer", "consensus", "checkpoint"):
         assert getattr(config, section) == getattr(shipped, section)
+
+
+def test_the_demo_trains_on_english_unless_that_is_missing_or_the_user_has_a_text(monkeypatch):
+    assert load_open_demo([]).data.source == "example:speeches"
+    own = load_open_demo(["data.source=my-texts/"])
+    assert (own.data.tokenizer, own.public.data) == ("bytes", "")
+    monkeypatch.setattr("orchestrator.demos.open_config.PACKAGE", "not_installed")
+    assert load_open_demo([]).data.source == "stdlib"
 
 
 def test_the_control_is_exact_trains_the_same_samples_and_can_be_loaded_from_its_file(tmp_path):
