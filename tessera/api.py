@@ -107,7 +107,7 @@ def load_config(config: Config = None, overrides: Overrides = ()) -> dict[str, A
 
 
 def plan(
-    config: Config = None, overrides: Overrides = (), *, participants: Place = "", tokens: float = 0
+    config: Config = None, overrides: Overrides = (), *, participants: Place = "", tokens: float = 0, trial: Place = ""
 ) -> dict[str, Any]:
     """Predict the speed of a run and find its best layout; return what `tessera plan --json` prints.
 
@@ -116,10 +116,11 @@ def plan(
         overrides: of the config.
         participants: path of a participants file; empty for those that the config starts.
         tokens: that the run should train; 0 for those of the config.
+        trial: the folder of a `tessera trial`, whose results take the place of ours.
 
     Raises ConfigError.
     """
-    options = {"participants": os.fspath(participants), "tokens": tokens}
+    options = {"participants": os.fspath(participants), "tokens": tokens, "trial": os.fspath(trial)}
     found: dict[str, Any] = call("plan", _settings(config, overrides) | options)
     return found
 

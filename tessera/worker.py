@@ -132,12 +132,14 @@ def _load_config(caller: Caller, **settings: Any) -> object:
     return as_settings(_config(caller, **settings))
 
 
-def _plan(caller: Caller, participants: str, tokens: float, **settings: Any) -> object:
+def _plan(caller: Caller, participants: str, tokens: float, trial: str = "", **settings: Any) -> object:
     from orchestrator.output.files import plain
     from orchestrator.planning.command import make_plan, plan_json
+    from orchestrator.trial.prices import with_trial
 
-    config = for_planning(_config(caller, **settings))
-    return plain(plan_json(make_plan(config, participants, tokens, settings["arguments"], _given(**settings))))
+    config = with_trial(for_planning(_config(caller, **settings)), trial)
+    plan = make_plan(config, participants, tokens, settings["arguments"], _given(**settings))
+    return plain(plan_json(plan))
 
 
 def _export(

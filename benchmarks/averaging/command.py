@@ -31,7 +31,7 @@ def options(command: argparse.ArgumentParser) -> None:
         "--set", nargs="+", default=[], metavar="averaging.key=value", help="other settings than the home config's"
     )
     command.add_argument("--replicas", action="store_true", help="instead, measure the loss with 4, 16 and 32 replicas")
-    command.add_argument("--shipped", action="store_true", help="with --replicas: only the rounds of open_8b.yaml")
+    command.add_argument("--shipped", action="store_true", help="with --replicas: only the flowing rounds")
     command.add_argument(
         "--candidate",
         choices=("none", "keep-size", "whiten", "share-moments"),

@@ -17,18 +17,14 @@ import numpy as np
 import torch
 
 from benchmarks.averaging.stacked import Candidate, StackedReplicas
-from benchmarks.quality.open_run.arms import ROUNDS, shipped
 from benchmarks.quality.training import speeches
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import CorpusTokens, OpenTokens
-from orchestrator.planning.layouts.loss_table import (
-    MANY_REPLICAS_SETTINGS,
-    MEASURED_INTERVAL,
-    SHORT_INTERVAL,
-    many_replicas_settings,
-)
+from orchestrator.planning.traffic_settings import MANY_REPLICAS_SETTINGS, many_replicas_settings
+from orchestrator.planning.worth.prices import PRICED_INTERVAL
 from orchestrator.run.preparation.resolve import resolve_data
+from sharding.config import AveragingConfig
 from sharding.plan.lr_schedule import learning_rate
 
 STEPS = 511
@@ -44,8 +40,10 @@ HELD_OUT = 32 * ROWS
 """Rows that give the final loss."""
 MORE_TOKENS = 4
 """One arm and its control have this many times the rows, to show whether larger steps forgive more."""
-FLOWING_INTERVALS = (SHORT_INTERVAL, 16)
-"""Those that are measured in flowing rounds, beside that of `open_8b.yaml`."""
+FLOWING_INTERVALS = (8, 16)
+"""Those that are measured in flowing rounds."""
+FLOWING = AveragingConfig(interval=16, bits=2, outer_lr=1.0, outer_momentum=0.7, flowing=True)
+ROUNDS = ("interval", "bits", "outer_lr", "outer_momentum", "flowing")
 SEEDS = (1, 2)
 REPLICAS = (4, 16, 32)
 CONTROL_RATES = (0.02, 0.04)
@@ -96,8 +94,8 @@ class Study:
         return found | {"core_minutes": (time.process_time() - began) / 60}
 
     def _shipped_figures(self, exact: float) -> dict[str, float]:
-        """Return the figures of flowing rounds with the averaging of `open_8b.yaml`."""
-        averaging = shipped().averaging
+        """Return the figures of flowing rounds."""
+        averaging = FLOWING
         most = REPLICAS[-1]
         found = {}
         for interval in sorted({*FLOWING_INTERVALS, averaging.interval}):
@@ -111,22 +109,22 @@ class Study:
         most = REPLICAS[-1]
         found = {}
         for count in reversed(REPLICAS):
-            longer = self._chosen(count, MEASURED_INTERVAL)
-            found[f"loss_excess_{count}_replicas_interval_{MEASURED_INTERVAL}"] = longer / exact - 1
+            longer = self._chosen(count, PRICED_INTERVAL)
+            found[f"loss_excess_{count}_replicas_interval_{PRICED_INTERVAL}"] = longer / exact - 1
         for count in REPLICAS[1:]:
             rows = [f"train.microbatch_size={self.rows // count}", "optimizer.name=muon", "optimizer.lr=0.01"]
             found[f"loss_excess_one_of_{count}_alone"] = self._loss(rows) / exact - 1
         found["loss_exact_adamw"] = adamw = self._control("adamw")[0]
         for count in reversed(REPLICAS):
-            loss = self._loss([*HOMES, *_local(count, MEASURED_INTERVAL)])
+            loss = self._loss([*HOMES, *_local(count, PRICED_INTERVAL)])
             found[f"loss_excess_{count}_replicas_adamw"] = loss / adamw - 1
         larger = replace(self, rows=MORE_TOKENS * self.rows)
-        excess = larger.flowing(most, shipped().averaging.interval) / larger._control("muon")[0] - 1
+        excess = larger.flowing(most, FLOWING.interval) / larger._control("muon")[0] - 1
         return found | {f"loss_excess_{most}_replicas_{MORE_TOKENS}x_tokens": excess}
 
     def flowing(self, replicas: int, interval: int, bits: int = 0) -> float:
-        """Return the loss in the flowing rounds of `open_8b.yaml`, by default with its bits."""
-        averaging = shipped().averaging
+        """Return the loss in flowing rounds, by default with the bits of `FLOWING`."""
+        averaging = FLOWING
         settings = [f"averaging.{name}={getattr(averaging, name)}" for name in ROUNDS]
         settings += [f"averaging.interval={interval}", f"averaging.bits={bits or averaging.bits}"]
         return self._loss([*CHOSEN, f"layout.replicas={replicas}", *settings, *self.changes], self.candidate)

@@ -32,7 +32,7 @@ LIMIT_S = 1e4
 
 
 def open_spec(stages: int, steps: int, microbatches: int, *, flowing: bool = True, seed: int = 0) -> ParticipantSpec:
-    """Return rounds, optimizer and ratio like open_small.yaml's, for a model of width 64 with a layer in each stage."""
+    """Return flowing rounds with Muon and a codec that learns, for a model of width 64 with a layer in each stage."""
     averaging = AveragingConfig(INTERVAL, bits=4, outer_lr=1.0, outer_momentum=0.7, growth=0.0, flowing=flowing)
     spec = spec_of(steps, 0.0, averaging, CodecConfig("transform", ratio=16))
     return replace(

@@ -1,42 +1,59 @@
-"""What the planner predicts for `open_8b.yaml`. Every plan is loaded as `train` would load it."""
+"""What the planner predicts for the open configs. Every plan is loaded as `train` would load it."""
 
 from __future__ import annotations
 
+import math
 import sys
 import tempfile
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
+from statistics import fmean, harmonic_mean
 
 import yaml
 
 from actors.steps.pipeline.schedules import schedule_of
 from orchestrator.config.loading import given_keys, load
-from orchestrator.installation.run_configs import OPEN_PARTICIPANTS, RUN_CONFIGS
+from orchestrator.installation.run_configs import MIXED_CROWD, OPEN_PARTICIPANTS, RUN_CONFIGS
 from orchestrator.planning.closed_run import differing_settings
 from orchestrator.planning.command import make_plan
+from orchestrator.planning.lab_alone import lab_alone
 from orchestrator.planning.lab_needs import lab_needs, state_bytes
 from orchestrator.planning.layouts.placement import stages_of
-from orchestrator.planning.outlook import lab_outlook
+from orchestrator.planning.outlook import days_to_loss, lab_outlook
 from orchestrator.planning.plan_text import best_settings
 from orchestrator.planning.run_plan import RunPlan
-from sharding.plan.partition import partition
+from orchestrator.planning.worth.prices import MEASURED, Thinning
+from orchestrator.planning.worth.reached_loss import priced
 
 CONFIG = str(RUN_CONFIGS / "open_8b.yaml")
-DAY_S = 86_400
+SHIPPED = str(RUN_CONFIGS / "open_3b.yaml")
+PROJECTION_COST = 0.43
+"""In two stages, `scripts/bench quality --open` finds a worth of 1 / (1 + this)."""
 
 
 def planned(*changes: dict[str, object], fastest: bool = False) -> RunPlan:
-    """Return the plan for the shipped lab and groups of homes, which differ from the shipped one by some settings."""
+    """Return the plan of `open_8b.yaml` for groups of homes, which differ from the shipped one by some settings."""
     machines = yaml.safe_load(OPEN_PARTICIPANTS.read_text())
     (home,) = machines["contributors"]
     machines["contributors"] = [home | one for one in changes or [{}]]
+    return _plan(CONFIG, machines, fastest)
+
+
+def mixed_crowd(**changes: object) -> RunPlan:
+    """Return the plan of `open_3b.yaml` for its participants, with these settings for every home."""
+    machines = yaml.safe_load(MIXED_CROWD.read_text())
+    machines["contributors"] = [home | changes for home in machines["contributors"]]
+    return _plan(SHIPPED, machines)
+
+
+def _plan(config: str, machines: object, fastest: bool = False) -> RunPlan:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "participants.yaml"
         path.write_text(yaml.safe_dump(machines))
-        plan = make_plan(load(CONFIG), str(path), 0, given=given_keys(CONFIG, []), fastest=fastest)
+        plan = make_plan(load(config), str(path), 0, given=given_keys(config, []), fastest=fastest)
     printed = best_settings(plan)
-    load(CONFIG, printed.split())
+    load(config, printed.split())
     sys.stderr.write(f"{plan.best.tokens_per_s:,.0f} tokens/s with {len(plan.best.members)} machines: {printed}\n")
     return plan
 
@@ -63,7 +80,7 @@ class PlanNumbers:
     backward_bytes: float
     """Its gradient."""
     microbatch_s: tuple[float, ...]
-    """For each stage, the time in which a card computes a microbatch, forward and backward."""
+    """For each stage, the time in which a card of mean speed computes a microbatch, forward and backward."""
     update_s: float
     """The time for which every step pauses for its inner update, with its share of the outer one."""
     average_bytes: tuple[float, ...]
@@ -77,6 +94,9 @@ class PlanNumbers:
     tokens_per_s: float
     """The speed while nobody leaves."""
     tokens_per_s_with_churn: float
+    home_up: float
+    """The mean uplink in the open stages, in bytes per second."""
+    home_down: float
 
     @property
     def stages(self) -> int:
@@ -86,10 +106,11 @@ class PlanNumbers:
 
 def plan_numbers(plan: RunPlan | None = None) -> PlanNumbers:
     """Return the numbers of a plan that has a lab; by default of the shipped one, which takes seconds."""
-    plan = plan or planned()
+    plan = plan or mixed_crowd()
     best = plan.best
     layout = best.layout
     step = best.step
+    links = [step.replicas[at].connection for group in step.stages[:-1] for at in group]
     return PlanNumbers(
         replicas=tuple(map(len, layout.groups)),
         founder_cards=lab_needs(plan).machines,
@@ -100,7 +121,7 @@ def plan_numbers(plan: RunPlan | None = None) -> PlanNumbers:
         interval=plan.chosen.averaging.interval,
         forward_bytes=step.boundaries[0].forward,
         backward_bytes=step.boundaries[0].backward,
-        microbatch_s=tuple(step.replicas[group[0]].microbatch_s for group in step.stages),
+        microbatch_s=tuple(harmonic_mean(step.replicas[at].microbatch_s for at in group) for group in step.stages),
         update_s=step.update_s,
         average_bytes=tuple(step.gradient_bytes),
         state_bytes=tuple(state_bytes(plan, stage) for stage in stages_of(layout.layers)),
@@ -108,59 +129,74 @@ def plan_numbers(plan: RunPlan | None = None) -> PlanNumbers:
         average_s=best.forecast.averaging_s * step.round_steps,
         tokens_per_s=best.tokens_per_s,
         tokens_per_s_with_churn=best.tokens_per_s * best.goodput,
+        home_up=fmean(link.up for link in links),
+        home_down=fmean(link.down for link in links),
     )
 
 
 def _report_differences(plan: RunPlan) -> None:
-    """Say what `open_8b.yaml` lacks to be its own plan."""
-    shipped = load(CONFIG)
-    differences = differing_settings(shipped, load(CONFIG, best_settings(plan).split()))
-    stages = partition(shipped.model, shipped.layout.stages, shipped.layout.layers_per_stage)
-    if sorted(len(stage.layers) for stage in stages) == sorted(plan.best.layout.layers):
-        differences.pop("layout.layers_per_stage", None)
-    if differences:
+    """Say what `open_3b.yaml` lacks to be its own plan."""
+    if differences := differing_settings(load(SHIPPED), load(SHIPPED, best_settings(plan).split())):
         lacking = " ".join(f"{key}={value}" for key, value in differences.items())
-        sys.stderr.write(f"open_8b.yaml differs from its plan, which has {lacking}\n")
+        sys.stderr.write(f"open_3b.yaml differs from its plan, which has {lacking}\n")
 
 
-def _lab_figures() -> dict[str, float]:
+def _gain(plan: RunPlan) -> float:
+    alone = lab_alone(plan)
+    assert alone is not None
+    return alone.days / days_to_loss(plan).measured
+
+
+def _with_projections() -> RunPlan:
+    """Return the plan for learned projections to a third of the channels, at the better of the study's two costs."""
+    settings = ["codec.ratio=18"]
+    prices = replace(MEASURED, thinning=Thinning(0.0, PROJECTION_COST / math.log2(3), 0.0))
+    config = replace(priced(load(SHIPPED, settings)), prices=prices)
+    return make_plan(config, str(MIXED_CROWD), 0, settings, given_keys(SHIPPED, settings))
+
+
+def _mixed_figures() -> dict[str, float]:
     """Return the figures of the shipped plan's first lines."""
     began = time.process_time()
-    plan = planned()
+    plan = mixed_crowd()
     outlook = lab_outlook(plan)
-    plan_s = time.process_time() - began
-    assert outlook is not None and outlook.alone is not None
+    assert outlook is not None and outlook.alone is not None and outlook.contributor is not None
     _report_differences(plan)
     alone = outlook.alone.days
     return {
-        "plan_s": plan_s,
+        "plan_s": time.process_time() - began,
+        "gain_mixed_crowd": alone / outlook.days.measured,
+        "gain_mixed_crowd_low": alone / outlook.days.lasting_gap,
+        "gain_mixed_crowd_high": alone / outlook.days.published,
+        "gain_mixed_crowd_300_gb": _gain(mixed_crowd(gb_per_day=300)),
+        "gain_mixed_crowd_projected": _gain(_with_projections()),
+        "days_mixed_crowd": outlook.days.measured,
+        "days_lab_alone_mixed_crowd": alone,
+        "tokens_per_s_mixed_crowd": plan.best.tokens_per_s,
+        "homes_mixed_crowd": outlook.contributor.machines,
+        "gb_per_day_mixed_crowd": outlook.contributor.gb_up_per_day,
+    }
+
+
+def _thin_uplink_figures() -> dict[str, float]:
+    """Return those of `open_8b.yaml` and its 280 homes at 20 Mbit/s. The speed is that without churn."""
+    plan = planned()
+    outlook = lab_outlook(plan)
+    assert outlook is not None and outlook.alone is not None
+    alone = outlook.alone.days
+    return {
         "gain_from_strangers": alone / outlook.days.measured,
         "gain_from_strangers_published": alone / outlook.days.published,
         "gain_from_strangers_lasting_gap": alone / outlook.days.lasting_gap,
+        "paying_up_mbps": outlook.paying_up_mbps or math.nan,
         "founder_cards": outlook.lab.machines,
         "days_lab_alone": alone,
         "predicted_goodput": plan.best.goodput,
-    } | _speed(plan, "8b_300_homes")
-
-
-def _speed(plan: RunPlan, name: str) -> dict[str, float]:
-    """The speed is that without churn, and the days count it."""
-    return {
-        f"tokens_per_s_{name}": plan.best.tokens_per_s,
-        f"days_to_loss_{name}": plan.seconds_to_loss(plan.best) / DAY_S,
+        "tokens_per_s_8b_300_homes": plan.best.tokens_per_s,
+        "days_to_loss_8b_300_homes": outlook.days.measured,
     }
 
 
 def figures() -> dict[str, float]:
-    """Return what contributors gain a lab, the speeds of the plans that reach a loss soonest, and the fastest ones."""
-    found = _lab_figures() | _speed(planned(fastest=True), "8b_300_homes_fastest")
-    for uplink in (50, 200):
-        for suffix in ("", "_fastest"):
-            plan = planned({"up_mbps": uplink}, fastest=bool(suffix))
-            found |= _speed(plan, f"8b_300_homes_{uplink}_mbps{suffix}")
-    half = plan.participants[-1].flops / 2e12
-    slow = {"name": "slow", "count": 30, "gpu": None, "tflops": half, "memory_gib": 24, "up_mbps": 5}
-    for suffix in ("", "_fastest"):
-        mixed, alone = (planned({"count": 250}, *more, fastest=bool(suffix)) for more in ([slow], []))
-        found[f"mixed_homes_share{suffix}"] = mixed.best.tokens_per_s / alone.best.tokens_per_s
-    return found
+    """Return what contributors gain a lab."""
+    return _mixed_figures() | _thin_uplink_figures()

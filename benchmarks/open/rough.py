@@ -20,7 +20,7 @@ from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.core.setup import ConsensusConfig
 from benchmarks.open.flow_world import Member
 from benchmarks.open.predicted import plan_numbers
-from benchmarks.open.rough_homes import HOME_UP, MBIT, RoughHomes, Sizes, scaled_chunks
+from benchmarks.open.rough_homes import MBIT, RoughHomes, Sizes, scaled_chunks
 from orchestrator.simulation.world import Condition
 from sharding.config import AveragingConfig
 
@@ -37,7 +37,7 @@ def _nan(world: RoughHomes, node: Member) -> None:
 
 def _thin_uplink(world: RoughHomes, node: Member) -> None:
     world.uplink(node.name).rate = MBIT
-    world.kernel.after(LASTING_S, setattr, world.uplink(node.name), "rate", HOME_UP)
+    world.kernel.after(LASTING_S, setattr, world.uplink(node.name), "rate", world.sizes.home_up)
 
 
 def _repeatedly(world: RoughHomes, node: Member, every_s: float, strike: Callable[[], None]) -> None:
@@ -146,8 +146,9 @@ def _on_a_copy(world: RoughHomes, clean: CommitRecord, name: str) -> float:
     return float(result.value)
 
 
-def single_faults(sizes: Sizes, replicas: int = 25, microbatches: int = 16) -> dict[str, float]:
-    """Return the goodput of each story, in three stages."""
+def single_faults(sizes: Sizes, replicas: int = 0, microbatches: int = 16) -> dict[str, float]:
+    """Return the goodput of each story, in three stages. With 0 replicas, each is as large as in the plan."""
+    replicas = replicas or sizes.homes // (sizes.stages - 1)
     world = _warmed_up(sizes.smaller(3, replicas, microbatches))
     clean = _next_round(world, "clean")
     found = {f"goodput_{name}": _on_a_copy(world, clean, name) for name in STORIES}
@@ -191,15 +192,17 @@ class RoughDay:
         return median(waits or [math.nan]) / 60
 
 
-def rough_day(sizes: Sizes, rounds: int = 3) -> dict[str, float]:
+def rough_day(sizes: Sizes, rounds: int = 10) -> dict[str, float]:
     """Return the figures of a clean round, and of rough ones after a first in which newcomers begin to queue."""
     world = _warmed_up(sizes, consensus=ConsensusConfig())
     clean = _next_round(world, "clean")
     clean_speed = _speed(world)
-    # Uplinks limit the work. Whatever part of it they spend idle counts as filling and draining, queues included,
-    # except for the inner steps, during which a card passes nothing on.
+    # The busiest uplinks limit the work. Whatever part of it they spend idle counts as filling and draining, queues
+    # included, except for the inner steps, during which a card passes nothing on.
     stages = map(world.contributors_of, range(sizes.stages - 1))
     busy_s = max(fmean(world.boundary_s[node.name] for node in homes) for homes in stages)
+    lab_s = sum(world.boundary_s[node.name] for node in world.nodes.values() if node not in world.contributors)
+    busy_s = max(busy_s, lab_s)
     sys.stderr.write(f"clean: the busiest stage's uplinks have carried its work for {busy_s / 60:.1f} min\n")
     updates_s = sizes.interval * sizes.inner_step_s
     day = RoughDay(world)

@@ -1,6 +1,6 @@
 """A lab and its contributors in virtual time, with the real step protocol and the bytes of a plan.
 
-Activations, checks, averages and states all take their sender's uplink. A home has 20 Mbit/s. All founders share
+Activations, checks, averages and states all take their sender's uplink. All homes are equal. All founders share
 1 Gbit/s to the internet, and reach each other for free. States get only what the rest leaves of an uplink.
 
 How the run is scaled down:
@@ -82,6 +82,8 @@ class Sizes:
     inner_step_s: float
     average_bytes: tuple[float, ...]
     state_bytes: tuple[float, ...]
+    home_up: float = HOME_UP
+    home_down: float = HOME_DOWN
 
     @property
     def stages(self) -> int:
@@ -103,6 +105,8 @@ class Sizes:
             inner_step_s=plan.update_s,
             average_bytes=plan.average_bytes,
             state_bytes=plan.state_bytes,
+            home_up=plan.home_up,
+            home_down=plan.home_down,
         )
 
     def smaller(self, stages: int, replicas: int, microbatches: int) -> Sizes:
@@ -247,7 +251,7 @@ class RoughHomes(OpenStepWorld):
         """Return a member's link to the internet."""
         owner = name if name[0] == "c" else "lab"
         if owner not in self._uplinks:
-            self._uplinks[owner] = Uplink(self.kernel, LAB_UP if owner == "lab" else HOME_UP)
+            self._uplinks[owner] = Uplink(self.kernel, LAB_UP if owner == "lab" else self.sizes.home_up)
         return self._uplinks[owner]
 
     def give(self, node: Member, event: Any) -> None:
@@ -327,7 +331,7 @@ class RoughHomes(OpenStepWorld):
         at = self.now
         if isinstance(payload, ChunkOf):  # only fetches come near the rate of a downlink
             payload = (payload.source.read(payload.chunk),)
-            at = max(at, self._downloaded_at[send.to] + nbytes / HOME_DOWN)
+            at = max(at, self._downloaded_at[send.to] + nbytes / self.sizes.home_down)
             self._downloaded_at[send.to] = at
         assert isinstance(payload, tuple)
         received = events.Received(node.peer, send.message, payload)

@@ -50,6 +50,7 @@ from orchestrator.simulation.steps.world import StepWorld
 from orchestrator.simulation.world import Condition, Node
 from sharding.config import AveragingConfig
 from sharding.plan.partition import partition, trained_parameters
+from sharding.plan.presets import PRESETS
 from sharding.train_config import TrainConfig
 
 Member = Node[StepProtocol]
@@ -255,8 +256,11 @@ class Homes(StepWorld):
 
 
 def real_sizes() -> Sizes:
-    """Return the sizes of `open_8b.yaml` in six stages of 50 homes."""
-    config = load(str(RUN_CONFIGS / "open_8b.yaml"), ["layout.stages=6", "layout.replicas=50"])
+    """Return the sizes of Llama's 8B in six stages of 50 homes, with the bytes that uplinks of 20 Mbit/s allow."""
+    settings = [f"model.{name}={value}" for name, value in PRESETS["8b"].items()]
+    settings += ["model.subspace=192", "codec.ratio=128", "codec.predicted_ids=1024", "train.num_microbatches=2048"]
+    settings += ["averaging.interval=16", "averaging.bits=2", "layout.stages=6", "layout.replicas=50"]
+    config = load(str(RUN_CONFIGS / "open_8b.yaml"), settings)
     home = read_participants(str(OPEN_PARTICIPANTS), float)[-1]
     machines = [home] * (config.layout.stages * config.layout.replicas)
     stages = partition(config.model, config.layout.stages)

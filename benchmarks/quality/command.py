@@ -6,15 +6,16 @@ import argparse
 import math
 import sys
 import time
+from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 
 from rich.console import Console
 
 from benchmarks.quality.arms import ARMS, EXACT, FULL, HOME, MAIN, SMALL
-from benchmarks.quality.open_run.arms import SIZES
-from benchmarks.quality.open_run.arms import arms as open_arms
+from benchmarks.quality.open_run.designs import WIDTH, other_arms, study_scale, trial_arms
 from benchmarks.result_cache import PUBLISHED, ResultCache, add_stored_option
+from orchestrator.trial.scale import WIDTHS
 
 OUTPUT = Path("outputs/bench-quality")
 
@@ -22,11 +23,9 @@ OUTPUT = Path("outputs/bench-quality")
 def options(parser: argparse.ArgumentParser) -> None:
     """Add the options of this benchmark."""
     parser.add_argument("--full", action="store_true", help="width 256 and more tokens, for some hours")
-    parser.add_argument("--open", action="store_true", help="instead, the settings of open_8b.yaml in eight stages")
-    widths = sorted({size.width for size in SIZES})
-    parser.add_argument("--width", type=int, choices=widths, help="with --open: only this one")
-    names = list(dict.fromkeys([*ARMS, *open_arms()]))
-    parser.add_argument("--only", nargs="+", choices=names, help="train only these, and the reference")
+    parser.add_argument("--open", action="store_true", help="instead, the trial of open_3b.yaml, and other designs")
+    parser.add_argument("--width", type=int, choices=WIDTHS, help=f"with --open: of the trial (default: {WIDTH})")
+    parser.add_argument("--only", nargs="+", metavar="NAME", help="train only these, and what they are judged by")
     parser.add_argument("--seed", type=int, choices=SMALL.seeds, help="train only with this seed")
     parser.add_argument("--folder", type=Path, help=f"where the trainings are kept (default: {OUTPUT})")
     parser.add_argument("--plot", type=Path, default=Path("outputs/bench-quality.svg"), help="write the plot here")
@@ -36,31 +35,41 @@ def options(parser: argparse.ArgumentParser) -> None:
 
 def run(given: argparse.Namespace) -> dict[str, float]:
     """Train what is missing, show all finished trainings, and return the figures."""
-    is_open = getattr(given, "open", False)
-    if unknown := set(given.only or ()) - set(open_arms() if is_open else ARMS):
-        raise SystemExit(
-            f"{', '.join(sorted(unknown))}: no training of this study. {'Drop' if is_open else 'Add'} --open."
-        )
-    return _open_study(given) if is_open else _home_study(given)
+    return _open_study(given) if getattr(given, "open", False) else _home_study(given)
+
+
+def _check_names(only: list[str] | None, known: Collection[str]) -> None:
+    if unknown := set(only or ()).difference(known):
+        raise SystemExit(f"{', '.join(sorted(unknown))}: no training of this study, which has {', '.join(known)}.")
 
 
 def _open_study(given: argparse.Namespace) -> dict[str, float]:
-    from benchmarks.quality.open_run.results import Results
+    from benchmarks.quality.open_run.figures import figures_of
     from benchmarks.quality.open_run.study import finished, train_missing
+    from orchestrator.trial.display import loss_table, plot, sample_table
+    from orchestrator.trial.results import Results
     from sharding.zero.heap import keep_heap
 
+    scale = study_scale(given.width or WIDTH)
+    own = trial_arms(scale)
+    rivals = other_arms(scale)
+    _check_names(given.only, own | rivals)
     show_stored = given.stored or given.minutes <= 0
     cache = ResultCache((given.folder or (PUBLISHED if show_stored else OUTPUT)) / "open", show_stored=show_stored)
     if not show_stored:
         keep_heap()
-        sizes = [size for size in SIZES if given.width in (None, size.width)]
-        wanted = [arm for name, arm in open_arms().items() if not given.only or name in ("exact", *given.only)]
-        train_missing(cache, sizes, wanted, time.monotonic() + 60 * given.minutes)
-    results = Results(finished(cache))
-    if not results.is_empty:
-        Console().print(results.table(), results.samples())
-        _write_plot(given.plot, results.plot())
-    return results.figures() | cache.report()
+        wanted = {name: arm for name, arm in rivals.items() if not given.only or name in given.only}
+        train_missing(cache, scale, own | wanted, time.monotonic() + 60 * given.minutes)
+    trainings = finished(cache, own)
+    if missing := own.keys() - trainings.keys():
+        sys.stderr.write(f"The trial still lacks {', '.join(sorted(missing))}, so it has no figures.\n")
+        return cache.report()
+    trial = Results(scale, list(trainings.values()))
+    others = finished(cache, rivals)
+    everything = replace(trial, trainings=[*trial.trainings, *others.values()])
+    Console().print(sample_table(everything), "", loss_table(everything), "", trial.sentence, highlight=False)
+    _write_plot(given.plot, plot(trial))
+    return figures_of(trial, others) | cache.report()
 
 
 def _write_plot(path: Path, svg: str) -> None:
@@ -74,6 +83,7 @@ def _home_study(given: argparse.Namespace) -> dict[str, float]:
     from benchmarks.quality.study import finished, train_missing
     from sharding.zero.heap import keep_heap
 
+    _check_names(given.only, ARMS)
     size = FULL if given.full else SMALL
     show_stored = given.stored or given.minutes <= 0
     folder = given.folder or (PUBLISHED if show_stored else OUTPUT)

@@ -33,6 +33,8 @@ MODULES = {
     "orchestrator.hosting.folder.clock": "orchestrator.joining.clock",
     "orchestrator.ledger.chain": "orchestrator.verification.proven_run",
     "orchestrator.planning.layouts.configured": "orchestrator.planning.run_plan",
+    "orchestrator.planning.layouts.large_models": "orchestrator.planning.compat.large_models",
+    "orchestrator.planning.layouts.loss_table": "orchestrator.planning.compat.loss_table",
     "orchestrator.run.checkpoints.changed_settings": "orchestrator.saved.changed_settings",
     "orchestrator.run.checkpoints.format_1": "orchestrator.saved.format_1",
     "orchestrator.run.checkpoints.pretrained_folders": "orchestrator.saved.pretrained_folders",
@@ -225,6 +227,7 @@ NAMES |= {
 NAMES |= {
     f"orchestrator.run.driver.{name}": f"orchestrator.run.site_ending.{name}" for name in ("CLEAN_UP_S", "STOP_REASON")
 }
+NAMES["orchestrator.planning.traffic_settings.RATIO_EXCESS"] = "orchestrator.planning.compat.loss_table.RATIO_EXCESS"
 RETIRED = {
     "actors.accounting.messages": "VocabularyPart",
     "actors.steps.consensus.transfer_messages": "RosterPage RosterRequest",

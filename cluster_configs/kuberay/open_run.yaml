@@ -40,7 +40,7 @@ spec:
             - tessera
             - train
             - --config
-            - /home/ray/project/cluster_configs/runs/open_8b.yaml
+            - /home/ray/project/cluster_configs/runs/open_3b.yaml
             - data.source=s3://lab-public/web
             - model.vocab_size=0
             - checkpoint.url=s3://lab/model

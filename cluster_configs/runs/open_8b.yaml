@@ -1,21 +1,25 @@
-# A lab and homes with a card of 24 GB pre-train a model of 8 billion parameters. Plan first,
-# since layout and averaging depend on the machines and on how long they stay:
+# The design of open_3b.yaml for a lab of 20 cards, with 8 billion parameters. Plan first: homes with 20 Mbit/s,
+# as in this participants file, do not pay, and the plan names the uplink that would:
 #   tessera plan --config open_8b.yaml --participants open_8b.participants.yml
-# Then add your data.source, data.tokenizer and bucket. open_small.yaml has the same shape, and runs on one machine.
+# Then add your data.source, data.tokenizer and bucket. open_small.yaml has the same design, and runs on one machine.
 run_id: open-8b
 model:
   preset: 8b
+  hidden_size: 2304  # deep and narrow, because the traffic grows with the width
+  num_layers: 120
+  num_heads: 18
+  num_kv_heads: 6
+  intermediate_size: 6912
   vocab_size: 128256
   family: qwen3  # Llama's block with QK-norm, which bounds the attention logits
   mask_documents: true  # no attention across documents
-  subspace: 192  # the channels that the codec sends. The model learns within them, so its export is a plain Qwen3
 layout:
   stages: 10
   replicas: 2  # the founders with a GPU. As contributors come, they move to the reserved stage
   holders: 2  # founders without a GPU, which keep the state of each open stage
   reserved_stages: [-1]  # no stranger gets it. Two founding sites need one each, such as [0, -1]
 public:
-  min_up_mbps: 10
+  min_up_mbps: 100
   min_tflops: 20
   # The page that people share, and what it says of you:
   # page: s3://public-bucket/open-8b
@@ -33,20 +37,22 @@ local:
   overrides: [{who: holders, threads: 8}]  # they compute a pass again when contributors disagree
 codec:
   name: transform
-  ratio: 128
+  ratio: 4  # 4 bits a value each way. Up to 6, all channels travel, and the export is a plain Qwen3
+  rotate: true
+  predicted_ids: 8192
 averaging:  # a longer interval gives more tokens a second, and learns less from each
-  interval: 16
+  interval: 8
   flowing: true  # nobody waits for a contributor: late work is dropped
-  bits: 2
+  bits: 4
   outer_lr: 1.0
-  outer_momentum: 0.7
+  outer_momentum: 0.5
 consensus:
   check_share: 0.02
 mesh:
   profile: wan
 train:
-  steps: 60000
-  num_microbatches: 2048
+  steps: 120000
+  num_microbatches: 1024
   microbatch_size: 1
   max_in_flight: 40  # four for each stage, which keeps the uplinks busy
   seq_len: 4096
@@ -59,6 +65,7 @@ train:
 optimizer:  # many replicas lose less with Muon, and with a short memory of its momentum
   name: muon
   lr: 0.0003
+  embedding_lr_ratio: 48  # the root of the hidden size
   muon_momentum: 0.8
   beta2: 0.99
   warmup_steps: 2000
@@ -72,6 +79,6 @@ checkpoint:
   keep_model: true  # without invitations, in outputs/models/
   interval: 256  # founders upload about 20 GB a stage
   # Damage may be noticed late, and the newest three cover eight hours. Together these take about 5 TB:
-  keep_every_n: 2560  # about one a day, if a round of 16 steps takes 10 minutes
+  keep_every_n: 2560  # about one a day, if a step takes 40 s
   keep_hours: 672  # for four weeks
   trustees: [owner]  # whoever invites can open it alone, until you add the keys of others: `tessera trustee --help`

@@ -1,12 +1,11 @@
-# The small twin of open_8b.yaml, for one machine: several replicas of each stage, local steps with Muon, averages of
-# 2 bits, the same codec, checks and sealed checkpoints. Try what a lost home costs:
+# The small twin of open_3b.yaml, for one machine: several replicas of each stage, local steps with Muon, averages of
+# 4 bits, the same codec, checks and sealed checkpoints. Try what a lost home costs:
 #   tessera simulate --config open_small.yaml 'faults=[kill stage-1/1 at step 16]'
 model:
   preset: tiny-1.5m
   num_layers: 4
   family: qwen3  # Llama's block with QK-norm, which bounds the attention logits
   mask_documents: true  # no attention across documents
-  subspace: 48  # the channels that the codec sends. The model learns within them, so its export is a plain Qwen3
 layout:
   stages: 2
   replicas: 2
@@ -15,13 +14,15 @@ layout:
   reserved_stages: [-1]  # while it runs, `tessera ticket --public` lets others contribute to the first stage
 codec:
   name: transform
-  ratio: 16
+  ratio: 4  # all channels travel, so the export is a plain Qwen3
+  rotate: true
+  predicted_ids: 8192
 averaging:
   interval: 8
   flowing: true  # nobody waits for a contributor: late work is dropped
-  bits: 2
+  bits: 4
   outer_lr: 1.0
-  outer_momentum: 0.7
+  outer_momentum: 0.5
   growth: 0
 consensus:
   check_share: 0.02
@@ -38,6 +39,7 @@ train:
 optimizer:
   name: muon
   lr: 0.003
+  embedding_lr_ratio: 11
   muon_momentum: 0.8
   beta2: 0.99
   min_lr_ratio: 0.0

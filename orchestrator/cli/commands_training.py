@@ -112,7 +112,7 @@ def _add_trial(commands: Subcommands) -> None:
         "trial",
         _trial,
         "Train a run's settings at a small size, and say which plain model learns as much.",
-        "tessera trial --config my-runs/open_8b.yaml data.source=my-texts/ --minutes 60",
+        "tessera trial --config my-runs/open_3b.yaml data.source=my-texts/ --minutes 60",
     )
     add_config_arguments(trial)
     number = above_zero(int)
@@ -168,6 +168,7 @@ def _add_plan(commands: Subcommands) -> None:
         help="YAML file with the participants' speeds and connections (default: those that the config emulates)",
     )
     plan.add_argument("--tokens", type=float, default=0.0, metavar="N", help="tokens to train (default: as configured)")
+    plan.add_argument("--trial", default="", metavar="FOLDER", help="use the results of your `tessera trial`, not ours")
     plan.add_argument("--fastest", action="store_true", help="rank by tokens/s, and not by the time to a loss")
     plan.add_argument("--json", action="store_true", help="print JSON")
 

@@ -87,9 +87,10 @@ def trial_command(config: RunConfig, options: argparse.Namespace, console: Conso
 def plan_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Show the predicted speed and the best layout."""
     from orchestrator.planning.command import show_plan
+    from orchestrator.trial.prices import with_trial
 
     return show_plan(
-        for_planning(config),
+        with_trial(for_planning(config), getattr(options, "trial", "")),
         options.participants,
         options.tokens,
         as_json=options.json,

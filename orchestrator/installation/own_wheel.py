@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from orchestrator.installation.import_path import PACKAGES, ROOT
-from orchestrator.installation.run_configs import FACTS, OPEN_PARTICIPANTS, ORDINARY, RUN_CONFIGS, USES
+from orchestrator.installation.run_configs import FACTS, MIXED_CROWD, OPEN_PARTICIPANTS, ORDINARY, RUN_CONFIGS, USES
 from orchestrator.installation.versions import VERSION
 from orchestrator.output.shareable import shareable
 
@@ -88,7 +88,7 @@ def _metadata(project: dict[str, Any]) -> str:
 
 def _run_configs(*, is_clone: bool) -> list[Path]:
     """Return the shipped configs and examples, without those that the lab has edited or that have credentials."""
-    configs = [FACTS, ORDINARY, OPEN_PARTICIPANTS, *(RUN_CONFIGS / name for name in USES)]
+    configs = [FACTS, MIXED_CROWD, ORDINARY, OPEN_PARTICIPANTS, *(RUN_CONFIGS / name for name in USES)]
     if is_clone:
         command = ["git", "-C", str(RUN_CONFIGS), "diff", "--name-only", "--relative", "HEAD", "--", "."]
         try:

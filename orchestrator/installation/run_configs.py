@@ -17,6 +17,8 @@ ORDINARY = RUN_CONFIGS / "ordinary.jsonl"
 """Everyday conversations in eleven languages, written for Tessera by a language model."""
 OPEN_PARTICIPANTS = RUN_CONFIGS / "open_8b.participants.yml"
 """The machines of open_8b.yaml."""
+MIXED_CROWD = RUN_CONFIGS / "open_3b.participants.yml"
+"""The machines of open_3b.yaml."""
 USES = {
     "tiny_english.yaml": ("The tiny model of `tessera quickstart`, which writes English words", "simulate --config {}"),
     "quickstart.yaml": ("Eight simulated homes, in about two minutes", "simulate --config {}"),
@@ -29,19 +31,24 @@ USES = {
     "node.yaml": ("Eight GPUs of 80 GB", "simulate --config {} data.source=my-texts/ data.tokenizer=tokenizer.json"),
     "cluster.yaml": ("A Ray cluster that you have started", "train --config {}"),
     "mixed_homes.yaml": ("Eight homes and a billion parameters: plan, then `tessera invite`", "plan --config {}"),
-    "open_8b.yaml": ("Hundreds of homes and 8 billion parameters", "plan --config {} --participants {participants}"),
-    "open_small.yaml": ("The same shape on one machine", "simulate --config {}"),
+    "open_3b.yaml": (
+        "A small lab, strangers and 3 billion parameters",
+        "plan --config {} --participants {participants}",
+    ),
+    "open_8b.yaml": ("The same for a larger lab, with 8 billion", "plan --config {} --participants {participants}"),
+    "open_small.yaml": ("The same design on one machine", "simulate --config {}"),
 }
 """Run config -> what it is for, and the next command."""
 
 
 def next_commands(folder: Path) -> list[tuple[str, str]]:
     """Return for each run config in a folder what it is for, and the command line with which to go on."""
-    participants = shlex.quote(str(folder / OPEN_PARTICIPANTS.name))
-    return [
-        (use, "tessera " + command.format(shlex.quote(str(folder / name)), participants=participants))
-        for name, (use, command) in USES.items()
-    ]
+    commands = []
+    for name, (use, command) in USES.items():
+        config = folder / name
+        participants = shlex.quote(str(config.with_suffix(".participants.yml")))
+        commands.append((use, "tessera " + command.format(shlex.quote(str(config)), participants=participants)))
+    return commands
 
 
 def write_run_configs(folder: Path) -> list[Path]:
@@ -49,7 +56,7 @@ def write_run_configs(folder: Path) -> list[Path]:
 
     Raises ValueError, and writes nothing, if the folder has another file of such a name, or cannot be written.
     """
-    sources = [*sorted(RUN_CONFIGS.glob("*.yaml")), FACTS, OPEN_PARTICIPANTS]
+    sources = [*sorted(RUN_CONFIGS.glob("*.yaml")), FACTS, MIXED_CROWD, OPEN_PARTICIPANTS]
     copies = [folder / source.name for source in sources]
     pairs = list(zip(sources, copies, strict=True))
     try:

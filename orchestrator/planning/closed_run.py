@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import math
 from dataclasses import replace
 
 from orchestrator.config.public import PublicConfig
@@ -16,12 +17,22 @@ def without_contributors(config: RunConfig) -> RunConfig:
     return replace(config, layout=layout, public=PublicConfig())
 
 
+def with_steps(config: RunConfig, tokens: float) -> RunConfig:
+    """Return the config with the steps for this many tokens. A fixed start of the decay keeps its share of them."""
+    train = config.train
+    optimizer = config.optimizer
+    steps = math.ceil(tokens / (train.num_microbatches * train.microbatch_size * train.seq_len))
+    if optimizer.decay_start is not None:
+        optimizer = replace(optimizer, decay_start=optimizer.decay_start * steps // max(1, train.steps))
+    return replace(config, train=replace(train, steps=steps), optimizer=optimizer)
+
+
 def differing_settings(config: RunConfig, other: RunConfig) -> dict[str, str]:
     """Return the values of `other` that differ from the config's, by key, as a command line has them."""
     found = {}
     theirs = dataclasses.asdict(other)
     for section, values in dataclasses.asdict(config).items():
-        if not isinstance(values, dict):
+        if not isinstance(values, dict) or section not in RunConfig.__dataclass_fields__:
             continue
         for name, value in theirs[section].items():
             if value != values[name]:

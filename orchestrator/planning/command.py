@@ -26,6 +26,7 @@ from orchestrator.planning.machines.this_machine import measured_flops
 from orchestrator.planning.outlook import lab_outlook
 from orchestrator.planning.plan_text import best_settings, export_note, notes, reason, render_plan
 from orchestrator.planning.run_plan import RunPlan, plan_run
+from orchestrator.planning.worth.reached_loss import priced
 
 
 def show_plan(
@@ -122,6 +123,7 @@ def _layout(planned: PlannedLayout, plan: RunPlan) -> dict[str, Any]:
         "tokens_per_s": planned.tokens_per_s,
         "days": plan.seconds(planned) / 86_400,
         "goodput": planned.goodput,
+        "worth": None if config.model.is_pretrained else priced(config).prices.worth(config, layout.stages),
         "token_factor": planned.token_factor,
         "days_to_loss": plan.seconds_to_loss(planned) / 86_400,
         "limit": dataclasses.asdict(speed_limit(planned)),

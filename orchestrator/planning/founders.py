@@ -150,7 +150,11 @@ def _lab_notes(plan: RunPlan, founders: Founders) -> Iterator[str]:
     if in_lab - founders.machines >= plan.best.layout.stages:
         yield f"The lab's other {in_lab - founders.machines:,} machines would gain nothing."
     elif in_lab > founders.machines:
-        yield f"Every stage starts with equally many, so the lab's other {in_lab - founders.machines:,} stay unused."
+        yield f"Every stage starts with equally many, which leaves {in_lab - founders.machines:,} of them unused."
     used = len(plan.best.members) - founders.machines
     if 0 < used <= MOST_CONTRIBUTORS and used < len(plan.participants) - in_lab:
         yield f"With public.max_contributors={used}, further contributors wait until others leave."
+    homes = [plan.participants[number] for number in plan.best.members if not plan.participants[number].lab]
+    slowest = min((home.connection.up for home in homes), default=math.inf) * OVERHEAD * 8e-6
+    if round(slowest, 3) < plan.config.public.min_up_mbps:
+        yield f"The door would refuse some of these contributors. It needs public.min_up_mbps={math.floor(slowest)}."

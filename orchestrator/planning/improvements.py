@@ -6,11 +6,16 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from orchestrator.planning.layouts.large_models import tokens_of_larger
+from orchestrator.config.run_config import RunConfig
+from orchestrator.config.sized_model import sized_model
+from orchestrator.planning.closed_run import differing_settings, with_steps
 from orchestrator.planning.layouts.open_forecasts import OpenForecasts, lab_of
-from orchestrator.planning.layouts.search import least_open_cost
+from orchestrator.planning.layouts.ranking import MAX_MICROBATCHES
+from orchestrator.planning.layouts.search import find_layouts, least_open_cost
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.run_plan import RunPlan
+from orchestrator.planning.worth import scaling_law
+from orchestrator.planning.worth.reached_loss import priced, step_tokens, with_tokens
 from orchestrator.telemetry.format.text import count
 from sharding.plan.presets import parameter_count
 
@@ -39,8 +44,9 @@ def improvements(plan: RunPlan) -> list[Improvement]:
     for change, is_up_to_lab, machines in _other_machines(plan.participants):
         cost_s = least_open_cost(config, OpenForecasts(config, machines, plan.costs), now_s)
         found.append(Improvement(change, now_s / min(now_s, cost_s), is_up_to_lab))
-    if deeper := max(_deeper_models(plan, now_s), key=lambda one: one.gain, default=None):
-        found.append(deeper)
+    for variants in (_deeper_models(plan), _other_batches(plan)):
+        gains = [_to_the_same_loss(plan, change, variant) for change, variant in variants]
+        found += sorted(filter(None, gains), key=lambda one: -one.gain)[:1]
     return sorted(found, key=lambda one: (not one.is_up_to_lab, -one.gain))
 
 
@@ -63,22 +69,46 @@ def _other_machines(machines: Sequence[PlannedParticipant]) -> Iterator[tuple[st
     yield "contributors that stay twice as long", False, own + [replace(one, stay_s=2 * one.stay_s) for one in others]
 
 
-def _deeper_models(plan: RunPlan, now_s: float) -> Iterator[Improvement]:
+def _deeper_models(plan: RunPlan) -> Iterator[tuple[str, RunConfig]]:
     """A deeper model needs fewer tokens for a loss. Where uplinks limit the run, its further layers cost little."""
-    model = plan.costs.model
+    config = plan.chosen
+    model = config.model
     if model.is_pretrained or model.generic or model.block:
         return
-    config = plan.chosen
     for layers in sorted({round(depth * model.num_layers) for depth in DEPTHS} - {model.num_layers}):
-        parameters = parameter_count(replace(model, num_layers=layers))
-        tokens = tokens_of_larger(parameter_count(model), plan.tokens, parameters)
-        deeper = replace(config, model=replace(config.model, num_layers=layers))
-        cost_s = least_open_cost(deeper, OpenForecasts(deeper, plan.participants), now_s * plan.tokens / tokens)
-        if cost_s < math.inf:
-            steps = math.ceil(tokens / plan.best.tokens)
-            yield Improvement(
-                f"a deeper model, of {count(parameters)} parameters and {count(tokens)} tokens",
-                now_s * plan.tokens / (cost_s * tokens),
-                is_up_to_lab=True,
-                settings=f"model.num_layers={layers} layout.layers_per_stage=[] train.steps={steps}",
-            )
+        uncut = replace(config.layout, layers_per_stage=[])
+        deeper = replace(config, model=replace(model, num_layers=layers), layout=uncut)
+        yield f"a deeper model of {count(parameter_count(sized_model(deeper)))} parameters", deeper
+
+
+def _other_batches(plan: RunPlan) -> Iterator[tuple[str, RunConfig]]:
+    """A smaller batch learns more from each token, and a larger one averages less often."""
+    config = plan.chosen
+    own = config.train.num_microbatches
+    if config.model.is_pretrained:
+        return
+    for change, number in (("half the batch", own // 2), ("twice the batch", 2 * own)):
+        if 1 <= number <= MAX_MICROBATCHES:
+            yield change, replace(config, train=replace(config.train, num_microbatches=number))
+
+
+def _to_the_same_loss(plan: RunPlan, change: str, config: RunConfig) -> Improvement | None:
+    """Return what a config gains with as many tokens as the plan's loss takes; None if it cannot reach that."""
+    layouts = find_layouts(with_tokens(config, plan.tokens), plan.participants)
+    if not layouts:
+        return None
+    layout = layouts[0].layout
+    prices = priced(config).prices
+    parameters = prices.worth(config, layout.stages) * parameter_count(sized_model(config))
+    tokens = scaling_law.tokens_for(plan.loss(), parameters, step_tokens(config))
+    tokens *= prices.local_steps_factor(config, layout.most_replicas)
+    if tokens == math.inf:
+        return None
+    other = replace(plan, chosen=config, layouts=layouts, configured=None, tokens=tokens)
+    settings = differing_settings(plan.chosen, with_steps(config, tokens))
+    return Improvement(
+        f"{change} and {count(tokens)} tokens",
+        plan.seconds_with_churn / other.seconds_with_churn,
+        is_up_to_lab=True,
+        settings=" ".join(f"{key}={value}" for key, value in settings.items()),
+    )

@@ -1,4 +1,4 @@
-"""The fastest that a lab trains by itself, on its own network and at no cost in loss."""
+"""The soonest that a lab reaches the loss of an open run by itself, with the model and the batch that suit it best."""
 
 from __future__ import annotations
 
@@ -7,16 +7,22 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from orchestrator.config.run_config import RunConfig
-from orchestrator.planning.closed_run import differing_settings, without_contributors
+from orchestrator.planning.closed_run import differing_settings, with_steps, without_contributors
 from orchestrator.planning.figures import DAY_S
 from orchestrator.planning.layouts.search import best_estimates, find_layouts
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.run_plan import RunPlan
+from orchestrator.planning.worth import scaling_law
+from orchestrator.planning.worth.reached_loss import step_tokens
+from sharding.config import ModelConfig
+from sharding.plan.presets import parameter_count
 
-IN_FLIGHT = (0, 12, 6, 3)
+IN_FLIGHT = (16, 0, 12, 6, 3)
 """The values of `train.max_in_flight` that are tried. 0 is the usual one."""
 BITS = (32, 8)
 """Rounding to 8 bits has cost no measurable loss, between stages or in averages. So the lab may use it, too."""
+SIZES = (1.0, 0.7)
+"""The models that are planned, relative to the best by the law alone. A smaller one may fit without recomputation."""
 
 
 @dataclass(frozen=True)
@@ -30,15 +36,18 @@ class LabAlone:
     days: float
     settings: str
     """The settings that make the config of the open run into this one."""
+    parameters: int = 0
+    tokens: float = 0.0
+    batch: int = 0
+    """The tokens of a step."""
 
 
 def lab_alone(plan: RunPlan) -> LabAlone | None:
     """Return the best that the lab's machines do by themselves; None if the model does not fit them."""
     machines = [replace(one, connection=one.lab.network, lab=None) for one in plan.participants if one.lab]
     closed = _among_friends(replace(plan.chosen, codec=plan.config.codec))
-    estimate, config = _fastest(_ways_to_fit(closed), machines)
-    dense = replace(config, codec=replace(config.codec, name="dense"))
-    estimate, config = min(_fastest([dense], machines), (estimate, config), key=lambda pair: pair[0])
+    choices = [_best_training(plan, replace(closed, model=model), machines) for model in _models(plan)]
+    estimate, config = min(choices, key=lambda pair: pair[0], default=(math.inf, closed))
     layouts = find_layouts(config, machines) if estimate < math.inf else []
     if not layouts:
         return None
@@ -47,14 +56,78 @@ def lab_alone(plan: RunPlan) -> LabAlone | None:
     places = replace(
         config.layout, stages=layout.stages, replicas=layout.replicas, layers_per_stage=list(layout.layers)
     )
-    settings = differing_settings(plan.config, replace(config, layout=places, train=layout.applied_to(config.train)))
+    tokens = _tokens(plan, config)
+    config = replace(config, layout=places, train=layout.applied_to(config.train))
+    if not config.model.is_pretrained:
+        config = with_steps(config, tokens)
+    settings = differing_settings(replace(plan.config, model=plan.costs.model), config)
     return LabAlone(
         machines=len(best.members),
         stages=layout.stages,
         tokens_per_s=best.tokens_per_s,
-        days=plan.tokens / best.tokens_per_s / DAY_S,
+        days=tokens / best.tokens_per_s / DAY_S,
         settings=" ".join(f"{key}={value}" for key, value in settings.items()),
+        parameters=parameter_count(config.model),
+        tokens=tokens,
+        batch=best.tokens,
     )
+
+
+def days_alone(plan: RunPlan, alone: LabAlone, loss: float) -> float:
+    """Return the lab's days for another loss than the plan's, if its speed is inverse to the size of its model."""
+    if plan.chosen.model.is_pretrained:
+        return alone.days
+    largest = parameter_count(plan.costs.model)
+    planned = scaling_law.least_work(plan.loss(), largest, alone.batch)
+    return alone.days * scaling_law.least_work(loss, largest, alone.batch) / planned
+
+
+def _models(plan: RunPlan) -> list[ModelConfig]:
+    """Return the plain models that are worth planning."""
+    model = replace(plan.costs.model, subspace=0)
+    if model.is_pretrained or model.generic or model.block:
+        return [model]
+    loss = plan.loss()
+    best = scaling_law.cheapest_size(loss, parameter_count(model))
+    sized = {parameter_count(smaller): smaller for smaller in _no_larger(model)}
+    enough = [size for size in sized if scaling_law.tokens_for(loss, size) < math.inf]
+    nearest = {min(enough, key=lambda size: abs(size - share * best)) for share in SIZES}
+    return [sized[size] for size in sorted(nearest)]
+
+
+def _no_larger(model: ModelConfig) -> Iterator[ModelConfig]:
+    """Yield the model with down to a third of its layers, and then the same at half the width."""
+    for layers in range(model.num_layers, model.num_layers // 3, -1):
+        yield replace(model, num_layers=layers)
+    if model.num_heads % 2 == 0 and model.hidden_size % 32 == 0:
+        heads = model.num_heads // 2
+        narrower = replace(model, hidden_size=model.hidden_size // 2, intermediate_size=model.intermediate_size // 2)
+        yield from _no_larger(replace(narrower, num_heads=heads, num_kv_heads=math.gcd(heads, model.num_kv_heads)))
+
+
+def _tokens(plan: RunPlan, config: RunConfig) -> float:
+    if config.model.is_pretrained:
+        return plan.tokens
+    return scaling_law.tokens_for(plan.loss(), parameter_count(config.model), step_tokens(config))
+
+
+def _best_training(plan: RunPlan, closed: RunConfig, machines: Sequence[PlannedParticipant]) -> tuple[float, RunConfig]:
+    """Return about the least seconds in which a model reaches the plan's loss, and the config for that."""
+    step_s, config = _fastest(_ways_to_fit(closed), machines)
+    seconds = step_s * _tokens(plan, config) / step_tokens(config)
+    # A smaller batch learns more from each token, but fills and drains the pipeline more often.
+    while not config.model.is_pretrained and config.train.num_microbatches > 1:
+        halved = replace(config, train=replace(config.train, num_microbatches=config.train.num_microbatches // 2))
+        step_s, halved = _fastest([halved], machines)
+        halved_s = step_s * _tokens(plan, halved) / step_tokens(halved)
+        if halved_s >= seconds:
+            break
+        seconds = halved_s
+        config = halved
+    step_s, config = _fastest(_ways_to_fit(config), machines)
+    dense = replace(config, codec=replace(config.codec, name="dense"))
+    step_s, config = min(_fastest([dense], machines), (step_s, config), key=lambda pair: pair[0])
+    return step_s * _tokens(plan, config) / step_tokens(config), config
 
 
 def _ways_to_fit(config: RunConfig) -> Iterator[RunConfig]:

@@ -2,28 +2,30 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+from orchestrator.planning.break_even import paying_uplink
 from orchestrator.planning.figures import DAY_S
 from orchestrator.planning.improvements import Improvement, improvements
 from orchestrator.planning.lab_alone import LabAlone, lab_alone
 from orchestrator.planning.lab_needs import ContributorNeeds, LabNeeds, contributor_needs, lab_needs
-from orchestrator.planning.layouts.large_models import half_tokens_excess, published_averaging_factor
-from orchestrator.planning.layouts.loss_table import averaging_factor, codec_excess, codec_factor, tokens_for
 from orchestrator.planning.run_plan import RunPlan
+from orchestrator.planning.worth import scaling_law
+from orchestrator.planning.worth.prices import BEST, WORST, Thinning
+from orchestrator.planning.worth.reached_loss import priced
 from sharding.plan.presets import parameter_count
 
 
 @dataclass(frozen=True)
 class DaysToLoss:
-    """The days until the loss that the run's tokens give with exact training. All count churn."""
+    """The days of an open run, with churn. Those of the lab alone, over each of them, are the gain and its range."""
 
     measured: float
-    """The figure with the costs of this project's small studies."""
+    """The days that the run takes."""
     published: float
-    """The figure with the published cost of local steps for large models. Nobody has published one for the codec."""
+    """The same, scaled by what the run is worth to the lab if local steps cost what is published for large models."""
     lasting_gap: float
-    """The same if the codec's excess of loss is as large at the end of a long run, where tokens gain little."""
+    """The same with the worst evidence."""
 
 
 @dataclass(frozen=True)
@@ -34,10 +36,14 @@ class LabOutlook:
     alone: LabAlone | None
     """None if the model does not fit the lab's machines."""
     gain: float | None
-    """The days of the lab alone, over the measured ones of the open run. A subspace never reaches that loss."""
+    """The days of the lab alone, over those of the open run."""
     lab: LabNeeds
     contributor: ContributorNeeds | None
     improvements: list[Improvement]
+    gain_low: float | None = None
+    gain_high: float | None = None
+    paying_up_mbps: float | None = None
+    """If the gain is below 1: the contributors' uplink from which it would be above, if there is one."""
 
 
 def lab_outlook(plan: RunPlan) -> LabOutlook | None:
@@ -46,19 +52,26 @@ def lab_outlook(plan: RunPlan) -> LabOutlook | None:
         return None
     days = days_to_loss(plan)
     alone = lab_alone(plan)
-    gain = None if alone is None or plan.chosen.model.subspace else alone.days / days.measured
-    return LabOutlook(days, alone, gain, lab_needs(plan), contributor_needs(plan), improvements(plan))
+    outlook = LabOutlook(days, alone, None, lab_needs(plan), contributor_needs(plan), improvements(plan))
+    if alone is None:
+        return outlook
+    return replace(
+        outlook,
+        gain=alone.days / days.measured,
+        gain_low=alone.days / days.lasting_gap,
+        gain_high=alone.days / days.published,
+        paying_up_mbps=paying_uplink(plan, alone) if alone.days < days.measured else None,
+    )
 
 
 def days_to_loss(plan: RunPlan) -> DaysToLoss:
     """Return the days of the best layout. For a pretrained model, no cost in loss is known, so they are all equal."""
-    best = plan.best
-    config = plan.chosen
-    measured = plan.seconds_to_loss(best) / DAY_S
-    if config.model.is_pretrained:
-        return DaysToLoss(measured, measured, measured)
-    averaging = averaging_factor(config, max(map(len, best.layout.groups)))
-    published = measured / averaging * published_averaging_factor(averaging)
-    at_the_end = half_tokens_excess(parameter_count(plan.costs.model), plan.tokens)
-    lasting = tokens_for(codec_excess(config, best.layout.stages), at_the_end)
-    return DaysToLoss(measured, published, published / codec_factor(config, best.layout.stages) * lasting)
+    days = plan.seconds_with_churn / DAY_S
+    if plan.chosen.model.is_pretrained:
+        return DaysToLoss(days, days, days)
+    own = priced(plan.chosen).prices
+    best = replace(BEST, thinning=own.thinning)
+    worst = replace(WORST, thinning=Thinning(*map(max, own.thinning, WORST.thinning)))
+    largest = parameter_count(plan.costs.model)
+    work = [scaling_law.least_work(plan.loss(prices), largest) for prices in (own, best, worst)]
+    return DaysToLoss(days, days * work[0] / max(work), days * work[0] / min(work))

@@ -7,18 +7,28 @@ from collections.abc import Iterator, Sequence
 from rich.table import Table
 from rich.text import Text
 
-from orchestrator.config.subspace_cost import subspace_warning
+from orchestrator.planning.break_even import UPLINKS_MBPS
 from orchestrator.planning.figures import DAY_S
 from orchestrator.planning.improvements import Improvement
 from orchestrator.planning.lab_needs import GIB, ContributorNeeds, LabNeeds
-from orchestrator.planning.outlook import DaysToLoss, LabOutlook
+from orchestrator.planning.outlook import LabOutlook
 from orchestrator.planning.run_plan import RunPlan
+from orchestrator.planning.worth.reached_loss import priced
 from orchestrator.telemetry.format.text import count, duration, share, size
 
 WORTH_NAMING = 1.05
 """A change that gains less than this is within a plan's error."""
 WHOLE_DAYS = 10
 """From this many days on, hours would only pretend to be known."""
+
+
+def verdict(plan: RunPlan, outlook: LabOutlook) -> str:
+    """Return the plan's first line if contributors do not pay; else nothing."""
+    if outlook.gain is None or outlook.gain >= 1 or all(machine.lab for machine in plan.participants):
+        return ""
+    if outlook.paying_up_mbps is None:
+        return f"Contributors do not pay, even with uplinks of {UPLINKS_MBPS[-1]:,} Mbit/s."
+    return f"Contributors do not pay. They would with uplinks of {outlook.paying_up_mbps:,.0f} Mbit/s, used all day."
 
 
 def outlook_table(plan: RunPlan, outlook: LabOutlook) -> Table:
@@ -49,16 +59,22 @@ def _time_rows(plan: RunPlan, outlook: LabOutlook) -> Iterator[tuple[str, str]]:
         f"{count(plan.tokens)} tokens, with {used:,} contributors. "
         f"Churn leaves {share(best.goodput)} of {count(best.tokens_per_s)} tokens/s"
     )
-    if channels := plan.chosen.model.subspace:
-        yield "Open run", f"{_days(plan.seconds(best) / best.goodput / DAY_S)} for {work}."
-        yield "Lab alone", f"It is probably faster. {subspace_warning(channels)}"
-        return
-    if best.token_factor > 1:
-        work += f", and that loss takes {best.token_factor:.1f} times the tokens"
-    yield "Open run", f"{_days(outlook.days.measured)} to the loss that exact training has after {work}."
+    yield "Open run", f"{_days(outlook.days.measured)} for {work}."
+    if not plan.chosen.model.is_pretrained:
+        yield "Worth", _worth(plan)
     yield "Lab alone", _alone(outlook)
-    if best.token_factor > 1:
-        yield "Range", _range(outlook.days)
+    if outlook.gain_low != outlook.gain_high:
+        yield "Range", _range(outlook)
+
+
+def _worth(plan: RunPlan) -> str:
+    layout = plan.best.layout
+    prices = priced(plan.chosen).prices
+    tokens = plan.tokens / prices.local_steps_factor(plan.chosen, layout.most_replicas)
+    return (
+        f"It learns like a plain model of {prices.worth(plan.chosen, layout.stages):.2f} times the size on "
+        f"{count(tokens)} tokens, by {'your trial' if prices.is_from_trial else 'our trials of tiny models'}."
+    )
 
 
 def _days(days: float) -> str:
@@ -68,21 +84,21 @@ def _days(days: float) -> str:
 def _alone(outlook: LabOutlook) -> str:
     if outlook.alone is None or outlook.gain is None:
         return "The model does not fit the lab's machines."
-    text = f"{_days(outlook.alone.days)}, at {count(outlook.alone.tokens_per_s)} tokens/s in its best exact layout. "
+    alone = outlook.alone
+    text = (
+        f"{_days(alone.days)} to the same loss, with {count(alone.parameters)} parameters and {count(alone.tokens)} "
+        f"tokens, {count(alone.batch)} a step, at {count(alone.tokens_per_s)} tokens/s. "
+    )
     if outlook.gain < 1:
-        return f"{text}The lab is faster without contributors."
+        return f"{text}The lab is faster without contributors: the open run is {outlook.gain:.2f} times as fast."
     return f"{text}Contributors make the lab {outlook.gain:.2f} times as fast."
 
 
-def _range(days: DaysToLoss) -> str:
-    ends = (days.measured, days.published, days.lasting_gap)
-    text = (
-        f"{_days(min(ends))} to {_days(max(ends))}. The {_days(days.measured)} rest on our studies of small models. "
-        f"Published results for large models give {_days(days.published)}"
+def _range(outlook: LabOutlook) -> str:
+    return (
+        f"From {outlook.gain_low:.2f} times as fast with the worst evidence, to {outlook.gain_high:.2f} if local steps "
+        "cost what is published for large models."
     )
-    if days.lasting_gap == days.published:
-        return f"{text}."
-    return f"{text}, or {_days(days.lasting_gap)} if the codec's gap in loss lasts to the end."
 
 
 def _memory(card_gib: float, main_gib: float) -> str:

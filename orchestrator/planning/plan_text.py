@@ -20,7 +20,7 @@ from orchestrator.planning.layouts.forecasts import PlannedLayout
 from orchestrator.planning.layouts.stage_costs import extra_rounds
 from orchestrator.planning.limits import LimitKind, speed_limit
 from orchestrator.planning.outlook import lab_outlook
-from orchestrator.planning.outlook_text import outlook_table
+from orchestrator.planning.outlook_text import outlook_table, verdict
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.steps.pipeline_simulation import PipelineTimes
 from orchestrator.planning.traffic_settings import MANY_MACHINES, loss_costs
@@ -74,6 +74,8 @@ def render_plan(plan: RunPlan) -> RenderableType:
         Text(),
         timeline(best) if best.forecast.pipeline.passes else Text(round_account(best)),
     ]
+    if outlook and (warning := verdict(plan, outlook)):
+        parts.insert(0, Text(warning, "bold yellow"))
     return Group(*parts)
 
 
@@ -85,7 +87,7 @@ def export_note(plan: RunPlan) -> Iterator[str]:
         yield (
             "The export will need transformers with trust_remote_code=True, and vLLM and llama.cpp will not load it, "
             f"because above {FULL_WIDTH_RATIO}x the narrow boundaries of `transform` become a part of the model. "
-            "A model that learns within a subspace stays plain; see model.subspace."
+            f"With codec.ratio={FULL_WIDTH_RATIO} or less, it stays plain."
         )
 
 
@@ -238,7 +240,7 @@ def _more_machines_note(plan: RunPlan) -> Iterator[str]:
         return
     if plan.best.token_factor > 1:
         hint = "" if plan.fastest else " --fastest ranks by tokens/s instead."
-        yield f"Reaching the loss of exact averages takes {duration(plan.seconds_to_loss(plan.best))}.{hint}"
+        yield f"Exact training reaches this run's loss with {share(1 / plan.best.token_factor)} of its tokens.{hint}"
     gain = plan.gain_of_doubling()
     if gain < WORTH_DOUBLING:
         change = f"only {gain:.2f} times as soon" if gain > 1 else "no sooner"

@@ -14,7 +14,6 @@ from orchestrator.planning.chat_speed import chat_tokens_per_s
 from orchestrator.planning.fitting import chosen_settings, fitted, is_tight, variants, with_type
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout, RunLayout
 from orchestrator.planning.layouts.lab_placement import LabPlacements
-from orchestrator.planning.layouts.loss_table import MANY_REPLICAS_SETTINGS, codec_excess, token_factor
 from orchestrator.planning.layouts.open_forecasts import OpenForecasts, forecasts_for, lab_of
 from orchestrator.planning.layouts.placement import Groups, PlacementSearch
 from orchestrator.planning.layouts.search import find_layouts, has_layout
@@ -22,6 +21,7 @@ from orchestrator.planning.layouts.stage_costs import StageCosts, extra_rounds
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.traffic_settings import (
+    MANY_REPLICAS_SETTINGS,
     best_seconds,
     changed_traffic_settings,
     tried_ratios,
@@ -30,6 +30,9 @@ from orchestrator.planning.traffic_settings import (
 )
 from orchestrator.planning.two_stages import two_stage_advice
 from orchestrator.planning.unsplit import Unsplit, best_single, whole_replicas
+from orchestrator.planning.worth.prices import Prices
+from orchestrator.planning.worth.reached_loss import priced, reached_loss, token_factor, with_tokens
+from orchestrator.planning.worth.reached_loss import step_tokens as step_tokens
 from orchestrator.telemetry.format.architecture import architecture_lines
 from sharding.codecs.formats import Direction, message_format
 from sharding.codecs.preparation import SLOW_CALIBRATION_WIDTH
@@ -111,9 +114,9 @@ def _other_codecs(config: RunConfig, layout: RunLayout) -> Iterator[tuple[str, R
     if config.codec.name == "transform":
         transforms = []
         for ratio in tried_ratios(config):
-            codec = CodecConfig("transform", ratio=ratio)
-            excess = codec_excess(dataclasses.replace(config, codec=codec), layout.stages)
-            transforms.append((f"codec.ratio={ratio:g}", codec, f"costs {100 * excess:.1f} % of loss"))
+            codec = dataclasses.replace(config.codec, ratio=ratio)
+            worth = priced(config).prices.worth(dataclasses.replace(config, codec=codec), layout.stages)
+            transforms.append((f"codec.ratio={ratio:g}", codec, f"the model is worth {worth:.2f} of its size"))
     if config.model.is_pretrained:
         by_ratio = "codec.bits=0" if config.codec.even_bits else "codec.name=transform"
         transforms = [
@@ -214,11 +217,23 @@ class RunPlan:
         return steps * planned.forecast.seconds + extra_rounds(config, steps) * averaging_s
 
     def seconds_to_loss(self, planned: PlannedLayout) -> float:
-        """Return how long a layout takes to the loss that the run's tokens give with exact averages and no codec.
+        """Return a layout's time, with churn and times its `token_factor`.
 
-        For an open run, that counts churn.
+        It ranks layouts, and is no forecast: more tokens cannot repay all that thin boundaries cost.
         """
         return self.seconds(planned) * planned.token_factor / planned.goodput
+
+    @property
+    def seconds_with_churn(self) -> float:
+        """How long the run really takes with the best layout."""
+        return self.seconds(self.best) / self.best.goodput
+
+    def loss(self, prices: Prices | None = None) -> float:
+        """Return the scaling law's loss at the end of that run. A fine-tuning is taken to lose nothing."""
+        if self.chosen.model.is_pretrained:
+            return 0.0
+        layout = self.best.layout
+        return reached_loss(with_tokens(self.chosen, self.tokens), layout.stages, layout.most_replicas, prices)
 
     def gain_of_doubling(self) -> float:
         """Return how many times as soon the best layout would reach a loss with two of each of its machines."""
@@ -260,6 +275,7 @@ def plan_run(
         in_bf16: the participants with the speeds that they have if the plan chooses that type.
         fastest: rank by tokens per second, and not by the time to a loss.
     """
+    config = with_tokens(config, tokens)
     layout: RunLayout | None
     if participants is None:
         participants, layout = configured_run(config, measured_flops)
@@ -350,11 +366,6 @@ def _why_nothing_fits(config: RunConfig, participants: Sequence[PlannedParticipa
 def run_tokens(config: RunConfig) -> float:
     """Return the number of tokens that a run trains, and those with which it calibrates its codec."""
     return float(config.total_steps * step_tokens(config))
-
-
-def step_tokens(config: RunConfig) -> int:
-    """Return the number of tokens of a step."""
-    return config.train.num_microbatches * config.train.microbatch_size * config.train.seq_len
 
 
 def _configured_layout(config: RunConfig, participants: Sequence[PlannedParticipant]) -> RunLayout | None:

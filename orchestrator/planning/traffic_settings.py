@@ -5,23 +5,18 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import product
-from typing import Any
+from typing import Any, Final
 
+from checkpoint.compat.moved import moved_name
 from orchestrator.config.run_config import RunConfig
-from orchestrator.planning.layouts.loss_table import (
-    FLOWING_EXCESS,
-    MANY_REPLICAS_SETTINGS,
-    averaging_excess,
-    averaging_factor,
-    extrapolated,
-    many_replicas_settings,
-    ratio_excess,
-    ratio_table,
-)
-from orchestrator.planning.layouts.loss_table import RATIO_EXCESS as RATIO_EXCESS
+from orchestrator.planning.layouts.open_forecasts import has_flowing_rounds
 from orchestrator.planning.layouts.search import best_estimates, least_costs
 from orchestrator.planning.machines.participant import PlannedParticipant
+from orchestrator.planning.worth.prices import PRICED_INTERVAL, extrapolated
+from orchestrator.planning.worth.reached_loss import priced
+from sharding.codecs.formats import FULL_WIDTH_RATIO
 
 TOLERANCE = 0.1
 """For a pretrained model, settings that cost less loss are chosen even if a step takes this much longer."""
@@ -30,13 +25,16 @@ MIN_ROUNDS = 20
 """The fewest rounds of a run, for an interval above the first: no training run with fewer was measured."""
 RATIOS = (16.0, 64.0)
 """The ratios of `transform` for a new model; those that `scripts/bench codecs` measures."""
+PLAIN_RATIOS = (4.0, 5.0, 6.0)
+"""Those that send all channels, with 8 to 5.3 bits in both directions together."""
+FLOWING_INTERVAL = 8
 FLOWING_RATIOS = (*RATIOS, 128.0)
 FLOWING_BITS = (4, 2)
-"""A new model in flowing rounds tries these, and also the shorter intervals of `FLOWING_EXCESS`."""
+"""A new model in flowing rounds tries these, too."""
 LOCAL_STEPS_EXCESS = {(2, 32): 0.007, (4, 32): 0.024}
 """(replicas, interval) -> loss above that with exact averaging, with 4 bits.
 
-Only programs of earlier releases read this. Plans use `loss_table.py`."""
+Only programs of earlier releases read this. Plans use `worth/prices.py`."""
 
 # The values of `optimizer.beta2` and `averaging.outer_lr` in the shipped configs for homes.
 HOME_BETA2 = 0.99
@@ -56,6 +54,24 @@ HIGHEST_TUNING_LR = 2.8e-3
 SAME_RATE_GAIN_KEPT = 0.75
 """The share of a dense fine-tuning's gain that many replicas keep without a higher rate (`scripts/bench finetune --only
 gain_kept`)."""
+
+MANY_REPLICAS_SETTINGS: Final[dict[str, str | float]] = {
+    "optimizer.name": "muon",
+    "optimizer.muon_momentum": 0.8,
+    "optimizer.beta2": 0.99,
+    "averaging.outer_lr": 1.0,
+    "averaging.outer_momentum": 0.4,
+}
+"""The settings with which the price of local steps was measured."""
+SHORT_ROUNDS_MOMENTUM = 0.7
+"""The outer momentum below `PRICED_INTERVAL`, where the study has more rounds to average over."""
+
+
+def many_replicas_settings(interval: int) -> dict[str, str | float]:
+    """Return the settings that the study has found for rounds of this length."""
+    return MANY_REPLICAS_SETTINGS | (
+        {"averaging.outer_momentum": SHORT_ROUNDS_MOMENTUM} if interval < PRICED_INTERVAL else {}
+    )
 
 
 def with_traffic_settings(
@@ -93,8 +109,6 @@ def with_traffic_settings(
         for variants in reversed(by_codec):  # the strongest codec is usually the best, and then rules the others out
             longest = ROUNDING_WORTH * min((cost for _, cost in seconds), default=math.inf)
             seconds[:0] = zip(variants, least_costs(variants, participants, longest, ROUNDING_WORTH), strict=True)
-            if _is_flowing_pretraining(config) and longest < min(cost for _, cost in seconds[: len(variants)]):
-                break  # a still weaker codec would be slower yet
         return min(seconds, key=lambda pair: pair[1] * ROUNDING_WORTH ** _is_inexact(pair[0]))[0]
     for variants in by_codec:
         seconds += zip(variants, best_estimates(variants, participants, fastest=fastest), strict=True)
@@ -150,19 +164,24 @@ def _has_free_ratio(config: RunConfig) -> bool:
 
 def _is_flowing_pretraining(config: RunConfig) -> bool:
     """Only for this kind of run were the strongest settings measured together."""
-    return config.averaging.flowing and bool(config.layout.reserved_stages) and not config.model.is_pretrained
+    with_rounds = replace(config, averaging=replace(config.averaging, interval=FLOWING_INTERVAL))
+    return has_flowing_rounds(with_rounds) and not config.model.is_pretrained
 
 
 def tried_ratios(config: RunConfig) -> tuple[float, ...]:
     """Return the ratios of `transform` that a plan compares for a new model."""
-    return FLOWING_RATIOS if _is_flowing_pretraining(config) else RATIOS
+    if not _is_flowing_pretraining(config):
+        return RATIOS
+    if config.model.subspace:
+        return FLOWING_RATIOS
+    # A plan does not take the plain export away from a config that has one.
+    return PLAIN_RATIOS if config.codec.ratio <= FULL_WIDTH_RATIO else PLAIN_RATIOS + FLOWING_RATIOS
 
 
 def _codecs(config: RunConfig, kept: Collection[str]) -> Iterator[RunConfig]:
     own = config.codec.ratio
     ratios = {own}
     if _has_free_ratio(config) and "codec.ratio" not in kept:
-        # The config of an open run has the highest ratio, which faster contributors do not need.
         ratios |= {ratio for ratio in tried_ratios(config) if ratio > own or _is_flowing_pretraining(config)}
     for ratio in sorted(ratios):
         yield config if ratio == own else replace(config, codec=replace(config.codec, ratio=ratio))
@@ -171,13 +190,12 @@ def _codecs(config: RunConfig, kept: Collection[str]) -> Iterator[RunConfig]:
 def _averagings(config: RunConfig, steps: float, kept: Collection[str]) -> Iterator[RunConfig]:
     own = config.averaging
     longer = [one for one in INTERVALS if one == INTERVALS[0] or MIN_ROUNDS * one <= steps]
-    rounded = [(interval, 4) for interval in longer]
-    if _is_flowing_pretraining(config):
-        shorter = [interval for interval in FLOWING_EXCESS if interval < INTERVALS[0]]
-        rounded = list(product(shorter + longer, FLOWING_BITS))
+    tried = [(1, 32), (1, 8), *((interval, 4) for interval in longer)]
+    if _is_flowing_pretraining(config):  # with an interval of 1, everybody would wait for each contributor
+        tried = list(product([FLOWING_INTERVAL, *longer], FLOWING_BITS))
     choices = {
         (own.interval if "averaging.interval" in kept else interval, own.bits if "averaging.bits" in kept else bits)
-        for interval, bits in [(1, 32), (1, 8), *rounded]
+        for interval, bits in tried
     }
     yield config
     for interval, bits in sorted(choices - {(own.interval, own.bits)}):
@@ -204,9 +222,9 @@ def changed_traffic_settings(config: RunConfig, chosen: RunConfig) -> dict[str, 
 
 
 def loss_costs(config: RunConfig, stages: int, replicas: int) -> list[str]:
-    """Return a sentence for each of these settings that costs loss, with the nearest figure that was measured."""
+    """Return a sentence for each of these settings that costs loss."""
     averaging = config.averaging
-    ratio = config.codec.ratio
+    prices = priced(config).prices
     found = []
     if averaging.has_local_steps and replicas > 1 and config.model.is_pretrained:
         found.append(
@@ -215,12 +233,11 @@ def loss_costs(config: RunConfig, stages: int, replicas: int) -> list[str]:
             "measured with a large model, so watch the first losses."
         )
     elif averaging.has_local_steps and replicas > 1:
-        excess = averaging_excess(config, replicas)
         beyond = " and ".join(extrapolated(config, replicas))
         found.append(
-            f"Local steps cost loss: {100 * excess:.1f} % with {replicas} replicas and interval {averaging.interval}, "
-            f"by the measurements on a small model{f', extrapolated to {beyond}' if beyond else ''}. Making up for it "
-            f"takes {averaging_factor(config, replicas):.2f} times the tokens."
+            f"Local steps cost loss: with {replicas} replicas and interval {averaging.interval}, making up for it "
+            f"takes {prices.local_steps_factor(config, replicas):.2f} times the tokens, by the measurements on a small "
+            f"model{f', extrapolated to {beyond}' if beyond else ''}."
         )
         if config.optimizer.name == "adamw" and config.optimizer.beta2 < HOME_BETA2:
             found[-1] += (
@@ -230,10 +247,13 @@ def loss_costs(config: RunConfig, stages: int, replicas: int) -> list[str]:
             )
     elif averaging.bits < 32 and replicas > 1:
         found.append(f"averaging.bits={averaging.bits} rounds the gradients, so runs differ slightly from exact ones.")
-    if _has_free_ratio(config) and stages > 1 and ratio >= RATIOS[0]:
-        table = ratio_table(config)
-        measured = ", ".join(f"{100 * excess:.1f} % at {tried:g}" for tried, excess in table.items())
-        if ratio > max(table):
-            measured += f", and by extrapolation {100 * ratio_excess(ratio, table):.1f} % at {ratio:g}"
-        found.append(f"codec.ratio={ratio:g} costs loss: for a small model {measured}.")
+    if not config.model.is_pretrained and (worth := prices.worth(config, stages)) < 1:
+        source = "your trial" if prices.is_from_trial else "trials of tiny models; `tessera trial` measures your own"
+        found.append(
+            f"With these boundaries, the model learns like a plain one of {worth:.2f} times its size. "
+            f"That is extrapolated from {source}."
+        )
     return found
+
+
+__getattr__ = partial(moved_name, __name__)

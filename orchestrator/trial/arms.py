@@ -3,21 +3,36 @@
 from __future__ import annotations
 
 import math
-from dataclasses import asdict, dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
+from operator import attrgetter
 from typing import Any
 
 from actors.steps.core.setup import StepSections
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.sized_model import BYTE_IDS, sized_model
 from orchestrator.trial.scale import Scale, multiple_of_8, small_model
-from sharding.codecs.formats import sent_channels
+from sharding.codecs.coefficients.table_size import LISTED
+from sharding.codecs.formats import BF16_BITS, Direction, TransformFormat, message_format, sent_channels
+from sharding.config import ModelConfig
 
-RATES = {"muon": 0.09, "adamw": 0.04}
+RATES = {"muon": 0.15, "adamw": 0.04}
 """The peak learning rate, times the root of the width. A large model's own rate would hardly train a small one."""
+ROTARY_BASE_PER_TOKEN = 4.0
+"""With the base of a long context, most channels of a small head would not turn within a row."""
 MOST_MICROBATCH_TOKENS = 8192
+CODEC_SCHEDULE = ("interval", "bits", "growth")
+"""The settings of the averaging that decide how often a codec learns."""
+PRICED = (
+    *("model.hidden_size", "model.subspace", "train.seq_len", "averaging.interval", "averaging.flowing"),
+    *("codec.name", "codec.ratio", "codec.rotate", "codec.forward", "codec.backward", "averaging.bits"),
+    *("optimizer.name", "optimizer.decay_embeddings", "optimizer.weight_decay"),
+)
 SHAPE = ("hidden_size", "num_layers", "num_heads", "num_kv_heads", "intermediate_size")
-RECIPE = ("family", "rope_theta", "norm_eps", "mask_documents")
+RECIPE = ("family", "norm_eps")
+"""Document masks are left out: few of these short rows have two documents, and masks take a fifth of the time."""
 
 
 class Role(StrEnum):
@@ -29,6 +44,8 @@ class Role(StrEnum):
     SHALLOWER = "shallower"
     LAST_STAGE = "last_stage"
     NARROWER = "narrower"
+    HALF_TOKENS = "half_tokens"
+    """The plain model with half the steps, by which the cost of rounds is turned into tokens."""
     BOUNDARIES = "boundaries"
     """The run's codec and subspace, with exact averages."""
     ROUNDS = "rounds"
@@ -78,13 +95,32 @@ def arms_of(config: RunConfig, scale: Scale, *, with_frozen: bool = False) -> li
         arm(Role.LAST_STAGE, "the last stage alone", layers=last_stage),
         arm(Role.SHALLOWER, f"plain, depth {last_stage // 2}", layers=last_stage // 2),
         arm(Role.NARROWER, f"plain, width {narrower}", width=narrower),
-        arm(Role.BOUNDARIES, "the boundaries", boundaries),
+        boundaries_arm(config, scale),
     ]
     if config.averaging.has_local_steps:
-        arms.append(arm(Role.ROUNDS, "boundaries and rounds", boundaries, _rounds(scale)))
+        shorter = _plain(config, replace(scale, steps=scale.steps // 2), scale.width, scale.layers)
+        arms.insert(-1, arm(Role.HALF_TOKENS, "plain, half the tokens", shorter))
+        arms.append(arm(Role.ROUNDS, "boundaries and rounds", boundaries, _rounds(config, scale)))
     if with_frozen:
         arms.append(arm(Role.FROZEN, "early stages frozen", {"layout": boundaries["layout"]}))
     return arms
+
+
+def tried_settings(arms: Sequence[Arm]) -> dict[str, str]:
+    """Return what a plan has to know of the small model's boundaries and rounds."""
+    config = [arm.config for arm in arms if arm.role in (Role.BOUNDARIES, Role.ROUNDS)][-1]
+    return {key: str(attrgetter(key)(config)).lower() for key in PRICED}
+
+
+def tried_config(settings: Mapping[str, str]) -> RunConfig:
+    """Return a config with what `tried_settings` has returned. Raises ConfigError."""
+    return load(None, [f"{key}={settings[key]}" for key in PRICED if key in settings])
+
+
+def boundaries_arm(config: RunConfig, scale: Scale) -> Arm:
+    """Return the training with the run's codec and subspace, and with exact averages."""
+    plain = _plain(config, scale, scale.width, scale.layers)
+    return Arm(Role.BOUNDARIES, "the boundaries", load(layers=[plain, _boundaries(config, scale)]))
 
 
 def _plain(config: RunConfig, scale: Scale, width: int, layers: int) -> dict[str, Any]:
@@ -92,6 +128,8 @@ def _plain(config: RunConfig, scale: Scale, width: int, layers: int) -> dict[str
     optimizer = config.optimizer
     schedule = {
         "lr": RATES[optimizer.name] / math.sqrt(width) if optimizer.name in RATES else optimizer.lr,
+        # The ratio stays the same power of the width.
+        "embedding_lr_ratio": round(optimizer.embedding_lr_ratio ** math.log(width, config.model.hidden_size), 2),
         "schedule": "wsd",
         "schedule_start": 0,
         "warmup_steps": scale.steps // 32,
@@ -99,8 +137,9 @@ def _plain(config: RunConfig, scale: Scale, width: int, layers: int) -> dict[str
         "min_lr_ratio": 0.0,
     }
     train = {"steps": scale.steps, "seq_len": scale.seq_len, "seed": config.train.seed, "z_loss": config.train.z_loss}
+    rotary = {"rope_theta": ROTARY_BASE_PER_TOKEN * scale.seq_len}
     return {
-        "model": {name: getattr(model, name) for name in (*SHAPE, *RECIPE)},
+        "model": {name: getattr(model, name) for name in (*SHAPE, *RECIPE)} | rotary,
         "optimizer": asdict(optimizer) | schedule,
         "layout": {"stages": 1, "replicas": 1, "max_model_share": 1.0},
         "codec": {"name": "dense"},
@@ -122,14 +161,51 @@ def _boundaries(config: RunConfig, scale: Scale) -> dict[str, Any]:
     share = (model.subspace or sent_channels(model.hidden_size, config.codec.ratio)) / model.hidden_size
     channels = scale.width if share == 1 else min(scale.width - 8, multiple_of_8(share * scale.width))
     codec["ratio"] = max(4.0, round(config.codec.ratio * share * scale.width / channels, 6))
-    flows = StepSections(**StepSections.taken_from(config)).has_flowing_rounds
+    if share == 1 or model.subspace:  # otherwise the ratio decides how many channels travel
+        codec["ratio"] = ratio_with_same_codes(config, scale.width, scale.seq_len, channels if model.subspace else 0)
+    codec["predicted_ids"] = _predicted_ids(config, scale)
     return {
         "model": {"subspace": channels if model.subspace else 0},
         "layout": {"stages": scale.stages, "layers_per_stage": [scale.layers // scale.stages] * scale.stages},
         "codec": codec,
-        "averaging": asdict(config.averaging) | {"flowing": flows},  # they also decide how often the codec learns
+        "averaging": {name: getattr(config.averaging, name) for name in CODEC_SCHEDULE},
     }
 
 
-def _rounds(scale: Scale) -> dict[str, Any]:
-    return {"layout": {"replicas": scale.replicas}, "train": _microbatches(scale, 2 * scale.replicas)}
+def ratio_with_same_codes(config: RunConfig, width: int, seq_len: int, subspace: int = 0) -> float:
+    """Return the ratio, 4 at least, at which a small model's values have the bits of the run's.
+
+    The sizes and weights in a message take a seventh of a small model's bytes, and next to none of a large one's.
+    """
+
+    def code_bits(model: ModelConfig, ratio: float, tokens: int) -> float:
+        formats = (message_format(replace(config.codec, ratio=ratio), model, direction) for direction in Direction)
+        return sum(format_.code_bits(tokens) for format_ in formats if isinstance(format_, TransformFormat))
+
+    large = config.model
+    small = replace(large, hidden_size=width, subspace=subspace)
+    share = subspace / width or 1.0
+    ratio = config.codec.ratio * (large.subspace / large.hidden_size or 1.0) / share
+    lacking = code_bits(large, config.codec.ratio, config.train.seq_len) - code_bits(small, ratio, seq_len)
+    ratio = 2 * BF16_BITS / (2 * BF16_BITS / ratio + share * max(0.0, lacking))
+    return max(4.0, round(ratio, 2))
+
+
+def _predicted_ids(config: RunConfig, scale: Scale) -> int:
+    """By Zipf's law, the same power of a vocabulary's merges covers about the same share of a text."""
+    listed = LISTED if config.codec.predicted_ids is None else config.codec.predicted_ids
+    vocab_size = sized_model(config).vocab_size
+    if listed >= vocab_size:
+        return scale.vocab_size
+    if listed <= BYTE_IDS:
+        return listed
+    return BYTE_IDS + round(math.pow(scale.vocab_size - BYTE_IDS, math.log(listed - BYTE_IDS, vocab_size - BYTE_IDS)))
+
+
+def _rounds(config: RunConfig, scale: Scale) -> dict[str, Any]:
+    flows = StepSections(**StepSections.taken_from(config)).has_flowing_rounds
+    return {
+        "layout": {"replicas": scale.replicas},
+        "train": _microbatches(scale, 2 * scale.replicas),
+        "averaging": asdict(config.averaging) | {"flowing": flows},
+    }

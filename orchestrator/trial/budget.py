@@ -17,7 +17,7 @@ from orchestrator.trial.training import ExactModel
 from sharding.model.loss import mean_cross_entropy
 from sharding.plan.codec_steps import Coding
 
-SLOWDOWN = {Role.BOUNDARIES: 1.6, Role.ROUNDS: 3.5}
+SLOWDOWN = {Role.HALF_TOKENS: 0.5, Role.BOUNDARIES: 1.6, Role.ROUNDS: 3.5}
 """The time of these trainings over that of the plain one, as measured on a processor at the smallest width."""
 FIXED_SHARE = 0.2
 """The part of the plain model's time that a smaller one does not save."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
@@ -22,17 +23,16 @@ from orchestrator.installation.versions import VERSION
 from orchestrator.output.files import write_atomic
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.telemetry.format.text import count, size
-from orchestrator.trial.arms import Arm, arms_of, check_can_try
+from orchestrator.trial.arms import Arm, arms_of, check_can_try, tried_settings
 from orchestrator.trial.budget import estimated_minutes, largest_within, relative_costs
 from orchestrator.trial.display import loss_table, plot, sample_table
 from orchestrator.trial.results import Results, Trained
-from orchestrator.trial.scale import WIDTHS, Scale, scale_of
+from orchestrator.trial.scale import MOST_REPLICAS, MOST_STAGES, WIDTHS, Scale, scale_of
 from orchestrator.trial.text import TrialText, needed_characters
 from orchestrator.trial.training import train_arm
 from sharding.engine.device_choice import choose_device
+from sharding.zero.heap import keep_heap
 
-MOST_STAGES = 32
-MOST_REPLICAS = 64
 Stored = TypeVar("Stored")
 
 
@@ -60,6 +60,7 @@ def run_trial(config: RunConfig, options: TrialOptions, folder: Path, console: C
     notify = partial(console.print, highlight=False, markup=False, soft_wrap=True)
     check_can_try(config)
     device = choose_device(config.local.device)
+    keep_heap()
     notify(f"Reading {config.data.named} ...")
     text = TrialText(config)
     with _locked(folder / "work") as work:
@@ -70,12 +71,16 @@ def run_trial(config: RunConfig, options: TrialOptions, folder: Path, console: C
             "After an interruption, the same command continues."
         )
         arms = arms_of(config, scale, with_frozen=options.with_frozen)
-        results = Results(scale, _train_all(arms, text.written(work, scale), device, work, console))
+        results = Results(
+            scale, _train_all(arms, text.written(work, scale), device, work, console), tried_settings(arms)
+        )
         write_atomic(folder / "trial.json", json.dumps(results.as_json(), indent=1) + "\n")
         write_atomic(folder / "trial.svg", plot(results))
     console.print("", sample_table(results), "", loss_table(results), "")
     for line in _caveats(config, scale):
         notify(line)
+    if not results.doubt:
+        notify(f"To plan with these results, give `tessera plan` the option --trial {shlex.quote(str(folder))}")
     notify(f"Plot: {folder / 'trial.svg'}")
     notify(results.sentence, style="bold")
     return results
@@ -130,7 +135,9 @@ def _train_all(arms: Sequence[Arm], data: DataConfig, device: str, work: Path, c
 
         def show(steps: int) -> None:
             number = len(trainings)
-            progress.update(bar, completed=sum(costs[:number]) + costs[number] * steps / arms[0].config.train.steps)
+            progress.update(
+                bar, completed=sum(costs[:number]) + costs[number] * steps / arms[number].config.train.steps
+            )
 
         for number, arm in enumerate(arms):
             title = f"{number + 1}/{len(arms)} {arm.label}"

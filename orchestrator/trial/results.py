@@ -6,8 +6,8 @@ A model's *worth* is the size of the smallest plain model that reaches its loss 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -20,6 +20,7 @@ BY_WIDTH = (Role.NARROWER,)
 JUDGED = (Role.BOUNDARIES, Role.ROUNDS, Role.FROZEN)
 LEAST_NOISE = 0.002
 """Losses differ by at least this share by chance, also if two seeds happen to agree."""
+MOST_DOUBLINGS = 10
 CLEAR_GAP = 4
 """The plain model has to beat its last stage by this many times the noise."""
 
@@ -62,6 +63,8 @@ class Results:
 
     scale: Scale
     trainings: Sequence[Trained]
+    settings: Mapping[str, str] = field(default_factory=dict)
+    """See `tried_settings`."""
 
     def of(self, role: Role) -> Trained:
         """Return the first training with a role that every trial has."""
@@ -112,7 +115,17 @@ class Results:
         """Return a training's worth, as if its loss were higher by `shift`; None if it cannot be judged."""
         if self.doubt or trained.loss is None:
             return None
-        return min(_smallest_reaching(trained.loss + shift, self.curve(roles)) for roles in (BY_DEPTH, BY_WIDTH))
+        least = min(_smallest_reaching(trained.loss + shift, self.curve(roles)) for roles in (BY_DEPTH, BY_WIDTH))
+        return least._replace(share=least.share / self.size(trained))
+
+    @property
+    def rounds_factor(self) -> float | None:
+        """How many times the tokens would make up for the rounds; None without them, or if tokens gain too little."""
+        if not {Role.ROUNDS, Role.HALF_TOKENS} <= {trained.role for trained in self.trainings}:
+            return None
+        doubling = self._loss(Role.HALF_TOKENS) - self._loss(Role.PLAIN)
+        gap = max(0.0, self._loss(Role.ROUNDS) - self._loss(Role.BOUNDARIES))
+        return math.pow(2, min(MOST_DOUBLINGS, gap / doubling)) if doubling > self.noise else None
 
     @property
     def sentence(self) -> str:
@@ -131,6 +144,7 @@ class Results:
             "sentence": self.sentence,
             "worth": {role: None if worth is None else worth._asdict() for role, worth in worths.items()},
             "scale": asdict(self.scale),
+            "settings": dict(self.settings),
             "trainings": [asdict(trained) for trained in self.trainings],
         }
 

@@ -17,6 +17,8 @@ CHANNELS_PER_STAGE = 16
 """A narrow model gains nothing from many blocks, so it gets one stage for this many channels at most."""
 IDS_PER_CHANNEL = 8
 FEWEST_IDS = 512
+MOST_STAGES = 32
+MOST_REPLICAS = 64
 STEPS = 1024
 """The batch is chosen for about this many steps, which are enough for many rounds."""
 MOST_STEP_TOKENS = 1 << 18
@@ -60,7 +62,7 @@ def small_model(model: ModelConfig, width: int, layers: int) -> ModelConfig:
     """Return a plain model with the proportions of another. The width is a multiple of 8."""
     usual_head = 16 if width < 128 else 32
     heads = next(count for count in range(max(2, width // usual_head), 0, -1) if width % (2 * count) == 0)
-    fewest_kv_heads = math.ceil(heads * model.num_kv_heads / model.num_heads)
+    fewest_kv_heads = min(heads, model.num_kv_heads)  # the same share of a few small heads would starve attention
     return replace(
         model,
         hidden_size=width,

@@ -23,9 +23,11 @@ from orchestrator.trial.arms import Arm, Role
 from orchestrator.trial.results import Trained
 from orchestrator.trial.scale import size_of
 from sharding.codecs.boundary import build_boundaries
+from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.codecs.whole_model import Crossings
+from sharding.model.interface import StageModule
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.stage import whole_model
 from sharding.optimizers.builder import build_whole_optimizer
@@ -48,8 +50,10 @@ class _DivergedError(Exception):
 class ExactModel(WholeModel):
     """One copy of a model with its boundaries. Exact averages equal one large batch."""
 
-    def __init__(self, config: RunConfig, device: str, *, is_frozen: bool = False) -> None:
-        whole = whole_model(config.model, config.train.seed, device)
+    def __init__(
+        self, config: RunConfig, device: str, *, is_frozen: bool = False, whole: StageModule | None = None
+    ) -> None:
+        whole = whole or whole_model(config.model, config.train.seed, device)
         stages = partition(config.model, config.layout.stages, config.layout.layers_per_stage)
         if is_frozen:
             for layer in range(stages[-1].layers.start):
@@ -70,28 +74,37 @@ class ExactModel(WholeModel):
         self._crossings.finish_step()
         return super().update(lr)
 
+    def predictions(self) -> list[Prediction]:
+        """Return what the codecs have learned."""
+        return self._crossings.predictions
+
     def state_dict(self) -> dict[str, Any]:
         """Return the state between two steps."""
         return {
             "weights": self._whole.state_dict(),
             "moments": [self._updates.state[parameter] for parameter in self._masters.by_name.values()],
-            "codec": [prediction.state for prediction in self._crossings.predictions],
+            "codec": [prediction.state for prediction in self.predictions()],
         }
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         """Continue with what `state_dict` has returned."""
         self._whole.load_state_dict(saved["weights"])
         self._updates.state.update(zip(self._masters.by_name.values(), saved["moments"], strict=True))
-        for prediction, learned in zip(self._crossings.predictions, saved["codec"], strict=True):
+        for prediction, learned in zip(self.predictions(), saved["codec"], strict=True):
             prediction.load(learned)
 
 
-def train_arm(arm: Arm, device: str, state_file: Path, on_progress: Callable[[int], None]) -> Trained:
-    """Begin or continue a training whose config has its data. `on_progress` gets the number of finished steps."""
+def train_arm(
+    arm: Arm, device: str, state_file: Path, on_progress: Callable[[int], None], model: ExactModel | None = None
+) -> Trained:
+    """Begin or continue a training whose config has its data. `on_progress` gets the number of finished steps.
+
+    A `model` takes the place of the one that the config describes.
+    """
     config = arm.config
     # The seed changes only weights and routes: all models read the same text, and are judged on the same.
     tokens = OpenTokens(config.data, replace(config.train, seed=0))()
-    learner = _learner(arm, device)
+    learner = model or _learner(arm, device)
     first_step = 0
     saved_at = time.monotonic()
     if state_file.exists():

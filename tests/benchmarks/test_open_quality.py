@@ -1,52 +1,50 @@
-"""`scripts/bench quality --open`, made small, and the figures of its stored trainings."""
+"""The stored study of the open run has the shipped settings, and the planner's prices are its results."""
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 
 import pytest
+import torch
 
-from benchmarks.finetune.text import write_prose
-from benchmarks.quality.open_run import training
-from benchmarks.quality.open_run.arms import EXACT, SIZES, arms, shipped
-from benchmarks.quality.open_run.results import Results
-from benchmarks.quality.open_run.study import finished, train_missing
+from benchmarks.quality.open_run.designs import other_arms, study_scale, trial_arms
+from benchmarks.quality.open_run.figures import figures_of
+from benchmarks.quality.open_run.learned_boundaries import ProjectedModel
+from benchmarks.quality.open_run.study import finished
 from benchmarks.result_cache import PUBLISHED, ResultCache
-from orchestrator.config.loading import load
-from orchestrator.planning.layouts import loss_table
-from sharding.codecs.formats import Direction, boundary_bytes_per_token
+from orchestrator.planning.worth.prices import MEASURED, WORST
+from orchestrator.trial.results import Results
+from sharding.plan.codec_steps import Coding
+
+pytestmark = pytest.mark.slow
 
 
-def test_the_plain_arm_has_the_channels_and_bytes_of_the_8b_model():
-    def sent(config):
-        return sum(boundary_bytes_per_token(config.codec, config.model, way, config.train.seq_len) for way in Direction)
-
-    plain = load(None, arms()["plain"].settings(SIZES[0]))
-    assert plain.model.subspace == shipped().model.subspace
-    assert sent(plain) == pytest.approx(sent(shipped()), rel=0.01)
-
-
-@pytest.mark.slow
-def test_a_tiny_study_trains_in_flowing_rounds_and_shows_its_results(tmp_path, monkeypatch):
-    monkeypatch.setattr(training, "speeches", lambda: write_prose(tmp_path))
-    size = replace(SIZES[0], width=32, steps=12, seq_len=16, vocab_size=300, held_out=4, validations=2, lr=0.02)
-    cache = ResultCache(tmp_path / "trainings")
-    train_missing(cache, [size], [EXACT, arms()["open"]], math.inf)
-    found = finished(cache, [size])
-    assert all(trained.loss < 0.95 * math.log(size.vocab_size) for trained in found[size].values())
-    results = Results(found)
-    assert results.figures()["open_loss_excess"] == found[size]["open"].loss / found[size]["exact"].loss - 1
-    assert ">open<" in results.plot()
+def test_the_prices_follow_from_the_stored_trainings():
+    scale = study_scale()
+    cache = ResultCache(PUBLISHED / "open", show_stored=True)
+    trial = Results(scale, list(finished(cache, trial_arms(scale)).values()))
+    arms = other_arms(scale)
+    others = finished(cache, arms)
+    assert others.keys() == arms.keys()
+    for name, arm in arms.items():
+        if name.startswith(("ratio", "subspace", "narrow", "unrotated", "dense")):
+            priced = MEASURED.worth(arm.config, arm.config.layout.stages)
+            assert priced == pytest.approx(trial.worth(others[name]).share, abs=0.1), name
+    figures = figures_of(trial, others)
+    rounds = trial_arms(scale)["rounds"].config
+    flowing = replace(rounds, layout=replace(rounds.layout, reserved_stages=[-1]))
+    assert MEASURED.local_steps_factor(flowing, 2) == pytest.approx(figures["rounds_token_factor"], abs=0.01)
+    assert WORST.rounds_worth == pytest.approx(figures["worth_share_whole"] / figures["worth_share"], abs=0.01)
 
 
-def test_plans_use_the_costs_of_the_stored_trainings():
-    figures = Results(finished(ResultCache(PUBLISHED / "open", show_stored=True))).figures()
-    planned = {
-        "codec_equal_bytes": loss_table.OPEN_RATIO_EXCESS[8],
-        "codec_128": loss_table.OPEN_RATIO_EXCESS[128],
-        "subspace_equal_bytes": loss_table.SUBSPACE_RATIO_EXCESS[8],
-        "subspace_128": loss_table.SUBSPACE_RATIO_EXCESS[128],
-        "half_the_tokens": loss_table.OPEN_HALF_TOKENS_EXCESS,
-    }
-    assert planned == {name: round(figures[f"{name}_loss_excess"], 3) for name in planned}
+def test_the_rival_learns_all_that_it_adds_and_sees_no_later_token():
+    config = other_arms(study_scale())["projected-in-2-stages"].config
+    model = ProjectedModel(replace(config, model=replace(config.model, vocab_size=32)))
+    before = {name: value.clone() for name, value in model.state_dict()["weights"].items() if "boundaries" in name}
+    assert model.added_parameters == sum(value.numel() for value in before.values())
+    ids = torch.arange(17)[None]
+    model.logits(ids[:, :-1], ids[:, 1:], Coding.CODEC, 0).square().mean().backward()
+    model.update(0.01)
+    assert all((model.state_dict()["weights"][name] - value).abs().max() > 0.005 for name, value in before.items())
+    whole, start = (model.logits(row[:, :-1], row[:, 1:], Coding.DENSE, None) for row in (ids, ids[:, :9]))
+    torch.testing.assert_close(whole[:, :8], start, atol=1e-4, rtol=0)

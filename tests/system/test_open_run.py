@@ -24,7 +24,7 @@ TWIN = str(RUN_CONFIGS / "open_small.yaml")
 EXACT = ["layout.stages=2", "layout.replicas=2", "codec.name=dense", "averaging.bits=32", "train.steps=24"]
 """Rounding would turn the last bits, in which a mesh and the reference differ, into whole levels."""
 NARROW = "model.subspace=16"
-"""It fits the width of the tests' model."""
+"""No shipped config has a subspace, so this is its run with processes."""
 
 
 def test_a_stranger_types_one_line_and_stays_through_faults_changes_and_a_resume(tmp_path, forking):

@@ -1,1 +1,1 @@
-"""What the settings of `open_8b.yaml` cost in loss: `scripts/bench quality --open`."""
+"""What a model with the settings of `open_3b.yaml` is worth: `scripts/bench quality --open`."""

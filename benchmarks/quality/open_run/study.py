@@ -1,62 +1,72 @@
-"""Does the trainings that the cache lacks, and reads those that it has."""
+"""Trains the study's arms with the trial's own loop, and keeps their results."""
 
 from __future__ import annotations
 
 import json
+import sys
 import time
-from collections.abc import Sequence
-from dataclasses import asdict
+from collections.abc import Mapping
+from dataclasses import asdict, replace
 from pathlib import Path
 
-import rich.progress
-import torch
+from pydantic import TypeAdapter
 from rich.console import Console
+from rich.progress import Progress
 
-from benchmarks.quality.open_run.arms import EXACT, SIZES, Arm, Size, arms
-from benchmarks.quality.open_run.training import Trained, train_arm
+from benchmarks.quality.open_run.designs import PROJECTED, shipped
+from benchmarks.quality.open_run.learned_boundaries import ProjectedModel
+from benchmarks.quality.training import speeches
 from benchmarks.result_cache import ResultCache
 from checkpoint.storage.file_lock import FileLock
+from orchestrator.config.run_config import RunConfig
+from orchestrator.planning.closed_run import differing_settings
+from orchestrator.run.preparation.resolve import resolve_data
+from orchestrator.trial.arms import Arm
+from orchestrator.trial.results import Trained
+from orchestrator.trial.scale import Scale
+from orchestrator.trial.text import TrialText
+from orchestrator.trial.training import train_arm
 
-Trainings = dict[Size, dict[str, Trained]]
-"""Size -> the finished training of each arm, by its name."""
+
+def _key(arm: Arm) -> tuple[str, list[str]]:
+    """Arms with equal settings share one training, whatever their labels are."""
+    kind = PROJECTED if arm.label.startswith(PROJECTED) else arm.role
+    return kind, [f"{key}={value}" for key, value in differing_settings(RunConfig(), arm.config).items()]
 
 
-def _name(arm: Arm, size: Size) -> str:
-    return f"{arm.name}-width-{size.width}"
-
-
-def finished(cache: ResultCache, sizes: Sequence[Size] = SIZES) -> Trainings:
-    """Return the finished trainings."""
-    found: Trainings = {}
-    for size in sizes:
-        for arm in arms().values():
-            if path := cache.find(_name(arm, size), arm.settings(size)):
-                found.setdefault(size, {})[arm.name] = Trained(**json.loads(path.read_text()))
+def finished(cache: ResultCache, arms: Mapping[str, Arm]) -> dict[str, Trained]:
+    """Return the results that the cache has, by name."""
+    found = {}
+    for name, arm in arms.items():
+        if path := cache.find(*_key(arm)):
+            found[name] = replace(TypeAdapter(Trained).validate_json(path.read_bytes()), label=arm.label)
     return found
 
 
-def train_missing(cache: ResultCache, sizes: Sequence[Size], wanted: Sequence[Arm], deadline: float) -> None:
-    """Train these arms at each size that has them, and begin none after a deadline by `time.monotonic`.
-
-    Several processes can share a folder.
-    """
-    torch.set_num_threads(1)
+def train_missing(cache: ResultCache, scale: Scale, arms: Mapping[str, Arm], deadline: float) -> None:
+    """Train what neither the cache nor another process has. No training begins after `deadline`."""
     cache.folder.mkdir(parents=True, exist_ok=True)
-    with rich.progress.Progress(console=Console(stderr=True)) as bars:
-        for size in sizes:
-            for arm in wanted:
-                if time.monotonic() > deadline:
-                    return
-                path = cache.path(_name(arm, size), arm.settings(size))
-                lock = FileLock(path.with_suffix(".lock"))
-                try:
-                    if arm.name in (EXACT.name, *size.arms) and lock.acquire() and not path.exists():
-                        _train(cache, path, arm, size, bars)
-                finally:
-                    lock.release(delete=True)
+    data = TrialText(shipped(f"data.source={speeches()}")).written(cache.folder, scale)
+    for arm in arms.values():
+        path = cache.path(*_key(arm))
+        lock = FileLock(path.with_suffix(".lock"))
+        if time.monotonic() < deadline and not path.exists() and lock.acquire():
+            try:
+                _train(cache, replace(arm, config=resolve_data(replace(arm.config, data=data))), path)
+            finally:
+                lock.release()
 
 
-def _train(cache: ResultCache, path: Path, arm: Arm, size: Size, bars: rich.progress.Progress) -> None:
-    bar = bars.add_task(f"{arm.name}, width {size.width}, {size.steps} steps", total=arm.share_of_steps * size.steps)
-    trained = train_arm(arm, size, lambda steps: bars.update(bar, completed=steps))
-    cache.store(path, lambda file: file.write_text(json.dumps(asdict(trained)) + "\n"))
+def _train(cache: ResultCache, arm: Arm, path: Path) -> None:
+    began = time.process_time()
+    state_file = path.with_suffix(".pt")
+    rival = ProjectedModel(arm.config) if arm.label.startswith(PROJECTED) else None
+    with Progress(console=Console(stderr=True), transient=True) as progress:
+        bar = progress.add_task(arm.label, total=arm.config.train.steps)
+        trained = train_arm(arm, "cpu", state_file, lambda steps: progress.update(bar, completed=steps), rival)
+    if rival is not None:
+        trained = replace(trained, parameters=trained.parameters + rival.added_parameters)
+    minutes = (time.process_time() - began) / 60
+    cache.store(path, lambda file: file.write_text(json.dumps(asdict(trained) | {"core_minutes": minutes}) + "\n"))
+    state_file.unlink(missing_ok=True)
+    sys.stderr.write(f"{arm.label}: loss {trained.loss}, {minutes:.1f} core-minutes\n")

@@ -15,7 +15,6 @@ from actors.transport.wire.frame import MAX_PAYLOAD
 from orchestrator.config.checks import check, run_shape
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.layouts.host_time import AVERAGING_S, host_s
-from orchestrator.planning.layouts.loss_table import token_factor
 from orchestrator.planning.layouts.placement import Floats, Groups, Placement, StageCost, stages_of
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import PlannedParticipant
@@ -29,6 +28,7 @@ from orchestrator.planning.steps.planned_step import (
     allreduce_share,
     crowding,
 )
+from orchestrator.planning.worth.reached_loss import token_factor
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.sections import Sections
@@ -139,6 +139,11 @@ class RunLayout:
         return len(self.layers)
 
     @property
+    def most_replicas(self) -> int:
+        """The size of the largest stage."""
+        return max(map(len, self.groups))
+
+    @property
     def replicas(self) -> int:
         """The size of the smallest stage, used as `layout.replicas`. Further participants join after the start."""
         return min(map(len, self.groups))
@@ -168,7 +173,7 @@ class PlannedLayout:
     tokens: int
     """The tokens of one step."""
     token_factor: float = 1.0
-    """How many times as many tokens it needs for a loss as exact averaging without a codec; see `loss_table.py`."""
+    """Its tokens, over those that exact averaging without a codec needs for its loss; see `reached_loss.py`."""
     goodput: float = 1.0
     """The share of its speed that churn leaves an open run; see `churn.py`."""
     lab_traffic: LabTraffic | None = None

@@ -87,6 +87,7 @@ class LabPlacements:
         machines = forecasts.participants
         self._config = config
         self._forecasts = forecasts
+        self._lab_link_rate = cache(forecasts.lab_link_rate)
         self._links = np.array([min(one.connection.up, one.connection.down, UNLIMITED) for one in machines])
         merits = [(-link, -one.flops, -one.memory) for link, one in zip(self._links.tolist(), machines, strict=True)]
         ranked = sorted(range(len(machines)), key=merits.__getitem__)
@@ -106,11 +107,11 @@ class LabPlacements:
             factor: returns the `token_factor` of a number of stages and replicas.
             longest: placements are left out whose step would surely cost more.
         """
-        of_replicas = cache(lambda replicas: factor(2, replicas))  # only a single stage would have another
         entries = []
         for cut in self._cuts:
             for founders in spread(1, len(self._lab) // len(cut.layers), REPLICA_GROWTH):
-                factors = [of_replicas(max(one, founders * len(cut.layers))) for one in cut.replicas.tolist()]
+                stages = len(cut.layers)
+                factors = [factor(stages, max(one, founders * stages)) for one in cut.replicas.tolist()]
                 for lends in (False, True):
                     costs = self._rough_seconds(forecasts, cut, founders, lends=lends) * factors
                     best = costs.argsort(kind="stable")[:SHORTLIST].tolist()
@@ -217,13 +218,16 @@ class LabPlacements:
         if lends:
             is_lacking = (cut.replicas == cut.replicas[-1]) & (rate < LACKING * (cards - staying) / reserved_s)
             rate = is_lacking * (cards + cut.open_rate * open_s) / (open_s + reserved_s)
+        elif not staying:
+            rate = np.minimum(rate, self._lab_link_rate(len(cut.layers)))
         with np.errstate(divide="ignore"):
             work_s: Floats = train.num_microbatches * train.microbatch_size * train.seq_len / rate
         if not cut.contributors:
             return work_s
         links = self._links[list(cut.contributors)]
         uplinks = links.cumsum()[cut.used - 1] / len(cut.open)
-        return forecasts.rough_seconds(work_s, cut.largest, cut.used / len(cut.open), uplinks, len(cut.open))
+        host_s = forecasts.host_averaging_s(cut.layers)
+        return forecasts.rough_seconds(work_s, cut.largest, cut.used / len(cut.open), uplinks, len(cut.open), host_s)
 
     def _placements(self, cut: _Cut, founders: int, replicas: int, *, lends: bool) -> list[Placement]:
         """Return the placement with at most this many contributors in a stage, unless a stage would be empty."""

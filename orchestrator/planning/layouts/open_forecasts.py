@@ -31,7 +31,6 @@ from orchestrator.planning.layouts.forecasts import (
     PlannedLayout,
     RunLayout,
 )
-from orchestrator.planning.layouts.loss_table import token_factor
 from orchestrator.planning.layouts.placement import Floats, Groups, Placement, stages_of
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import Lab, PlannedParticipant
@@ -39,6 +38,7 @@ from orchestrator.planning.steps import churn
 from orchestrator.planning.steps.open_average import MOST_WITHOUT_GRID, AverageTraffic, average_traffic
 from orchestrator.planning.steps.pipeline_simulation import PipelineTimes
 from orchestrator.planning.steps.planned_step import UNLIMITED, StepForecast, agreement_s, crowding, leader_bytes
+from orchestrator.planning.worth.reached_loss import token_factor
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.plan.memory import MemoryEstimate
 from sharding.plan.partition import StageSpec
@@ -185,8 +185,23 @@ class OpenForecasts(LayoutForecasts):
         """Return the number of parameters that the replicas of a stage average."""
         return self._trained(stage)
 
+    def lab_link_rate(self, stages: int) -> float:
+        """Return the tokens/s that the lab's link carries, if it computes only the reserved stages."""
+        assert self.lab is not None
+        is_reserved = np.isin(np.arange(stages), self._reserved(stages))
+        leaving = is_reserved[:-1] & ~is_reserved[1:]
+        entering = ~is_reserved[:-1] & is_reserved[1:]
+        forward, backward = self._boundaries(stages)
+        sent = forward @ leaving + backward @ entering
+        received = forward @ entering + backward @ leaving
+        return float(min(self.lab.internet.up / sent, self.lab.internet.down / received))
+
+    def host_averaging_s(self, layers: Sequence[int]) -> float:
+        """Return how long the processors of the largest stage work on an average, however fast their links are."""
+        return max(map(self._least_averaging_s, stages_of(layers)))
+
     def rough_seconds(
-        self, work_s: Floats, parameters: float, replicas: Floats, uplinks: Floats, opened: int
+        self, work_s: Floats, parameters: float, replicas: Floats, uplinks: Floats, opened: int, host_s: float = 0.0
     ) -> Floats:
         """Return a little less than the `estimate` of steps whose slowest stage works this long.
 
@@ -196,13 +211,14 @@ class OpenForecasts(LayoutForecasts):
             replicas: the contributors of a stage, in each placement.
             uplinks: the sum of their rates.
             opened: the number of open stages.
+            host_s: the result of `host_averaging_s`.
         """
         holders = self._config.layout.holders
         round_steps = self.costs.round_steps
         lab_rate = min(self.lab.internet.up, UNLIMITED) / opened if self.lab and holders else 0.0
         adding = uplinks + lab_rate * (replicas <= MOST_WITHOUT_GRID)
         vectors_s = np.maximum((2 * replicas + holders - 2) / adding, (replicas + holders > 1) * replicas / uplinks)
-        seconds = work_s + vectors_s * parameters * self._config.averaging.bits / 8 / round_steps
+        seconds = work_s + np.maximum(host_s, vectors_s * parameters * self._config.averaging.bits / 8) / round_steps
         rate = float(self._loss_rates[~self._in_lab].min())
         with np.errstate(divide="ignore"):  # a placement without speed takes for ever
             return seconds / churn.goodput(seconds * round_steps, rate)

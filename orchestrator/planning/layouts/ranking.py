@@ -6,7 +6,7 @@ import heapq
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import cache, lru_cache, partial
 from itertools import count
 
 from actors.steps.pipeline.schedules import schedule_of
@@ -14,12 +14,14 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.candidates import Family
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
 from orchestrator.planning.layouts.lab_placement import LabPlacements
-from orchestrator.planning.layouts.loss_table import token_factor
 from orchestrator.planning.layouts.open_forecasts import OpenForecasts
 from orchestrator.planning.layouts.placement import Placement
+from orchestrator.planning.worth.reached_loss import token_factor
 
 MAX_MICROBATCHES = 4096
 """The most microbatches of one step. With more, participants would mostly handle messages."""
+UNEVEN_SHARE = 0.03
+"""Fewer replicas can be about this much faster, if the microbatches divide more evenly among them."""
 
 
 @dataclass(frozen=True)
@@ -62,6 +64,7 @@ class Ranking:
     ) -> None:
         self.longest = math.inf
         self._config = config
+        self._token_factor = cache(partial(token_factor, config))
         self._forecasts = forecasts
         self._fastest = fastest
         self._is_thorough = is_thorough
@@ -124,7 +127,7 @@ class Ranking:
         return self._factor_of(len(one.layers), max(map(len, one.groups)))
 
     def _factor_of(self, stages: int, replicas: int) -> float:
-        return 1.0 if self._fastest else token_factor(self._config, stages, replicas)
+        return 1.0 if self._fastest else self._token_factor(stages, replicas)
 
     def _size(self, placement: Placement) -> float:
         """Rank a placement with each number of microbatches that fits into messages. Return its shortest step."""
@@ -157,7 +160,7 @@ class Ranking:
             middle = math.isqrt(some.first * some.last)
             parts = [_Range(some.family, some.first, middle), replace(some, first=middle + 1)]
         for part in parts:
-            least_s = max(part.step_s, some.step_s)
+            least_s = (1 - UNEVEN_SHARE) * max(part.step_s, some.step_s)
             self._push(self._factor_of(part.family.stages, part.first) * least_s, part.family.stages, part)
 
 

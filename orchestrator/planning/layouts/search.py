@@ -2,7 +2,7 @@
 
 Candidates differ in the number of stages, the replicas of each stage and the size of microbatches. A formula ranks
 them, and the best ones are simulated. The tokens of a step stay the same, as they matter to the training. More
-replicas shorten a step, but with local steps they need more of them (`loss_table.py`).
+replicas shorten a step, but with local steps they need more of them (`worth/prices.py`).
 
 The formula can be a tenth too low. A further machine could then displace a good layout by a worse one. So for a new
 model, every candidate is simulated whose estimate is about as low as the best simulation, as far as time allows.

@@ -13,6 +13,9 @@ from actors.shards.memory_fit import stage_memory, without_bf16
 from actors.steps.averaging.formats import rounded_bytes
 from orchestrator.config.rounds import undisturbed_rounds
 from orchestrator.config.run_config import RunConfig
+from orchestrator.config.sized_model import BYTE_IDS as BYTE_IDS
+from orchestrator.config.sized_model import SUBWORD_IDS as SUBWORD_IDS
+from orchestrator.config.sized_model import sized_model as sized_model
 from orchestrator.planning.layouts.placement import StageCost
 from sharding.codecs.coefficients.table_size import learning_flops
 from sharding.codecs.formats import (
@@ -24,7 +27,7 @@ from sharding.codecs.formats import (
 )
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.learning_steps import collecting_share
-from sharding.config import CodecConfig, ModelConfig
+from sharding.config import CodecConfig
 from sharding.plan.flops import backward_cost, forward_flops, muon_flops
 from sharding.plan.frozen_sizes import experts_in_a_group
 from sharding.plan.partition import (
@@ -35,7 +38,6 @@ from sharding.plan.partition import (
     share,
     trained_parameters,
 )
-from sharding.plan.presets import PRESETS
 from sharding.sections import Sections
 from sharding.train_config import TrainConfig
 
@@ -44,10 +46,6 @@ SAMPLED = 100
 ENDLESS = 10**9
 
 MAX_SHORT_ROUNDS = 100_000
-BYTE_IDS = 256
-"""Token ids of the byte tokenizer."""
-SUBWORD_IDS = 32_000
-"""Token ids of a tokenizer.json, if neither the config nor the preset says how many."""
 SUM_BYTES = 4
 """The bytes of one of the sums from which `transform` learns, when replicas average."""
 ROUNDING_S = 25e-9
@@ -98,15 +96,6 @@ def extra_rounds(config: RunConfig, steps: float) -> float:
     start = replace(config, train=replace(config.train, steps=round(min(steps, averaging.interval / averaging.growth))))
     short = list(islice(undisturbed_rounds(start), MAX_SHORT_ROUNDS))
     return max(0.0, len(short) - sum(map(len, short)) / mean_round_steps(config))
-
-
-def sized_model(config: RunConfig) -> ModelConfig:
-    """Return the model with a vocabulary size: the real one is only known when the corpus has been read."""
-    model = config.model
-    usual = PRESETS[config.model.preset].get("vocab_size")
-    other = usual if isinstance(usual, int) and usual else SUBWORD_IDS
-    assumed = {"bytes": BYTE_IDS, "bpe": config.data.vocab_size}.get(config.data.tokenizer, other)
-    return dataclasses.replace(model, vocab_size=model.vocab_size or assumed)
 
 
 class StageCosts:
@@ -196,7 +185,9 @@ class StageCosts:
         return self._updates[key]
 
     def _update_s(self, stage: StageSpec, flops_per_s: float) -> float:
-        learning = sum(len(Direction) * learning_flops(self.model.vocab_size, kept) for kept in self._channels(stage))
+        formats = (message_format(codec, self.model, way) for codec, _ in self._codecs(stage) for way in Direction)
+        learners = [format_ for format_ in formats if isinstance(format_, TransformFormat)]
+        learning = sum(learning_flops(self.model.vocab_size, format_.kept, format_.listed) for format_ in learners)
         learning_s = learning / min(LEARNING_SHARE * flops_per_s, LEARNING_FLOPS_PER_S)
         flops = UPDATE_FLOPS * trained_parameters(self.model, stage)
         if self._sections.optimizer.name == "muon":

@@ -112,6 +112,8 @@ class ParticipantEntry:
     """For an open run: the main memory that a machine with a GPU has free. If not given: no limit."""
     stay_hours: Annotated[float, Interval(ge=0.1, le=1e6), Unit("hours")] = USUAL_STAY_S / HOUR_S
     """For an open run: half of these contributors leave within this time, and others like them come."""
+    gb_per_day: Annotated[float, Interval(ge=0, le=1e6), Unit("GB")] = 0.0
+    """The most that it sends in a day. The plan spreads that evenly over the day. 0: unlimited."""
 
 
 @dataclass(frozen=True)
@@ -262,6 +264,8 @@ def _checked_lab_machine(entry: Any) -> ParticipantEntry:
     for key in CONNECTION:
         if key in entry:
             raise _EntryError(key, f"The lab's machines share one connection, so {key} belongs beside `machines`.")
+    if "gb_per_day" in entry:
+        raise _EntryError("gb_per_day", "gb_per_day is for contributors. Limit the lab with up_mbps beside `machines`.")
     if "stay_hours" in entry:
         raise _EntryError("stay_hours", "stay_hours is for contributors: the lab's machines stay. Leave it out.")
     return replace(checked, name=checked.name or f"lab-{checked.gpu or 'machine'}")
@@ -327,7 +331,9 @@ def _participant(
     else:
         assert entry.tokens_per_s is not None
         flops = flops_per_s(entry.tokens_per_s)
-    connection = HomeConnection.of_mbps(entry.up_mbps, entry.down_mbps, entry.round_trip_ms / 2)
+    allowed_mbps = entry.gb_per_day * 8e3 / (24 * HOUR_S)
+    up_mbps = min(filter(None, (entry.up_mbps, allowed_mbps)), default=0.0)
+    connection = HomeConnection.of_mbps(up_mbps, entry.down_mbps, entry.round_trip_ms / 2)
     found = PlannedParticipant(
         name,
         flops,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from dataclasses import replace
 
 import pytest
 
@@ -12,14 +11,13 @@ from orchestrator.config.checks import run_shape
 from orchestrator.config.loading import load
 from orchestrator.planning.layouts.candidates import families
 from orchestrator.planning.layouts.forecasts import LayoutForecasts
-from orchestrator.planning.layouts.loss_table import EXCESS, MANY_REPLICAS_SETTINGS, local_steps_excess, token_factor
 from orchestrator.planning.layouts.ranking import Ranking
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.machines.participants_file import read_participants
 from orchestrator.planning.plan_text import notes, settings
 from orchestrator.planning.run_plan import plan_run
 from orchestrator.planning.steps.connections import HomeConnection
-from orchestrator.planning.traffic_settings import MANY_MACHINES
+from orchestrator.planning.traffic_settings import MANY_MACHINES, MANY_REPLICAS_SETTINGS, many_replicas_settings
 from tests.effort import by_effort
 from tests.orchestrator.planning.printed import load_all_settings
 
@@ -76,7 +74,6 @@ def test_further_machines_displace_no_plan_by_one_with_a_better_estimate_or_anot
 def test_twice_the_homes_cost_the_shipped_plan_no_more_than_the_scatter_of_a_simulation():
     fewer, more = (planned({"count": count}).best for count in (300, 600))
     assert more.cost_s() <= 1.01 * fewer.cost_s()
-    assert fewer.layout.layers[-1] < max(fewer.layout.layers) / 2, "the head's average would hold up all others"
 
 
 @pytest.mark.parametrize("slow", [0, 20])
@@ -107,26 +104,14 @@ def test_many_machines_get_the_studied_settings_and_the_plan_that_reaches_a_loss
     assert soonest.seconds_to_loss(soonest.best) < fastest.seconds_to_loss(fastest.best)
     assert soonest.best.tokens_per_s < fastest.best.tokens_per_s
     assert soonest.traffic_settings["optimizer.name"] == MANY_REPLICAS_SETTINGS["optimizer.name"]
-    assert [one.chosen.averaging.outer_momentum for one in (soonest, fastest)] == [0.7, 0.4]
+    assert soonest.chosen.averaging.interval < fastest.chosen.averaging.interval
+    assert (
+        fastest.chosen.averaging.outer_momentum == 0.4 and many_replicas_settings(16)["averaging.outer_momentum"] == 0.7
+    )
     assert "extrapolated to" in notes(fastest)[0]
     assert any("stop helping" in one for one in notes(soonest))
     assert (
         "optimizer.muon_momentum" not in plan([*HOMES, *STEP, "optimizer.name=adamw"], [card()] * 24).traffic_settings
-    )
-
-
-def test_the_table_returns_what_was_measured_and_costs_more_with_replicas_and_interval():
-    for optimizer, row in EXCESS.items():
-        assert {count: local_steps_excess(optimizer, count, 32) for count in row} == pytest.approx(row)
-    assert (
-        0 == local_steps_excess("muon", 64, 1) < local_steps_excess("muon", 8, 16) < local_steps_excess("muon", 8, 64)
-    )
-    assert local_steps_excess("muon", 32, 32) < local_steps_excess("muon", 64, 32)
-    exact = load(None, ["codec.name=dense"])
-    assert (
-        1
-        == token_factor(exact, 4, 32)
-        < token_factor(replace(exact, averaging=replace(exact.averaging, interval=8)), 4, 32)
     )
 
 

@@ -9,18 +9,21 @@ from dataclasses import replace
 import pytest
 
 from actors.shards.memory_fit import participant_memory
-from benchmarks.open.predicted import CONFIG, plan_numbers, planned
+from benchmarks.open.predicted import SHIPPED, mixed_crowd, plan_numbers
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.planning.improvements import improvements
+from orchestrator.planning.lab_alone import lab_alone
 from orchestrator.planning.lab_needs import contributor_needs
-from orchestrator.planning.layouts import loss_table
+from orchestrator.planning.machines.participants_file import read_participants
 from orchestrator.planning.outlook import lab_outlook
 from orchestrator.planning.plan_text import best_settings, export_note
 from orchestrator.planning.run_plan import plan_run
 from orchestrator.planning.steps.connections import HomeConnection
+from orchestrator.planning.worth.reached_loss import reached_loss
 from orchestrator.run.participants.specs import initial_specs
+from sharding.plan.presets import parameter_count
 from tests.effort import by_effort
 from tests.orchestrator.planning.printed import load_all_settings, printed
 from tests.orchestrator.planning.test_open_forecasts import HOME, OPEN, machines
@@ -28,6 +31,7 @@ from tests.orchestrator.planning.test_open_forecasts import HOME, OPEN, machines
 pytestmark = pytest.mark.slow
 
 KEPT = {"averaging.interval", "averaging.bits", "codec.ratio"}
+ALL_CHANNELS = ("codec.ratio=4", "codec.rotate=true")
 FILE = """\
 lab:
   up_mbps: 500
@@ -35,16 +39,6 @@ lab:
 contributors:
   - {name: home, count: 30, gpu: rtx-4090, up_mbps: 20, down_mbps: 200, round_trip_ms: 50}
 """
-
-
-@pytest.fixture(autouse=True)
-def tables(monkeypatch):
-    """New measurements must not change what these plans choose."""
-    monkeypatch.setattr(loss_table, "FLOWING_EXCESS", {8: {32: 0.08}, 16: {4: 0.02, 32: 0.12}})
-    monkeypatch.setattr(loss_table, "OPEN_RATIO_EXCESS", {16.0: 0.03, 64.0: 0.04, 128.0: 0.05})
-    monkeypatch.setattr(loss_table, "TWO_BIT_EXCESS", 0.003)
-    monkeypatch.setattr(loss_table, "HALF_TOKENS_EXCESS", 0.1)
-    monkeypatch.setattr(loss_table, "OPEN_HALF_TOKENS_EXCESS", 0.1)
 
 
 def plan(*settings, everybody=None, kept=KEPT, **changes):
@@ -59,31 +53,59 @@ def test_the_first_lines_and_the_json_answer_the_lab(tmp_path, capsys, monkeypat
     command = ["plan", *OPEN, "train.num_microbatches=64", "--participants", str(tmp_path / "lab.yml")]
     assert main(command) == 0
     lines = [line for line in capsys.readouterr().out.splitlines() if line]
-    labels = ["Open run", "Lab alone", "Range", "The lab needs", "A home needs", "Helps most", "The export will need"]
-    assert [line[: len(label)] for line, label in zip(lines[1:], labels, strict=False)] == labels
+    labels = ["Open run", "Worth", "Lab alone", "Range", "The lab needs", "A home needs", "Helps most"]
+    assert lines[0].startswith("Contributors do not pay")
+    assert [line[: len(label)] for line, label in zip(lines[2:], labels, strict=False)] == labels
     assert main([*command, "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
     best = found["best"]
     outlook = found["outlook"]
-    assert outlook["days"]["measured"] == best["days_to_loss"]
+    assert outlook["days"]["measured"] == pytest.approx(best["days"] / best["goodput"], rel=1e-4)
+    assert outlook["gain_low"] < outlook["gain"] < outlook["gain_high"] and best["worth"] < 1
     assert best["days_to_loss"] == pytest.approx(best["days"] * best["token_factor"] / best["goodput"], rel=1e-4)
-    assert outlook["gain"] == pytest.approx(outlook["alone"]["days"] / best["days_to_loss"], rel=1e-4)
+    assert outlook["gain"] == pytest.approx(outlook["alone"]["days"] / outlook["days"]["measured"], rel=1e-4)
     assert outlook["lab"]["machines"] == found["founders"]["machines"] <= 4
-    assert found["export_needs_remote_code"]
+    assert found["export_needs_remote_code"] == (best["codec_ratio"] > 6)
 
 
 def test_the_lab_alone_is_exact_and_as_fast_as_its_own_plan():
     found = plan("train.num_microbatches=64", cards=4)
-    alone = lab_outlook(found).alone
+    alone = lab_alone(found)
     config = load(None, [*OPEN, "train.num_microbatches=64", *alone.settings.split()])
     assert not (config.averaging.has_local_steps or config.layout.reserved_stages or config.codec.name == "transform")
     own = [replace(one, connection=one.lab.network, lab=None) for one in found.participants if one.lab]
     again = plan_run(config, own, 0, float, {"averaging.interval"}, ())
     assert alone.tokens_per_s == pytest.approx(again.best.tokens_per_s, rel=0.01)
+    assert reached_loss(config, config.layout.stages, 1) == pytest.approx(found.loss(), rel=1e-5)
+    assert alone.parameters < parameter_count(found.costs.model)
+
+
+def test_the_lab_alone_is_not_held_to_a_huge_batch():
+    found = plan("train.num_microbatches=4096", "train.steps=1000", cards=4)
+    assert lab_alone(found).batch <= found.best.tokens / 4
+
+
+def test_contributors_pay_from_the_uplink_that_the_plan_names():
+    def outlook(mbps):
+        home = replace(HOME, connection=HomeConnection.of_mbps(mbps, max(200, mbps), 25))
+        settings = (*ALL_CHANNELS, "averaging.interval=8", "model.num_layers=120", "train.num_microbatches=1024")
+        return lab_outlook(plan(*settings, cards=4, homes=24, home=home))
+
+    slow = outlook(5)
+    assert slow.gain < 1 and outlook(slow.paying_up_mbps / 2).gain < 1 < outlook(slow.paying_up_mbps).gain
+
+
+def test_no_home_sends_more_than_its_limit(tmp_path):
+    def sent(setting):
+        path = tmp_path / "lab.yml"
+        path.write_text(FILE.replace("up_mbps: 20,", f"up_mbps: 500, {setting}"))
+        return contributor_needs(plan(everybody=read_participants(str(path), float))).gb_up_per_day
+
+    assert 200 < sent("gb_per_day: 400,") <= 400 < sent("")
 
 
 def test_what_helps_most_follows_from_what_limits_the_run():
-    assert improvements(plan(cards=6, homes=400))[0].change.startswith("a deeper model")
+    assert improvements(plan("train.steps=400000", cards=6, homes=400))[0].change.startswith("a deeper model")
     assert improvements(plan(cards=3, homes=60, up_mbps=5))[0].change == "twice the lab's bandwidth"
 
 
@@ -110,7 +132,7 @@ def test_slow_homes_get_two_bits_and_the_highest_ratio_and_fast_ones_neither():
 
     assert chosen(1) == (2, 128)
     bits, ratio = chosen(100_000)
-    assert bits > 2 and ratio == 16
+    assert bits > 2 and ratio == 4
 
 
 def test_only_narrow_boundaries_need_remote_code():
@@ -119,10 +141,9 @@ def test_only_narrow_boundaries_need_remote_code():
     assert not list(export_note(plan("model.subspace=48", "optimizer.decay_embeddings=false")))
 
 
-def test_the_plan_of_a_subspace_promises_no_gain_and_no_loss():
-    text = " ".join(printed(plan("model.subspace=48", "optimizer.decay_embeddings=false")).split())
-    assert "probably learns like a much smaller one" in text
-    assert not any(claim in text for claim in ("Contributors make", "to the loss that", "Reaching the loss", "Range"))
+def test_the_plan_of_a_subspace_promises_no_gain():
+    text = printed(plan("model.subspace=48", "optimizer.decay_embeddings=false"))
+    assert text.startswith("Contributors do not pay") and "a plain model of 0.1" in text
 
 
 def test_a_lab_with_too_few_machines_for_the_stages_is_told_so():
@@ -159,9 +180,10 @@ def test_train_accepts_every_setting_that_the_plan_of_a_lab_prints(seed):
 
 
 def test_the_shipped_plan_fits_its_lab_and_all_its_settings_start():
-    found = planned()
+    found = mixed_crowd()
     assert any(one.effect == "fewer updates for the same tokens" for one in found.changes)
-    assert len(load_all_settings(found, [], CONFIG)) >= 8
+    assert len(load_all_settings(found, [], SHIPPED)) >= 8
+    assert load(SHIPPED, best_settings(found).split()) == load(SHIPPED), "its days are those of the config"
     assert found.configured is not None, "the lab has the founders that the config starts"
     numbers = plan_numbers(found)
     round_s = numbers.work_s + numbers.average_s + numbers.interval * numbers.update_s

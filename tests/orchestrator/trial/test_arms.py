@@ -12,11 +12,11 @@ from orchestrator.trial.budget import largest_within
 from orchestrator.trial.scale import WIDTHS, scale_of, size_of
 from sharding.codecs.formats import Direction, message_format
 
-LARGE = str(RUN_CONFIGS / "open_8b.yaml")
+LARGE = str(RUN_CONFIGS / "open_3b.yaml")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["open_8b", "open_small"])
+@pytest.mark.parametrize("name", ["open_3b", "open_8b", "open_small"])
 def test_at_every_width_all_models_train_on_the_same_tokens_and_on_enough(name):
     config = load(str(RUN_CONFIGS / f"{name}.yaml"))
     for width in WIDTHS:
@@ -30,15 +30,24 @@ def test_at_every_width_all_models_train_on_the_same_tokens_and_on_enough(name):
 
 
 @pytest.mark.parametrize(
-    ("settings", "channels"), [([], 8), (["model.subspace=0"], 8), (["model.subspace=0", "codec.ratio=5"], 96)]
+    ("settings", "channels"), [(["codec.ratio=128", "model.subspace=72"], 8), (["codec.ratio=6"], 96)]
 )
-def test_a_sent_channel_has_the_bits_that_it_has_in_the_run(settings, channels):
+def test_a_sent_value_has_the_bits_that_it_has_in_the_run(settings, channels):
     def sent(config):
         formats = [message_format(config.codec, config.model, direction) for direction in Direction]
-        return formats[0].kept, sum(format_.bits * format_.width / format_.kept for format_ in formats)
+        return formats[0].kept, sum(format_.code_bits(config.train.seq_len) for format_ in formats)
 
     config = load(LARGE, settings)
-    assert sent(arms_of(config, scale_of(config, 96))[-1].config) == pytest.approx((channels, sent(config)[1]))
+    small = arms_of(config, scale_of(config, 96))[-1].config
+    assert sent(small) == pytest.approx((channels, sent(config)[1]), rel=0.03)
+
+
+def test_channels_predicted_ids_and_the_embeddings_rate_shrink_with_the_model():
+    config = load(LARGE, ["codec.ratio=18"])
+    small = arms_of(config, scale_of(config, 48))[-1].config
+    assert message_format(small.codec, small.model, Direction.FORWARD).kept == 16
+    assert small.codec.predicted_ids == 256 + 69
+    assert small.optimizer.embedding_lr_ratio == pytest.approx(48**0.5, rel=0.02)
 
 
 def test_the_budget_chooses_the_largest_scale_or_names_the_time_of_the_smallest():

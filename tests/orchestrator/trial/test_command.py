@@ -23,10 +23,9 @@ from sharding.optimizers.builder import build_whole_optimizer
 from tests.sharding.gpu.processes import on_gpus
 
 pytestmark = pytest.mark.slow
-CONFIG = str(RUN_CONFIGS / "open_8b.yaml")
+CONFIG = str(RUN_CONFIGS / "open_3b.yaml")
 TEXT = Path(__file__).parents[2] / "releases" / "54b2d36e" / "corpus.txt"
 DATA = [f"data.source={TEXT}"]
-ALL_CHANNELS = ["model.subspace=0", "codec.ratio=4"]
 
 
 def trial(folder, *settings):
@@ -44,7 +43,7 @@ def trial(folder, *settings):
 
 
 def test_an_interrupted_trial_repeats_no_step_and_gives_the_same_results(tmp_path, monkeypatch):
-    expected = trial(tmp_path / "whole", *ALL_CHANNELS)
+    expected = trial(tmp_path / "whole")
     steps = []
 
     def interrupted(arm, device, state_file, show):
@@ -59,20 +58,20 @@ def test_an_interrupted_trial_repeats_no_step_and_gives_the_same_results(tmp_pat
     monkeypatch.setattr(command, "train_arm", interrupted)
     for _ in range(2):
         with pytest.raises(KeyboardInterrupt):
-            trial(tmp_path, *ALL_CHANNELS)
-    assert trial(tmp_path, *ALL_CHANNELS) == expected
-    assert len(steps) == len(set(steps)) == 6 * len(expected.trainings)
+            trial(tmp_path)
+    assert trial(tmp_path) == expected
+    assert len(steps) == len(set(steps)) == 6 * len(expected.trainings) - 3, "one has half the steps"
     assert json.loads((tmp_path / "trial.json").read_text())["sentence"] == expected.sentence
     assert not list(tmp_path.glob("work/*.pt"))
 
 
 def test_dense_boundaries_cost_nothing_and_another_codec_reuses_the_plain_models(tmp_path):
-    dense = trial(tmp_path, "model.subspace=0", "codec.name=dense")
+    dense = trial(tmp_path, "codec.name=dense")
     assert dense.of(Role.BOUNDARIES).loss == pytest.approx(dense.of(Role.PLAIN).loss, abs=1e-6)
     assert dense.of(Role.FROZEN).loss > dense.of(Role.PLAIN).loss
     next(tmp_path.glob("work/narrower-*.json")).write_text("{")
     with patch.object(command, "train_arm", wraps=training.train_arm) as trained:
-        narrow = trial(tmp_path, "model.subspace=0", "averaging.flowing=false")
+        narrow = trial(tmp_path, "codec.ratio=16", "averaging.flowing=false")
     assert [call.args[0].role for call in trained.call_args_list] == [Role.NARROWER, Role.BOUNDARIES, Role.ROUNDS]
     assert narrow.of(Role.BOUNDARIES).loss != dense.of(Role.BOUNDARIES).loss
 

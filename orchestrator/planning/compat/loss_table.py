@@ -1,7 +1,6 @@
-"""What local steps and the codec cost a new model: the measured loss, and the further tokens that make up for it.
+"""The tables of 0.8.0, for programs of that release. Plans use `orchestrator.planning.worth`.
 
-An excess is relative: 0.024 means 2.4 % more loss. All figures come from small models (benchmarks/STUDIES.md), and are
-interpolated and extrapolated (see `extrapolated`). `large_models.py` has what papers say about large ones.
+An excess is relative: 0.024 means 2.4 % more loss. Such figures hide what a thin model lacks, so do not plan by them.
 """
 
 from __future__ import annotations
@@ -14,6 +13,9 @@ from typing import Final
 import numpy as np
 
 from orchestrator.config.run_config import RunConfig
+from orchestrator.planning.traffic_settings import MANY_REPLICAS_SETTINGS as MANY_REPLICAS_SETTINGS
+from orchestrator.planning.traffic_settings import SHORT_ROUNDS_MOMENTUM as SHORT_ROUNDS_MOMENTUM
+from orchestrator.planning.traffic_settings import many_replicas_settings as many_replicas_settings
 from sharding.codecs.formats import FULL_WIDTH_RATIO
 
 MEASURED_INTERVAL = 32
@@ -53,23 +55,6 @@ LEAST_DOUBLING_EXCESS = 0.005
 """Beyond the table, each doubling of the ratio adds as much as the last one in it, and at least this much."""
 
 MOST_REPLICAS = max(EXCESS["muon"])
-MANY_REPLICAS_SETTINGS: Final[dict[str, str | float]] = {
-    "optimizer.name": "muon",
-    "optimizer.muon_momentum": 0.8,
-    "optimizer.beta2": 0.99,
-    "averaging.outer_lr": 1.0,
-    "averaging.outer_momentum": 0.4,
-}
-"""The settings with which the row of Muon was measured."""
-SHORT_ROUNDS_MOMENTUM = 0.7
-"""The outer momentum below `MEASURED_INTERVAL`, where the study has more rounds to average over."""
-
-
-def many_replicas_settings(interval: int) -> dict[str, str | float]:
-    """Return the settings that the study has found for rounds of this length."""
-    return MANY_REPLICAS_SETTINGS | (
-        {"averaging.outer_momentum": SHORT_ROUNDS_MOMENTUM} if interval < MEASURED_INTERVAL else {}
-    )
 
 
 def local_steps_excess(optimizer: str, replicas: int, interval: int) -> float:

@@ -1,10 +1,10 @@
-"""What published results say about large models, where `loss_table.py` has only small ones."""
+"""The law of 0.8.0, for programs of that release. Plans use `orchestrator.planning.worth`."""
 
 from __future__ import annotations
 
 import math
 
-from orchestrator.planning.layouts import loss_table
+from orchestrator.planning.compat import loss_table
 
 # Chinchilla's law (Hoffmann et al., arXiv 2203.15556): loss = E + A / parameters**ALPHA + B / tokens**BETA.
 E = 1.69

@@ -1,0 +1,63 @@
+"""The trainings of the study: the trial of `open_3b.yaml`, and its boundaries with other designs. No torch."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cache
+
+from orchestrator.config.loading import load
+from orchestrator.config.run_config import RunConfig
+from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.trial.arms import Arm, Role, arms_of, boundaries_arm
+from orchestrator.trial.scale import Scale, scale_of
+
+WIDTH = 48
+"""The smallest width whose controls are far enough apart."""
+PROJECTED = "projected"
+DESIGNS = {
+    "ratio-4": ("codec.ratio=4",),
+    "ratio-6": ("codec.ratio=6",),
+    PROJECTED: ("codec.ratio=6",),
+    "subspace": ("codec.ratio=128", "model.subspace=72"),
+}
+"""Name -> the settings that differ from the shipped ones. The subspace has the share of 192 in 4,096 channels."""
+
+
+@cache
+def shipped(*settings: str) -> RunConfig:
+    """Return `open_3b.yaml`."""
+    return load(str(RUN_CONFIGS / "open_3b.yaml"), settings)
+
+
+def trial_arms(scale: Scale) -> dict[str, Arm]:
+    """Return the trainings of `tessera trial --frozen` by name."""
+    found = {}
+    for arm in arms_of(shipped(), scale, with_frozen=True):
+        name = f"depth-{arm.config.model.num_layers}" if arm.role is Role.SHALLOWER else arm.role.replace("_", "-")
+        found[name] = arm
+    return found
+
+
+def other_arms(scale: Scale) -> dict[str, Arm]:
+    """Return the further trainings by name. The trial's plain models judge them, too."""
+    variants = {
+        f"{name}-in-{stages}-stages": (stages, settings)
+        for name, settings in DESIGNS.items()
+        for stages in (2, scale.stages)
+    }
+    # A boundary after every block shows best what each further one costs.
+    variants |= {f"{name}-in-{scale.layers}-stages": (scale.layers, DESIGNS[name]) for name in ("ratio-4", "ratio-6")}
+    variants["unrotated"] = (scale.stages, ("codec.ratio=6", "codec.rotate=false", "codec.predicted_ids=1024"))
+    variants["narrow"] = (scale.stages, ("codec.ratio=16",))
+    variants["second-seed"] = (scale.stages, ("train.seed=1",))
+    variants["dense"] = (scale.stages, ("codec.name=dense",))
+    variants["slow-embedding"] = (scale.stages, ("codec.name=dense", "optimizer.embedding_lr_ratio=1"))
+    found = {}
+    for name, (stages, settings) in variants.items():
+        found[name] = replace(boundaries_arm(shipped(*settings), replace(scale, stages=stages)), label=name)
+    return found
+
+
+def study_scale(width: int = WIDTH) -> Scale:
+    """Return the scale that `tessera trial --width` has."""
+    return scale_of(shipped(), width)

@@ -1,0 +1,86 @@
+# A lab with eight cards, and homes with fibre, pre-train a model of 3 billion parameters. Plan first,
+# since the gain, the layout and the averaging depend on the machines and on how long they stay:
+#   tessera plan --config open_3b.yaml --participants open_3b.participants.yml
+# Then add your data.source, data.tokenizer and bucket. open_small.yaml has the same design, and runs on one machine.
+run_id: open-3b
+model:
+  preset: 3b
+  hidden_size: 1536  # deep and narrow, because the traffic grows with the width
+  num_layers: 96
+  num_heads: 12
+  num_kv_heads: 4
+  intermediate_size: 4608
+  vocab_size: 128256
+  family: qwen3  # Llama's block with QK-norm, which bounds the attention logits
+  mask_documents: true  # no attention across documents
+layout:
+  stages: 7  # each boundary costs, so the eighth card gains nothing
+  layers_per_stage: [7, 15, 15, 15, 15, 14, 15]  # the first stage also has the embedding
+  replicas: 1  # the founders with a GPU. As contributors come, they move to the reserved stage
+  holders: 2  # founders without a GPU, which keep the state of each open stage
+  reserved_stages: [-1]  # no stranger gets it. Two founding sites need one each, such as [0, -1]
+public:
+  min_up_mbps: 100  # a slower home costs more as a further replica than it computes
+  min_tflops: 10
+  max_contributors: 48
+  # The page that people share, and what it says of you:
+  # page: s3://public-bucket/open-3b
+  # url: https://example.org/open-3b/
+  # title: An open model of 3 billion parameters
+  # description: What the model is for, and why people should help.
+  # lab: Who you are, https://example.org
+  # contact: open-3b@example.org
+  # data: What it is trained on
+  # license: Apache-2.0
+  # reward: The weights at the end, and your name in the model card
+local:
+  dtype: auto
+  activation_checkpointing: true
+  overrides: [{who: holders, threads: 8}]  # they compute a pass again when contributors disagree
+codec:
+  name: transform
+  ratio: 4  # 4 bits a value each way. Up to 6, all channels travel, and the export is a plain Qwen3
+  rotate: true
+  predicted_ids: 8192
+averaging:  # a longer interval gives more tokens a second, and learns less from each
+  interval: 8
+  flowing: true  # nobody waits for a contributor: late work is dropped
+  bits: 4
+  outer_lr: 1.0
+  outer_momentum: 0.5
+consensus:
+  check_share: 0.02
+mesh:
+  profile: wan
+train:
+  steps: 80000
+  num_microbatches: 512
+  microbatch_size: 1
+  max_in_flight: 32  # about four for each stage, which keeps the uplinks busy
+  seq_len: 4096
+  z_loss: 0.0001
+  attention_logit_every: 16  # each replica measures one microbatch in this many steps
+  validate_every: 1024
+  local_snapshot_interval: 256  # for contributors; founders write one in every round
+  on_stage_lost: rollback
+  max_spike_rollbacks: 10
+optimizer:  # many replicas lose less with Muon, and with a short memory of its momentum
+  name: muon
+  lr: 0.0003
+  embedding_lr_ratio: 40  # about the root of the hidden size
+  muon_momentum: 0.8
+  beta2: 0.99
+  warmup_steps: 2000
+  schedule: wsd  # `tessera set` can begin the decay at any time
+  min_lr_ratio: 0.0
+  decay_embeddings: false
+checkpoint:
+  # Only founders need the bucket, and none of them can read what is in it. With both lines, the same command resumes:
+  # url: s3://bucket/folder
+  # resume: ${checkpoint.url}
+  keep_model: true  # without invitations, in outputs/models/
+  interval: 512  # founders upload about 7 GB a stage
+  # Damage may be noticed late, and the newest three cover eight hours. Together these take about 1 TB:
+  keep_every_n: 4096  # about one a day, if a step takes 20 s
+  keep_hours: 672  # for four weeks
+  trustees: [owner]  # whoever invites can open it alone, until you add the keys of others: `tessera trustee --help`

@@ -1,0 +1,23 @@
+"""The size of a model's vocabulary before its corpus has been read."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from orchestrator.config.run_config import RunConfig
+from sharding.config import ModelConfig
+from sharding.plan.presets import PRESETS
+
+BYTE_IDS = 256
+"""Token ids of the byte tokenizer."""
+SUBWORD_IDS = 32_000
+"""Token ids of a tokenizer.json, if neither the config nor the preset says how many."""
+
+
+def sized_model(config: RunConfig) -> ModelConfig:
+    """Return the model with a vocabulary size: the real one is only known when the corpus has been read."""
+    model = config.model
+    usual = PRESETS[config.model.preset].get("vocab_size")
+    other = usual if isinstance(usual, int) and usual else SUBWORD_IDS
+    assumed = {"bytes": BYTE_IDS, "bpe": config.data.vocab_size}.get(config.data.tokenizer, other)
+    return dataclasses.replace(model, vocab_size=model.vocab_size or assumed)

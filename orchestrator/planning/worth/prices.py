@@ -1,0 +1,132 @@
+"""What saving bytes costs a new model: boundaries cost parameters, and local steps cost tokens.
+
+A model's *worth* is the size of the smallest plain model that reaches its loss on the same tokens, over its own size.
+It is 1 / (1 + the sum of its boundaries' costs). So if each boundary costs 1, only the last stage counts.
+docs/planning.md says where the numbers come from.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from actors.steps.core.setup import StepSections
+from orchestrator.config.run_config import RunConfig
+from sharding.codecs.formats import (
+    BF16_BITS,
+    FULL_WIDTH_RATIO,
+    Direction,
+    QuantizedFormat,
+    TransformFormat,
+    message_format,
+)
+
+FEWEST_BITS = 2 * BF16_BITS / FULL_WIDTH_RATIO
+"""The bits of a channel in both directions together, at the highest ratio that sends all channels."""
+HALVINGS_PER_BIT = 1.1
+"""Each further bit has lowered the cost of a boundary by this power of two."""
+WITHOUT_ROTATION = 3.6
+"""Rounding has cost this many times as much without `codec.rotate`, and with the usual `codec.predicted_ids`."""
+
+# The further tokens for local steps grow with these powers of the further replicas, and of a round's further steps.
+REPLICAS_POWER = 0.9
+INTERVAL_POWER = 0.8
+PRICED_REPLICAS = 16
+PRICED_INTERVAL = 32
+WITHOUT_MUON = 1.7
+"""Local steps with AdamW have cost this many times the further tokens."""
+TWO_BITS = 0.3
+"""The further tokens for averages of two bits, times the replicas, whose errors cancel."""
+MOST_MEASURED_REPLICAS = 32
+
+
+class Thinning(NamedTuple):
+    """The ways to send less between stages: how much of each a run uses, or what a unit of each costs."""
+
+    rounding: float
+    """A unit is one boundary with `FEWEST_BITS` and `codec.rotate`."""
+    narrowing: float
+    """A unit is one halving of the channels at one boundary, without a subspace."""
+    subspace: float
+    """A unit is one halving of the channels in which the model learns."""
+
+    def cost(self, prices: Thinning) -> float:
+        """Return the sum over all boundaries."""
+        return sum(amount * price for amount, price in zip(self, prices, strict=True))
+
+
+@dataclass(frozen=True)
+class Prices:
+    """One reading of the evidence."""
+
+    thinning: Thinning
+    local_steps: float
+    """The share of further tokens with Muon, `PRICED_REPLICAS` and `PRICED_INTERVAL`."""
+    flowing_factor: float = 1.0
+    """The further factor on the tokens in flowing rounds, whose gradients are stale even with few replicas."""
+    rounds_worth: float = 1.0
+    """The share of its worth that a model keeps with local steps, if more tokens do not close their gap."""
+    counts_shape: bool = False
+    """Whether a narrow model is charged its `narrowness_loss`."""
+    is_from_trial: bool = False
+
+    def worth(self, config: RunConfig, stages: int) -> float:
+        """Return the worth of a config's model in this many stages."""
+        worth = 1 / (1 + thinning_of(config, stages).cost(self.thinning))
+        return worth * self.rounds_worth if config.averaging.has_local_steps else worth
+
+    def local_steps_factor(self, config: RunConfig, replicas: int) -> float:
+        """Return how many times as many tokens a config's rounds need as exact averages."""
+        further = self.local_steps * local_steps_of(config, replicas)
+        flows = StepSections(**StepSections.taken_from(config)).has_flowing_rounds
+        return (1 + further) * two_bit_factor(config, replicas) * (self.flowing_factor if flows else 1.0)
+
+
+MEASURED = Prices(Thinning(0.14, 0.24, 1.75), local_steps=1.5, flowing_factor=1.28)
+"""From `scripts/bench quality --open` and `scripts/bench averaging --replicas`."""
+BEST = replace(MEASURED, local_steps=0.47, flowing_factor=1.0)
+"""Local steps cost what MuLoCo publishes for models of 150M to 3.1B (https://bentherien.github.io/muloco-1/)."""
+WORST = Prices(Thinning(0.17, 0.33, 2.2), MEASURED.local_steps, rounds_worth=0.54, counts_shape=True)
+"""The worst of each that we have measured, or found published."""
+
+
+def thinning_of(config: RunConfig, stages: int) -> Thinning:
+    """Return how thin a new model's boundaries are. A subspace counts with any codec."""
+    model = config.model
+    rounding = 0.0
+    narrowing = 0.0
+    for number in range(stages - 1):
+        forward, backward = (message_format(config.codec.at(number), model, way) for way in Direction)
+        if isinstance(forward, TransformFormat) and isinstance(backward, TransformFormat):
+            bits = forward.code_bits(config.train.seq_len) + backward.code_bits(config.train.seq_len)
+            amount = math.pow(2, HALVINGS_PER_BIT * (FEWEST_BITS - bits))
+            rounding += WITHOUT_ROTATION * amount if forward.by_channel else amount
+            narrowing += math.log2(forward.width / forward.kept)
+        elif any(isinstance(format_, QuantizedFormat) and format_.bits < 8 for format_ in (forward, backward)):
+            rounding += 1  # not measured: int4 has more bits than `transform`, but no prediction and no basis
+    if model.subspace:
+        return Thinning(rounding, 0.0, math.log2(model.hidden_size / model.subspace))
+    return Thinning(rounding, narrowing, 0.0)
+
+
+def local_steps_of(config: RunConfig, replicas: int) -> float:
+    """Return the further tokens for a config's local steps, in units of `Prices.local_steps`."""
+    by_replicas = math.pow((replicas - 1) / (PRICED_REPLICAS - 1), REPLICAS_POWER)
+    by_interval = math.pow((config.averaging.interval - 1) / (PRICED_INTERVAL - 1), INTERVAL_POWER)
+    return by_replicas * by_interval * (1.0 if config.optimizer.name == "muon" else WITHOUT_MUON)
+
+
+def two_bit_factor(config: RunConfig, replicas: int) -> float:
+    """Return how many times the tokens make up for rounded averages. With four bits, they cost nothing."""
+    return 1 + TWO_BITS / replicas if config.averaging.bits == 2 and replicas > 1 else 1.0
+
+
+def extrapolated(config: RunConfig, replicas: int) -> list[str]:
+    """Return in which respects local steps lie beyond the measurements."""
+    reasons = {
+        f"more than {MOST_MEASURED_REPLICAS} replicas": replicas > MOST_MEASURED_REPLICAS,
+        f"an interval above {PRICED_INTERVAL}": config.averaging.interval > PRICED_INTERVAL,
+        "optimizer.name=sgd": config.optimizer.name == "sgd",
+    }
+    return [reason for reason, applies in reasons.items() if applies]
