@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from orchestrator.config.public import PublicConfig
 from orchestrator.config.run_config import RunConfig
+from orchestrator.planning.worth.reached_loss import step_tokens
 
 
 def without_contributors(config: RunConfig) -> RunConfig:
@@ -21,7 +22,7 @@ def with_steps(config: RunConfig, tokens: float) -> RunConfig:
     """Return the config with the steps for this many tokens. A fixed start of the decay keeps its share of them."""
     train = config.train
     optimizer = config.optimizer
-    steps = math.ceil(tokens / (train.num_microbatches * train.microbatch_size * train.seq_len))
+    steps = math.ceil(tokens / step_tokens(config))
     if optimizer.decay_start is not None:
         optimizer = replace(optimizer, decay_start=optimizer.decay_start * steps // max(1, train.steps))
     return replace(config, train=replace(train, steps=steps), optimizer=optimizer)
