@@ -10,7 +10,6 @@ import actors.steps.consensus.membership_messages
 import actors.steps.consensus.messages
 import actors.steps.consensus.transfer_messages
 import actors.steps.durability.messages
-import actors.steps.flow.messages
 import actors.steps.forwarding.messages
 import actors.steps.pipeline.messages
 import actors.steps.state_transfer.messages  # noqa: F401

@@ -24,9 +24,8 @@ from actors.shards.operations import Answer, Operation, SnapshotFailed, StateWri
 from actors.shards.recompute import TwinEngine, recompute
 from actors.shards.storage.part_saver import PartSaver, describe, finalize_parts, load_checkpoint
 from actors.shards.storage.state_saver import StateSaver, fetched_state, snapshot_folder
-from actors.steps.averaging.replica_round import MAX_AVERAGES
 from actors.steps.core import effects, events
-from actors.steps.core.arrays import CHUNK, Float32, KeptGradient
+from actors.steps.core.arrays import CHUNK, MAX_AVERAGES, Float32, KeptGradient
 from actors.steps.core.effects import ExportGradient
 from actors.steps.core.shard_jobs import COUNTED, Job, JobKind, NotFinite, Purpose
 from actors.steps.pipeline.schedules import schedule_of

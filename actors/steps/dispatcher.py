@@ -155,7 +155,7 @@ class Dispatcher:
         self._named: set[tuple[str, type[Message]]] = set()
         """Peers that were reported because of a message of this class."""
         self._handlers: dict[type | str, Callable[..., object]] = {}
-        for part in parts:
+        for part in (*parts, *(helper for owner in parts for helper in owner.helpers)):
             for key, method in part.handlers.items():
                 assert key not in self._handlers, f"{type(part).__name__} is not the only part that handles {key}"
                 self._handlers[key] = getattr(part, method)

@@ -8,8 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from actors.steps.averaging.flow_round import FlowingRound
-from actors.steps.averaging.replica_round import ReplicaRound
 from actors.steps.checks.parts import checking_parts
 from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.commit_record import StepProfile, Traffic
@@ -31,11 +29,9 @@ from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.durability.holding_record import HoldingRecord
 from actors.steps.durability.local_snapshots import LocalSnapshots
 from actors.steps.durability.pause_snapshots import PauseSnapshots
-from actors.steps.flow.worker import FlowWorker
 from actors.steps.forwarding.forwarder import Forwarder
 from actors.steps.leadership.leader import Leader
 from actors.steps.leadership.leader_election import LeaderElection
-from actors.steps.leadership.leader_phase import LeaderPhase
 from actors.steps.leadership.quorum import Quorum
 from actors.steps.member.absent_voters import AbsentVoters
 from actors.steps.member.acceptor import PaxosAcceptor
@@ -55,7 +51,9 @@ from actors.steps.member.setting_changes import SettingChanges
 from actors.steps.member.stage_state import StageState
 from actors.steps.member.upgrades import Upgrades
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
-from actors.steps.pipeline.stage_worker import StageWorker
+from actors.steps.rounds.replica_round import ReplicaRound
+from actors.steps.rounds.shared.leader_phase import LeaderPhase
+from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.sender_rules import RULES
 from actors.steps.state_transfer.fetcher import StateFetcher
 from actors.steps.state_transfer.provider import StateProvider
@@ -121,14 +119,14 @@ class StepProtocol:
         self._kept_vote: object = None
         self._kept_view: object = None
 
-        self._worker = worker = (FlowWorker if setup.has_flowing_rounds else StageWorker)(context)
+        self._worker = worker = StageWorker(context)
         self._quorum = quorum = Quorum(context)
         weights = WeightFetcher(context)
         saver = CheckpointSaver(context)
         provider = StateProvider(context)
         fetcher = StateFetcher(context, weights)
         origin = MicrobatchOrigin(context)
-        averaging = (FlowingRound if setup.has_flowing_rounds else ReplicaRound)(context, provider.forget_last)
+        averaging = ReplicaRound(context, provider.forget_last)
         self._averaging = averaging
         self._leader = leader = Leader(context, saver)
         election = LeaderElection(context, leader, quorum)

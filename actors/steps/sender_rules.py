@@ -21,10 +21,10 @@ from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability import messages as durability
-from actors.steps.flow import messages as flow
 from actors.steps.forwarding import messages as forwarding
 from actors.steps.pipeline import messages as pipeline
 from actors.steps.planning.record_bounds import MAX_TEXT, are_counts, is_packed_work, is_profile
+from actors.steps.rounds.choice import in_flowing_run, kind_of
 from actors.steps.schema.bitmap import is_below
 from actors.steps.schema.message import Message
 from actors.steps.schema.packed_work import PackedWork
@@ -97,11 +97,7 @@ def _is_round(context: StepContext, order: leading.StartAveraging) -> bool:
         return False
     if order.packed is not None and not is_packed_work(context, order.packed, order.length):
         return False
-    if order.flow is not None:
-        return context.flows
-    if order.absent is not None:  # it sees only its own microbatches, and signs the length instead
-        return context.cuts_orders
-    return all(sum(len(order.work.get(peer, ())) for peer in group) == count for group in order.groups.values())
+    return kind_of(context).fits(order)
 
 
 def _speed(context: StepContext, sender: str, message: leading.SpeedChanged) -> str:
@@ -169,12 +165,8 @@ def _microbatch_late(context: StepContext, sender: str, message: pipeline.Microb
     return "" if sender in places and message.peer in places else "the microbatch does not pass there"
 
 
-def _in_flowing_run(context: StepContext, sender: str, message: object) -> str:
-    return "" if context.setup.has_flowing_rounds else "the rounds of this run do not flow"
-
-
-def _pass_log(context: StepContext, sender: str, message: flow.PassLog) -> str:
-    return _in_flowing_run(context, sender, message) or _indices(context, (*message.forwards, *message.counted))
+def _pass_log(context: StepContext, sender: str, message: pipeline.PassLog) -> str:
+    return in_flowing_run(context, sender, message) or _indices(context, (*message.forwards, *message.counted))
 
 
 RULES: dict[type[Message], Rule | None] = {
@@ -214,10 +206,10 @@ RULES: dict[type[Message], Rule | None] = {
     pipeline.MicrobatchLate: _microbatch_late,
     pipeline.Glitched: None,
     pipeline.NotFiniteReceived: None,
-    flow.PassLog: _pass_log,
-    flow.LeftOut: _in_flowing_run,
+    pipeline.PassLog: _pass_log,
+    pipeline.LeftOut: in_flowing_run,
     GradientSlice: None,
-    SlicesLate: _in_flowing_run,
+    SlicesLate: in_flowing_run,
     checks.CheckRequest: order_error,
     checks.RecordRequest: order_error,
     checks.Recorded: order_error,

@@ -18,8 +18,8 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.core import effects
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
-from actors.steps.flow.standings import Cause
 from actors.steps.pipeline.messages import Backward, Forward
+from actors.steps.rounds.flowing.standings import Cause
 from benchmarks.cheating.checked_run import COMPUTE_S, MODEL, MakeEngine, SourceCode, settings_of, spec_of
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
 from orchestrator.simulation.runtime.home import Home

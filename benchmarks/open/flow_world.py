@@ -21,8 +21,8 @@ from actors.steps.consensus.round_trace import RoundTrace, Timing
 from actors.steps.core import effects
 from actors.steps.core.setup import ConsensusConfig, LostStagePolicy, StepSetup
 from actors.steps.core.shard_jobs import Job, JobKind, Purpose
-from actors.steps.leadership.leader_phase import LeaderPhase
 from actors.steps.protocol import StepProtocol
+from actors.steps.rounds.shared.leader_phase import LeaderPhase
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.seeds import parser, run_seeds

@@ -21,13 +21,13 @@ from actors.steps.consensus.messages import Accept, Decided, Promise
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.consensus.proof import Proof
 from actors.steps.consensus.thinning import thinned
-from actors.steps.leadership.cut_orders import cut_averaging, cut_plan
 from actors.steps.member.self_report import packed_report
 from actors.steps.pipeline.messages import MicrobatchDone
-from actors.steps.planning.averaging_rounds import AveragingRounds
 from actors.steps.planning.member_reports import MemberReports
-from actors.steps.planning.planner import Planner, RemainingWork
 from actors.steps.protocol import StepProtocol
+from actors.steps.rounds.exact.averages import AveragingRounds
+from actors.steps.rounds.exact.planner import Planner, RemainingWork
+from actors.steps.rounds.shared.cut_orders import cut_averaging, cut_plan
 from actors.steps.schema.packed_work import PackedWork
 from actors.steps.schema.size import MAX_BYTES, size_of
 from actors.transport.wire.levels import NEWEST_LEVEL

@@ -57,8 +57,6 @@ MERGED = {
     "actors.shards.profiler": "timeline_recorder",
     "actors.shards.ray_group": "shard_room",
     "actors.steps.dispatcher": "reorder_buffer",
-    "actors.steps.leadership.leader_phase": "vote_phase",
-    "actors.steps.leadership.led_slot": "leader_broadcast",
     "actors.steps.planning.signed_averages": "disputed_averages",
     "actors.steps.state_transfer.chunk_fetch": "transfers",
     "actors.steps.view_change.rollback": "disputed_parameters",
@@ -109,6 +107,38 @@ MERGED = {
 }
 """Module -> its former neighbours, whose names it has now."""
 MODULES |= {f"{new.rpartition('.')[0]}.{old}": new for new, olds in MERGED.items() for old in olds.split()}
+STEPS = {
+    "averaging.flow_round": "rounds.flowing.part_rules",
+    "averaging.replica_round": "rounds.replica_round",
+    "flow": "rounds.flowing",
+    "flow.holder_rates": "rounds.flowing.holder_rates",
+    "flow.ledger": "rounds.flowing.ledger",
+    "flow.memory": "rounds.flowing.memory",
+    "flow.messages": "pipeline.messages",
+    "flow.pace": "rounds.flowing.pace",
+    "flow.route_losses": "rounds.flowing.route_losses",
+    "flow.speed": "rounds.flowing.speed",
+    "flow.standings": "rounds.flowing.standings",
+    "flow.trace": "rounds.flowing.trace",
+    "flow.worker": "rounds.flowing.work",
+    "leadership.average_phase": "rounds.shared.average_phase",
+    "leadership.cut_orders": "rounds.shared.cut_orders",
+    "leadership.flow_phases": "rounds.flowing.phases",
+    "leadership.leader_broadcast": "rounds.shared.led_slot",
+    "leadership.leader_phase": "rounds.shared.leader_phase",
+    "leadership.led_slot": "rounds.shared.led_slot",
+    "leadership.switch_offs": "rounds.shared.switch_offs",
+    "leadership.vote_phase": "rounds.shared.leader_phase",
+    "leadership.work_phase": "rounds.shared.work_phase",
+    "pipeline.stage_worker": "rounds.stage_worker",
+    "planning.averaging_rounds": "rounds.shared.averages",
+    "planning.flow_averages": "rounds.flowing.averages",
+    "planning.flow_planner": "rounds.flowing.planner",
+    "planning.merged_plan": "rounds.exact.merged_plan",
+    "planning.planner": "rounds.exact.planner",
+}
+"""Module of `actors.steps` in version 0.8.0 -> the one that has most of its names."""
+MODULES |= {f"actors.steps.{old}": f"actors.steps.{new}" for old, new in STEPS.items()}
 HOSTING = {
     "folder.club_folder": "membership",
     "folder.host_record": "training",
@@ -228,6 +258,24 @@ NAMES |= {
     f"orchestrator.run.driver.{name}": f"orchestrator.run.site_ending.{name}" for name in ("CLEAN_UP_S", "STOP_REASON")
 }
 NAMES["orchestrator.planning.traffic_settings.RATIO_EXCESS"] = "orchestrator.planning.compat.loss_table.RATIO_EXCESS"
+ROUNDS = {
+    "averaging.flow_round.FlowingRound": "compat.rounds",
+    "flow.worker.FlowWorker": "compat.rounds",
+    "leadership.average_phase.AveragePhase": "steps.rounds.exact.phases",
+    "leadership.led_slot.LedSlot": "compat.rounds",
+    "leadership.work_phase.LAST_SAVE_TIMEOUTS": "steps.durability.last_save",
+    "leadership.work_phase.WorkPhase": "steps.rounds.exact.phases",
+    "pipeline.stage_worker.InnerSteps": "steps.rounds.exact.work",
+    "pipeline.stage_worker.PROBE_GROWTH": "steps.rounds.shared.work",
+    "pipeline.stage_worker.SPEED_CHANGE": "steps.rounds.exact.work",
+    "planning.averaging_rounds.AveragingRounds": "steps.rounds.exact.averages",
+    "planning.flow_averages.FlowAverages": "compat.rounds",
+    "planning.flow_planner.FlowPlanner": "compat.rounds",
+    "planning.merged_plan.merge_plans": "compat.rounds",
+    "planning.planner.VALIDATED_LEVEL": "steps.rounds.shared.planner",
+}
+"""A name below `actors.steps` -> the module of `actors` that has it now."""
+NAMES |= {f"actors.steps.{old}": f"actors.{new}.{old.rpartition('.')[2]}" for old, new in ROUNDS.items()}
 RETIRED = {
     "actors.accounting.messages": "VocabularyPart",
     "actors.steps.consensus.transfer_messages": "RosterPage RosterRequest",
@@ -272,7 +320,10 @@ class Importer:
     """Finds and loads the old modules, after all real ones."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        return ModuleSpec(name, self) if name in MODULES else None  # type: ignore[arg-type]
+        if name not in MODULES:
+            return None
+        is_package = any(old.startswith(f"{name}.") for old in MODULES)
+        return ModuleSpec(name, self, is_package=is_package)  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None

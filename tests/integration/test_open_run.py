@@ -10,9 +10,9 @@ from actors.steps.averaging import clipping
 from actors.steps.checks import verdict
 from actors.steps.core import effects
 from actors.steps.core.shard_jobs import Purpose
-from actors.steps.flow.ledger import RoundLedger
-from actors.steps.flow.messages import PassLog
-from actors.steps.leadership.flow_phases import FlowWorkPhase
+from actors.steps.pipeline.messages import PassLog
+from actors.steps.rounds.flowing.ledger import RoundLedger
+from actors.steps.rounds.flowing.phases import FlowWorkPhase
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.strangers import seeds, sybil
 from orchestrator.simulation.strangers.audit import OpenAudit

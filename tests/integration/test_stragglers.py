@@ -9,7 +9,7 @@ import pytest
 
 from actors.steps.core import effects
 from actors.steps.core.timers import Backoff
-from actors.steps.planning.planner import Planner
+from actors.steps.rounds.exact.planner import Planner
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.numpy_model import base_spec
 from orchestrator.simulation.runtime.world import RuntimeWorld

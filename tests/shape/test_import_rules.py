@@ -132,3 +132,11 @@ def test_a_command_starts_without_what_it_may_not_need(first: str, spared: set[s
         if name in modules():
             imported += set(modules()[name].imports(top_level=True)) - set(imported)
     assert len(imported) > 20 and not spared & set(imported)
+
+
+def test_the_kinds_of_round_do_not_know_each_other_and_one_place_chooses() -> None:
+    kinds = {"actors.steps.rounds.exact", "actors.steps.rounds.flowing"}
+    users = {folder for folder, imported in folder_graph(modules()).items() if imported & kinds}
+    assert {folder for folder in users if folder.startswith("actors.steps")} == {"actors.steps.rounds"}
+    asking = {module.name for module in inside("actors") if "context.flows" in module.text}
+    assert asking == {"actors.steps.rounds.choice"}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from actors.steps.averaging.replica_round import ReplicaRound
 from actors.steps.checks.convictions import Convictions
 from actors.steps.checks.disputes import Disputes
 from actors.steps.checks.part_accusations import PartAccusations
@@ -13,7 +12,8 @@ from actors.steps.core.part import Part
 from actors.steps.core.step_state import StepContext
 from actors.steps.leadership.leader import Leader
 from actors.steps.leadership.leader_election import LeaderElection
-from actors.steps.pipeline.stage_worker import StageWorker
+from actors.steps.rounds.replica_round import ReplicaRound
+from actors.steps.rounds.stage_worker import StageWorker
 
 
 def checking_parts(

@@ -32,6 +32,7 @@ from actors.steps.core.shard_jobs import JobKind, Payload, Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.pipeline.pass_watch import PassWatch
+from actors.steps.rounds.choice import kind_of
 from actors.steps.schema.digest import digest
 
 # Of the passes of a newcomer, and of a member after a dispute, at least this share is checked, for this many steps.
@@ -175,9 +176,8 @@ class Witness(Part, PassWatch):
         if not self._record(message, payload):
             return False
         is_answer = isinstance(message, Backward) or (message.purpose is Purpose.TRAIN and message.stage > 0)
-        is_first = message.route.plan == self._opening
-        if self._context.flows:  # nobody takes an inner step before its passes of the first step
-            is_first = message.index < self._context.setup.num_microbatches
+        is_in_first_plan = message.route.plan == self._opening
+        is_first = kind_of(self._context).meets_common_weights(message.index, is_in_first_plan=is_in_first_plan)
         if is_answer and is_first and message.signed[0].inner_steps:
             self._disputes.report(message.signed[0].peer, (self._context.me.peer_id,), in_round=True)
             return False
@@ -263,8 +263,7 @@ class Witness(Part, PassWatch):
             first = min(MAX_FIRST_SHARE, share * (length + 1) / 2)
             share = first if index < setup.num_microbatches else (share * length - first) / max(1, length - 1)
         is_watched = context.place(index)[0] < self._watched.get(peer, 0)
-        # Later steps can confirm nobody. A flowing round watches them by their losses, which costs no uplink.
-        if index < setup.num_microbatches or not context.flows:
+        if kind_of(context).watches_newcomers(index):
             is_watched |= peer in context.decision.contributors and self._confirmed[peer] < RECORD_CHECKS
         return max(share, WATCHED_SHARE) if is_watched else share
 
@@ -401,7 +400,7 @@ class Witness(Part, PassWatch):
         if not (self._checks or context.evidence):
             self._release()
         elif not context.timeouts.is_running(("held",)):
-            seconds = max(0.0, self._checks_end_by - context.now) if context.flows else context.setup.min_timeout_s
+            seconds = kind_of(context).time_for_checks_s(self._checks_end_by)
             context.timeouts.after(context.now, ("held",), seconds, "")
 
     @on_timer("held")

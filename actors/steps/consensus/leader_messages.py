@@ -120,6 +120,11 @@ class StartAveraging(SlotMessage):
         """Whether it ends a round of local steps."""
         return self.bitmaps is not None or self.packed is not None
 
+    @property
+    def gaps(self) -> dict[int, bytes]:
+        """Stage -> a bitmap of the microbatches that it lacks. It is empty if no stage may lack any."""
+        return self.flow.gaps if self.flow else {}
+
     def weights_of(self, stage: int) -> tuple[int, ...]:
         """Return the weights of a stage; none for equal ones."""
         return (self.weights or {}).get(stage, ())

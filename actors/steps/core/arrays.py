@@ -53,6 +53,8 @@ def largest_chunk(length: int) -> int:
 
 SMALLEST = 1 << 16
 """Elements of a chunk at least: 256 KiB of float32, a fifth of a second at 10 Mbit/s."""
+MAX_AVERAGES = 4
+"""Complete averages that are kept of one step."""
 
 HASH_BYTES = 16
 PROJECTIONS = 256

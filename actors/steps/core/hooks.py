@@ -21,7 +21,7 @@ class DecisionChange:
     stage_changed: bool = False
     """Whether it gives this participant another stage."""
     flows: bool = False
-    """Whether the round after it flows. A conviction then costs only the work of the convicted member."""
+    """`RoundKind.outlasts_convictions` of the round after it."""
 
     @property
     def rolled_back(self) -> bool:

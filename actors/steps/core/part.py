@@ -21,6 +21,8 @@ class Part(Hooks):
 
     handlers: ClassVar[dict[type | str, str]] = {}
     """Message class, event class or timer name -> name of the method that handles it."""
+    helpers: tuple[Part, ...] = ()
+    """Parts that this one owns. They have handlers of their own, but see only the hooks that it passes on."""
 
     def __init__(self, context: StepContext) -> None:
         self._context = context

@@ -337,7 +337,10 @@ class StepContext:
 
     @property
     def flows(self) -> bool:
-        """Whether the step under way begins a flowing round, in which late or lost work is dropped."""
+        """Whether the step under way begins a flowing round, in which late or lost work is dropped.
+
+        Only `rounds/choice.py` asks this.
+        """
         setup = self.setup
         if not setup.has_flowing_rounds or not setup.trains or setup.hosted:
             return False
@@ -558,7 +561,7 @@ class StepContext:
         plan.validated = table.validated[:validations] if self.setup.averaging.has_local_steps else ()
         plan.first = table.first if table.first < most else -1
         plan.validates = table.validates
-        plan.flow = table.flow if self.flows else None
+        plan.flow = table.flow
         stages = self.setup.stages
         for purpose, rows in ((Purpose.VALIDATE, table.validate), (Purpose.TRAIN, table.train)):
             count = most if purpose is Purpose.TRAIN else validations
@@ -583,8 +586,6 @@ class StepContext:
         """Return what this participant reports of the newest plan."""
         plan = self.plan
         me = self.me.peer_id
-        if plan.flow is not None:  # a new leader believes only founders, and only voters have all routes
-            return replace(self.route_table(plan.routes if self.paxos.is_voter else {}), flow=plan.flow)
         if not self.cuts_orders:
             return self.route_table(plan.routes)
         own = {key: route for key, route in plan.routes.items() if me == route.origin or me in route.replicas}

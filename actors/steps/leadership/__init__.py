@@ -1,1 +1,1 @@
-"""The leader of a slot: its phases, its orders, its election, and whether a quorum can be reached."""
+"""The leader of a slot, its election, and whether a quorum can be reached. Its work is in `rounds/`."""

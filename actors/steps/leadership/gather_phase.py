@@ -5,9 +5,8 @@ from __future__ import annotations
 from actors.run_events.leadership import ProposalAdopted
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.messages import Promise
-from actors.steps.leadership.leader_phase import LeaderPhase, Phase
-from actors.steps.leadership.led_slot import LedSlot, PauseReason
-from actors.steps.planning.merged_plan import merge_plans
+from actors.steps.rounds.shared.leader_phase import LeaderPhase, Phase
+from actors.steps.rounds.shared.led_slot import LedSlot, PauseReason
 
 WAIT_HEARTBEATS = 2
 """After this many heartbeats a quorum is enough; before, every reachable member is awaited."""
@@ -108,7 +107,7 @@ class GatherPhase(Phase):
             return LeaderPhase.VOTE
         for peer, report in reports.reports.items():
             reports.take(peer, report)
-        self._slot.planner.take_over(merge_plans(context, reports.reports))
+        self._slot.planner.take_over(self._slot.planner.adopt_reported(reports.reports))
         self._slot.exclude_unreachable()
         self._slot.broadcast.order = None
         return LeaderPhase.WORK

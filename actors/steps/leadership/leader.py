@@ -31,16 +31,12 @@ from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
-from actors.steps.flow.memory import FlowMemory
-from actors.steps.flow.messages import PassLog
-from actors.steps.leadership.average_phase import AveragePhase
-from actors.steps.leadership.flow_phases import FlowAveragePhase, FlowWorkPhase
 from actors.steps.leadership.gather_phase import GatherPhase
-from actors.steps.leadership.leader_phase import Idle, LeaderPhase, Phase, VotePhase
-from actors.steps.leadership.led_slot import LedSlot
 from actors.steps.leadership.signed_proposals import see
-from actors.steps.leadership.work_phase import WorkPhase
-from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
+from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate, PassLog
+from actors.steps.rounds.choice import RoundKinds
+from actors.steps.rounds.shared.leader_phase import Idle, LeaderPhase, Phase, VotePhase
+from actors.steps.rounds.shared.led_slot import LedSlot
 from actors.steps.view_change.admission_queue import AdmissionQueue
 
 TIMERS = (
@@ -79,8 +75,9 @@ class Leader(Part):
         super().__init__(context)
         self._checkpoint_saver = saver
         self.admission_queue = AdmissionQueue(context)
-        self.flow = FlowMemory(context)
-        self._slot = LedSlot(context, self.admission_queue, self.flow)
+        self._kinds = RoundKinds(context)
+        self.flow = self._kinds.flowing.memory
+        self._slot = self._kinds.current.slot(self.admission_queue)
         self._phase: Phase = Idle(self._slot)
         self._restarted = context.process.restart_count > 0
         """Whether an earlier process may have led the slot already: then a higher ballot is needed."""
@@ -112,7 +109,7 @@ class Leader(Part):
         is_own = after is self._slot.proposal and after.slot == before.slot + 1 and before.view_number > 0
         continues = not change.ends_work
         knows = is_own and self._slot.has_worked and not reports.resetting
-        self._carried = self._slot if (self._context.is_large or change.flows) and continues and knows else None
+        self._carried = self._slot if self._kinds.current.carries_reports and continues and knows else None
         self.stop()
 
     def slot_begun(self) -> None:
@@ -161,7 +158,7 @@ class Leader(Part):
         """Do not lead."""
         for timer in TIMERS:
             self._context.timeouts.cancel((timer,))
-        self._slot = LedSlot(self._context, self.admission_queue, self.flow)
+        self._slot = self._kinds.current.slot(self.admission_queue)
         self._phase = Idle(self._slot)
 
     def _continue(self, following: LeaderPhase) -> None:
@@ -177,9 +174,9 @@ class Leader(Part):
             case LeaderPhase.WORK:
                 self._slot.has_worked = True
                 self._may_assume = True
-                return (FlowWorkPhase if self._context.flows else WorkPhase)(self._slot, self._checkpoint_saver)
+                return self._kinds.current.work_phase(self._slot, self._checkpoint_saver)
             case LeaderPhase.AVERAGE:
-                return (FlowAveragePhase if self._context.flows else AveragePhase)(self._slot)
+                return self._kinds.current.average_phase(self._slot)
             case LeaderPhase.VOTE:
                 return VotePhase(self._slot)
             case LeaderPhase.IDLE:
@@ -274,18 +271,12 @@ class Leader(Part):
     @on_message(MicrobatchDone)
     def microbatch_done(self, sender: str, message: MicrobatchDone) -> None:
         """A microbatch has passed forward and backward through all stages."""
-        if self._context.flows:
-            self._continue(self._phase.microbatch_returned(sender, message))
-        elif self.phase is LeaderPhase.WORK and self._slot.disruptions.believes_done(sender, message):
-            self._continue(self._phase.microbatch_done(message))
+        self._continue(self._phase.microbatch_returned(sender, message))
 
     @on_message(MicrobatchLate)
     def microbatch_late(self, sender: str, message: MicrobatchLate) -> None:
         """A microbatch did not come back from a participant in time."""
-        if self._context.flows:
-            self._context.ignore("a complaint in a round that has its own deadlines")
-        elif self.phase is LeaderPhase.WORK and self._slot.disruptions.believes_late(sender, message):
-            self._continue(self._phase.microbatch_late(message))
+        self._continue(self._phase.microbatch_overdue(sender, message))
 
     @on_message(PassLog)
     def work_logged(self, sender: str, message: PassLog) -> None:

@@ -10,8 +10,8 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.step_state import StepContext
 from actors.steps.leadership.leader import Leader
-from actors.steps.leadership.leader_phase import LeaderPhase
 from actors.steps.leadership.quorum import Quorum
+from actors.steps.rounds.shared.leader_phase import LeaderPhase
 
 LEADER_HEARTBEATS = 10
 """A leader that is not declared dead is replaced after a silence of this many heartbeat intervals.

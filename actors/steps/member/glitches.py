@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from itertools import count
 
 from actors.run_events.planning import InputRefused, MemberGlitched, MemberSuspended
-from actors.steps.averaging.replica_round import ReplicaRound
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.core.founders import counts_against, founders_among, is_contributor
 from actors.steps.core.hooks import DecisionChange
@@ -21,6 +20,8 @@ from actors.steps.core.step_state import StepContext
 from actors.steps.leadership.leader import Leader
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.messages import Glitched, NotFiniteReceived
+from actors.steps.rounds.choice import kind_of
+from actors.steps.rounds.replica_round import ReplicaRound
 
 # This many strikes within this many rounds suspend a member. Without local steps, a round is one step.
 MAX_STRIKES = 3
@@ -146,7 +147,7 @@ class Glitches(Part):
     def refusal_reported(self, sender: str, message: NotFiniteReceived) -> None:
         """A member has dropped a microbatch. Nothing proves why, so most accusations count only in this round."""
         context = self._context
-        if context.flows and is_contributor(context, sender):
+        if not kind_of(context).may_accuse(sender):
             self._route_spoilt(sender, message)
             return
         accused = context.view.member(message.peer)

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from actors.steps.averaging.codec_sketch import sketches_of
 from actors.steps.averaging.messages import GradientSlice
-from actors.steps.averaging.replica_round import ReplicaRound
 from actors.steps.consensus.commit_record import ATTENTION_LOGIT_LEVEL, StepProfile, Traffic
 from actors.steps.consensus.leader_messages import (
     Heartbeat,
@@ -19,18 +17,19 @@ from actors.steps.consensus.leader_messages import (
 )
 from actors.steps.consensus.messages import BallotRejected
 from actors.steps.consensus.room import COUNTED
-from actors.steps.core.arrays import KeptGradient
 from actors.steps.core.events import GradientExported, Resumed
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message
 from actors.steps.core.shard_jobs import Tensors
 from actors.steps.core.step_state import StepContext
-from actors.steps.leadership.cut_orders import routes_of, with_group, workers_of
 from actors.steps.leadership.leader_election import LeaderElection
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
-from actors.steps.pipeline.stage_worker import StageWorker
 from actors.steps.planning.signed_averages import sign_average, statement_of
+from actors.steps.rounds.choice import kind_of
+from actors.steps.rounds.replica_round import ReplicaRound
+from actors.steps.rounds.shared.cut_orders import routes_of, with_group, workers_of
+from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.schema.packed_work import PackedWork
 from actors.steps.schema.signed_sum import SignedSum
 
@@ -165,8 +164,8 @@ class PlanFollower(Part):
         context.plan.interrupted = (context.plan.interrupted - context.peers.reachable) & context.plan.workers
         context.adopt_plan(context.plan.last_order, routes_of(plan, context.setup.stages))
         context.everyone.plan_adopted()
-        flow = context.plan.flow
-        if plan.drops_averages or (flow is not None and not flow.is_over):
+        kind = kind_of(context)
+        if kind.ends_averages(plan):
             self._averaging.abandon()
         if plan.opens_round:
             self._worker.watch.round_opened(context.plan.last_order)
@@ -176,11 +175,7 @@ class PlanFollower(Part):
         if context.me.peer_id in plan.reset:
             self._worker.reset()
             self._self_report.send()
-        elif (
-            self._misjudged()
-            or not context.plan.workers >= self._group
-            or (flow and context.is_among(flow.wants_report))
-        ):
+        elif self._misjudged() or kind.wants_report(self._group):
             self._group = frozenset()
             self._self_report.send()
         self._election.planned()
@@ -189,15 +184,14 @@ class PlanFollower(Part):
 
     def _average(self, order: StartAveraging) -> None:
         context = self._context
-        if order.flow is not None:
-            self._worker.keep_only(order.work.get(context.me.peer_id, ()))
+        self._worker.before_average(order.work.get(context.me.peer_id, ()))
         if context.step >= context.last_step:
             self.send_prepared(order, "", 0.0)
         elif set(order.work.get(context.me.peer_id, ())) != set(self._worker.counted):
             self._self_report.send()
         else:
             self._worker.pause()
-            self._group = frozenset(order.groups[context.me.stage] if order.attempts and not order.flow else ())
+            self._group = frozenset(order.groups[context.me.stage] if order.attempts else ())
             self._averaging.begin(order)
             self.report_average()
 
@@ -257,13 +251,6 @@ class PlanFollower(Part):
 
             self._worker.watch.after_checks(report)
 
-    def _sketches(self, order: StartAveraging, digest: str) -> tuple[tuple[float, ...], ...]:
-        context = self._context
-        done = self._averaging.known(digest)
-        if order.flow is None or not order.flow.sketch_seed or done is None or isinstance(done.average, KeptGradient):
-            return ()
-        return sketches_of(done.average, context.setup.gradient_layouts, context.me.stage, order.flow.sketch_seed)
-
     def send_prepared(
         self, order: StartAveraging, digest: str, sum_of_squares: float, sums: tuple[SignedSum, ...] = ()
     ) -> None:
@@ -298,7 +285,7 @@ class PlanFollower(Part):
             passes=worker.passes,
             tally=worker.tally,
             snapshots=context.rollback_candidates if order.signed else (),
-            sketches=self._sketches(order, digest),
+            sketches=self._averaging.sketches(order, digest),
             attention_logit=worker.attention_logit if context.decision.level >= ATTENTION_LOGIT_LEVEL else 0.0,
         )
         if digest and context.packs_work((COUNTED * len(report.counted)).weight):

@@ -19,7 +19,8 @@ from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, is_guest, writers
 from actors.steps.durability.messages import StoreAccess
-from actors.steps.pipeline.stage_worker import StageWorker
+from actors.steps.rounds.choice import kind_of
+from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.schema.packed_work import PackedWork
 
 MOST_TOLD = 16
@@ -80,7 +81,7 @@ class SelfReport(Part):
         report = MemberReport(
             context.me.generation,
             context.held.commit if context.held.applying is None else context.held.applying.commit,
-            dict(self._worker.counted) if context.ready and not context.flows else {},
+            dict(self._worker.counted) if context.ready else {},
             self._worker.tokens_per_s,
             context.held.data_ok,
             context.setup.config_hash,
@@ -101,7 +102,7 @@ class SelfReport(Part):
             held_before=context.setup.held_before if context.view.number == 0 else (),
             averaged=self._averaged(),
         )
-        return packed_report(context, report)
+        return packed_report(context, kind_of(context).told(report))
 
     def unreachable(self) -> tuple[str, ...]:
         """Members that this participant cannot reach. In a large mesh, gossip tells the leader who is gone."""

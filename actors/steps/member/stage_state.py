@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from actors.run_events.participant import CorpusMissing, CorpusReadable, CorpusUnreadable, ShardsSlow, StateDropped
-from actors.steps.averaging.replica_round import ReplicaRound
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.timeline import Returns, timeline_of
 from actors.steps.core import effects, events
@@ -12,7 +11,8 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.step_state import PendingUpdate, StepContext
 from actors.steps.member.self_report import SelfReport
-from actors.steps.pipeline.stage_worker import StageWorker
+from actors.steps.rounds.replica_round import ReplicaRound
+from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.state_transfer.fetcher import StateFetcher
 from actors.steps.state_transfer.messages import StateMismatch
 from actors.steps.state_transfer.provider import StateProvider

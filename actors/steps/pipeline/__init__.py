@@ -1,1 +1,1 @@
-"""Microbatches through the stages: their origin, and the worker of each stage."""
+"""Microbatches through the stages: their messages, their origin, and the order of a stage's jobs."""

@@ -83,10 +83,10 @@ class ShardQueue:
         self.paused = True
         self._finish_weights()
 
-    def inner_step(self, step: int) -> None:
+    def inner_step(self, step: int, *, drops_rest: bool = False) -> None:
         """Let the shards take an inner step, after all that they have been given and what is left of that."""
         self._finish_weights()
-        self._context.out.append(InnerStep(step, drops_rest=self._context.flows))
+        self._context.out.append(InnerStep(step, drops_rest=drops_rest))
 
     def _finish_weights(self) -> None:
         while self._weights:

@@ -21,7 +21,7 @@ from actors.steps.core.named_manifests import manifests_to_name
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.voter_choice import with_voters
 from actors.steps.planning.record_bounds import MAX_COUNT, MAX_TEXT
-from actors.steps.schema.bitmap import to_bitmap
+from actors.steps.schema.bitmap import from_bitmap, to_bitmap
 from actors.steps.schema.packed_work import PackedWork
 
 
@@ -92,7 +92,7 @@ def _receipts(context: StepContext, order: StartAveraging, prepared: Mapping[str
     stages = {member.peer_id: member.stage for member in context.view.members}
     signers = set(given)
     if not context.is_large:
-        signers = context.proofs.signers(order.slot, order.work, stages, given, flows=order.flow is not None)
+        signers = context.proofs.signers(order.slot, order.work, stages, given, flows=bool(order.gaps))
     return {number: given[peer] for number, peer in enumerate(stages) if peer in signers}
 
 
@@ -116,7 +116,7 @@ def disagreement(
     context: StepContext, order: StartAveraging, prepared: Mapping[str, ReadyToCommit], *, closing: bool
 ) -> str:
     """Return why the reports do not allow a commit; empty if they do."""
-    expected = {} if closing else dict.fromkeys(range(context.setup.num_microbatches * order.length), 1)
+    planned = set(range(0 if closing else context.setup.num_microbatches * order.length))
     for stage, group in order.groups.items():
         reports = [prepared[peer] for peer in group]
         names = " and ".join(context.name(peer) for peer in group)
@@ -127,8 +127,7 @@ def disagreement(
         if not all(same_squares(report.sum_of_squares, reports[0].sum_of_squares) for report in reports):
             return f"the replicas of stage {stage} ({names}) have different norms"
         counts = Counter(index for report in reports for index in report.all_counted)
-        if order.flow is not None:
-            expected = {index: 1 for peer in group for index in order.work[peer]}
+        expected = dict.fromkeys(planned.difference(from_bitmap(order.gaps.get(stage, b""))), 1)
         if counts != expected:
             odd = sorted(index for index in {*counts, *expected} if counts[index] != expected.get(index, 0))
             times = ", ".join(f"{index} {counts[index]} times" for index in odd[:4])

@@ -10,8 +10,8 @@ from actors.faults.lies import Liar
 from actors.faults.trigger import Trigger, phases_of, step_of
 from actors.interface.fault_schedule import Fault, Lie, StepPhase
 from actors.steps.core import events
-from actors.steps.leadership.leader_phase import LeaderPhase
 from actors.steps.protocol import StepProtocol
+from actors.steps.rounds.shared.leader_phase import LeaderPhase
 from orchestrator.simulation.faults import Place, ScheduledFaults, WorldFault
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.steps.invariants import Invariants

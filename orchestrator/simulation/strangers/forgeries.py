@@ -8,8 +8,7 @@ from collections.abc import Callable, Sequence
 
 from actors.steps.averaging.messages import SlicesLate
 from actors.steps.core.shard_jobs import Purpose
-from actors.steps.flow.messages import LeftOut, PassLog
-from actors.steps.pipeline.messages import MicrobatchDone
+from actors.steps.pipeline.messages import LeftOut, MicrobatchDone, PassLog
 from actors.steps.protocol import StepProtocol
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.strangers.sybil import Messages

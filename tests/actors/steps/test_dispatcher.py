@@ -20,7 +20,7 @@ from actors.steps.core.shard_jobs import Tensors
 from actors.steps.dispatcher import ORDER, Dispatcher, in_order
 from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete
 from actors.steps.pipeline.messages import Backward
-from actors.steps.pipeline.stage_worker import StageWorker
+from actors.steps.rounds.stage_worker import StageWorker
 from tests.actors.steps.support.builders import Desk, decision_of, voters
 from tests.actors.steps.support.parts import context
 
@@ -35,8 +35,7 @@ BY_DISPATCHER = {
 MADE = {**vars(protocol), **vars(checks)}
 PARTS = [one for one in MADE.values() if isinstance(one, type) and issubclass(one, Part)]
 PARTS.remove(protocol.Departure)  # GoingAway takes its place, and inherits its handlers
-PARTS.remove(protocol.StageWorker)  # so do FlowWorker and FlowingRound
-PARTS.remove(protocol.ReplicaRound)
+PARTS += [type(helper) for owner in (StageWorker, protocol.ReplicaRound) for helper in owner(context()).helpers]
 
 
 def handled() -> dict[Any, type[Part]]:

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
-from actors.steps.averaging.replica_round import MAX_AT_ONCE, ReplicaRound
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
 from actors.steps.core import arrays
 from actors.steps.core.arrays import Float32
@@ -16,6 +15,7 @@ from actors.steps.core.effects import ExportGradient, GiveWay, Send
 from actors.steps.core.events import Resumed
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.step_state import StepContext
+from actors.steps.rounds.replica_round import MAX_AT_ONCE, ReplicaRound
 from tests.actors.steps.support.parts import STEP, clear, context, hash_of_average, vector, wanted
 
 SCATTER, GATHER = AllReducePhase.SCATTER, AllReducePhase.GATHER

@@ -9,7 +9,7 @@ import pytest
 from actors.steps.consensus.leader_messages import Heartbeat, StartAveraging
 from actors.steps.consensus.messages import Accept, Decided, Prepare
 from actors.steps.core.step_state import StepContext
-from actors.steps.leadership.led_slot import LeaderBroadcast
+from actors.steps.rounds.shared.led_slot import LeaderBroadcast
 from tests.actors.steps.support.builders import context_of, decision_of, plan_of, sent, voters
 
 ABC = voters(a=0, b=0, c=1)

@@ -11,7 +11,7 @@ from actors.steps.consensus.acceptor_state import Proposal
 from actors.steps.consensus.leader_messages import AveragingStalled, Heartbeat, ReportUpdate
 from actors.steps.consensus.messages import Accepted, BallotRejected, Decided, Promise
 from actors.steps.core import events
-from actors.steps.leadership.leader_phase import LeaderPhase
+from actors.steps.rounds.shared.leader_phase import LeaderPhase
 from tests.actors.steps.support.builders import (
     Desk,
     decision_of,

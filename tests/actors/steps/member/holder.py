@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from actors.steps.averaging.replica_round import ReplicaRound
 from actors.steps.consensus.leader_messages import ReportUpdate, StartAveraging
 from actors.steps.core import effects
 from actors.steps.core.events import Event, Received
@@ -22,7 +21,8 @@ from actors.steps.member.joiner_check import JoinerCheck
 from actors.steps.member.self_report import SelfReport
 from actors.steps.member.stage_state import StageState
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
-from actors.steps.pipeline.stage_worker import StageWorker
+from actors.steps.rounds.replica_round import ReplicaRound
+from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.state_transfer.fetcher import StateFetcher
 from actors.steps.state_transfer.provider import StateProvider
 from tests.actors.steps.support.parts import STEP, clear, context, mail, vector, wanted

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from actors.steps.averaging.replica_round import ReplicaRound
 from actors.steps.consensus.commit_record import Traffic
 from actors.steps.consensus.leader_messages import Heartbeat, Plan, ReportUpdate, StartAveraging
 from actors.steps.consensus.planned_route import RouteTable
@@ -18,7 +17,8 @@ from actors.steps.leadership.quorum import Quorum
 from actors.steps.member.plan_follower import PlanFollower
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
-from actors.steps.pipeline.stage_worker import StageWorker
+from actors.steps.rounds.replica_round import ReplicaRound
+from actors.steps.rounds.stage_worker import StageWorker
 from tests.actors.steps.support.parts import PLAN, STEP, context, mail, vector
 
 SLOT, LEADER = 9, "s1b"

@@ -15,7 +15,7 @@ from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, PipelineDone
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
-from actors.steps.pipeline.stage_worker import StageWorker
+from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.routing.route_choice import RouteChoice
 from tests.actors.steps.support.parts import PLAN, context, follow
 

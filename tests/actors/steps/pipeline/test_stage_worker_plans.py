@@ -8,7 +8,7 @@ from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.core.shard_jobs import JobKind, Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchLate
-from actors.steps.pipeline.stage_worker import StageWorker
+from actors.steps.rounds.stage_worker import StageWorker
 from tests.actors.steps.support.parts import PLAN, STEP, clear, context, finish, follow, forward, jobs, mail, notes, way
 
 INDEX = 4

@@ -6,7 +6,7 @@ import pytest
 
 from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import Backward
-from actors.steps.pipeline.stage_worker import StageWorker
+from actors.steps.rounds.stage_worker import StageWorker
 from tests.actors.steps.support.parts import STEP, context, finish, follow, forward, jobs, way
 
 ROUTE = way("s0a", "s1a")

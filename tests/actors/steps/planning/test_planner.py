@@ -15,7 +15,7 @@ from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.planning.member_reports import MemberReports
-from actors.steps.planning.planner import Planner, RemainingWork
+from actors.steps.rounds.exact.planner import Planner, RemainingWork
 from sharding.config import AveragingConfig
 from tests.actors.steps.support.builders import context_of, decision_of, done_by, report_of, reported, survey_of, voters
 

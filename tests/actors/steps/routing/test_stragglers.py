@@ -12,7 +12,7 @@ from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import MicrobatchDone
 from actors.steps.planning.member_reports import MAX_RESETS
-from actors.steps.planning.planner import Planner
+from actors.steps.rounds.exact.planner import Planner
 from actors.steps.routing.stragglers import Segment, Straggler, StragglerWatch
 from tests.actors.steps.planning.test_planner import follow, next_plan, planned, table
 from tests.actors.steps.support.builders import reported, step_setup

@@ -20,7 +20,7 @@ from actors.steps.core.step_state import StepContext
 from actors.steps.core.timers import AdaptiveTimeouts
 from actors.steps.pipeline.messages import Forward
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
-from actors.steps.pipeline.stage_worker import StageWorker
+from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.state_transfer.chunks import Chunking
 from tests.actors.steps.support.signatures import proofs_of
 

@@ -19,7 +19,7 @@ from actors.steps.checks.witness import Witness
 from actors.steps.core.effects import Send
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.pipeline.messages import Backward, Forward
-from actors.steps.pipeline.stage_worker import StageWorker
+from actors.steps.rounds.stage_worker import StageWorker
 from orchestrator.simulation.steps import exact_model, seeds
 from orchestrator.simulation.steps.seeds import SETTLE_S, local_steps, names_of
 from orchestrator.simulation.steps.shards import MAX_BUILD_S

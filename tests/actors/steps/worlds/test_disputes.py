@@ -64,7 +64,7 @@ def test_the_step_continues_without_the_replica_that_is_wrong_about_the_average(
 @pytest.mark.parametrize("accuses", [False, True])
 def test_no_false_norm_ends_the_run(accuses: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is wrong by very little, or infinite after the liar has had the other replica left out."""
-    monkeypatch.setattr("actors.steps.averaging.replica_round.MAX_SIGNED_CHUNKS", 0)
+    monkeypatch.setattr("actors.steps.rounds.replica_round.MAX_SIGNED_CHUNKS", 0)
 
     def meddle(who: str, effect: Any) -> list[Any]:
         if who != "s1r0" or not isinstance(effect, Send) or not isinstance(report := effect.message, ReadyToCommit):

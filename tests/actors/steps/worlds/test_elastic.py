@@ -12,9 +12,9 @@ from actors.steps.consensus.messages import Decided
 from actors.steps.core import effects, events, stage_assignment
 from actors.steps.core.step_state import StepContext
 from actors.steps.member.departure import Departure
-from actors.steps.planning import averaging_rounds
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.protocol import StepProtocol
+from actors.steps.rounds.shared import averages
 from actors.steps.state_transfer.fetcher import StateFetcher
 from actors.steps.view_change import rebalance, view_change
 from actors.steps.view_change.rebalance import best_move
@@ -134,7 +134,7 @@ def test_a_replica_that_computes_other_bits_is_detected_and_gets_the_right_ones(
 def test_hashes_that_are_not_compared_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(view_change, "_attested", lambda *given: True)
     monkeypatch.setattr(StateFetcher, "state_mismatch", lambda self, peer, message: False)
-    monkeypatch.setattr(averaging_rounds, "dissenters", lambda *given: set())
+    monkeypatch.setattr(averages, "dissenters", lambda *given: set())
     with pytest.raises(Violation):
         for seed in range(20):
             other_bits(seed).settle(600)

@@ -11,8 +11,7 @@ from actors.steps.consensus.round_trace import Timing
 from actors.steps.core import effects, events
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
-from actors.steps.flow.messages import PassLog
-from actors.steps.pipeline.messages import Forward, MicrobatchDone, NotFiniteReceived
+from actors.steps.pipeline.messages import Forward, MicrobatchDone, NotFiniteReceived, PassLog
 from benchmarks.open import flow_world
 from benchmarks.open.flow_world import FlowWorld, OpenStepWorld
 from orchestrator.simulation.faults import WorldFault

@@ -13,8 +13,8 @@ from actors.steps.core import effects, events
 from actors.steps.forwarding.messages import Spread
 from actors.steps.forwarding.paths import Paths
 from actors.steps.forwarding.tree import tag_of
-from actors.steps.leadership.cut_orders import routes_of
-from actors.steps.leadership.leader_phase import LeaderPhase
+from actors.steps.rounds.shared.cut_orders import routes_of
+from actors.steps.rounds.shared.leader_phase import LeaderPhase
 from orchestrator.simulation.committee.seeds import CommitteeWorld
 from orchestrator.simulation.large import seeds as large
 from orchestrator.simulation.trace import Violation

@@ -19,8 +19,8 @@ from actors.steps.core.setup import ScheduleName
 from actors.steps.member.plan_follower import PlanFollower
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.shard_queue import ShardQueue
-from actors.steps.planning.planner import Planner
 from actors.steps.protocol import StepProtocol
+from actors.steps.rounds.exact.planner import Planner
 from orchestrator.simulation.aimed import seeds as aimed_seeds
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.network import Quality
@@ -154,17 +154,17 @@ def test_applying_a_prepared_average_is_caught(planted: pytest.MonkeyPatch) -> N
 
 
 def test_a_microbatch_that_two_replicas_count_is_caught(planted: pytest.MonkeyPatch) -> None:
-    from actors.steps.planning import averaging_rounds
     from actors.steps.planning.counted_microbatches import CountedMicrobatches
+    from actors.steps.rounds.shared import averages
 
     planted.setattr(CountedMicrobatches, "to_reset", lambda self, lateness: set())
-    planted.setattr(averaging_rounds, "disagreement", lambda *given, **more: "")
+    planted.setattr(averages, "disagreement", lambda *given, **more: "")
     assert caught()
 
 
 def test_a_lost_microbatch_that_is_not_repeated_is_caught(planted: pytest.MonkeyPatch) -> None:
-    from actors.steps.planning import averaging_rounds
     from actors.steps.planning.counted_microbatches import CountedMicrobatches
+    from actors.steps.rounds.shared import averages
 
     right = CountedMicrobatches.missing
     planted.setattr(
@@ -172,14 +172,14 @@ def test_a_lost_microbatch_that_is_not_repeated_is_caught(planted: pytest.Monkey
         "missing",
         lambda self, indices: [i for i in right(self, indices) if i not in self.ever_counted],
     )
-    planted.setattr(averaging_rounds, "disagreement", lambda *given, **more: "")
+    planted.setattr(averages, "disagreement", lambda *given, **more: "")
     assert caught()
 
 
 def test_counting_while_averaging_is_caught(planted: pytest.MonkeyPatch) -> None:
-    from actors.steps.planning import averaging_rounds
+    from actors.steps.rounds.shared import averages
 
-    planted.setattr(averaging_rounds, "disagreement", lambda *given, **more: "")
+    planted.setattr(averages, "disagreement", lambda *given, **more: "")
     planted.setattr(PlanFollower, "exported", _export_whatever)
     planted.setattr(ShardQueue, "paused", property(lambda self: False, lambda self, value: None), raising=False)
     assert caught_in(Stray)

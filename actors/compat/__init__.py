@@ -1,0 +1,1 @@
+"""What only programs of earlier releases use. `checkpoint/compat/moved.py` leads their names here."""

@@ -1,0 +1,303 @@
+"""The leader's view of the averages of a flowing round: whose parts count, who is too late, and what is committed."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from statistics import median_low
+
+from actors.steps.averaging import allreduce
+from actors.steps.averaging.codec_sketch import boundaries_agree
+from actors.steps.averaging.grid import Grid, grid_of, seated
+from actors.steps.averaging.ownership import weights_for
+from actors.steps.consensus.attempt import Attempt
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.flow_orders import FlowAverage, StageParts
+from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
+from actors.steps.consensus.planned_route import PlanNumber
+from actors.steps.consensus.round_trace import AveragedChunks
+from actors.steps.core.founders import founders_among
+from actors.steps.core.step_state import StepContext
+from actors.steps.planning.member_reports import MemberReports
+from actors.steps.rounds.flowing.memory import FlowMemory, RunningAverage
+from actors.steps.rounds.flowing.standings import Cause
+from actors.steps.rounds.flowing.trace import trace_of
+from actors.steps.rounds.shared.averages import MAX_STALLS, RoundAverages, is_too_large
+from actors.steps.schema.bitmap import to_bitmap
+from actors.steps.schema.packed_work import PackedWork
+
+MAX_BEHIND = 0.25
+"""The share of a stage's parts that may be given up so that its average need not go far back."""
+
+
+class FlowAverages(RoundAverages):
+    """A stage goes on with its attempt through any orders, until it loses a part. It then resumes without that part."""
+
+    def __init__(self, context: StepContext, member_reports: MemberReports, memory: FlowMemory) -> None:
+        super().__init__(context, member_reports)
+        self._memory = memory
+
+    # Orders
+
+    def interrupted(self) -> list[str]:
+        """Return the workers of the stages that have begun to average, and need another attempt."""
+        reports = self._member_reports
+        stages = reports.by_stage(reports.workers())
+        broken = [stage for stage in self._memory.led.averages if not self._goes_on(stage, stages[stage])]
+        return [peer for stage in broken for peer in stages[stage] if peer in self._memory.led.averages[stage].counts]
+
+    def _goes_on(self, stage: int, workers: Sequence[str]) -> bool:
+        running = self._memory.led.averages.get(stage)
+        if running is None or running.is_broken:
+            return False
+        group = [peer for peer in workers if peer in running.counts]
+        if not founders_among(self._context, group) or not running.adding_holders.issubset(group):
+            return False
+        counts = {peer: count for peer, count in self._counts(group).items() if count}
+        return counts == {peer: running.counts[peer] for peer in running.senders}
+
+    def _counts(self, group: Sequence[str]) -> dict[str, int]:
+        """Return the microbatches of each replica. If a stage has none, a founder sends its zeros."""
+        counts = {peer: len(self._memory.ledger.work_of(peer)) for peer in group}
+        if not any(counts.values()):
+            counts[founders_among(self._context, group)[0]] = 1
+        return counts
+
+    def begin(self, number: int, length: int = 1) -> StartAveraging:
+        """Return the order by which each stage begins, goes on or resumes."""
+        context = self._context
+        reports = self._member_reports
+        averages = self._memory.led.averages
+        place = (context.paxos.slot, context.paxos.promised, number)
+        groups = {}
+        for stage, workers in enumerate(reports.by_stage(reports.workers())):
+            if not self._goes_on(stage, workers):
+                averages[stage] = self._attempt(stage, workers, place, length)
+                self._memory.led.founders_ready_at = None
+            groups[stage] = tuple(peer for peer in workers if peer in averages[stage].counts)
+        self.reports = {}
+        self._counted_at = self._memory.led.drained_at or context.now
+        return self._order_for(place, groups, length)
+
+    def _attempt(self, stage: int, workers: Sequence[str], place: PlanNumber, length: int) -> RunningAverage:
+        context = self._context
+        before = self._memory.led.averages.get(stage)
+        chunks, group = self._resumption(workers, length)
+        for peer in workers:
+            if peer not in group and self._memory.ledger.work_of(peer):
+                self._memory.leave_out(peer, "it lacks the chunks with which the average resumes")
+        counts = self._counts(group)
+        senders = [peer for peer in group if counts[peer]]
+        weights = self._shares(group, senders)
+        cut_for = len(group)
+        history: list[AveragedChunks] = []
+        if chunks and before is not None:
+            cut_for = before.cut_for
+            history = [earlier for earlier in before.history if earlier.first_chunk < chunks]
+        history.append(AveragedChunks(stage, chunks, cut_for, tuple(map(context.name, senders))))
+        return RunningAverage(Attempt(place, length, chunks), counts, weights, cut_for, history)
+
+    def _shares(self, group: Sequence[str], senders: Sequence[str]) -> dict[str, int]:
+        """Return the weights of the owners. Holders add chunks too, unless they have held up this round.
+
+        They add none where sums are signed, because a signature is checked by the group that has reported.
+        """
+        context = self._context
+        memory = self._memory
+        if self._wrong or grid_of(context, len(senders)) is not None:
+            return dict(zip(senders, self._weights(senders) or [1] * len(senders), strict=True))
+        rates = dict(zip(senders, context.speeds.uplinks(senders), strict=True))
+        usual = median_low(rates.values())
+        listeners = [peer for peer in group if peer not in rates]
+        for peer in listeners:
+            adds = context.is_holder(peer) and not memory.led.stalls[peer] and not memory.standings.probes(peer)
+            (measured,) = context.speeds.uplinks([peer])
+            rates[peer] = memory.holder_rates.rate(peer, measured, usual) if adds else 0.0
+        weights = weights_for(list(rates.values()), range(len(senders), len(rates)))
+        return dict(zip(rates, weights or [1] * len(rates), strict=True))
+
+    def _resumption(self, workers: Sequence[str], length: int) -> tuple[int, Sequence[str]]:
+        """Return the chunks that a stage keeps, and who has them. No stranger makes the others begin again."""
+        context = self._context
+        reports = self._member_reports.reports
+        reached = {peer: attempt for peer in workers if (attempt := reports[peer].averaged) is not None}
+        known = [reached[peer] for peer in founders_among(context, reached)]
+        best = max(known, key=lambda attempt: (attempt.order, attempt.chunks), default=None)
+        if best is None or self._wrong or best.length != length or best.order < self._memory.ledger.opening:
+            return 0, workers
+        chunks = {peer: attempt.chunks for peer, attempt in reached.items() if attempt.order == best.order}
+        least = max(1, best.chunks - allreduce.WINDOW * len(workers))
+        group = [peer for peer in workers if chunks.get(peer, 0) >= least]
+        senders = [peer for peer in workers if self._memory.ledger.work_of(peer)]
+        behind = [peer for peer in senders if peer not in group]
+        if not best.chunks or founders_among(context, behind) or len(behind) > MAX_BEHIND * len(senders):
+            return 0, workers
+        return min(chunks[peer] for peer in group), group
+
+    def _order_for(self, place: PlanNumber, groups: dict[int, tuple[str, ...]], length: int) -> StartAveraging:
+        context = self._context
+        memory = self._memory
+        size = context.setup.num_microbatches
+        self.members = frozenset(peer for group in groups.values() for peer in group)
+        work = {peer: memory.ledger.work_of(peer) for peer in self.members}
+        parts = {}
+        weights = {}
+        gaps = {}
+        for stage, group in groups.items():
+            running = memory.led.averages[stage]
+            probing = tuple(filter(memory.standings.probes, group))
+            parts[stage] = StageParts(tuple(running.counts[peer] for peer in group), running.cut_for, probing)
+            weights[stage] = tuple(running.weights.get(peer, 0) for peer in group)
+            gaps[stage] = to_bitmap(set(range(length * size)).difference(*(work[peer] for peer in group)))
+        secret = hashlib.blake2b(context.proofs.sign_statement("sketch", context.step_id), digest_size=6).digest()
+        self._order = StartAveraging(
+            *place,
+            context.step,
+            groups,
+            {},
+            signed=self._wrong > 0,
+            length=length,
+            weights=weights,
+            packed=PackedWork.of(work, list(groups.values()), length, size),
+            attempts={stage: memory.led.averages[stage].attempt for stage in groups},
+            flow=FlowAverage(parts, gaps, int.from_bytes(secret)),
+        )
+        return self._order
+
+    def _seated(self, group: Sequence[str], weights: tuple[int, ...]) -> tuple[tuple[str, ...], Grid | None]:
+        running = self._memory.led.averages[self._member_reports.stage_of(group[0]) or 0]
+        return seated(self._context, group, weights, listeners=set(group) - running.senders)
+
+    def give_up(self) -> None:
+        """The stages whose replicas disagree average again."""
+        assert self._order is not None
+        for stage, group in self._order.groups.items():
+            found = {(self.reports[peer].average_hash, self.reports[peer].parameter_hash) for peer in group}
+            self._memory.led.averages[stage].is_broken |= len(found) > 1
+
+    # Deadlines
+
+    def sends(self, peer: str) -> bool:
+        """Whether an average needs this member's part."""
+        return any(running.counts.get(peer) for running in self._memory.led.averages.values())
+
+    def accuse(self, sender: str, missing: Collection[str]) -> None:
+        """Note whose slices a replica has missed for too long. With none, it takes that back."""
+        context = self._context
+        running = self._memory.led.averages[self._member_reports.stage_of(sender) or 0]
+        if sender in context.decision.contributors and sender not in running.senders:
+            return  # nobody needs this listener
+        if not running.accusations:
+            running.accused_at = context.now
+        if missing:
+            running.accusations[sender] = frozenset((running.senders | running.adding_holders).intersection(missing))
+        else:
+            running.accusations.pop(sender, None)
+
+    def judge(self) -> list[str]:
+        """End the attempts that have missed their deadline, and return who is blamed for that."""
+        context = self._context
+        found = []
+        for running in self._memory.led.averages.values():
+            if not running.accusations:
+                continue
+            blamed = self._outvoted(running)
+            for peer in blamed:
+                self._memory.suspend(peer, Cause.UPLINK)
+            if blamed:  # a part may be withheld from one owner, whose sums are late then
+                self.count_stall({other for peer in blamed for other in self._lone_accused(running, peer)} - {*blamed})
+            elif context.now >= running.accused_at + context.setup.min_timeout_s:
+                accused = running.adding_holders & frozenset().union(*running.accusations.values())
+                blamed = sorted(accused) or self._most_likely(running)  # it costs a holder nothing but its chunks
+                self.count_stall(blamed)
+            running.is_broken |= bool(blamed)
+            found += blamed
+        return found
+
+    def _outvoted(self, running: RunningAverage) -> list[str]:
+        """Return the contributors that half of their receivers miss, or that a founder misses alone."""
+        context = self._context
+        grid = grid_of(context, len(running.senders))
+        owners = grid.sides[0] if grid else sum(map(bool, running.weights.values()))
+        votes = Counter(peer for missing in running.accusations.values() for peer in missing)
+        enough = min(max(2, owners // 2), len(running.senders) - 1)
+        found = {peer for peer, count in votes.items() if count >= enough}
+        for founder in founders_among(context, running.accusations):
+            found |= self._lone_accused(running, founder)
+        return sorted(found & context.decision.contributors)
+
+    def _lone_accused(self, running: RunningAverage, accuser: str) -> frozenset[str]:
+        missing = running.accusations.get(accuser, frozenset())
+        return missing & self._context.decision.contributors if len(missing) == 1 else frozenset()
+
+    def _most_likely(self, running: RunningAverage) -> list[str]:
+        """Return who may have stalled an attempt if few say so. A contributor that accuses alone shares the blame."""
+        contributors = self._context.decision.contributors
+        votes: Counter[str] = Counter()
+        for accuser, missing in running.accusations.items():
+            votes.update([*missing & contributors] if accuser in contributors else [*missing, *missing])
+        most = max(votes.values(), default=0)
+        if most > 1:
+            return sorted(peer for peer, count in votes.items() if count == most)
+        accusers = set(running.accusations)
+        return sorted(accusers.union(*(self._lone_accused(running, accuser) for accuser in accusers)))
+
+    def count_stall(self, peers: Collection[str]) -> None:
+        """Let the stages of these members try again, since a slice may only have been lost; then go on without them."""
+        led = self._memory.led
+        for peer in sorted(peers):
+            led.averages[self._member_reports.stage_of(peer) or 0].is_broken = True
+            led.stalls[peer] += 1
+            self._memory.holder_rates.was_late(peer)
+            if led.stalls[peer] >= MAX_STALLS and self._memory.ledger.work_of(peer):
+                self._memory.suspend(peer, Cause.UPLINK)
+
+    def holders_behind(self, late: Collection[str]) -> list[str]:
+        """Return the holders whose sums are the likely reason why most senders of their stage are not ready."""
+        stages = self._memory.led.averages.values()
+        waiting = (running for running in stages if 2 * len(running.senders.intersection(late)) > len(running.senders))
+        return sorted(peer for running in waiting for peer in running.adding_holders)
+
+    def add(self, sender: str, message: ReadyToCommit) -> bool:
+        """Add a report; return whether all members are ready."""
+        self._context.speeds.learn_uplinks({sender: message.profile.up_bytes_per_s})
+        self.accuse(sender, ())
+        return super().add(sender, message)
+
+    @property
+    def founders_are_ready(self) -> bool:
+        """Whether a founder has the average of each stage."""
+        ready = founders_among(self._context, self.reports)
+        return len({self._member_reports.stage_of(peer) for peer in ready}) == self._context.setup.stages
+
+    def dismiss_unready(self) -> None:
+        """Commit without the listeners that are not ready. They fetch the average afterwards."""
+        order = self._order
+        assert order is not None
+        groups = {stage: tuple(filter(self.reports.__contains__, group)) for stage, group in order.groups.items()}
+        self._order_for((order.slot, order.ballot, order.number), groups, order.length)
+
+    # The commit
+
+    def _completed(self, decision: Decision) -> Decision:
+        """Add what was dropped, and the trace. Tokens are the mean of what the stages have counted."""
+        context = self._context
+        setup = context.setup
+        order = self._order
+        record = decision.record
+        assert order is not None and record is not None and record.local_steps is not None
+        tokens = sum(map(len, order.work.values())) * setup.tokens_per_microbatch // setup.stages
+        local = replace(record.local_steps, flows=True)
+        record = replace(record, tokens=tokens, dropped_tokens=record.tokens - tokens, local_steps=local)
+        sketches = [self.reports[founders_among(context, group)[0]].sketches for group in order.groups.values()]
+        decision = replace(decision, record=record, codec_learns=boundaries_agree(sketches))
+        histories = [running.history for running in self._memory.led.averages.values()]
+        averages = [chunks for history in histories for chunks in history]
+        is_known = all(history[0].first_chunk == 0 for history in histories)
+        if not is_known or any(grid_of(context, len(chunks.names)) for chunks in averages):
+            return decision
+        trace = trace_of(self._memory.ledger, setup, order.length, order.work, averages)
+        traced = replace(decision, record=replace(record, local_steps=replace(local, trace=trace)))
+        return decision if is_too_large(traced) else traced

@@ -1,0 +1,91 @@
+"""Puts the parts of flowing rounds together."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cached_property
+
+from actors.steps.averaging.part_sizes import PartSizes
+from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.leader_messages import Plan, StartAveraging
+from actors.steps.core.founders import is_contributor
+from actors.steps.durability.checkpoint_saver import CheckpointSaver
+from actors.steps.planning.member_reports import MemberReports
+from actors.steps.rounds.flowing.averages import FlowAverages
+from actors.steps.rounds.flowing.memory import FlowMemory
+from actors.steps.rounds.flowing.part_rules import FlowPartRules
+from actors.steps.rounds.flowing.phases import FlowAveragePhase, FlowSlot, FlowWorkPhase
+from actors.steps.rounds.flowing.planner import FlowPlanner
+from actors.steps.rounds.flowing.work import FlowWork
+from actors.steps.rounds.shared.kind import RoundKind
+from actors.steps.rounds.shared.leader_phase import Phase
+from actors.steps.rounds.shared.led_slot import LedSlot
+from actors.steps.rounds.shared.part_rules import PartRules
+from actors.steps.rounds.shared.work import RoundWork, Worker
+from actors.steps.view_change.admission_queue import AdmissionQueue
+
+
+class FlowingRounds(RoundKind):
+    """Rounds that end with what has arrived."""
+
+    outlasts_convictions = True
+
+    @cached_property
+    def memory(self) -> FlowMemory:
+        """What a leader keeps from slot to slot."""
+        return FlowMemory(self._context)
+
+    def slot(self, admission_queue: AdmissionQueue) -> LedSlot:
+        reports = MemberReports(self._context)
+        planner = FlowPlanner(self._context, reports, self.memory)
+        averages = FlowAverages(self._context, reports, self.memory)
+        return FlowSlot(self._context, admission_queue, reports, planner, averages)
+
+    def work_phase(self, slot: LedSlot, saver: CheckpointSaver) -> Phase:
+        return FlowWorkPhase(slot, saver)
+
+    def average_phase(self, slot: LedSlot) -> Phase:
+        return FlowAveragePhase(slot)
+
+    @property
+    def carries_reports(self) -> bool:
+        return True
+
+    def work(self, worker: Worker) -> RoundWork:
+        return FlowWork(self._context, worker)
+
+    def part_rules(self, sizes: Callable[[], PartSizes | None]) -> PartRules:
+        return FlowPartRules(self._context)
+
+    def fits(self, order: StartAveraging) -> bool:
+        return order.flow is not None and order.attempts is not None
+
+    def ends_averages(self, plan: Plan) -> bool:
+        flow = self._context.plan.flow
+        return flow is not None and not flow.is_over
+
+    def wants_report(self, group: frozenset[str]) -> bool:
+        flow = self._context.plan.flow
+        return flow is not None and self._context.is_among(flow.wants_report)
+
+    def told(self, report: MemberReport) -> MemberReport:
+        # Work is in the logs. A new leader believes only founders, and only voters have all routes.
+        context = self._context
+        if context.plan.flow is None:
+            return replace(report, counted={})
+        routes = context.route_table(context.plan.routes if context.paxos.is_voter else {})
+        return replace(report, counted={}, routes=replace(routes, flow=context.plan.flow))
+
+    def meets_common_weights(self, index: int, *, is_in_first_plan: bool) -> bool:
+        return index < self._context.setup.num_microbatches
+
+    def watches_newcomers(self, index: int) -> bool:
+        # Later steps can confirm nobody. They are watched by their losses, which costs no uplink.
+        return index < self._context.setup.num_microbatches
+
+    def time_for_checks_s(self, due: float) -> float:
+        return max(0.0, due - self._context.now)
+
+    def may_accuse(self, sender: str) -> bool:
+        return not is_contributor(self._context, sender)

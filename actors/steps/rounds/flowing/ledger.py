@@ -1,0 +1,151 @@
+"""What a voter knows of the flowing round under way: each microbatch's route, and what members have logged."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from statistics import fmean
+
+from actors.steps.consensus.committed_view import Route, Voter
+from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
+from actors.steps.core.shard_jobs import Purpose
+from actors.steps.core.step_state import StepContext
+from actors.steps.pipeline.messages import PassLog
+
+
+@dataclass
+class MemberLog:
+    """The passes of one member, as far as its logs have arrived."""
+
+    member: Voter
+    process: tuple[int, int] | None = None
+    """The process that has written them; None before the first log."""
+    forwards: dict[int, int] = field(default_factory=dict)
+    """Microbatch -> the place of its pass; see `PassLog`. The same for the next field."""
+    counted: dict[int, int] = field(default_factory=dict)
+    total: int = 0
+    newest_place: int = 0
+    is_cold: bool = False
+    is_closed: bool = False
+
+    @property
+    def has_gaps(self) -> bool:
+        """Whether a log before the newest one is missing."""
+        return len(self.forwards) + len(self.counted) < self.total
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether these are all its passes of the round."""
+        return self.is_closed and not self.has_gaps
+
+
+class RoundLedger:
+    """One round, from its opening plan to its decision. It outlasts slots and leaders."""
+
+    def __init__(self, context: StepContext, opening: PlanNumber = (0, 0, 0)) -> None:
+        self._context = context
+        self.opening = opening
+        self.routes: dict[int, Route] = {}
+        """The route of each training microbatch, if this voter has seen its plan."""
+        self.logs: dict[str, MemberLog] = {}
+        """Those of all members that were given work."""
+        self.losses: dict[int, float] = {}
+        """The losses of training microbatches, from the founders of the last stage."""
+        self.out: set[str] = set()
+        """Members that get no more work in this round, and whose work does not count."""
+
+    def add_routes(self, routes: Mapping[tuple[Purpose, int], PlannedRoute]) -> None:
+        """Take the routes of a plan."""
+        for (purpose, index), route in routes.items():
+            if purpose is Purpose.TRAIN and self.routes.get(index) != route.replicas and all(route.replicas):
+                self.routes[index] = route.replicas
+                for peer in route.replicas:
+                    self._log_of(peer)
+
+    def _log_of(self, peer: str) -> MemberLog:
+        if peer not in self.logs:
+            member = self._context.view.member(peer)
+            assert member is not None
+            self.logs[peer] = MemberLog(member)
+        return self.logs[peer]
+
+    def add_log(self, peer: str, message: PassLog) -> None:
+        """Take a member's log. Passes of one that is out are still noted, since others have built on them."""
+        log = self._log_of(peer)
+        is_other_process = log.process not in (None, message.process)
+        if message.is_void or is_other_process:
+            self.out.add(peer)
+        if is_other_process or log.is_complete:
+            return
+        if log.process is None:
+            log.process = message.process
+            log.is_cold = message.is_cold
+        log.forwards.update(dict.fromkeys(message.forwards, message.place))
+        log.counted.update(dict.fromkeys(message.counted, message.place))
+        log.total = max(log.total, message.total)
+        log.newest_place = max(log.newest_place, message.newest_place)
+        log.is_closed |= message.is_closed
+        if log.member.stage == self._context.last_stage:
+            losses = zip(message.counted, message.losses, strict=False)
+            self.losses.update((index, loss) for index, loss in losses if math.isfinite(loss))
+
+    def add_report(self, peer: str, report: MemberReport) -> None:
+        """A member that has logged passes and has no parameters now has lost them."""
+        if peer in self.logs and self.logs[peer].total and report.commit < 0:
+            self.out.add(peer)
+
+    def remove_departed(self) -> None:
+        """Those who have lost their seats stay out, even if they are admitted again."""
+        view = self._context.view
+        self.out.update(peer for peer, log in self.logs.items() if view.member(peer) != log.member)
+
+    def false_claimants(self, released: int) -> list[str]:
+        """Return the members that have counted what was not theirs. If its route is unknown, founders are believed."""
+        contributors = self._context.decision.contributors
+        taken: dict[int, set[int]] = {}
+        found = []
+        for peer in sorted(self.logs.keys() - self.out, key=lambda peer: (peer in contributors, peer)):
+            log = self.logs[peer]
+            stage = log.member.stage
+            is_routed = all(self._may_count(log.member, index) for index in log.counted if index in self.routes)
+            in_stage = taken.setdefault(stage, set())
+            if is_routed and in_stage.isdisjoint(log.counted) and max(log.counted, default=-1) < released:
+                in_stage.update(log.counted)
+            else:
+                found.append(peer)
+        return found
+
+    def _may_count(self, member: Voter, index: int) -> bool:
+        """Whether a microbatch has passed a member, and no founder after it denies having sent the gradient."""
+        route = self.routes[index]
+        if route[member.stage] != member.peer_id:
+            return False
+        if member.stage == self._context.last_stage:
+            return True
+        after = route[member.stage + 1]
+        is_believed = after not in self._context.decision.contributors and after not in self.out
+        return not (is_believed and self.logs[after].is_complete) or index in self.logs[after].counted
+
+    def work_of(self, peer: str) -> tuple[int, ...]:
+        """Return the microbatches for which a member gets credit."""
+        log = self.logs.get(peer)
+        if log is None or peer in self.out or not log.is_complete:
+            return ()
+        return tuple(sorted(log.counted))
+
+    def step_losses(self, places: Iterable[int], without: frozenset[str] = frozenset()) -> list[float]:
+        """Return the mean loss of some steps, on the routes that pass none of the members in `without`.
+
+        A step of which nothing has arrived gets the mean of the round. Without any loss, the list is empty.
+        """
+        if not self.losses:
+            return []
+        size = self._context.setup.num_microbatches
+        means = []
+        for place in places:
+            arrived = [index for index in range(place * size, (place + 1) * size) if index in self.losses]
+            clean = [index for index in arrived if without.isdisjoint(self.routes.get(index, ()))]
+            means.append(fmean(self.losses[index] for index in clean or arrived or self.losses))
+        return means

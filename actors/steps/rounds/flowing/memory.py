@@ -1,0 +1,162 @@
+"""All that a voter keeps about flowing rounds beyond one slot."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from dataclasses import dataclass, field
+
+from actors.run_events.flow import WorkLeftOut, WorkResumed
+from actors.steps.consensus.attempt import Attempt
+from actors.steps.consensus.committed_view import Route
+from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
+from actors.steps.consensus.round_trace import AveragedChunks
+from actors.steps.core.hooks import DecisionChange
+from actors.steps.core.part import Part
+from actors.steps.core.shard_jobs import Purpose
+from actors.steps.core.step_state import StepContext
+from actors.steps.pipeline.messages import LeftOut, PassLog
+from actors.steps.rounds.flowing.holder_rates import HolderRates
+from actors.steps.rounds.flowing.ledger import RoundLedger
+from actors.steps.rounds.flowing.pace import Pace
+from actors.steps.rounds.flowing.route_losses import RouteLosses
+from actors.steps.rounds.flowing.standings import Cause, Standings
+
+
+@dataclass
+class Flight:
+    """A microbatch that is released, and neither done nor dropped."""
+
+    route: PlannedRoute
+    released_at: float
+    has_returned: bool = False
+    """Whether its origin says so. It is done once the last stage has told its loss, too."""
+    is_inherited: bool = False
+    """Whether an earlier leader has released it, so that its time is not known."""
+
+
+@dataclass
+class RunningAverage:
+    """What one stage was last told to average."""
+
+    attempt: Attempt
+    counts: dict[str, int]
+    """Replica -> its microbatches, in the order of the group."""
+    weights: dict[str, int]
+    cut_for: int
+    history: list[AveragedChunks]
+    is_broken: bool = False
+    accusations: dict[str, frozenset[str]] = field(default_factory=dict)
+    """Replica -> those whose slices it has missed for too long."""
+    accused_at: float = 0.0
+
+    @property
+    def senders(self) -> set[str]:
+        """The replicas with a part."""
+        return {peer for peer, count in self.counts.items() if count}
+
+    @property
+    def adding_holders(self) -> set[str]:
+        """The replicas that add chunks although they have no part."""
+        return {peer for peer, weight in self.weights.items() if weight and not self.counts[peer]}
+
+
+@dataclass
+class LedRound:
+    """What only the leader knows of a round. A successor begins with the newest plan instead."""
+
+    last_plan: PlanNumber = (0, 0, 0)
+    released: int = 0
+    flights: dict[tuple[Purpose, int], Flight] = field(default_factory=dict)
+    """In the order of their release."""
+    done: set[int] = field(default_factory=set)
+    spoilt: list[tuple[int, Route]] = field(default_factory=list)
+    """The newest microbatches on whose routes a member has refused values that are not finite."""
+    validated: dict[int, float] = field(default_factory=dict)
+    losses: list[float] = field(default_factory=list)
+    """The losses of the steps that are over."""
+    ended_steps: int = 0
+    record_bytes: int = 0
+    """About what the routes of these steps take in the record."""
+    holders_since: float = math.inf
+    """Since when some stage has had only its holders to compute it."""
+    drained_at: float | None = None
+    is_settled: bool = False
+    """Whether it is fixed whose work counts. From then on, members can only drop out."""
+    averages: dict[int, RunningAverage] = field(default_factory=dict)
+    stalls: Counter[str] = field(default_factory=Counter)
+    """Replica -> the attempts that were given up because of it."""
+    founders_ready_at: float | None = None
+
+
+class FlowMemory(Part):
+    """Keeps the ledger of the round under way up to date, and what its leader has learned about the members."""
+
+    def __init__(self, context: StepContext) -> None:
+        super().__init__(context)
+        self.ledger = RoundLedger(context)
+        self.led = LedRound()
+        self.pace = Pace()
+        self.late_step = -math.inf
+        """The newest step in which microbatches have missed their deadline."""
+        self.standings = Standings(context)
+        self.route_losses = RouteLosses()
+        self.holder_rates = HolderRates()
+
+    def open(self, opening: PlanNumber = (0, 0, 0)) -> None:
+        """Begin another round, or the same one anew."""
+        self.ledger = RoundLedger(self._context, opening)
+        self.led = LedRound()
+
+    def decided(self, change: DecisionChange) -> None:
+        """Forget a round that is over, and give work again to those who have waited long enough."""
+        context = self._context
+        if not change.ends_work:
+            self.ledger.remove_departed()
+            return
+        self.open()
+        self.holder_rates.end_round()
+        for peer in self.standings.end_round():
+            context.notify(WorkResumed(context.step, context.name(peer)))
+
+    def plan_adopted(self) -> None:
+        """Voters get whole plans, so that any of them can continue the round."""
+        context = self._context
+        flow = context.plan.flow
+        if flow is None or not context.paxos.is_voter:
+            return
+        if flow.opening != self.ledger.opening:
+            self.open(flow.opening)
+        self.ledger.add_routes(context.plan.routes)
+
+    def add_log(self, peer: str, log: PassLog) -> None:
+        """Take a member's log. That of a founder may have overtaken the opening plan."""
+        context = self._context
+        if (
+            context.plan.flow is None
+            and log.opening > self.ledger.opening
+            and peer not in context.decision.contributors
+        ):
+            self.open(log.opening)
+        if log.opening == self.ledger.opening:
+            self.ledger.add_log(peer, log)
+        else:
+            context.ignore("a log of another round")
+
+    def leave_out(self, peer: str, reason: str) -> None:
+        """Go on without a member's work of this round, and tell it why."""
+        if peer not in self.ledger.out:
+            self.ledger.out.add(peer)
+            self._tell(peer, reason)
+
+    def suspend(self, peer: str, cause: Cause) -> None:
+        """Go on without a member's work of this round, and give it none in the next ones."""
+        rounds = self.standings.suspend(peer, cause)
+        self.ledger.out.add(peer)
+        self._tell(peer, f"{cause.value}. It sits out {'the next round' if rounds == 1 else f'{rounds} more rounds'}")
+
+    def _tell(self, peer: str, reason: str) -> None:
+        context = self._context
+        context.notify(WorkLeftOut(context.step, context.name(peer), reason))
+        if peer != context.me.peer_id and peer in context.peers.reachable:
+            context.send(peer, LeftOut(context.step, reason))

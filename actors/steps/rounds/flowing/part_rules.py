@@ -1,0 +1,222 @@
+"""One replica's part in the average of a flowing round: it tells the leader who is behind, and refuses absurd sums."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from actors.run_events.checks import PartRefused
+from actors.steps.averaging.allreduce import AllReduce
+from actors.steps.averaging.clipping import ClippedAllReduce, CountedParts, typical_size
+from actors.steps.averaging.codec_sketch import sketches_of
+from actors.steps.averaging.formats import AverageFormat
+from actors.steps.averaging.grid import seated
+from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize, SlicesLate
+from actors.steps.consensus.leader_messages import StartAveraging
+from actors.steps.consensus.planned_route import PlanNumber
+from actors.steps.core.arrays import Chunk, Float32
+from actors.steps.core.hooks import DecisionChange
+from actors.steps.core.part import on_timer
+from actors.steps.core.step_state import StepContext
+from actors.steps.rounds.shared.part_rules import PartRules, Refusal
+from sharding.codecs.gradient_layout import GradientLayout
+
+LAG = 3.0
+"""A part is late if it comes after those of the majority by this many times what the majority took for its first
+window. That window leaves at the full rate of each uplink, so no slow replica can lengthen it. Equal replicas lag by
+up to two such times, since each also has a window of sums to send."""
+HOLDER_LAG = 6.0
+"""The same at a holder. It waits longer, because the leader believes a founder without asking for other voices."""
+SUM_LAG = 2.0
+"""A sum has this many times as long, because its owner may be waiting for a part."""
+SLACK = 2.0
+"""An average may be this many times as large as if all its parts had the median size and pointed the same way."""
+GROWTH = 10.0
+HISTORY = 8
+"""It may also be `GROWTH` times as large as the largest of this many earlier ones, at equal learning rates."""
+
+
+@dataclass
+class _Watch:
+    """What one attempt has shown of the other replicas."""
+
+    attempt: PlanNumber
+    reduce: ClippedAllReduce
+    parts: CountedParts
+    began_at: float
+    declared: dict[str, PartSize]
+    first_window_s: float | None = 0.0
+    """None while a replica that adds no chunk of the first window waits for its sums, by which it times it."""
+    majority_at: dict[int, float] = field(default_factory=dict)
+    """Chunk that this replica adds -> when half of its parts were here."""
+    awaited_at: dict[int, float] = field(default_factory=dict)
+    """Chunk that another one adds -> when its sum was first missed."""
+    late: tuple[str, ...] = ()
+
+
+class FlowPartRules(PartRules):
+    """Parts are clipped instead of being refused."""
+
+    lone_replica_keeps_gradient = False
+
+    def __init__(self, context: StepContext) -> None:
+        super().__init__(context)
+        self._watch: _Watch | None = None
+        self._sizes: deque[float] = deque(maxlen=HISTORY)
+        """The norms of the last averages, each over the sum of its round's learning rates."""
+        self._newest_size = 0.0
+
+    def decided(self, change: DecisionChange) -> None:
+        """Remember how large a committed average was."""
+        if change.next_step and self._newest_size:
+            self._sizes.append(self._newest_size)
+        if change.ends_work:
+            self._newest_size = 0.0
+        if change.stage_changed:
+            self._sizes.clear()
+
+    def stop(self) -> None:
+        """Stop watching."""
+        self._watch = None
+        self._context.timeouts.cancel(("lag",))
+
+    def cut_for(self, order: StartAveraging) -> int:
+        """The order says it, since it stays when listeners go."""
+        assert order.flow is not None
+        return order.flow.parts[self._context.me.stage].cut_for
+
+    def all_reduce(
+        self, order: StartAveraging, values: Float32, squares: float, format_: AverageFormat, final: Sequence[Chunk]
+    ) -> AllReduce:
+        """Begin to watch who is behind, too."""
+        context = self._context
+        setup = context.setup
+        me = context.me
+        attempt = order.attempt_of(me.stage)
+        assert order.flow is not None and attempt is not None
+        ordered = order.flow.parts[me.stage]
+        counts = dict(zip(order.groups[me.stage], ordered.counts, strict=True))
+        layout = setup.gradient_layouts[me.stage] if setup.gradient_layouts else GradientLayout()
+        parts = CountedParts(counts, order.length * setup.num_microbatches, layout.of_length(len(values)).parameters)
+        weights = order.weights_of(me.stage)
+        group, grid = seated(context, list(counts), weights, listeners={peer for peer in counts if not counts[peer]})
+        if counts[me.peer_id] or weights[list(counts).index(me.peer_id)]:
+            context.timeouts.after(context.now, ("lag",), setup.grace_s / 2, "")
+        reduce = ClippedAllReduce(
+            group,
+            me.peer_id,
+            values,
+            in_place=values.flags.writeable,
+            format_=format_,
+            key=order.step,
+            weights=weights,
+            signed=order.signed,
+            grid=grid,
+            final=final,
+            resumable=True,
+            counted=parts,
+            probes=me.peer_id in ordered.probing,
+        )
+        own = PartSize(counts[me.peer_id], math.sqrt(squares))
+        self._watch = _Watch(attempt.order, reduce, parts, context.now, {me.peer_id: own})
+        if not reduce.adds_in_first_window:
+            self._watch.first_window_s = None
+        return reduce
+
+    @property
+    def declared(self) -> PartSize | None:
+        """Founders bound the average by the declared sizes."""
+        return self._watch.declared[self._context.me.peer_id] if self._watch else None
+
+    def takes(self, peer: str, message: GradientSlice) -> bool:
+        """A listener sends only sums."""
+        watch = self._watch
+        assert watch is not None
+        if not watch.parts.counts.get(peer) and message.phase is not AllReducePhase.GATHER:
+            self._context.ignore("a slice that only measures an uplink")
+            return False
+        if message.part is not None:
+            watch.declared.setdefault(peer, message.part)
+        return True
+
+    def took(self, message: GradientSlice) -> None:
+        """It may have made the majority of a chunk's parts."""
+        watch = self._watch
+        if watch is not None and message.phase is AllReducePhase.SCATTER and message.chunk not in watch.majority_at:
+            self._note_majority(watch, message.chunk)
+
+    def sketches(self, order: StartAveraging, average: Float32) -> tuple[tuple[float, ...], ...]:
+        """Only founders learn the seed."""
+        context = self._context
+        if order.flow is None or not order.flow.sketch_seed:
+            return ()
+        return sketches_of(average, context.setup.gradient_layouts, context.me.stage, order.flow.sketch_seed)
+
+    # Who is behind
+
+    def _note_majority(self, watch: _Watch, chunk: int) -> None:
+        if watch.reduce.stragglers(chunk):
+            watch.majority_at[chunk] = self._context.now
+            if watch.reduce.is_in_first_window(chunk):
+                watch.first_window_s = (self._context.now - watch.began_at) / watch.reduce.share_of_first_window(chunk)
+
+    @on_timer("lag")
+    def check_lag(self, timer: str, text: str) -> None:
+        """Tell the leader who is late, for as long as anybody is."""
+        context = self._context
+        watch = self._watch
+        if watch is None:
+            return
+        reduce = watch.reduce
+        context.timeouts.after(context.now, ("lag",), context.setup.grace_s / 2, "")
+        for chunk in reduce.open_sums - watch.majority_at.keys():  # this replica's own part may have made the majority
+            self._note_majority(watch, chunk)
+        watch.majority_at = {chunk: at for chunk, at in watch.majority_at.items() if chunk in reduce.open_sums}
+        if watch.first_window_s is None:
+            if reduce.is_in_first_window(reduce.final_count):
+                return
+            watch.first_window_s = context.now - watch.began_at
+        lag = LAG if watch.parts.counts[context.me.peer_id] else HOLDER_LAG
+        limit_s = max(context.setup.grace_s, lag * watch.first_window_s)
+        overdue = (chunk for chunk, at in watch.majority_at.items() if context.now - at > limit_s)
+        late = {peer for chunk in overdue for peer in reduce.stragglers(chunk)}
+        late_owners = self._late_owners(watch, SUM_LAG * limit_s)
+        if late or late_owners or watch.late:
+            watch.late = tuple(sorted(late or late_owners))
+            context.send(context.leader.peer_id, SlicesLate(context.step_id, watch.attempt, watch.late))
+
+    def _late_owners(self, watch: _Watch, limit_s: float) -> set[str]:
+        """Return the few whose sums do not come. If many do not, they all wait for somebody else."""
+        now = self._context.now
+        watch.awaited_at = {chunk: watch.awaited_at.get(chunk, now) for chunk in watch.reduce.awaited_sums()}
+        late = {watch.reduce.owner(chunk) for chunk, at in watch.awaited_at.items() if now - at > limit_s}
+        return late if 2 * len(late) <= sum(map(bool, watch.parts.counts.values())) else set()
+
+    # Absurd sums
+
+    def refusal(self, reduce: AllReduce, order: StartAveraging) -> Refusal:
+        """Honest owners clip. So if an average is too large, a founder blames the contributor that has sent most."""
+        context = self._context
+        watch = self._watch
+        assert watch is not None
+        norm = watch.reduce.norm
+        rates = sum(map(context.setup.learning_rate, range(order.step, order.step + order.length)))
+        contributors = context.decision.contributors
+        largest = watch.reduce.largest_contribution()
+        if largest in contributors and context.me.peer_id not in contributors and norm > self._largest(watch, rates):
+            context.notify(PartRefused(context.step, context.named(largest)))
+            return (largest,)
+        self._newest_size = norm / rates if rates else 0.0
+        return None
+
+    def _largest(self, watch: _Watch, rates: float) -> float:
+        """Return the largest norm that an honest average can have. The history also binds a stage's only sender."""
+        limit = GROWTH * rates * max(self._sizes) if self._sizes and rates else math.inf
+        counts = watch.parts.counts
+        norms = {peer: part.norm for peer, part in watch.declared.items() if counts[peer] and part.norm > 0}
+        if len(norms) < 3:  # of two, one could declare too little, and have the other blamed
+            return limit
+        typical = typical_size(list(norms.values()), [counts[peer] for peer in norms])
+        return min(limit, SLACK * typical * watch.parts.planned)

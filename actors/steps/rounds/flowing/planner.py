@@ -1,0 +1,439 @@
+"""The leader's plans in a flowing round: which microbatches are released next, and which are given up.
+
+Each training microbatch gets one route, shortly before it is needed, through the replicas with the shortest queues. So
+work goes where work comes back from. Microbatches of at most two steps are under way.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from functools import cached_property, partial
+from itertools import pairwise
+
+from actors.run_events.flow import MicrobatchesDropped
+from actors.steps.consensus.committed_view import Route
+from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.flow_orders import FlowState
+from actors.steps.consensus.leader_messages import Plan
+from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
+from actors.steps.core.founders import founders_among
+from actors.steps.core.shard_jobs import Purpose
+from actors.steps.core.step_state import StepContext
+from actors.steps.pipeline.messages import MicrobatchDone
+from actors.steps.pipeline.schedules import HOLDER_IN_FLIGHT
+from actors.steps.planning.member_reports import MemberReports
+from actors.steps.planning.round_progress import FULL, SURELY_FITS
+from actors.steps.rounds.flowing.memory import Flight, FlowMemory
+from actors.steps.rounds.flowing.pace import MOST_SPOILT, culprits, spoiler
+from actors.steps.rounds.flowing.standings import Cause
+from actors.steps.rounds.shared.planner import Key, RoundPlanner
+from actors.steps.routing.connected_workers import connected, find_route
+from actors.steps.routing.lanes import LaneChoice
+from actors.steps.routing.route_choice import RouteChoice
+from actors.steps.schema.bitmap import to_bitmap
+from actors.steps.schema.packed_work import added_bytes
+
+QUEUED = 1.5
+"""Origins are given this many times what they may have in flight, so that they never wait for a plan. With more, a
+lost member takes more microbatches with it."""
+REFILL = 0.25
+"""The share of that which is released at once. Smaller batches follow speeds sooner, and need more plans."""
+IDLE = 0.35
+"""With less than this share under way, cards begin to wait."""
+QUIET = 10.0
+"""While a microbatch has returned within this many usual gaps, the rest is merely queued at the slowest stage."""
+LEAD = 0.5
+WARY_STEPS = 3
+"""A replica that waits for a late microbatch puts two steps into one inner step, and learns half as much. So for this
+many steps after a drop, only `LEAD` of the next step is released ahead, or what fills the pipeline. That costs time."""
+HOLDER_TIMEOUTS = 3
+"""A round ends when holders have computed for this many minimum timeouts. Their processors could need days for the rest
+of it, and only between rounds can one of the lab's cards take their place."""
+
+
+class FlowPlanner(RoundPlanner):
+    """Plans one slot of a flowing round. What outlasts the slot is in `memory`.
+
+    `review` has to be called after each change of the workers, before anything is planned.
+    """
+
+    def __init__(self, context: StepContext, member_reports: MemberReports, memory: FlowMemory) -> None:
+        super().__init__(context, member_reports)
+        self.memory = memory
+        self._origins: list[str] = []
+        self._can_work = False
+        self._lacks_logs = False
+        self._lead = math.ceil(LEAD * context.setup.num_microbatches)
+        self._landed_at = -math.inf
+        self._computing_holders = 0
+        """The holders of a stage that has nobody else; 0 if each stage has cards."""
+        self._most_wait = False
+        """Whether most cards of a stage wait for the next round, as after an outage of the lab's link."""
+
+    # Who works
+
+    def review(self) -> None:
+        """Continue the round of the newest plan with the present workers, and drop what cannot come back."""
+        context = self._context
+        reports = self._member_reports
+        if context.plan.flow is not None and self.memory.led.last_plan < context.plan.last_plan:
+            self._succeed(context.plan.flow)
+        led = self.memory.led
+        self._validated = led.validated
+        self.round.losses = led.losses
+        self.round.begun = max(1, -(-led.released // context.setup.num_microbatches))
+        able = [peer for peer in reports.workers() if peer not in self.memory.ledger.out]
+        unreachable = reports.unreachable
+        self._active = [self._preferred(stage) for stage in reports.by_stage(able)]
+        if not find_route(self._active, unreachable):
+            self._active = reports.by_stage(able)
+        readers = [peer for peer in able if reports.reports[peer].data_ok]
+        self._origins = [peer for peer in self._active[0] if peer in readers] or self._preferred(readers)
+        self._can_work = bool(self._origins and find_route(self._active, unreachable))
+        self._review_cards()
+        present = set(able)
+        is_cut = any(unreachable.values())
+        for key, flight in list(led.flights.items()):
+            hops = (flight.route.origin, *flight.route.replicas)
+            is_lost = not (present.issuperset(hops) and reports.reports[hops[0]].data_ok)
+            if is_lost or (is_cut and not all(connected(*link, unreachable) for link in pairwise(hops))):
+                del led.flights[key]
+                self.planned = False
+
+    def _review_cards(self) -> None:
+        context = self._context
+        memory = self.memory
+        reports = self._member_reports
+        cards = [sum(not context.is_holder(peer) for peer in replicas) for replicas in self._active]
+        holders = [len(replicas) for replicas, count in zip(self._active, cards, strict=True) if not count]
+        self._computing_holders = min(holders, default=0)
+        memory.led.holders_since = min(memory.led.holders_since, context.now) if holders else math.inf
+        returned = filter(reports.is_worker, memory.ledger.out.difference(context.decision.spares))
+        waiting = Counter(reports.stage_of(peer) for peer in returned if memory.standings.cause(peer) is None)
+        self._most_wait = any(waiting[stage] > count for stage, count in enumerate(cards))
+
+    def adopt_reported(self, reports: Mapping[str, MemberReport]) -> set[Key]:
+        """Only founders are believed. Of equal plans the first is taken, and only voters have whole ones."""
+        context = self._context
+        ours = (context.paxos.slot, context.paxos.promised)
+        believed = sorted(founders_among(context, reports), key=lambda peer: not context.view.has_vote(peer))
+        held = [reports[peer] for peer in believed if reports[peer].routes.flow is not None]
+        earlier = [report for report in held if report.last_plan[:2] < ours]
+        if earlier:
+            newest = max(earlier, key=lambda report: report.last_plan)
+            context.adopt_plan(newest.last_plan, newest.routes)
+        return set()
+
+    def _succeed(self, flow: FlowState) -> None:
+        """Take over from another leader."""
+        context = self._context
+        self.memory.plan_adopted()
+        led = self.memory.led
+        led.last_plan = context.plan.last_plan
+        led.released = flow.released
+        led.flights = {
+            key: Flight(context.plan.routes[key], context.now, is_inherited=True) for key in sorted(context.plan.routes)
+        }
+        led.validated = dict(enumerate(context.plan.validated))
+        led.losses = list(context.plan.losses)
+        led.ended_steps = len(led.losses)
+        led.drained_at = context.now if flow.is_over else None
+        for average in led.averages.values():
+            average.is_broken = True
+        self._lacks_logs = True
+
+    def _preferred(self, peers: list[str]) -> list[str]:
+        """Return those who should work. Holders are the last resort, but for those who are suspended for bad work."""
+        spares = self._context.decision.spares
+
+        def rank(peer: str) -> int:
+            cause = self.memory.standings.cause(peer)
+            if cause is None:
+                return 2 if peer in spares else 0
+            return 3 if peer in self._context.decision.contributors else 1
+
+        best = min(map(rank, peers), default=0)
+        return [peer for peer in peers if rank(peer) == best]
+
+    # How far the round is
+
+    @property
+    def _front(self) -> int:
+        """The place of the earliest step that is not over."""
+        led = self.memory.led
+        oldest = next((index for purpose, index in led.flights if purpose is Purpose.TRAIN), led.released)
+        return oldest // self._context.setup.num_microbatches
+
+    @cached_property
+    def _length(self) -> int:
+        return self.round.length
+
+    @cached_property
+    def _record_room(self) -> float:
+        context = self._context
+        return FULL * context.shape.room_for_work(member.name for member in context.view.members)
+
+    @property
+    def _end(self) -> int:
+        """The number of microbatches with which the round ends."""
+        context = self._context
+        led = self.memory.led
+        lacks_cards = self._most_wait or context.now > led.holders_since + HOLDER_TIMEOUTS * context.setup.min_timeout_s
+        if led.drained_at is not None or not self._can_work or lacks_cards:
+            return led.released
+        ends_early = context.peers.stopping or led.record_bytes > self._record_room
+        return (self.round.begun if ends_early else self._length) * context.setup.num_microbatches
+
+    @property
+    def _limit(self) -> int:
+        """The number of microbatches that may be released by now. Inner steps wait for a validation."""
+        size = self._context.setup.num_microbatches
+        lead = self._lead if self._is_wary else size
+        return min(self._end, size if self._unvalidated() else (self._front + 1) * size + lead)
+
+    @property
+    def _is_wary(self) -> bool:
+        return 0 <= self._context.step + self._front - self.memory.late_step <= WARY_STEPS
+
+    def _lead_for(self, speeds: dict[str, float]) -> int:
+        """Return the microbatches of the lead. More than the slowest stage can take would only queue there."""
+        setup = self._context.setup
+        rates = [sum(speeds[peer] for peer in replicas) for replicas in self._active]
+        needed = setup.max_in_flight * len(self._active[0]) * min(rates) / rates[0]
+        return math.ceil(min(setup.num_microbatches, max(LEAD * setup.num_microbatches, needed)))
+
+    def _unvalidated(self) -> list[int]:
+        """Once the second step has begun, replicas no longer have the common weights that a validation needs."""
+        led = self.memory.led
+        if not self._can_work or led.drained_at is not None or led.released > self._context.setup.num_microbatches:
+            return []
+        return [index for index in range(self._validation_count) if index not in self._validated]
+
+    @property
+    def validated(self) -> list[float]:
+        """The losses of the validation; none if the round had to end before it was complete."""
+        return super().validated if len(self._validated) == self._validation_count else []
+
+    @cached_property
+    def _most_rows(self) -> int:
+        context = self._context
+        size = context.setup.num_microbatches
+        doubled = replace(context.shape, microbatches=2 * size, interval=1)
+        return 2 * size if doubled.can_begin(len(context.view.members)) else size
+
+    @property
+    def _window(self) -> int:
+        window = min(self._most_rows, math.ceil(QUEUED * self._context.setup.max_in_flight) * len(self._origins))
+        return min(window, HOLDER_IN_FLIGHT * self._computing_holders or window)
+
+    def _due(self) -> list[Key]:
+        """Return the microbatches to release now."""
+        led = self.memory.led
+        keys = [(Purpose.VALIDATE, index) for index in self._unvalidated()]
+        keys = [key for key in keys if key not in led.flights]
+        room = self._window - len(led.flights)
+        allowed = self._limit - led.released
+        if not self.planned or room >= min(allowed, REFILL * self._window):
+            keys += [(Purpose.TRAIN, index) for index in range(led.released, led.released + min(room, allowed))]
+        return keys
+
+    @property
+    def needs_plan(self) -> bool:
+        """Whether members have to hear of new or dropped microbatches."""
+        return not self.planned or bool(self._due())
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether nothing is under way, and nothing more will be."""
+        led = self.memory.led
+        return not led.flights and led.released >= self._end and not self._unvalidated()
+
+    def drain(self) -> None:
+        """End the round's work. What its last step has not released counts as dropped."""
+        led = self.memory.led
+        led.drained_at = self._context.now
+        led.released = self.round.begun * self._context.setup.num_microbatches
+        self.planned = False
+
+    # What comes back
+
+    def returned(self, sender: str, message: MicrobatchDone) -> None:
+        """An origin has its microbatch back, or the last stage has validated one."""
+        flights = self.memory.led.flights
+        key = (message.purpose, message.index)
+        if key not in flights or flights[key].route != message.route:
+            return
+        if message.purpose is Purpose.TRAIN:
+            flights[key].has_returned = True
+            self.land([message.index])
+        elif sender == message.route.replicas[-1]:
+            del flights[key]
+            self._validated = self.memory.led.validated
+            self._validated[message.index] = message.loss
+            self._report_check()
+            self.planned &= bool(self._unvalidated())
+
+    def land(self, indices: Collection[int]) -> None:
+        """Note which of these microbatches are done. An origin's word alone would let it draw all work to itself."""
+        context = self._context
+        memory = self.memory
+        for index in indices:
+            flight = memory.led.flights.get((Purpose.TRAIN, index))
+            if flight is not None and flight.has_returned and index in memory.ledger.losses:
+                del memory.led.flights[Purpose.TRAIN, index]
+                memory.led.done.add(index)
+                self._landed_at = context.now
+                if not flight.is_inherited:
+                    memory.pace.returned(context.now - flight.released_at, context.setup)
+                memory.standings.delivered((flight.route.origin, *flight.route.replicas))
+
+    def dropped(self, peer: str, key: Key | None, number: int) -> None:
+        """Give up a microbatch that a worker has spoilt. That a worker has lost all its work is in its own log."""
+        flights = self.memory.led.flights
+        if key is not None and key in flights and peer in flights[key].route.replicas:
+            self.memory.led.spoilt.append((key[1], flights.pop(key).route.replicas))
+            self.planned = False
+            self._suspend_spoiler()
+
+    def _suspend_spoiler(self) -> None:
+        memory = self.memory
+        spoilt = [entry for entry in memory.led.spoilt if memory.ledger.out.isdisjoint(entry[1])]
+        memory.led.spoilt = spoilt = spoilt[-MOST_SPOILT:]
+        timely = self._timely_since(min((index for index, _ in spoilt), default=memory.led.released))
+        if peer := spoiler([route for _, route in spoilt], timely, self._context.decision.contributors):
+            memory.suspend(peer, Cause.SPOILT)
+
+    def _timely_since(self, first: int) -> list[Route]:
+        led = self.memory.led
+        return [self.memory.ledger.routes.get(index, ()) for index in range(first, led.released) if index in led.done]
+
+    def drop_late(self) -> None:
+        """Give up the microbatches that have missed their deadline, and give less work to who has held them up."""
+        context = self._context
+        memory = self.memory
+        led = memory.led
+        late = self._late_keys()
+        if not late:
+            return
+        step = context.step + self._front
+        if self._front_step()[1] > 0.5:
+            memory.pace.missed()
+        routes = [led.flights.pop(key).route for key in late]
+        since = min(index for _, index in late) - context.setup.num_microbatches // 2
+        timely = self._timely_since(since)
+        blamed = culprits(((route.origin, *route.replicas) for route in routes), timely, context.decision.contributors)
+        context.notify(MicrobatchesDropped(step, len(late), tuple(map(context.name, blamed))))
+        memory.late_step = step
+        for peer in memory.standings.blame(blamed):
+            if peer in context.decision.contributors:
+                memory.suspend(peer, Cause.SILENT)
+        if any(purpose is Purpose.VALIDATE for purpose, _ in late):  # no step ends until it is done
+            memory.standings.end_step()
+        self.planned = False
+        self.review()
+
+    def _front_step(self) -> tuple[range, float]:
+        """Return the released microbatches of the earliest open step, and the share of them that is under way."""
+        led = self.memory.led
+        size = self._context.setup.num_microbatches
+        step = range(self._front * size, min(led.released, (self._front + 1) * size))
+        if not step:  # only a validation is left
+            return step, 1.0
+        return step, sum((Purpose.TRAIN, index) in led.flights for index in step) / len(step)
+
+    def _late_keys(self) -> list[Key]:
+        context = self._context
+        setup = context.setup
+        led = self.memory.led
+        step, missing = self._front_step()
+        is_idle = led.released >= self._limit and len(led.flights) <= math.ceil(IDLE * self._window)
+        is_idle &= (context.now - self._landed_at) * self._window >= QUIET * self.memory.pace.usual_s
+        patience = partial(self.memory.pace.patience_s, setup, are_many=missing > 0.5)
+        front_s = patience(is_idle=is_idle)
+        others_s = patience(is_idle=False)  # nobody waits for the next step yet
+        late = []
+        for key, flight in led.flights.items():
+            age = context.now - flight.released_at
+            if age <= (front_s if key[1] in step else others_s):
+                break
+            # Founders are worth a wait: a hiccup of the lab's machines should drop nothing.
+            hops = (flight.route.origin, *flight.route.replicas)
+            if age > setup.min_timeout_s or not context.decision.contributors.isdisjoint(hops):
+                late.append(key)
+        return late
+
+    def _end_steps(self) -> None:
+        """Note what follows from the steps that are over."""
+        context = self._context
+        memory = self.memory
+        led = memory.led
+        front = self._front
+        led.losses += memory.ledger.step_losses(range(len(led.losses), front))
+        for place in range(led.ended_steps, front):
+            memory.standings.end_step()
+            if context.setup.stages * context.most_microbatches > SURELY_FITS:
+                led.record_bytes += self._packed_bytes(place)
+        led.ended_steps = max(led.ended_steps, front)
+
+    def _packed_bytes(self, place: int) -> int:
+        setup = self._context.setup
+        size = setup.num_microbatches
+        numbers = {peer: number for stage in self._active for number, peer in enumerate(stage, 1)}
+        indices = range(max(0, place - 1) * size, (place + 1) * size)
+        routes = (self.memory.ledger.routes.get(index, ("",) * setup.stages) for index in indices)
+        rows = [[numbers.get(peer, 0) for peer in route] for route in routes]
+        return added_bytes([rows[start : start + size] for start in range(0, len(rows), size)])
+
+    # Plans
+
+    def next_plan(self, number: int, wants_log: Collection[str] = (), wants_report: Collection[str] = ()) -> Plan:
+        """Release what is due, and return the order with all microbatches that are under way."""
+        context = self._context
+        memory = self.memory
+        place = (context.paxos.slot, context.paxos.promised, number)
+        opens = memory.led.last_plan == (0, 0, 0)
+        if opens:
+            memory.open(place)
+            memory.led.last_plan = place
+            self.review()
+        led = memory.led
+        self._end_steps()
+        self._release(place, self._due())
+        led.last_plan = place
+        workers = self._member_reports.workers()
+        asked = (workers if self._lacks_logs else wants_log, wants_report)
+        bitmaps = (to_bitmap(context.view.route_indices(tuple(peers))) for peers in asked)
+        self._lacks_logs = False
+        self.planned = True
+        table = replace(
+            context.route_table({key: flight.route for key, flight in led.flights.items()}),
+            losses=tuple(led.losses),
+            validated=tuple(self._losses()) if len(self._validated) == self._validation_count else (),
+            first=min(self._front, self.round.begun - 1) * context.setup.num_microbatches,
+            validates=bool(self._unvalidated()),
+            flow=FlowState(memory.ledger.opening, led.released, led.drained_at is not None, *bitmaps),
+        )
+        return Plan(*place, context.step, table, tuple(workers), (), opens_round=opens)
+
+    def _release(self, place: PlanNumber, keys: list[Key]) -> None:
+        context = self._context
+        reports = self._member_reports
+        led = self.memory.led
+        if not keys:
+            return
+        context.speeds.learn({peer: report.tokens_per_s for peer, report in reports.reports.items()})
+        speeds: dict[str, float] = {}
+        for peers in (self._origins, *self._active):
+            speeds |= self.memory.standings.speeds(peers)
+        self._lead = self._lead_for(speeds)
+        choose = partial(LaneChoice, microbatches=context.setup.num_microbatches) if context.is_large else RouteChoice
+        choice = choose(self._active, self._origins, speeds, reports.unreachable, {}, mixes=True)
+        choice.add_queued(flight.route for flight in led.flights.values())
+        nobody = ("",) * context.setup.stages
+        for purpose, index in keys:
+            led.flights[purpose, index] = Flight(PlannedRoute(place, *choice.choose(index, nobody)), context.now)
+            led.released += purpose is Purpose.TRAIN
+        self.round.begun = max(1, -(-led.released // context.setup.num_microbatches))

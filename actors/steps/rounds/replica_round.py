@@ -1,0 +1,484 @@
+"""One averaging round at one replica: export the gradient, reduce it with the others, keep the result."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, SliceOut
+from actors.steps.averaging.formats import format_of_step
+from actors.steps.averaging.messages import AllReducePhase, GradientSlice
+from actors.steps.averaging.part_sizes import PartSizes
+from actors.steps.consensus.attempt import Attempt
+from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
+from actors.steps.core.arrays import (
+    MAX_AVERAGES,
+    Chunk,
+    Float32,
+    KeptGradient,
+    average_digest,
+    largest_chunk,
+    same_squares,
+)
+from actors.steps.core.effects import ExportGradient, GiveWay
+from actors.steps.core.events import Resumed
+from actors.steps.core.hooks import DecisionChange
+from actors.steps.core.part import Part, on_timer
+from actors.steps.core.stage_assignment import may_hold
+from actors.steps.core.step_state import StepContext
+from actors.steps.rounds.choice import RoundKinds
+from actors.steps.schema.signed_sum import MAX_SIGNED_CHUNKS, SignedSum
+
+MAX_EARLY = MAX_WINDOW
+"""Slices that are kept of rounds that have not begun here."""
+
+MAX_AT_ONCE = 8
+"""Chunks of a round that are begun, and slices that came early and are added, in one event. Each takes up to 2 ms. More
+of them delay this process's answers to others; fewer prolong the round."""
+MAX_ROUNDED_AT_ONCE = 2
+"""The same for chunks that are quantised to 8 bits or fewer, which take four times as long."""
+
+MAX_SLICE_S = 16.0
+"""A round whose slices take longer than this for 1 MiB of the vector gets no more time than the leader's timeout."""
+
+HOP_TIMEOUTS = 1 / 3
+"""The additional time, in timeouts, that a replica in a grid waits for each hop before the one that it misses. So those
+next to a replica that withholds its part report first, and name it alone."""
+
+BACKLOG_TIMEOUTS = 2.0
+"""An attempt that follows another waits this many timeouts, since slow uplinks still send the slices of that one."""
+
+
+Order = tuple[int, int, int]
+"""Slot, ballot and number of the leader's order that began a round."""
+
+
+@dataclass(frozen=True)
+class CompletedAverage:
+    """A finished round."""
+
+    step: int
+    digest: str
+    """The hash by which a decision names it."""
+    sum_of_squares: float
+    average: Float32 | KeptGradient
+    hashes: tuple[bytes, ...]
+    """The hashes of the chunks in which the replicas have added it."""
+    replicas: int
+    sums: tuple[SignedSum, ...] = ()
+    """The signed sums, in a signed round."""
+    length: int = 1
+    """Steps that it stands for."""
+    codes: tuple[Chunk, ...] = ()
+    """The bytes of a rounded average's chunks, from which `average` was decoded."""
+
+
+class ReplicaRound(Part):
+    """This replica's part in the all-reduce of its stage's gradient. Here, a round is one attempt at that.
+
+    `PlanFollower` calls `begin` at the leader's order, `exported` when the shards have handed out the gradient, and
+    `slice` for each message of another replica. A new order ends the round before it. Slices of an earlier round are
+    ignored, and those of a later one wait. If slices are missing for too long, the leader is told whose they are.
+
+    If the order names an `Attempt`, the round goes on through plans and changes of view, and a later order can keep its
+    first chunks; see `planning/stage_attempts.py`.
+
+    It applies nothing. Finished averages are kept by their digest, up to `MAX_AVERAGES`, because a new leader may have
+    the voters decide on an earlier one than the newest. `StageState` takes the decided one with `known`.
+
+    Args:
+        context: shared state.
+        none_behind: called before an export if all replicas of the stage take part in its round.
+    """
+
+    def __init__(self, context: StepContext, none_behind: Callable[[], None] = lambda: None) -> None:
+        super().__init__(context)
+        self._none_behind = none_behind
+        self.sizes: PartSizes | None = None
+        """Checks the norm of each replica's gradient against the others', in a run that checks work."""
+        self._kinds = RoundKinds(context)
+        self._all_rules = {kind: kind.part_rules(lambda: self.sizes) for kind in self._kinds.all}
+        self.helpers = tuple(self._all_rules.values())
+        self._rules = self._all_rules[self._kinds.current]
+        self.order: StartAveraging | None = None
+        self._reduce: AllReduce | None = None
+        self._reorder_buffer: list[tuple[str, GradientSlice, Any]] = []
+        # Slices of the round that have arrived, when it began here, and when the leader last heard of its progress.
+        self._slices = 0
+        self._exported_at = 0.0
+        self._reported_at = 0.0
+        self._early: deque[tuple[str, GradientSlice, Any]] = deque()
+        """Slices of the round that arrived before the gradient and are not added yet."""
+        self._sums: dict[int, SignedSum] = {}
+        """Chunk -> its signed sum, in a signed round."""
+        self._exports = 0
+        self._kept = False
+        """Whether the round under way needs no slices: it has ended with a `KeptGradient`, or before its last order."""
+        self._attempt: Attempt | None = None
+        """The newest attempt of the step, also after it has ended."""
+        self._culprits: tuple[str, ...] = ()
+        """Those who have spoilt it. The leader hears of that only while its order is the newest."""
+        self._follows_attempt = False
+        self._is_attempt_done = False
+        self._final: tuple[Chunk, ...] = ()
+        """Its first chunks, while no all-reduce has them."""
+        self._cut_for = 0
+        """The number of replicas for which its chunks are cut."""
+        self._advanced_at = 0.0
+        self._rounds: dict[str, CompletedAverage] = {}
+        """Digest -> complete averages of the step, the newest last."""
+
+    def decided(self, change: DecisionChange) -> None:
+        """Stop the round, unless it outlasts that. Averages of the step are kept until the decided one is applied."""
+        if change.ends_work or change.stage_changed or self._attempt is None:
+            self.abandon()
+        if change.rolled_back:
+            self._rounds.clear()
+        for rules in self.helpers:
+            rules.decided(change)
+        self._rules = self._all_rules[self._kinds.current]
+
+    def slot_begun(self) -> None:
+        """Forget earlier steps. Slices of the next round may be here already."""
+        self._rounds = {digest: done for digest, done in self._rounds.items() if done.step >= self._context.step}
+        self._reorder_buffer = [one for one in self._reorder_buffer if one[1].step_id >= self._context.step_id]
+
+    def shards_lost(self) -> None:
+        """The averages cannot be applied here."""
+        self.abandon()
+        self._rounds.clear()
+
+    def known(self, digest: str) -> CompletedAverage | None:
+        """The complete average with that digest: a decision may name an earlier one than the newest."""
+        return self._rounds.get(digest)
+
+    @property
+    def completed(self) -> CompletedAverage | None:
+        """The newest complete average of the step."""
+        return next(reversed(self._rounds.values()), None)
+
+    def sketches(self, order: StartAveraging, digest: str) -> tuple[tuple[float, ...], ...]:
+        """Return `ReadyToCommit.sketches` for the average with that digest."""
+        done = self.known(digest)
+        if done is None or isinstance(done.average, KeptGradient):
+            return ()
+        return self._rules.sketches(order, done.average)
+
+    def stop(self) -> None:
+        """Stop the round. The first chunks of an attempt stay."""
+        if self._reduce is not None:
+            self._final = self._reduce.final if self._final_count else ()
+        self._context.timeouts.cancel(("export",))
+        self._context.timeouts.cancel(("reduce",))
+        self._context.timeouts.cancel(("reduce_later",))
+        self.order = None
+        self._reduce = None
+        self._kept = False
+        self._early.clear()
+        self._sums.clear()
+        self._rules.stop()
+
+    def abandon(self) -> None:
+        """Stop the round, and keep none of its chunks."""
+        self.stop()
+        self._attempt = None
+        self._final = ()
+
+    def interrupt(self) -> None:
+        """Another order has come, which only an attempt outlasts."""
+        if self._attempt is None:
+            self.stop()
+
+    @property
+    def _final_count(self) -> int:
+        """How many chunks another attempt may keep. A short average begins anew, so its record tells all about it."""
+        reduce = self._reduce
+        if reduce is None or self._attempt is None:
+            return len(self._final)
+        is_long = reduce.resumed_at or self._advanced_at >= self._exported_at + self._context.setup.min_timeout_s
+        return reduce.final_count if is_long else 0
+
+    @property
+    def progress(self) -> Attempt | None:
+        """How far the newest attempt has got."""
+        return self._attempt and replace(self._attempt, chunks=self._final_count)
+
+    @property
+    def _number(self) -> Order:
+        """The number that the slices of the round under way have."""
+        if (order := self.order) is None:
+            return 0, 0, 0
+        return self._attempt.order if self._attempt else (order.slot, order.ballot, order.number)
+
+    def _go_on(self, order: StartAveraging) -> None:
+        """Follow an order that names the newest attempt again."""
+        if self.order is None and not self._is_attempt_done:
+            self._report_stall(order, self._culprits)
+            return
+        self._kept |= self.order is None
+        self.order = order
+
+    def _keeps(self, attempt: Attempt) -> bool:
+        """Stop the round, and return whether this replica has the chunks that another attempt resumes with."""
+        earlier = self._attempt
+        if self._reduce is not None and attempt.chunks:
+            self._culprits = self._rules.refusal_so_far() or ()
+            if self._culprits:
+                self.abandon()
+        self.stop()
+        is_same_round = earlier is not None and earlier.length == attempt.length
+        self._final = self._final[: max(0, attempt.chunks)] if is_same_round else ()
+        return len(self._final) == attempt.chunks
+
+    def _report_stall(self, order: StartAveraging, missing: tuple[str, ...]) -> None:
+        stalled = AveragingStalled(order.slot, order.ballot, order.number, missing, self._final_count)
+        self._context.send(self._context.leader.peer_id, stalled)
+
+    def begin(self, order: StartAveraging, *, again: bool = False) -> None:
+        """Begin a round: export the gradient. Or go on with the attempt that the order names, unless `again` is set."""
+        context = self._context
+        attempt = order.attempt_of(context.me.stage)
+        if attempt is not None and attempt == self._attempt and not again:
+            self._go_on(order)
+            return
+        if attempt is None:
+            self.abandon()
+        elif not self._keeps(attempt):
+            self.abandon()
+            self._report_stall(order, self._culprits)
+            return
+        self._culprits = ()
+        self._follows_attempt = self._attempt is not None
+        self._attempt = attempt
+        self._is_attempt_done = False
+        self.order = order
+        text = f"step {context.step}: the shards of {context.me.name} did not hand out their gradient"
+        context.timeouts.start(context.now, ("export",), "export", text)
+        self._exports += 1
+        group = order.groups[context.me.stage]
+        has_all = self._has_all_replicas(group)
+        if has_all and all(member.peer_id in group for member in context.view.replicas(context.me.stage)):
+            self._none_behind()
+        alone = has_all and len(group) == 1 and not order.signed and not self._final
+        alone &= self._rules.lone_replica_keeps_gradient
+        context.out.append(ExportGradient(context.step, self._exports, alone=alone, length=order.length))
+
+    def _has_all_replicas(self, group: Sequence[str]) -> bool:
+        """Whether no participant outside the round could ask for an average, to apply it later."""
+        context = self._context
+        others = context.peers.reachable - context.view.peers  # members serve the stage that they are assigned to
+        others.update(
+            context.peers.reachable.intersection(one.peer_id for one in context.view.replicas(context.me.stage))
+        )
+        return not any(may_hold(context, peer, context.me.stage) for peer in others.difference(group))
+
+    def awaits(self, number: int) -> bool:
+        """Whether the round under way needs this export. Earlier exports may hold something else."""
+        return self.order is not None and self._reduce is None and number == self._exports
+
+    def exported(self, values: Float32 | KeptGradient, squares: float = 0.0) -> None:
+        """The gradient is here: send its slices. `squares`: see `GradientExported`."""
+        context = self._context
+        order = self.order
+        assert order is not None
+        context.timeouts.done(context.now, ("export",))
+        if isinstance(values, KeptGradient):  # its values are not hashed: the digest only tells it from others
+            name = f"{context.step_id} {context.me.generation} ".encode() + values.tobytes()
+            self._remember(CompletedAverage(order.step, average_digest([name]), values.sum_of_squares, values, (), 1))
+            self._kept = True
+            return
+        if not self._final:
+            self._cut_for = self._rules.cut_for(order)
+        format_ = format_of_step(context.setup, context.me.stage, order.step, len(values), self._cut_for)
+        self._reduce = self._rules.all_reduce(order, values, squares, format_, self._final)
+        self._final = ()
+        text = f"step {context.step}: averaging of stage {context.me.stage} got stuck at {context.me.name}"
+        times = BACKLOG_TIMEOUTS if self._follows_attempt else 1.0
+        context.timeouts.start(context.now, ("reduce",), "reduce", text, times=times)
+        self._slices = 0
+        self._exported_at = context.now
+        self._reported_at = context.now
+        waiting = self._reorder_buffer
+        self._reorder_buffer = []
+        for one in waiting:
+            if _order(one[1]) == self._number:
+                self._early.append(one)
+            else:
+                self._take(*one)
+        self._sum_more()
+
+    def resumed(self, event: Resumed) -> None:
+        """Other events were handled: continue."""
+        if self._reduce is not None and (self._reduce.may_begin or self._early):
+            self._sum_more()
+
+    def _sum_more(self) -> None:
+        """Begin with some chunks, and add some slices that came early. The rest follows in a later event."""
+        reduce = self._reduce
+        context = self._context
+        assert reduce is not None
+        at_once = MAX_AT_ONCE if context.setup.averaging.bits > 8 else MAX_ROUNDED_AT_ONCE
+        if reduce.begun < reduce.resumed_at:
+            context.timeouts.restart(context.now, ("reduce",))
+        self._send(reduce.start(reduce.begun, reduce.begun + min(at_once, reduce.may_begin)))
+        for _ in range(min(at_once, len(self._early))):
+            if self._early:  # a round that is of no use ends early
+                self._take(*self._early.popleft())
+        if self._reduce is not None and (reduce.may_begin or self._early):
+            context.out.append(GiveWay())
+        self._complete()
+
+    def slice(self, peer: str, message: GradientSlice, array: Any) -> None:
+        """Take a slice from another replica, and begin the chunks for which it makes room."""
+        self._rules.heard(peer, message)
+        waits = self._reduce is not None and not (self._reduce.may_begin or self._early)  # else `resumed` follows
+        self._take(peer, message, array)
+        if waits and self._reduce is not None and self._reduce.may_begin:
+            self._sum_more()
+
+    def reports_progress(self) -> bool:
+        """Whether it is time to tell the leader that a long round advances; then the next time begins."""
+        context = self._context
+        reduce = self._reduce
+        if reduce is None or reduce.complete or context.now < self._reported_at + context.setup.min_timeout_s:
+            return False
+        self._reported_at = context.now
+        is_long = reduce.chunks > len(context.view.replicas(context.me.stage))
+        length = len(reduce.average)
+        arrived = length / largest_chunk(length) * min(self._slices / max(1, reduce.chunks), 2)
+        return is_long and context.now - self._exported_at <= MAX_SLICE_S * arrived
+
+    def _take(self, peer: str, message: GradientSlice, array: Any) -> None:
+        """Add a slice; keep it if its round has not begun here."""
+        theirs = _order(message)
+        ours = self._number
+        if theirs < ours or message.step_id < self._context.step_id:
+            self._context.ignore("a slice of an earlier round")
+        elif theirs == ours and self._reduce is not None:
+            if not self._rules.takes(peer, message):
+                return
+            self._slices += 1
+            self._advanced_at = self._context.now
+            if self._refuses(self._rules.refusal_of_slice(peer, message, array)):
+                return
+            slices = self._reduce.receive(peer, message.phase, message.chunk, array)
+            if self._signs and message.phase is AllReducePhase.GATHER and message.chunk not in self._sums:
+                self._check_sum(self._reduce, peer, message)
+            if not self._reduce.spoilt_by:  # else those who get it from here would blame this replica
+                self._send(slices)
+            self._context.timeouts.restart(self._context.now, ("reduce",))
+            self._context.timeouts.cancel(("reduce_later",))
+            self._rules.took(message)
+            self._complete()
+        else:
+            self._reorder_buffer.append((peer, message, array))
+            if len(self._reorder_buffer) > MAX_EARLY:
+                self._reorder_buffer.pop(0)
+                self._context.ignore("a slice too early")
+
+    def _refuses(self, culprits: tuple[str, ...] | None) -> bool:
+        """End the round unless `culprits` is None, and tell the leader; return whether it has ended."""
+        order = self.order
+        if culprits is not None and order is not None:
+            self.stop()
+            self._final = ()
+            self._culprits = culprits
+            self._report_stall(order, culprits)
+        return culprits is not None
+
+    @property
+    def _signs(self) -> bool:
+        order = self.order
+        reduce = self._reduce
+        return order is not None and order.signed and reduce is not None and reduce.chunks <= MAX_SIGNED_CHUNKS
+
+    def _check_sum(self, reduce: AllReduce, peer: str, message: GradientSlice) -> None:
+        """If a slice has brought a sum, keep its signature. Without a valid one, the round is of no use."""
+        found = reduce.result(message.chunk)
+        signed = message.signed
+        if found is None or reduce.spoilt_by:
+            return
+        if (
+            signed is not None
+            and (signed.chunks, signed.digest) == (found.chunks, found.digest)
+            and same_squares(signed.squares, found.squares, 1e-9)  # stricter than the leader, who adds them
+            and self._context.proofs.is_sum(_order(message), message.chunk, reduce.owner(message.chunk), signed)
+        ):
+            self._sums[message.chunk] = signed
+        else:
+            reduce.spoilt_by = peer
+
+    @property
+    def complete(self) -> bool:
+        """Whether the round under way is done."""
+        return self._kept or (self._reduce is not None and self._reduce.complete)
+
+    @on_timer("reduce", "reduce_later")
+    def overdue(self, timer: str, text: str) -> None:
+        """Tell the leader that the round is stuck, after those nearer to the cause have had their time."""
+        context = self._context
+        hops = self._reduce.hops_before if self._reduce is not None and timer == "reduce" else 0
+        stalled = self.stalled()
+        if stalled is None:
+            return
+        if not hops:
+            context.send(context.leader.peer_id, stalled)
+        elif not context.timeouts.is_running(("reduce_later",)):
+            seconds = hops * HOP_TIMEOUTS * context.timeouts.timeout("reduce")
+            context.timeouts.after(context.now, ("reduce_later",), seconds, text)
+
+    def stalled(self) -> AveragingStalled | None:
+        """Return the replicas whose slices are missing, and wait again; None if the round is complete, or there is
+        none."""
+        order = self.order
+        reduce = self._reduce
+        if order is None or reduce is None or reduce.complete:
+            return None
+        self._context.timeouts.start(self._context.now, ("reduce",), "reduce", f"step {order.step}: averaging is stuck")
+        return AveragingStalled(order.slot, order.ballot, order.number, tuple(reduce.missing()), self._final_count)
+
+    def _send(self, slices: list[SliceOut]) -> None:
+        context = self._context
+        assert self._reduce is not None
+        for out in slices:
+            if not context.setup.admits(out.to, context.me.stage):  # all updates together are the trained weights
+                context.ignore("a slice for a replica that the trustees have not admitted")
+                continue
+            message = GradientSlice(context.step_id, *self._number, out.phase, out.chunk, part=self._rules.declared)
+            if self._signs and out.phase is AllReducePhase.GATHER and (result := self._reduce.result(out.chunk)):
+                if out.chunk not in self._sums:  # else it is passed on with its owner's signature
+                    self._sums[out.chunk] = context.proofs.sign_sum(_order(message), out.chunk, result)
+                message = replace(message, signed=self._sums[out.chunk])
+            context.send(out.to, message, (out.values,))
+
+    def _complete(self) -> None:
+        reduce = self._reduce
+        order = self.order
+        if reduce is not None and reduce.spoilt_by:
+            self._culprits = (reduce.spoilt_by,)
+            self.overdue("reduce", "")
+            self.stop()
+        if reduce is None or order is None or not reduce.complete:
+            return
+        self._context.timeouts.done(self._context.now, ("reduce",))
+        if self._refuses(self._rules.refusal(reduce, order)):
+            return
+        digest = reduce.digest
+        sums = tuple(self._sums[chunk] for chunk in sorted(self._sums))
+        found = (digest, reduce.sum_of_squares, reduce.average, reduce.hashes)
+        self._remember(CompletedAverage(order.step, *found, self._cut_for, sums, codes=reduce.codes))
+
+    def _remember(self, done: CompletedAverage) -> None:
+        self._is_attempt_done = True
+        self._rounds.pop(done.digest, None)
+        assert self.order is not None
+        self._rounds[done.digest] = replace(done, length=self.order.length)
+        if len(self._rounds) > MAX_AVERAGES:
+            del self._rounds[next(iter(self._rounds))]
+
+
+def _order(message: GradientSlice) -> Order:
+    """Return the order that began the slice's round."""
+    return message.slot, message.ballot, message.number

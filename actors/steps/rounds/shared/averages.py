@@ -1,0 +1,230 @@
+"""The leader's view of averaging: who is ready to commit, who stalls the round, and what follows when all are ready."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+from actors.steps.averaging.grid import SEATING_LEVEL, Grid, grid_of, seated
+from actors.steps.averaging.ownership import grid_weights, weights_for
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, StartAveraging
+from actors.steps.consensus.room import FIXED, PACKED_WORK
+from actors.steps.core.step_state import StepContext
+from actors.steps.planning.commit_proposal import (
+    commit_record,
+    contradicting,
+    disagreement,
+    dissenters,
+    round_record,
+    step_decision,
+)
+from actors.steps.planning.member_reports import MemberReports
+from actors.steps.planning.signed_averages import disproved, has_signed, statement_of
+from actors.steps.schema.size import MAX_BYTES
+from sharding.plan.pairs import NO_TALLY, PairTally
+
+MAX_MISMATCHES = 2
+"""A step is averaged again this often when the replicas' reports do not match. Then it continues without those that
+contradict others; if there are none, the run fails."""
+MAX_STALLS = 2
+"""A member that stalls averaging this often in a step is excluded from it."""
+
+
+@dataclass(frozen=True)
+class AveragingOutcome:
+    """What follows when all members of the round are ready."""
+
+    decision: Decision | None = None
+    """The commit to propose."""
+    error: str = ""
+    """Why averaging has to be repeated."""
+    fatal: bool = False
+    """Whether the run fails because of this error."""
+    diverged: bool = False
+    """Whether the error is that the gradient is not finite."""
+    dissenters: dict[str, str] | None = None
+    """Members whose parameters differ from the rest of their stage -> hash of these parameters."""
+    contradicting: dict[str, str] = field(default_factory=dict)
+    """Members without which the step continues, as they contradict others again and again -> how."""
+    disputed: tuple[int, ...] = ()
+    """Stages whose replicas report different parameters again and again, without a majority."""
+    spoilt: bool = False
+    """Whether the others must discard their gradients, too, since those that are left out may have spoilt them."""
+
+
+def is_too_large(decision: Decision) -> bool:
+    """Whether a proposal would not fit a message."""
+    return decision.weight > MAX_BYTES - FIXED.weight
+
+
+class RoundAverages(ABC):
+    """The rounds of one slot, one after the other.
+
+    Args:
+        context: shared state.
+        member_reports: who works in this slot, and what they have counted.
+    """
+
+    def __init__(self, context: StepContext, member_reports: MemberReports) -> None:
+        self._context = context
+        self._member_reports = member_reports
+        self._order: StartAveraging | None = None
+        self.members: frozenset[str] = frozenset()
+        """Participants of the round."""
+        self.reports: dict[str, ReadyToCommit] = {}
+        self._advancing: set[str] = set()
+        """Members that have reported progress since the round last got more time."""
+        self._wrong = 0
+        """How often the reports did not match in this slot."""
+        self._was_spoilt = False
+        self._counted_at = 0.0
+        """When every stage had counted every microbatch."""
+
+    @abstractmethod
+    def begin(self, number: int, length: int = 1) -> StartAveraging:
+        """Begin to average what `length` steps have done; return the order for the members."""
+
+    def _weights(self, group: Sequence[str]) -> tuple[int, ...]:
+        context = self._context
+        rates = context.speeds.uplinks(group)
+        if grid_of(context, len(group)) is None:
+            return weights_for(rates)
+        return grid_weights(rates) if context.decision.level >= SEATING_LEVEL else ()
+
+    @property
+    def can_resume(self) -> bool:
+        """Whether the stages go on with this round if other orders interrupt it."""
+        return self._order is not None and self._order.attempts is not None
+
+    @abstractmethod
+    def give_up(self) -> None:
+        """The averages of this order are wrong."""
+
+    def stop(self) -> None:
+        """End the round."""
+        self._order = None
+        self.members = frozenset()
+        self.reports = {}
+
+    def is_current(self, sender: str, message: ReadyToCommit | AveragingStalled) -> bool:
+        """Whether a message is about this round, from a member of it. Each ballot has its own order numbers."""
+        order = self._order
+        wanted = (order.slot, order.ballot, order.number) if order is not None else None
+        return sender in self.members and (message.slot, message.ballot, message.number) == wanted
+
+    def advances(self, sender: str, number: tuple[int, int, int]) -> bool:
+        """Note that a member reports progress in the round of an order. Return whether more say so than may lie."""
+        order = self._order
+        is_believed = sender in self.members and sender not in self._context.decision.contributors
+        if order is not None and number == (order.slot, order.ballot, order.number) and is_believed:
+            self._advancing.add(sender)
+        enough = len(self._advancing) > self._context.view.tolerated
+        if enough:
+            self._advancing.clear()
+        return enough
+
+    def expected(self, peer: str) -> set[int]:
+        """Microbatches that a participant must have counted."""
+        return set(self._order.work.get(peer, ())) if self._order is not None else set()
+
+    def add(self, sender: str, message: ReadyToCommit) -> bool:
+        """Add a report; returns whether all members are ready."""
+        self.reports[sender] = message
+        if self._context.is_large:  # the record has the profiles of only some members
+            self._context.speeds.learn_uplinks({sender: message.profile.up_bytes_per_s})
+        return len(self.reports) >= len(self.members) and self.members <= self.reports.keys()
+
+    def outcome(
+        self,
+        validated: Sequence[float],
+        *,
+        closing: bool,
+        step_losses: Sequence[float] = (),
+        held_out: PairTally = NO_TALLY,
+    ) -> AveragingOutcome:
+        """Return what follows now that all are ready.
+
+        Args:
+            validated: losses of the validation microbatches.
+            closing: nothing was trained in this step.
+            step_losses: with local steps, the loss of each.
+            held_out: the margins of the validation, in preference tuning.
+        """
+        context = self._context
+        member_reports = self._member_reports
+        order = self._order
+        reports = self.reports
+        assert order is not None
+        if odd := dissenters(order, reports, context.decision.contributors):
+            return AveragingOutcome(dissenters={peer: reports[peer].parameter_hash for peer in sorted(odd)})
+        wrong = disagreement(context, order, reports, closing=closing)
+        norm = math.sqrt(sum(reports[group[0]].sum_of_squares for group in order.groups.values()))
+        diverged = not wrong and not math.isfinite(norm)
+        if diverged:
+            wrong = f"the gradient norm is {norm}; lower optimizer.lr"
+        if wrong:
+            return self._mismatch(order, wrong, diverged=diverged)
+        if context.view.tolerated and not closing and (unsigned := self._unsigned(order)):
+            reasons = dict.fromkeys(unsigned, "it has not signed the average that it reports")
+            return AveragingOutcome(error=f"{context.names(unsigned)} cannot take part", contradicting=reasons)
+        is_local = order.has_local_steps
+        microbatches = range(0 if closing else context.setup.num_microbatches)
+        losses = step_losses if is_local else [member_reports.counted.loss(index) for index in microbatches]
+        sources = [context.name(peer) for peer in member_reports.workers() if member_reports.reports[peer].data_ok]
+        record = commit_record(context, reports, norm, losses, validated, sources, self._counted_at)
+        if context.setup.train.has_pairs:
+            tally = sum((reports[peer].tally for peer in order.groups[context.last_stage]), NO_TALLY)
+            record = replace(record, tally=tally, validation_tally=held_out)
+        record = round_record(context, record, losses, order.packed) if is_local else record
+        decision = self._completed(step_decision(context, order, reports, record, closing=closing))
+        # `RoundProgress.is_full` ends a round at half of its room, so only repeats of most of it get here.
+        if order.packed is not None and len(order.packed.data) > PACKED_WORK.nbytes and is_too_large(decision):
+            error = "so much of the round was repeated that its record does not fit a message; lower averaging.interval"
+            return AveragingOutcome(error=error, fatal=True)
+        return AveragingOutcome(decision)
+
+    @abstractmethod
+    def _completed(self, decision: Decision) -> Decision:
+        """Return the commit with what only this kind of round can tell."""
+
+    def _seated(self, group: Sequence[str], weights: tuple[int, ...]) -> tuple[tuple[str, ...], Grid | None]:
+        return seated(self._context, group, weights)
+
+    def _unsigned(self, order: StartAveraging) -> list[str]:
+        found = []
+        for group in order.groups.values():
+            for peer in group:
+                report = self.reports[peer]
+                found_here = (report.average_hash, report.sum_of_squares)
+                said = statement_of(self._context, peer, found_here, group, order.work, order.length)
+                if not has_signed(self._context, peer, said, report.signed, 0.0):
+                    found.append(peer)
+        return found
+
+    def _mismatch(self, order: StartAveraging, error: str, *, diverged: bool) -> AveragingOutcome:
+        """Repeat the round: at once without replicas that are provably wrong, in the end without the minority."""
+        self._wrong += 1
+        left_out = disproved(self._context.proofs, order, self.reports, seated=self._seated)
+        if left_out or self._wrong <= MAX_MISMATCHES:
+            return AveragingOutcome(error=error, diverged=diverged, contradicting=left_out)
+        left_out = contradicting(self._context, order, self.reports)
+        infinite = [peer for peer, report in self.reports.items() if not math.isfinite(report.sum_of_squares)]
+        if diverged and len(infinite) <= self._context.view.tolerated:
+            left_out = dict.fromkeys(infinite, "it alone reports a gradient that is not finite")
+        contributors = self._context.decision.contributors & self._context.view.peers
+        is_open = bool(self._context.decision.contributors)
+        if diverged and is_open and not (self._was_spoilt or self._context.tests_values):
+            self._was_spoilt = True  # one that has sent values that are not finite may be in any stage, or gone
+            reasons = dict.fromkeys(sorted(contributors), "the founders repeat the round alone")
+            return AveragingOutcome(error=error, diverged=True, contradicting=reasons, spoilt=True)
+        if not left_out:  # contributors must not end the run
+            suspects = sorted(contributors.intersection(self.reports))
+            left_out = dict.fromkeys(suspects, "its stage has no usable average with its contributors")
+        hashes = {stage: {self.reports[peer].parameter_hash for peer in group} for stage, group in order.groups.items()}
+        disputed = tuple(stage for stage, found in hashes.items() if len(found) > 1)
+        return AveragingOutcome(
+            error=error, fatal=not left_out, diverged=diverged, contradicting=left_out, disputed=disputed
+        )

@@ -1,0 +1,91 @@
+"""All that differs between the kinds of round."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import ClassVar
+
+from actors.steps.averaging.part_sizes import PartSizes
+from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.leader_messages import Plan, StartAveraging
+from actors.steps.core.step_state import StepContext
+from actors.steps.durability.checkpoint_saver import CheckpointSaver
+from actors.steps.rounds.shared.leader_phase import Phase
+from actors.steps.rounds.shared.led_slot import LedSlot
+from actors.steps.rounds.shared.part_rules import PartRules
+from actors.steps.rounds.shared.work import RoundWork, Worker
+from actors.steps.view_change.admission_queue import AdmissionQueue
+
+
+class RoundKind(ABC):
+    """Supplies the planner, the phases, the averaging, and the rules for late work and credit."""
+
+    outlasts_convictions: ClassVar[bool]
+    """Whether a conviction costs only the work of the convicted member. Otherwise the round begins anew."""
+
+    def __init__(self, context: StepContext) -> None:
+        self._context = context
+
+    # Leading
+
+    @abstractmethod
+    def slot(self, admission_queue: AdmissionQueue) -> LedSlot:
+        """Return what a leader keeps for one slot, with its planner and its view of the averages."""
+
+    @abstractmethod
+    def work_phase(self, slot: LedSlot, saver: CheckpointSaver) -> Phase:
+        """Return the phase that plans microbatches."""
+
+    @abstractmethod
+    def average_phase(self, slot: LedSlot) -> Phase:
+        """Return the phase that orders the averages."""
+
+    @property
+    @abstractmethod
+    def carries_reports(self) -> bool:
+        """Whether a leader keeps the members' reports through its own change of view, instead of asking again."""
+
+    # Following
+
+    @abstractmethod
+    def work(self, worker: Worker) -> RoundWork:
+        """Return what takes a replica's inner steps, and measures its speed."""
+
+    @abstractmethod
+    def part_rules(self, sizes: Callable[[], PartSizes | None]) -> PartRules:
+        """Return what adds and judges the parts of an average. `sizes` returns `ReplicaRound.sizes`."""
+
+    @abstractmethod
+    def fits(self, order: StartAveraging) -> bool:
+        """Whether an order that ends a round of local steps is of this kind, and names all that it must."""
+
+    @abstractmethod
+    def ends_averages(self, plan: Plan) -> bool:
+        """Whether no chunk of an average may be kept after this plan, which is adopted."""
+
+    @abstractmethod
+    def wants_report(self, group: frozenset[str]) -> bool:
+        """Whether the leader of the newest plan has to hear how far the average with this group has got."""
+
+    @abstractmethod
+    def told(self, report: MemberReport) -> MemberReport:
+        """Return what a member tells the leader of all that it holds."""
+
+    # Checking work
+
+    @abstractmethod
+    def meets_common_weights(self, index: int, *, is_in_first_plan: bool) -> bool:
+        """Whether no honest replica takes an inner step before it has computed a microbatch."""
+
+    @abstractmethod
+    def watches_newcomers(self, index: int) -> bool:
+        """Whether a microbatch is checked more often if its replica is not confirmed yet."""
+
+    @abstractmethod
+    def time_for_checks_s(self, due: float) -> float:
+        """Return how long a commit waits for open checks, which were to end by the time `due`."""
+
+    @abstractmethod
+    def may_accuse(self, sender: str) -> bool:
+        """Whether a member's refusal of values counts against its neighbour, instead of the whole route."""

@@ -1,0 +1,127 @@
+"""What the leader's planner does in any round: it follows the round's progress and its validation."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property
+
+from actors.run_events.codec import codec_checked
+from actors.steps.consensus.decision import MemberReport
+from actors.steps.core.round_bounds import is_due
+from actors.steps.core.shard_jobs import Purpose
+from actors.steps.core.step_state import StepContext
+from actors.steps.planning.member_reports import MemberReports
+from actors.steps.planning.round_progress import RoundProgress
+from sharding.plan.pairs import NO_TALLY, PairTally
+
+Key = tuple[Purpose, int]
+VALIDATED_LEVEL = 12
+"""From this protocol level on, `StartAveraging` may have validation losses."""
+
+
+class RoundPlanner(ABC):
+    """Plans the microbatches of one slot.
+
+    Args:
+        context: shared state.
+        member_reports: who works in this slot, and what they have counted.
+    """
+
+    def __init__(self, context: StepContext, member_reports: MemberReports) -> None:
+        self._context = context
+        self._member_reports = member_reports
+        self.round = RoundProgress(context, member_reports)
+        self._validated: dict[int, float] = {}
+        self._tallies: dict[int, PairTally] = {}
+        self.planned = False
+        """Whether the last plan is still valid."""
+        self._active: list[list[str]] = []
+        """The last plan's workers, by stage."""
+
+    @abstractmethod
+    def adopt_reported(self, reports: Mapping[str, MemberReport]) -> set[Key]:
+        """Adopt the plan that members hold of earlier leaders. Return the microbatches that one has given up."""
+
+    @abstractmethod
+    def dropped(self, peer: str, key: Key | None, number: int) -> None:
+        """A worker has spoilt a microbatch, or with None all its work. `number` is that of the next order."""
+
+    @property
+    def step(self) -> int:
+        """The single step that is planned."""
+        return self._context.step + max(0, self.round.place)
+
+    @property
+    def closing(self) -> bool:
+        """Whether only the last validation is left."""
+        return self._context.step >= self._context.last_step
+
+    @property
+    def validated(self) -> list[float]:
+        """Losses of the validation microbatches, ordered by index."""
+        return self._losses()[: self._context.setup.validation_microbatches] if self._validates else []
+
+    @property
+    def unannounced_losses(self) -> tuple[float, ...]:
+        """See `StartAveraging.validated`. A round of one step has no second plan."""
+        context = self._context
+        is_needed = self.round.is_local and not (self.closing or context.plan.validated)
+        return tuple(self._losses()) if is_needed and context.decision.level >= VALIDATED_LEVEL else ()
+
+    @property
+    def validated_tally(self) -> PairTally:
+        """The margins of the validation. A leader that has taken over a round of local steps knows only its losses."""
+        tallies = [self._tallies.get(index) for index in range(len(self.validated))]
+        return sum(filter(None, tallies), NO_TALLY) if all(tallies) else NO_TALLY
+
+    @cached_property
+    def _validates(self) -> bool:
+        """Whether a validation is due at one of the round's steps. It has the weights with which the round begins."""
+        setup = self._context.setup
+        step = self._context.step
+        steps = setup.codec_steps
+        # A new schedule begins with the loss of the model that it starts from, for comparison with its last one.
+        if setup.validate_every and 0 < setup.optimizer.schedule_start == steps.updates_before(step):
+            return not steps.prepares(step)
+        if not self.round.is_local:
+            return setup.codec_steps.validates(step, setup.validate_every, closing=self.closing)
+        return is_due(setup.validate_every, setup.codec_steps.updates_before(step), self.round.length)
+
+    def take_over(self, given_up: Iterable[Key] = (), losses: Sequence[float] = ()) -> None:
+        """Continue with what the newest plan says about the round.
+
+        Args:
+            given_up: microbatches that are not under way.
+            losses: of the round's steps, as far as this leader knew them in the slot before.
+        """
+        if self.round.is_local:
+            self.round.take_over(losses)
+            self._validated = dict(enumerate(self._context.plan.validated))
+
+    def _losses(self) -> list[float]:
+        return [self._validated[index] for index in sorted(self._validated)]
+
+    def _report_check(self) -> None:
+        """Say what the codec costs, if all microbatches of its check are done."""
+        context = self._context
+        steps = self._context.setup.codec_steps
+        if steps.checks(context.step) and len(losses := self._losses()) == 2 * steps.compared:
+            loss, dense = (sum(half) / len(half) for half in (losses[: steps.compared], losses[steps.compared :]))
+            context.notify(codec_checked(context.step, loss, dense, steps.advice))
+
+    @cached_property
+    def _validation_count(self) -> int:
+        setup = self._context.setup
+        steps = self._context.setup.codec_steps
+        if steps.checks(self._context.step):
+            return 2 * steps.compared
+        return setup.validation_microbatches * self._validates
+
+    def discard_all(self, number: int) -> None:
+        """Let order `number` tell all workers to discard their gradients."""
+        member_reports = self._member_reports
+        for peer in member_reports.workers():
+            member_reports.resetting[peer] = number
+            member_reports.counted.forget(peer)
+        self.round.losses.clear()

@@ -1,0 +1,215 @@
+"""The leader's phase of work in any round: changes of view, pauses, and waits for a checkpoint."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+
+from actors.run_events.planning import MembersReadmitted
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.messages import Promise
+from actors.steps.core.best_rules import beats_kept
+from actors.steps.core.shard_jobs import Purpose
+from actors.steps.durability.checkpoint_saver import CheckpointSaver
+from actors.steps.durability.last_save import last_save_s
+from actors.steps.durability.messages import Halted, Validated
+from actors.steps.rounds.shared.leader_phase import LeaderPhase, Phase
+from actors.steps.rounds.shared.led_slot import LedSlot, PauseReason
+from actors.steps.rounds.shared.switch_offs import SwitchOffs
+from actors.steps.view_change.rollback import lost_stages
+
+START_TIMEOUTS = 6.0
+"""The first step waits for members that build their stage for this many minimum timeouts."""
+DONE_DEPTH = 4
+"""The leader waits this many times as long for a microbatch as a hop does, so that the hops report a fault first."""
+CHANGES_HEARTBEATS = 0.1
+"""Changes within this share of a heartbeat lead to one plan. With less, a large mesh's reports pile up."""
+
+
+class BaseWorkPhase(Phase, ABC):
+    """The leader knows what members hold, and plans what is missing."""
+
+    name = LeaderPhase.WORK
+
+    def __init__(self, slot: LedSlot, saver: CheckpointSaver) -> None:
+        super().__init__(slot)
+        self._checkpoint_saver = saver
+        self._validated_at: float | None = None
+        """When this leader began to wait for the checkpoint of the commit that it has validated."""
+        self._switch_offs = SwitchOffs(slot, saver)
+
+    def enter(self) -> LeaderPhase:
+        """Plan. In a large mesh that takes long, so it is put off by one event, in which the commit is sent."""
+        context = self._context
+        if context.is_large and context.now == context.times.decided_at:
+            context.timeouts.after(context.now, ("changes",), 0.0, "")
+            return self.name
+        return self.consider()
+
+    def consider(self) -> LeaderPhase:
+        """Propose a view change if one is due; else pause if a stage cannot be served; else plan or average."""
+        context = self._context
+        slot = self._slot
+        if context.timeouts.is_running(("changes",)):
+            context.timeouts.cancel(("changes",))
+            slot.review_exclusions()
+        if not context.has_quorum:
+            slot.pause(PauseReason.NO_QUORUM, context.why_no_quorum())
+            return self.name
+        if slot.halts:
+            return self._halt()
+        if self._switch_offs.saves_first():
+            return self.name
+        if slot.propose_view_change(averaging=False):
+            return LeaderPhase.VOTE
+        if self._switch_offs.halts():
+            return self.name
+        reports = slot.member_reports
+        if back := reports.readmit():
+            slot.planner.planned = False
+            slot.exclude_unreachable()
+            context.notify(MembersReadmitted(context.step, context.names(back)))
+        for peer in reports.with_other_config() if context.view.tolerated else ():
+            slot.exclude(peer, "it was started with another run config")
+        missing = reports.missing_stages()
+        if wrong := reports.config_error():
+            context.fail(wrong)
+            return self.name
+        if failure := slot.lost_stage.unusable_checkpoint(missing, reports):
+            context.fail(failure.reason, damaged_checkpoint=failure.damaged_checkpoint)
+            return self.name
+        if (context.step == context.setup.first_commit or (not missing and self._reloads())) and self._still_building():
+            slot.pause(PauseReason.STARTING, silent=True)
+            context.timeouts.after(context.now, ("start",), context.setup.min_timeout_s, "")
+            return self.name
+        if missing:
+            return self._missing(missing)
+        if not reports.origins():
+            slot.pause(PauseReason.NO_CORPUS, "no reachable participant has the run's corpus and tokenizer")
+            return self.name
+        if not reports.has_route:
+            slot.pause(PauseReason.NO_ROUTE, "members cannot reach each other, so no route passes through all stages")
+            return self.name
+        slot.resume()
+        return self._advance()
+
+    def _halt(self) -> LeaderPhase:
+        """Decide nothing more, so that the checkpoint of the newest commit is the last one."""
+        context = self._context
+        reports = self._slot.member_reports
+        self._slot.pause(PauseReason.STOPPING, silent=True)
+        message = Halted(context.decision.slot, tuple(lost_stages(context, reports, reports.missing_stages())))
+        for peer in sorted(context.peers.stopping & context.peers.reachable):
+            context.send(peer, message)
+        if context.setup.orders_checkpoints and not reports.missing_stages():
+            self._checkpoint_saver.order_if_interrupted(reports.workers())
+        return self.name
+
+    def _reloads(self) -> bool:
+        """Whether the step begins from a checkpoint. An early plan would use only the first replica to load."""
+        context = self._context
+        _, resumed_at = context.decision.resumed_from or (None, None)
+        return resumed_at == context.step and not context.plan.routes
+
+    def _still_building(self) -> bool:
+        context = self._context
+        reports = self._slot.member_reports
+        built = {*reports.workers(), *reports.excluded}
+        building = any(m.peer_id in context.peers.reachable and m.peer_id not in built for m in context.view.members)
+        return building and context.now - context.times.decided_at < START_TIMEOUTS * context.setup.min_timeout_s
+
+    def _missing(self, stages: list[int]) -> LeaderPhase:
+        """Wait for members that may hold these stages; if none can, the run's policy for lost stages decides."""
+        slot = self._slot
+        result = slot.lost_stage.apply_policy(stages, slot.member_reports, slot.admission_queue)
+        if isinstance(result, Decision):
+            slot.proposal = result
+            return LeaderPhase.VOTE
+        if not self._context.failed:
+            slot.pause(PauseReason.STAGE_MISSING, result.reason + self._while_loading(stages))
+        return self.name
+
+    def _while_loading(self, stages: list[int]) -> str:
+        """Return the usual cause of a pause at the start of a fine-tuning: a large model loads for up to hours."""
+        context = self._context
+        here = {one.stage for one in context.view.members if one.peer_id in context.peers.reachable}
+        is_start = context.step == context.setup.first_commit and context.setup.model.is_pretrained
+        return "; its members may still be getting the model's weights" if is_start and here >= set(stages) else ""
+
+    @abstractmethod
+    def _advance(self) -> LeaderPhase:
+        """All stages are served: plan what is due, or average."""
+
+    def _best_is_saved(self) -> bool:
+        """Whether the step need not wait for the checkpoint with the best loss so far, or for the last, which names it.
+
+        Without the wait, a later checkpoint could take the place of the best one before that is complete.
+        """
+        context = self._context
+        setup = self._context.setup
+        planner = self._slot.planner
+        if not (setup.train.tracks_best and planner.validated) or context.step <= setup.first_commit:
+            return True
+        loss = sum(planner.validated) / len(planner.validated)
+        if not (planner.closing or beats_kept(context, loss)):
+            return True
+        if self._validated_at is None or not context.timeouts.is_running(("saving",)):
+            context.send_members(Validated(context.step_id, loss))
+        if self._validated_at is None:
+            self._validated_at = context.now
+        saver = self._checkpoint_saver
+        can_order = setup.orders_checkpoints and setup.checkpoint_interval > 0
+        is_over = saver.order(self._slot.member_reports.workers()) if can_order else saver.settled
+        if is_over or context.now >= self._validated_at + self._save_limit_s():
+            return True
+        context.timeouts.done(context.now, ("done",), DONE_DEPTH)
+        if not context.timeouts.is_running(("saving",)):
+            context.timeouts.after(context.now, ("saving",), setup.heartbeat_s, "")
+        return False
+
+    def _save_limit_s(self) -> float:
+        setup = self._context.setup
+        uplinks = self._context.speeds.uplinks(self._slot.member_reports.workers())
+        return last_save_s(setup.min_timeout_s, setup.stage_bytes, uplinks)
+
+    def promise(self, sender: str, message: Promise) -> LeaderPhase:
+        """A late promise is a report."""
+        if not self._context.view.is_admitted(sender, message.report.generation):
+            return self.name
+        return self.report(sender, message.report)
+
+    def peers_changed(self, lost: list[str]) -> LeaderPhase:
+        """Plan again without those that are lost."""
+        if lost:
+            self._slot.planner.planned = False
+        if not self._context.is_large:
+            self._slot.review_exclusions()
+        return self.consider_soon()
+
+    def consider_soon(self) -> LeaderPhase:
+        """In a large mesh, look at what is due once for all that changes within a moment, as that takes long."""
+        context = self._context
+        if not context.is_large:
+            return self.consider()
+        if not context.timeouts.is_running(("changes",)):
+            context.timeouts.after(context.now, ("changes",), CHANGES_HEARTBEATS * context.setup.heartbeat_s, "")
+        return self.name
+
+    def requested(self) -> LeaderPhase:
+        """A change of view may be due."""
+        return self.consider_soon()
+
+    @property
+    def _is_settled(self) -> bool:
+        """Whether every change has been looked at."""
+        return not self._context.timeouts.is_running(("changes",))
+
+    def work_dropped(self, peer: str, key: tuple[Purpose, int] | None) -> LeaderPhase:
+        """Plan it again, without waiting for a timeout."""
+        self._slot.planner.dropped(peer, key, self._slot.broadcast.number + 1)
+        return self.consider_soon()
+
+    def timeout(self, timer: str, text: str) -> LeaderPhase:
+        """Look again at what is due."""
+        if timer == "changes":
+            self._slot.review_exclusions()
+        return self.consider()
