@@ -6,8 +6,6 @@ from collections.abc import Mapping
 
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.core.step_state import StepContext
-from actors.steps.member.replica_round import ReplicaRound
-from actors.steps.member.stage_worker import StageWorker
 from actors.steps.pipeline.messages import LeftOut
 from actors.steps.rounds.choice import RoundKinds, kind_of
 from actors.steps.rounds.exact.averages import AveragingRounds
@@ -16,9 +14,13 @@ from actors.steps.rounds.flowing import averages, planner
 from actors.steps.rounds.flowing.memory import FlowMemory
 from actors.steps.rounds.flowing.part_rules import FlowPartRules
 from actors.steps.rounds.flowing.work import FlowWork
+from actors.steps.rounds.replica_round import ReplicaRound
 from actors.steps.rounds.shared import led_slot
 from actors.steps.rounds.shared.planner import Key
+from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.view_change.admission_queue import AdmissionQueue
+
+RECOVERED_UPLINK = 0.5
 
 
 class FlowWorker(StageWorker):

@@ -15,6 +15,7 @@ from actors.interface.site import Site
 from actors.interface.token_source import TokenSourceOpener
 from actors.limits.config import LimitsConfig
 from actors.serving.config import ServeConfig
+from actors.steps.averaging.formats import EXACT_HOST_S, ROUNDED_HOST_S, rounded_bytes
 from actors.steps.core.setup import StepSections, StepSetup
 from actors.steps.pipeline.schedules import schedule_of
 from actors.transport.emulation.config import EmulateConfig
@@ -190,12 +191,17 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
     optimizer = spec.optimizer
     steps = spec.codec_steps
     stages = partition(spec.model, spec.layout.stages, spec.layout.layers_per_stage)
+    layouts = tuple(gradient_layout(spec.model, stage, spec.codec) for stage in stages)
+    opened = [layout for stage, layout in enumerate(layouts) if stage not in spec.layout.reserved]
+    largest = max(opened or layouts, key=lambda layout: layout.parameters)
     return StepSetup(
         **StepSections.taken_from(spec),
         steps=steps.total(train.steps) if spec.site.trains else spec.checkpoint.first_commit + 1,  # never reached
         codec_steps=steps,
         calibration_lengths=tuple(calibration_values(spec.codec, spec.model, stage) for stage in stages),
-        gradient_layouts=tuple(gradient_layout(spec.model, stage, spec.codec) for stage in stages),
+        gradient_layouts=layouts,
+        part_bytes=rounded_bytes(largest, spec.averaging.bits),
+        part_host_s=largest.parameters * (ROUNDED_HOST_S if spec.averaging.bits < 32 else EXACT_HOST_S),
         tokens_per_microbatch=train.microbatch_size * train.seq_len,
         max_in_flight=schedule_of(train).in_flight(spec.layout.stages),
         learning_rate=lambda step: (

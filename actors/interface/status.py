@@ -266,3 +266,5 @@ class MeshStatus:
     """In an open run: the names that the owner has revoked."""
     without_driver_s: float = 0.0
     """The seconds since a driver has last polled the observer; 0 while it has one."""
+    is_open: bool = False
+    """Whether strangers may contribute."""

@@ -20,6 +20,8 @@ USAGE = "usage.json"
 # Marker files: `tessera leave` creates LEAVE. A participant creates LEFT_FOR_LIMIT, so that `tessera join` rejoins.
 LEAVE = "leave"
 LEFT_FOR_LIMIT = "left-for-limit"
+DISMISSED = "dismissed"
+"""A contributor's command creates this marker when the door wants its seat back."""
 
 PAUSED = "it is paused by `tessera pause`, until `tessera resume`"
 INTERVAL_S = 5.0
@@ -59,6 +61,8 @@ class Allowance:
             return PAUSED
         if self.folder is not None and (self.folder / LEAVE).exists():
             return "`tessera leave` has asked it to"
+        if self.folder is not None and (self.folder / DISMISSED).exists():
+            return "the run needs its seat"
         if self.limits.hours:
             begin, end = hours_of(self.limits.hours)
             inside = begin <= now.hour < end if begin < end else now.hour >= begin or now.hour < end

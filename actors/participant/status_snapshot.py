@@ -131,6 +131,7 @@ def describe_run(
         config_hash=spec.config_hash,
         not_steerable=why_not_steerable(protocol.context) if protocol else "it has not begun to train yet",
         contributors=_contributors(protocol.context) if protocol else (),
+        is_open=bool(spec.layout.reserved_stages),
         revoked=tuple(core.revoked) if spec.layout.reserved_stages else (),
     )
 

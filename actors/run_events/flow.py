@@ -41,3 +41,11 @@ class RoundReopened(RunEvent):
 
     step: int
     template = "the round from step {step} begins again, because the last stage has none of its work"
+
+
+@event("codec", Severity.WARNING)
+class CodecNotLearned(RunEvent):
+    """The two sides of a boundary have different sums, and neither could take over those of the other."""
+
+    step: int
+    template = "the codec learns nothing from the round from step {step}, because two stages disagree about its sums"

@@ -120,6 +120,11 @@ class AllParts(Hooks):
         self.admits_more |= hook in ADMITTING
 
 
+def with_helpers(parts: Sequence[Part]) -> list[Part]:
+    """Return the parts, and all that they own."""
+    return [found for part in parts for found in (part, *with_helpers(part.helpers))]
+
+
 def in_order(parts: Sequence[Part]) -> list[Part]:
     """Return the parts in their order, each moved behind those that `ORDER` puts before it."""
     left = list(parts)
@@ -155,7 +160,7 @@ class Dispatcher:
         self._named: set[tuple[str, type[Message]]] = set()
         """Peers that were reported because of a message of this class."""
         self._handlers: dict[type | str, Callable[..., object]] = {}
-        for part in (*parts, *(helper for owner in parts for helper in owner.helpers)):
+        for part in with_helpers(parts):
             for key, method in part.handlers.items():
                 assert key not in self._handlers, f"{type(part).__name__} is not the only part that handles {key}"
                 self._handlers[key] = getattr(part, method)
@@ -262,6 +267,8 @@ class Dispatcher:
     # Messages
 
     def _receive(self, peer: str, message: Any, payload: Payload) -> None:
+        if peer in self._context.peers.reachable:
+            self._context.peers.heard_at[peer] = self._context.now
         rule = RULES[type(message)]
         if self._admits(peer, message, payload) and (rule is None or self._keeps(rule, peer, message)):
             handler = self._handlers[type(message)]

@@ -9,7 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from actors.steps.averaging.messages import GradientSlice, SlicesLate
+from actors.steps.averaging.messages import (
+    CodecSums,
+    CodecSumsRequest,
+    GradientSlice,
+    SlicesLate,
+    SumsRefused,
+    SumTerm,
+    TermsRequest,
+)
 from actors.steps.checks import messages as checks
 from actors.steps.checks.rules import check_error, order_error
 from actors.steps.consensus import leader_messages as leading
@@ -18,6 +26,7 @@ from actors.steps.consensus import messages as voting
 from actors.steps.consensus import transfer_messages as parts
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.planned_route import PlannedRoute
+from actors.steps.core.founders import is_contributor
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability import messages as durability
@@ -165,6 +174,10 @@ def _microbatch_late(context: StepContext, sender: str, message: pipeline.Microb
     return "" if sender in places and message.peer in places else "the microbatch does not pass there"
 
 
+def _from_founder(context: StepContext, sender: str, message: object) -> str:
+    return "only founders say that" if is_contributor(context, sender) else in_flowing_run(context, sender, message)
+
+
 def _pass_log(context: StepContext, sender: str, message: pipeline.PassLog) -> str:
     return in_flowing_run(context, sender, message) or _indices(context, (*message.forwards, *message.counted))
 
@@ -210,6 +223,11 @@ RULES: dict[type[Message], Rule | None] = {
     pipeline.LeftOut: in_flowing_run,
     GradientSlice: None,
     SlicesLate: in_flowing_run,
+    TermsRequest: _from_founder,
+    SumTerm: in_flowing_run,
+    SumsRefused: _from_founder,
+    CodecSumsRequest: in_flowing_run,
+    CodecSums: _from_founder,
     checks.CheckRequest: order_error,
     checks.RecordRequest: order_error,
     checks.Recorded: order_error,

@@ -260,6 +260,7 @@ NAMES |= {
 NAMES["orchestrator.planning.traffic_settings.RATIO_EXCESS"] = "orchestrator.planning.compat.loss_table.RATIO_EXCESS"
 ROUNDS = {
     "averaging.flow_round.FlowingRound": "compat.rounds",
+    "flow.standings.RECOVERED_UPLINK": "compat.rounds",
     "flow.worker.FlowWorker": "compat.rounds",
     "leadership.average_phase.AveragePhase": "steps.rounds.exact.phases",
     "leadership.led_slot.LedSlot": "compat.rounds",

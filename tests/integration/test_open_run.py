@@ -191,12 +191,12 @@ def test_a_contributor_with_a_thin_uplink_is_left_out_and_works_again_when_it_ha
         def has_worked():
             return world.decision.record is not None and bool(world.decision.record.work.get(thin.name))
 
-        def is_in_last_step():
+        def has_a_part():
             plan = thin.participant.context.plan
-            return plan.flow is not None and plan.first >= 2 * world.spec.train.num_microbatches
+            return plan.flow is not None and plan.first // world.spec.train.num_microbatches == 1
 
         world.until(has_worked, 60)
-        world.until(is_in_last_step, 30)  # so that it has a part, which then does not arrive
+        world.until(has_a_part, 30)
         world.network.throttle(thin.peer, 100.0, world.now + 30)
         world.until(lambda: any(event.kind == "left-out" for _, event in thin.runtime.log.events), 30)
         world.until(lambda: not has_worked(), 30)

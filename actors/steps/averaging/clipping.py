@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from statistics import fmean, median_low
 from typing import Any
@@ -21,6 +21,8 @@ from actors.steps.core.arrays import Chunk, Float32
 SUBSTANTIAL = 0.25
 """Parts with less than this share of the mean work are clipped, but do not set the median. A replica that has come at
 the end of a round has hardly moved."""
+CODEC_SUMS_SLACK = 10.0
+"""A part's sums for the codecs may be this many times the typical ones. They come from a single step, so they vary."""
 
 
 @dataclass(frozen=True)
@@ -32,7 +34,9 @@ class CountedParts:
     planned: int
     """The microbatches of the whole round, by which each replica has divided its own."""
     parameters: int
-    """The length of the vector without the codecs' sums, which are neither clipped nor scaled."""
+    """The length of the vector without the codecs' sums, which are not scaled."""
+    bounds_sums: bool = False
+    """Whether absurd sums for the codecs are clipped, because the other side of the boundary may take them over."""
 
     @property
     def scale(self) -> float:
@@ -66,6 +70,18 @@ def clipped_sum(parts: Sequence[Float32], counts: Sequence[int], parameters: int
     return total
 
 
+def with_bounded_sums(parts: Sequence[Float32], counts: Sequence[int], parameters: int) -> list[Float32]:
+    """Return the parts of a chunk, with the codecs' sums after `parameters` clipped where they are absurd."""
+    sizes = [_norm(part[parameters:]) / count for part, count in zip(parts, counts, strict=True)]
+    limit = CODEC_SUMS_SLACK * median_low([size for size in sizes if 0 < size < math.inf] or [math.inf])
+    bounded = list(parts)
+    for place, size in enumerate(sizes):
+        if limit < size < math.inf:
+            bounded[place] = parts[place].copy()
+            bounded[place][parameters:] *= np.float32(limit / size)
+    return bounded
+
+
 def _norm(values: Float32) -> float:
     wide = values.astype(np.float64)
     return math.sqrt(np.dot(wide, wide))
@@ -91,6 +107,8 @@ class ClippedAllReduce(AllReduce):
         self._roles: dict[str, ChunkRole] = {}
         self._received: defaultdict[str, float] = defaultdict(float)
         """Replica -> the squares of its slices that this one has added as a listener."""
+        self.adding: Callable[[int, Mapping[str, Chunk]], None] = lambda chunk, parts: None
+        """Called with a chunk and its parts before this replica adds them."""
 
     def owner(self, chunk: int) -> str:
         """A listener that adds can only time the first window if it has chunks all over it."""
@@ -112,6 +130,7 @@ class ClippedAllReduce(AllReduce):
     def _sum(self, chunk: int, peers: Sequence[str], parts: dict[str, Chunk]) -> Chunk:
         """In a grid, sums of several parts are smaller than single ones. So each level is clipped on its own."""
         parameters = max(0, self._counted.parameters - self._format.span(chunk).start)
+        self.adding(chunk, parts)
         own = self._counted.counts[self._me]
         values = [parts[self._me]] if own else []
         counts = [own] if own else []
@@ -121,6 +140,8 @@ class ClippedAllReduce(AllReduce):
             if not own:
                 for peer, part in zip(level, values, strict=True):
                     self._received[peer] += _norm(part[:parameters]) ** 2
+            if self._counted.bounds_sums and parameters < len(values[0]):
+                values = with_bounded_sums(values, counts, parameters)
             values = [clipped_sum(values, counts, parameters)]
             counts = [sum(counts)]
         total = values[0]
@@ -140,6 +161,11 @@ class ClippedAllReduce(AllReduce):
         """Return the microbatches in what a replica passes on."""
         below = self._grid.children(self._group.index(peer), chunk) if self._grid else {}
         return self._counted.counts[peer] + sum(self._count_through(self._group[place], chunk) for place in below)
+
+    @property
+    def window_share(self) -> float:
+        """The share of all chunks that is under way at once."""
+        return min(1.0, self._window / self.chunks)
 
     def is_in_first_window(self, chunk: int) -> bool:
         """Whether replicas send a chunk without waiting for any sum."""

@@ -19,6 +19,10 @@ from actors.steps.core.setup import StepSetup
 from sharding.codecs.coefficients.table_size import ROW as BLOCK
 from sharding.codecs.gradient_layout import GradientLayout
 
+ROUNDED_HOST_S = 37e-9
+EXACT_HOST_S = 15e-9
+"""The seconds for each value in which a core of 2 GHz sends its part and takes the sums."""
+
 
 class AverageFormat(Protocol):
     """All replicas of a round use the same one."""

@@ -12,12 +12,13 @@ leaves those with slow uplinks over.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from itertools import accumulate
 from operator import mul
 
+from actors.steps.consensus.flow_orders import CROWD_LEVEL, MOST_FLOWING_PARTS
 from actors.steps.core.step_state import StepContext
 
 LINK_SHARE = 3 / 8
@@ -88,13 +89,27 @@ def grid_of(context: StepContext, replicas: int) -> Grid | None:
     return grid_for(replicas, setup.averaging_links or (int(LINK_SHARE * setup.max_links) if context.is_large else 0))
 
 
+def flowing_grid_of(context: StepContext, parts: int) -> Grid | None:
+    """Return the same for a flowing round. Only a single level has holders that add, checked sums and a trace."""
+    if context.decision.level >= CROWD_LEVEL and parts <= MOST_FLOWING_PARTS:
+        return None
+    return grid_of(context, parts)
+
+
+GridChoice = Callable[[StepContext, int], Grid | None]
+
+
 def seated(
-    context: StepContext, group: Sequence[str], weights: tuple[int, ...], listeners: Collection[str] = ()
+    context: StepContext,
+    group: Sequence[str],
+    weights: tuple[int, ...],
+    listeners: Collection[str] = (),
+    grid_of: GridChoice = grid_of,
 ) -> tuple[tuple[str, ...], Grid | None]:
     """Return the replicas of a round in the order of their places, and their grid if they need one."""
     if listeners:  # they are left over in any grid, and make none necessary
         senders = {peer: weight for peer, weight in zip(group, weights, strict=True) if peer not in listeners}
-        places, grid = seated(context, list(senders), tuple(senders.values()))
+        places, grid = seated(context, list(senders), tuple(senders.values()), grid_of=grid_of)
         if grid is None:
             return tuple(group), None
         return (*places, *sorted(listeners)), replace(grid, replicas=len(group))

@@ -51,6 +51,8 @@ class GradientSlice(StepMessage):
     """The signed statement about a sum, which comes with that sum in a signed round."""
     part: PartSize | None = field(default=None, metadata=ADDED)
     """The size of the sender's part, in a run that checks work."""
+    signature: bytes = field(default=b"", metadata=ADDED)
+    """The sender's signature of its own values, if the stage's sums are checked."""
 
 
 @dataclass(frozen=True)
@@ -61,3 +63,71 @@ class SlicesLate(StepMessage):
     attempt: tuple[int, int, int]
     """Slot, ballot and number of the order that began the attempt."""
     late: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class TermsRequest(StepMessage):
+    """From a stage's checker to a chunk's owner: send what you have added."""
+
+    is_direct = True
+
+    step_id: int
+    attempt: tuple[int, int, int]
+    chunk: int
+
+
+@dataclass(frozen=True)
+class SumTerm(StepMessage):
+    """One of the answers, with one replica's values beside it: as they have come, or the owner's own as float32."""
+
+    channel = Channel.AVERAGING
+
+    step_id: int
+    attempt: tuple[int, int, int]
+    chunk: int
+    peer: str
+    signature: bytes
+    """That of the slice; empty for the owner's own values."""
+
+
+class SumFault(StrEnum):
+    """Why a founder refuses an average."""
+
+    WRONG = "wrong"
+    """A sum is not that of its terms."""
+    UNPROVEN = "unproven"
+    """The terms of a sum have not come in time."""
+    OVERSIZED = "oversized"
+    """The average is larger than honest parts can make it."""
+
+
+@dataclass(frozen=True)
+class SumsRefused(StepMessage):
+    """From a founder to the voters: an attempt is spoilt by this replica."""
+
+    step_id: int
+    attempt: tuple[int, int, int]
+    peer: str
+    fault: SumFault
+
+
+@dataclass(frozen=True)
+class CodecSumsRequest(StepMessage):
+    """To a `SumsSource`: send one piece of the sums."""
+
+    is_direct = True
+
+    step_id: int
+    average_hash: str
+    piece: int
+
+
+@dataclass(frozen=True)
+class CodecSums(StepMessage):
+    """The answer, with its tensor beside it."""
+
+    channel = Channel.AVERAGING
+
+    step_id: int
+    average_hash: str
+    piece: int

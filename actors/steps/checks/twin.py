@@ -45,6 +45,8 @@ class _Task:
     """The one that the shards have."""
     inner_steps: int = 0
     """The inner steps of the weights for the first request."""
+    may_swap: bool = False
+    """Whether the pass is computed again with the common weights if the first result is suspicious."""
     findings: list[tuple[SignedAnswer, TwinFinding]] = field(default_factory=list)
     """The findings after the first request; not signed."""
 
@@ -188,6 +190,9 @@ class Twin(Part):
             self._answer(task)  # a queue of passes on a CPU would keep it from applying the next average
             return
         common = not any(one.inner_steps for one in task.answers.values())
+        if common and order.is_routine and self._inner_steps():
+            common = False  # a swap would halt the card for seconds, so it first looks with its own weights
+            task.may_swap = True
         task.inner_steps = 0 if common else self._inner_steps()
         gradients = (task.tensors(GRADIENT), task.tensors(RETURNED)) if backward else ((), ())
         place = context.place(order.index)
@@ -233,7 +238,13 @@ class Twin(Part):
             task.findings.append(
                 (answer, TwinFinding(me, digest(answer), seed, claimed, own[way], 0.0, task.inner_steps))
             )
-        if any(differs(*one) for one in task.findings):
+        is_suspicious = any(differs(*one) for one in task.findings)
+        if is_suspicious and task.may_swap:
+            task.may_swap = False
+            task.inner_steps = 0
+            task.findings.clear()
+            self._request(task, replace(task.request, common=True))
+        elif is_suspicious:
             self._request(task, replace(task.request, perturbed=True))
         else:
             self._answer(task, [0.0] * len(task.findings))

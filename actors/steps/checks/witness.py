@@ -296,7 +296,10 @@ class Witness(Part, PassWatch):
         )
         if twin and len(check.asked) < accusers_needed(context.decision) + SPARE_TWINS:
             about = (context.step_id, check.index, check.route, check.stage)
-            order = signed(context.proofs, CheckOrder(*about, context.me.peer_id, twin, check.seed))
+            is_routine = kind_of(context).has_routine_checks and not check.disagreeing
+            order = signed(
+                context.proofs, CheckOrder(*about, context.me.peer_id, twin, check.seed, is_routine=is_routine)
+            )
             if self._records.hand_over(order):
                 check.asked.append(twin)
                 context.send(twin, CheckRequest(context.step_id, order))
@@ -323,6 +326,10 @@ class Witness(Part, PassWatch):
         ]
         if any(answer.inner_steps for answer, _ in valid):
             self._compare_local(check, valid)
+            return
+        is_routine = kind_of(context).has_routine_checks and not check.disagreeing
+        if is_routine and valid and all(is_local(*one) for one in valid):  # the twin had stepped, and has seen no harm
+            self._end(check, is_disputed=False)
             return
         valid = [one for one in valid if not is_local(*one)]  # the twin had to use the common weights
         differing = [one for one in valid if differs(*one)]

@@ -237,6 +237,10 @@ class CommitRecord:
     """The planned tokens that a flowing round has not counted. Like `tokens`, it is the mean over the stages."""
     max_attention_logit: float | None = field(default=None, metadata=ADDED)
     """The largest attention logit that was measured, if any. All steps of a round have that of the round."""
+    codec_learned: bool = field(default=False, metadata=ADDED)
+    """Whether the codecs learn from this flowing round. Of its single steps, the last one says so."""
+    standing_by: tuple[tuple[str, float], ...] = field(default=(), metadata=ADDED)
+    """Some contributors that get no work because of their uplinks, each with its measured bytes/s."""
 
     @property
     def flows(self) -> bool:
@@ -287,6 +291,7 @@ class CommitRecord:
                 validation_tally=self.validation_tally if place == 0 else NO_TALLY,
                 set_losses=self.set_losses if place == 0 else (),
                 tally=self.tally if place == length - 1 else NO_TALLY,
+                codec_learned=self.codec_learned and place == length - 1,
                 counted=counted[place],
                 boundary_bytes={boundary: part(sent, place) for boundary, sent in self.boundary_bytes.items()},
                 averaging_bytes=part(self.averaging_bytes, place),
@@ -303,6 +308,8 @@ class CommitRecord:
         found = {name: value for name, value in asdict(self).items() if getattr(self, name) not in (NO_TALLY, ())}
         if not self.dropped_tokens:
             del found["dropped_tokens"]
+        if not self.codec_learned:
+            del found["codec_learned"]
         if self.max_attention_logit is None:
             del found["max_attention_logit"]
         return found

@@ -4,8 +4,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from actors.steps.schema.message import ADDED
+
 FLOWING_LEVEL = 13
 """The level of the protocol from which rounds can flow."""
+CROWD_LEVEL = 14
+"""From this level on, sums are checked, a codec's sums are handed on, and larger stages average without a grid."""
+MOST_FLOWING_PARTS = 48
+"""Up to this many parts are averaged on a single level."""
+MOST_STAGE_SEATS = 42
+"""Doors and leaders fill no stage beyond this, which leaves room for members that move or return."""
 
 
 @dataclass(frozen=True)
@@ -25,6 +33,16 @@ class FlowState:
 
 
 @dataclass(frozen=True)
+class SumsSource:
+    """Where a stage gets the sums from which the codec before it learns."""
+
+    peer: str
+    """A founder of the stage before."""
+    average_hash: str
+    """Names the average that has them."""
+
+
+@dataclass(frozen=True)
 class StageParts:
     """The parts of one stage's average."""
 
@@ -34,6 +52,12 @@ class StageParts:
     """The number of replicas for which the chunks are cut. It stays when listeners go."""
     probing: tuple[str, ...] = ()
     """Listeners that send a few slices all the same, so that they can measure their uplinks."""
+    part_s: float = field(default=0.0, metadata=ADDED)
+    """The time in which the slowest useful uplink sends a part. No deadline may ask for more speed."""
+    checker: str = field(default="", metadata=ADDED)
+    """The founder that adds some chunks again; empty if none does."""
+    codec_sums: SumsSource | None = field(default=None, metadata=ADDED)
+    """The sums that replace the stage's own, because the two sides of the boundary have counted different work."""
 
 
 @dataclass(frozen=True)

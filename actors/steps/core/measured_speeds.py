@@ -54,3 +54,7 @@ class MeasuredSpeeds:
     def measured(self, peer: str) -> bool:
         """Whether a peer's tokens/s are known."""
         return peer in self._speeds
+
+    def has_uplink(self, peer: str) -> bool:
+        """Whether the rate of a peer's uplink is known."""
+        return peer in self._uplinks

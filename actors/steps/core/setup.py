@@ -134,6 +134,10 @@ class StepSetup(StepSections):
     """The stage that this participant asks for if it has none."""
     plain_work_bytes: int = 16 << 10
     """A message packs a round's microbatches if they would take more. With `few` at 0, all do."""
+    part_bytes: int = 0
+    """The size of a replica's part of an average, in the largest open stage; 0: not known."""
+    part_host_s: float = 0.0
+    """About how long a processor works on that average, however fast the links are."""
     steering: Steering | None = field(default=None, compare=False)
     """The settings of all steps, of which the sections have the newest. None: the run cannot be steered."""
 

@@ -16,6 +16,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.holdings import group_of, layers_held
 from actors.steps.consensus.membership_messages import StageRequest
 from actors.steps.core.founders import is_contributor
+from actors.steps.core.pipeline_rates import carried_speeds
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.step_state import StepContext
 from sharding.plan.partition import is_within
@@ -218,9 +219,10 @@ def strengths(context: StepContext, leaving: Iterable[str] = ()) -> dict[int, fl
     """Stage -> tokens/s of its voters, and of participants that are assigned to it and do not vote yet."""
     found = dict.fromkeys(range(context.setup.stages), 0.0)
     gone = set(leaving)
-    for peer, stage in serving(context).items():
+    stages = serving(context)
+    for peer, speed in carried_speeds(context, stages).items():
         if peer not in gone:
-            found[stage] += context.speeds.of(peer)
+            found[stages[peer]] += speed
     return found
 
 

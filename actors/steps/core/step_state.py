@@ -134,6 +134,8 @@ class KnownPeers:
     """The site or delegate in each certificate that was seen; empty for none."""
     levels: dict[str, int] = field(default_factory=dict)
     """See `PeerUp`."""
+    heard_at: dict[str, float] = field(default_factory=dict, kw_only=True)
+    """Reachable peer -> when its last message has come."""
 
     def forget(self, peer: str) -> None:
         """Drop all about a peer that has gone. If it returns, it is announced again."""
@@ -237,6 +239,12 @@ class DecisionTimes:
     """Stage -> when its last reachable member was lost, until a step is committed. Written by `EmptyStages`."""
     fetch_ends_by: dict[int, float] = field(default_factory=dict, kw_only=True)
     """Stage that no founder holds -> until when one may fetch it from contributors. Written by `LostStageWatch`."""
+    step_s: float = field(default=0.0, kw_only=True)
+    """About how long a step takes."""
+    holder_missed_at: dict[int, float] = field(default_factory=dict, kw_only=True)
+    """Open stage -> since when it has had too few founders. Written by `EmptyStages`."""
+    founders_back_at: dict[int, float] = field(default_factory=dict, kw_only=True)
+    """Stage -> since when all its founders can be reached. Written by `EmptyStages`."""
     halted_in: int = field(default=-2, kw_only=True)
     """The newest decision after which the leader has told this member that it begins no step."""
     round_ends_by: float = math.inf
@@ -608,6 +616,7 @@ class StepContext:
         self.peers.answered.pop(peer, None)
         self.peers.slots.pop(peer, None)
         self.peers.contacts.pop(peer, None)
+        self.peers.heard_at.pop(peer, None)
         self.plan.interrupted.add(peer)
         if not self.finished:
             self.everyone.peer_lost(peer)

@@ -170,6 +170,8 @@ class DecisionLog(Part):
     def _committed(self, decision: Decision, record: CommitRecord) -> None:
         context = self._context
         context.times.decided_at = context.now
+        step_s = record.seconds / max(1, record.commit - record.step)
+        context.times.step_s = min(step_s, 2 * context.times.step_s or step_s)  # a round's time includes its pauses
         by_name = {member.name: member.peer_id for member in decision.members} if decision.has_details else {}
         context.speeds.learn({by_name[name]: v for name, v in record.throughput.items() if name in by_name})
         profiles = record.profiles.items()

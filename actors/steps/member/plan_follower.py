@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.commit_record import ATTENTION_LOGIT_LEVEL, StepProfile, Traffic
@@ -29,6 +30,7 @@ from actors.steps.planning.signed_averages import sign_average, statement_of
 from actors.steps.rounds.choice import kind_of
 from actors.steps.rounds.replica_round import ReplicaRound
 from actors.steps.rounds.shared.cut_orders import routes_of, with_group, workers_of
+from actors.steps.rounds.shared.part_rules import CompletedAverage
 from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.schema.packed_work import PackedWork
 from actors.steps.schema.signed_sum import SignedSum
@@ -241,15 +243,14 @@ class PlanFollower(Part):
     def report_average(self) -> None:
         """Tell the leader when the round is done."""
         order = self._averaging.order
-        done = self._averaging.completed
-        if order is not None and done is not None and self._averaging.complete:
-            self._averaging.stop()
+        if order is None or self._averaging.completed is None or not self._averaging.complete:
+            return
 
-            def report() -> None:
-                if self._is_current(order):
-                    self.send_prepared(order, done.digest, done.sum_of_squares, done.sums)
+        def report(done: CompletedAverage) -> None:
+            if self._is_current(order):
+                self.send_prepared(order, done.digest, done.sum_of_squares, done.sums)
 
-            self._worker.watch.after_checks(report)
+        self._averaging.finish(order, lambda done: self._worker.watch.after_checks(partial(report, done)))
 
     def send_prepared(
         self, order: StartAveraging, digest: str, sum_of_squares: float, sums: tuple[SignedSum, ...] = ()
@@ -264,7 +265,8 @@ class PlanFollower(Part):
             said = statement_of(context, context.me.peer_id, (digest, sum_of_squares), group, order.work, order.length)
             signed = sign_average(context, said)
         earlier = self._ready
-        if earlier is not None and order.attempts and digest and earlier.average_hash == digest:
+        is_repeated = earlier is not None and self._averaging.known(earlier.average_hash) is not None
+        if earlier is not None and order.attempts and digest and is_repeated:
             speed, traffic, profile = earlier.tokens_per_s, earlier.traffic, earlier.profile  # no record has them yet
         else:
             speed, traffic, profile = worker.measure(), self._traffic(), self._profile()

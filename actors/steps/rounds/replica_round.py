@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, SliceOut
@@ -29,6 +29,7 @@ from actors.steps.core.part import Part, on_timer
 from actors.steps.core.stage_assignment import may_hold
 from actors.steps.core.step_state import StepContext
 from actors.steps.rounds.choice import RoundKinds
+from actors.steps.rounds.shared.part_rules import CompletedAverage
 from actors.steps.schema.signed_sum import MAX_SIGNED_CHUNKS, SignedSum
 
 MAX_EARLY = MAX_WINDOW
@@ -55,26 +56,6 @@ Order = tuple[int, int, int]
 """Slot, ballot and number of the leader's order that began a round."""
 
 
-@dataclass(frozen=True)
-class CompletedAverage:
-    """A finished round."""
-
-    step: int
-    digest: str
-    """The hash by which a decision names it."""
-    sum_of_squares: float
-    average: Float32 | KeptGradient
-    hashes: tuple[bytes, ...]
-    """The hashes of the chunks in which the replicas have added it."""
-    replicas: int
-    sums: tuple[SignedSum, ...] = ()
-    """The signed sums, in a signed round."""
-    length: int = 1
-    """Steps that it stands for."""
-    codes: tuple[Chunk, ...] = ()
-    """The bytes of a rounded average's chunks, from which `average` was decoded."""
-
-
 class ReplicaRound(Part):
     """This replica's part in the all-reduce of its stage's gradient. Here, a round is one attempt at that.
 
@@ -99,7 +80,7 @@ class ReplicaRound(Part):
         self.sizes: PartSizes | None = None
         """Checks the norm of each replica's gradient against the others', in a run that checks work."""
         self._kinds = RoundKinds(context)
-        self._all_rules = {kind: kind.part_rules(lambda: self.sizes) for kind in self._kinds.all}
+        self._all_rules = {kind: kind.part_rules(self) for kind in self._kinds.all}
         self.helpers = tuple(self._all_rules.values())
         self._rules = self._all_rules[self._kinds.current]
         self.order: StartAveraging | None = None
@@ -149,6 +130,7 @@ class ReplicaRound(Part):
         """The averages cannot be applied here."""
         self.abandon()
         self._rounds.clear()
+        self._rules.shards_lost()
 
     def known(self, digest: str) -> CompletedAverage | None:
         """The complete average with that digest: a decision may name an earlier one than the newest."""
@@ -158,6 +140,20 @@ class ReplicaRound(Part):
     def completed(self) -> CompletedAverage | None:
         """The newest complete average of the step."""
         return next(reversed(self._rounds.values()), None)
+
+    def finish(self, order: StartAveraging, report: Callable[[CompletedAverage], None]) -> None:
+        """End the complete round, and call `report` with its average when the kind of round has nothing left to do."""
+        done = self.completed
+        assert done is not None
+        self.stop()
+
+        def keep(final: CompletedAverage) -> None:
+            if final.digest != done.digest:  # a later order may ask for the average as it was, so that stays the newest
+                self._keep(final)
+                self._keep(done)
+            report(final)
+
+        self._rules.finish(order, done, keep)
 
     def sketches(self, order: StartAveraging, digest: str) -> tuple[tuple[float, ...], ...]:
         """Return `ReadyToCommit.sketches` for the average with that digest."""
@@ -197,7 +193,7 @@ class ReplicaRound(Part):
         reduce = self._reduce
         if reduce is None or self._attempt is None:
             return len(self._final)
-        is_long = reduce.resumed_at or self._advanced_at >= self._exported_at + self._context.setup.min_timeout_s
+        is_long = reduce.resumed_at or self._advanced_at >= self._exported_at + self._rules.worth_resuming_s
         return reduce.final_count if is_long else 0
 
     @property
@@ -357,7 +353,7 @@ class ReplicaRound(Part):
         if theirs < ours or message.step_id < self._context.step_id:
             self._context.ignore("a slice of an earlier round")
         elif theirs == ours and self._reduce is not None:
-            if not self._rules.takes(peer, message):
+            if not self._rules.takes(peer, message, array):
                 return
             self._slices += 1
             self._advanced_at = self._context.now
@@ -446,7 +442,8 @@ class ReplicaRound(Part):
             if not context.setup.admits(out.to, context.me.stage):  # all updates together are the trained weights
                 context.ignore("a slice for a replica that the trustees have not admitted")
                 continue
-            message = GradientSlice(context.step_id, *self._number, out.phase, out.chunk, part=self._rules.declared)
+            message = GradientSlice(context.step_id, *self._number, out.phase, out.chunk)
+            message = self._rules.outgoing(message, out.values)
             if self._signs and out.phase is AllReducePhase.GATHER and (result := self._reduce.result(out.chunk)):
                 if out.chunk not in self._sums:  # else it is passed on with its owner's signature
                     self._sums[out.chunk] = context.proofs.sign_sum(_order(message), out.chunk, result)
@@ -472,9 +469,12 @@ class ReplicaRound(Part):
 
     def _remember(self, done: CompletedAverage) -> None:
         self._is_attempt_done = True
-        self._rounds.pop(done.digest, None)
         assert self.order is not None
-        self._rounds[done.digest] = replace(done, length=self.order.length)
+        self._keep(replace(done, length=self.order.length))
+
+    def _keep(self, done: CompletedAverage) -> None:
+        self._rounds.pop(done.digest, None)
+        self._rounds[done.digest] = done
         if len(self._rounds) > MAX_AVERAGES:
             del self._rounds[next(iter(self._rounds))]
 

@@ -14,6 +14,7 @@ from actors.steps.core.stage_assignment import pending
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store
 from actors.steps.planning.member_reports import MemberReports
+from actors.steps.view_change.absent_holders import patience_s, stage_founders
 from actors.steps.view_change.rebalance import may_serve
 from actors.steps.view_change.rollback import lost_stages
 
@@ -33,15 +34,40 @@ class EmptyStages(Part):
         context = self._context
         for stage in filter(self._is_empty, range(context.setup.stages)):
             context.times.stage_lost_at.setdefault(stage, context.now)
+        for stage in range(context.setup.stages):
+            self._count_founders(stage)
+
+    def _count_founders(self, stage: int) -> None:
+        context = self._context
+        times = context.times
+        if not context.setup.layout.has_holders:
+            return
+        founders = stage_founders(context, stage)
+        here = len(context.peers.reachable.intersection(founders))
+        if here == len(founders):
+            times.founders_back_at.setdefault(stage, context.now)
+        else:
+            times.founders_back_at.pop(stage, None)
+        if here < min(2, context.setup.layout.holders_of(stage)):
+            times.holder_missed_at.setdefault(stage, context.now)
+        else:
+            times.holder_missed_at.pop(stage, None)
+
+    def _founder_changed(self, peer: str) -> None:
+        decision = self._context.decision
+        if peer in decision.assignments and peer not in decision.contributors:
+            self._count_founders(decision.assignments[peer][-1])
 
     def peer_lost(self, peer: str) -> None:
         """It may have been the last one."""
+        self._founder_changed(peer)
         member = self._context.view.member(peer)
         if member is not None and is_trusted_source(self._context, peer) and self._is_empty(member.stage):
             self._context.times.stage_lost_at[member.stage] = self._context.now
 
     def peer_up(self, peer: str) -> None:
         """It may bring its stage back."""
+        self._founder_changed(peer)
         if (member := self._context.view.member(peer)) is not None and is_trusted_source(self._context, peer):
             self._context.times.stage_lost_at.pop(member.stage, None)
 
@@ -81,7 +107,7 @@ def stand_in(context: StepContext, lost: Collection[int], leaving: Collection[st
     sizes = Counter(assigned[peer][-1] for peer in coming if has_store(context, peer))
     sizes.update(stage for stage, peers in enumerate(here) for peer in peers if has_store(context, peer))
     for stage in sorted(lost, key=sizes.__getitem__):
-        if context.now < context.times.stage_lost_at[stage] + setup.min_timeout_s:
+        if context.now < context.times.stage_lost_at[stage] + patience_s(context, stage):
             continue
         for peers in sorted(here, key=len, reverse=True):
             for peer in peers if len(peers) > max(sizes[stage], view.tolerated) + 1 else ():

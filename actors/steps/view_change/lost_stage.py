@@ -14,6 +14,7 @@ from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import others_have_store
 from actors.steps.planning.member_reports import MemberReports
+from actors.steps.view_change.absent_holders import patience_s
 from actors.steps.view_change.admission_queue import AdmissionQueue
 from actors.steps.view_change.rollback import NoRollback, checkpoint_rollback, lost_stages, snapshot_rollback
 
@@ -72,7 +73,10 @@ class LostStageWatch:
                 context.out.append(ListCheckpoints())  # the members that knew of the newest one may be lost
         lost_at = max(min(self._since, context.times.stage_lost_at.get(stage, math.inf)) for stage in lost)
         listed_by = self._since + min(setup.heartbeat_s, setup.min_timeout_s)
-        left = max(lost_at + self._patience_s(), listed_by) - context.now
+        waited_s = self._patience_s()
+        if setup.layout.has_holders:
+            waited_s = max(patience_s(context, stage) for stage in lost)
+        left = max(lost_at + waited_s, listed_by) - context.now
         if left > 0:
             context.timeouts.after(context.now, ("lost",), left, "")
             return NoRollback(why)
@@ -83,6 +87,11 @@ class LostStageWatch:
         if setup.on_stage_lost is LostStagePolicy.ROLLBACK:
             listed = context.saved.listed_at >= self._since
             result = checkpoint_rollback(context, member_reports, admission_queue, lost, listed=listed)
+            if setup.layout.has_holders and isinstance(result, Decision):
+                # Founders that went off while they wrote their snapshots still have those of the round before.
+                by_snapshots = snapshot_rollback(context, member_reports, admission_queue, lost)
+                if isinstance(by_snapshots, Decision) and by_snapshots.step > result.step:
+                    result = by_snapshots
             if isinstance(result, NoRollback) and listed and not self._has_had_checkpoint():
                 # Members that restart load their snapshots, so none of them would ever offer commit 0.
                 by_snapshots = snapshot_rollback(context, member_reports, admission_queue, lost)

@@ -13,9 +13,11 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from actors.steps.core.founders import founders_among, is_contributor, is_last_founder
+from actors.steps.core.pipeline_rates import carried_speeds
 from actors.steps.core.stage_assignment import pending, serving, within_share
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import is_last_with_store
+from actors.steps.view_change.absent_holders import ABSENCE_TIMEOUTS
 
 MIN_GAIN = 1.2
 """A move must make the run faster by this factor, as predicted from measured speeds."""
@@ -86,8 +88,9 @@ def due_move(context: StepContext, workers: Collection[str]) -> Move | None:
     if not (setup.rebalance and quiet) or pending(context) or len(workers) < len(members):
         return None
     speeds: dict[int, dict[str, float]] = {stage: {} for stage in range(setup.stages)}
+    carried = carried_speeds(context, {member.peer_id: member.stage for member in members})
     for member in members:
-        speeds[member.stage][member.peer_id] = context.speeds.of(member.peer_id)
+        speeds[member.stage][member.peer_id] = carried[member.peer_id]
     if not all(speeds.values()):
         return None  # no replica could provide the state of an empty stage: the policy for lost stages applies
     slowest = min(speeds, key=lambda stage: (sum(speeds[stage].values()), stage))
@@ -130,7 +133,11 @@ def founder_move(context: StepContext, ready: Collection[str], *, spent: bool = 
     replicas = [[one.peer_id for one in context.view.replicas(stage) if one.peer_id in able] for stage in stages]
     if not all(founders_among(context, peers) for peers in replicas):
         return None  # the policy for lost stages applies
-    sums = _stage_speeds(context, able)
+    working = _working(context, able)
+    speeds = carried_speeds(context, working)
+    sums = dict.fromkeys(stages, 0.0)
+    for peer, stage in working.items():
+        sums[stage] += speeds[peer]
     slowest = min(stages, key=sums.__getitem__)
     if spent and (sums[slowest] or slowest not in deserted):
         return None
@@ -141,7 +148,7 @@ def founder_move(context: StepContext, ready: Collection[str], *, spent: bool = 
             movable = _dispensable(context, source, replicas[source], is_urgent=not sums[target])
             # One that has had the stage before sees no further part of the model.
             for peer in sorted(movable, key=lambda peer: target not in context.decision.assignments[peer]):
-                speed = context.speeds.of(peer)
+                speed = speeds[peer]
                 if sums[source] - speed > factor * sums[target] and may_serve(context, peer, target):
                     after = {**sums, source: sums[source] - speed, target: sums[target] + speed}
                     return Move(peer, source, target, sums[slowest], min(after.values()))
@@ -150,6 +157,9 @@ def founder_move(context: StepContext, ready: Collection[str], *, spent: bool = 
     move = move_to(slowest, stages, 1 / LACKING)
     if spent:
         return move
+    for target, since in sorted(context.times.holder_missed_at.items()):
+        if context.now >= since + ABSENCE_TIMEOUTS * setup.min_timeout_s:  # a card replaces a holder that stays away
+            move = move or move_to(target, (stage for stage in stages if stage != target), 0.0)
     helped = [stage for stage in stages if context.decision.contributors.intersection(replicas[stage])]
     for target in sorted(context.decision.reserved, key=sums.__getitem__):
         move = move or move_to(target, helped, CARRIED)
@@ -161,13 +171,13 @@ def _is_deserted(context: StepContext, stage: int) -> bool:
     return all(context.is_holder(member.peer_id) for member in context.view.replicas(stage))
 
 
-def _stage_speeds(context: StepContext, ready: Collection[str]) -> dict[int, float]:
-    """Return stage -> tokens/s of its ready contributors and its reachable founders, without spares."""
-    sums = dict.fromkeys(range(context.setup.stages), 0.0)
-    for peer, stage in serving(context).items():
-        if peer in ready or (peer in context.peers.reachable and not is_contributor(context, peer)):
-            sums[stage] += context.speeds.of(peer)
-    return sums
+def _working(context: StepContext, ready: Collection[str]) -> dict[str, int]:
+    """Return peer -> stage, of the ready contributors and the reachable founders, without spares."""
+    return {
+        peer: stage
+        for peer, stage in serving(context).items()
+        if peer in ready or (peer in context.peers.reachable and not is_contributor(context, peer))
+    }
 
 
 def _dispensable(context: StepContext, stage: int, ready: Collection[str], *, is_urgent: bool) -> list[str]:

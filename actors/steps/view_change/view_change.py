@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
@@ -14,6 +15,7 @@ from actors.run_events.shares import WishIgnored
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.evidence import Evidence
+from actors.steps.consensus.flow_orders import MOST_STAGE_SEATS
 from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.core.founders import founders_among, is_contributor
 from actors.steps.core.level_rules import next_level
@@ -25,6 +27,7 @@ from actors.steps.core.stage_assignment import (
     first_assignments,
     founders_above_share,
     may_hold,
+    serving,
     stage_for,
     strengths,
 )
@@ -160,7 +163,10 @@ class _Draft:
         context = self._context
         waiting = self._admission_queue
         strength = strengths(context, waiting.leaving)
-        standing_by = Counter(stages[-1] for peer, stages in self.assignments.items() if peer in self.spares)
+        has_holders = context.setup.layout.has_holders
+        spares = self.spares & context.peers.reachable if has_holders else self.spares  # a holder is replaced
+        standing_by = Counter(stages[-1] for peer, stages in self.assignments.items() if peer in spares)
+        sizes = Counter(serving(context).values())
         standing_by.subtract({stage: context.setup.layout.holders_of(stage) for stage in strength})
         for peer, wanted in waiting.stage_requests.items():
             if peer in self.assignments or peer not in context.peers.reachable or peer in context.peers.gone:
@@ -168,6 +174,8 @@ class _Draft:
             if not any(context.setup.admits(peer, stage) for stage in range(context.setup.stages)):
                 continue  # it asks the trustees, and its request stays here
             poor: Mapping[int, float] = {**standing_by} if wanted.spare else strength
+            if is_contributor(context, peer) and has_holders:
+                poor = {**poor, **{stage: math.inf for stage, size in sizes.items() if size >= MOST_STAGE_SEATS}}
             if has_store(context, peer):
                 unsaved = without_store(context, {one.peer_id: one.stage for one in self.members.values()})
                 poor = {**poor, **dict.fromkeys(unsaved, -1.0)}
@@ -206,6 +214,7 @@ class _Draft:
                 standing_by[stage] += 1
             else:
                 strength[stage] += context.speeds.of(peer)
+                sizes[stage] += 1
             self.events.append(StageAssigned(wanted.name, stage, wanted.spare))
 
     def release(self) -> None:

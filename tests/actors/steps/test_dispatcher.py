@@ -17,9 +17,10 @@ from actors.steps.core import events
 from actors.steps.core.hooks import Hooks
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.shard_jobs import Tensors
-from actors.steps.dispatcher import ORDER, Dispatcher, in_order
+from actors.steps.dispatcher import ORDER, Dispatcher, in_order, with_helpers
 from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete
 from actors.steps.pipeline.messages import Backward
+from actors.steps.rounds.flowing.memory import FlowMemory
 from actors.steps.rounds.stage_worker import StageWorker
 from tests.actors.steps.support.builders import Desk, decision_of, voters
 from tests.actors.steps.support.parts import context
@@ -35,7 +36,8 @@ BY_DISPATCHER = {
 MADE = {**vars(protocol), **vars(checks)}
 PARTS = [one for one in MADE.values() if isinstance(one, type) and issubclass(one, Part)]
 PARTS.remove(protocol.Departure)  # GoingAway takes its place, and inherits its handlers
-PARTS += [type(helper) for owner in (StageWorker, protocol.ReplicaRound) for helper in owner(context()).helpers]
+PARTS.append(FlowMemory)
+PARTS += map(type, with_helpers([*StageWorker(context()).helpers, *protocol.ReplicaRound(context()).helpers]))
 
 
 def handled() -> dict[Any, type[Part]]:

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
-from actors.steps.averaging.part_sizes import PartSizes
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import Plan, StartAveraging
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
@@ -17,7 +14,7 @@ from actors.steps.rounds.exact.work import ExactWork
 from actors.steps.rounds.shared.kind import RoundKind
 from actors.steps.rounds.shared.leader_phase import Phase
 from actors.steps.rounds.shared.led_slot import LedSlot
-from actors.steps.rounds.shared.part_rules import PartRules
+from actors.steps.rounds.shared.part_rules import PartRules, Replica
 from actors.steps.rounds.shared.work import RoundWork, Worker
 from actors.steps.view_change.admission_queue import AdmissionQueue
 
@@ -45,8 +42,8 @@ class ExactRounds(RoundKind):
     def work(self, worker: Worker) -> RoundWork:
         return ExactWork(self._context, worker)
 
-    def part_rules(self, sizes: Callable[[], PartSizes | None]) -> PartRules:
-        return ExactPartRules(self._context, sizes)
+    def part_rules(self, replica: Replica) -> PartRules:
+        return ExactPartRules(self._context, replica)
 
     def fits(self, order: StartAveraging) -> bool:
         if order.gaps:
@@ -64,6 +61,10 @@ class ExactRounds(RoundKind):
 
     def told(self, report: MemberReport) -> MemberReport:
         return report
+
+    @property
+    def has_routine_checks(self) -> bool:
+        return False
 
     def meets_common_weights(self, index: int, *, is_in_first_plan: bool) -> bool:
         return is_in_first_plan

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from actors.steps.averaging.allreduce import AllReduce
@@ -14,23 +15,22 @@ from actors.steps.averaging.part_sizes import PartSizes, steps_of
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.core.arrays import Chunk, Float32
 from actors.steps.core.step_state import StepContext
-from actors.steps.rounds.shared.part_rules import PartRules, Refusal
+from actors.steps.rounds.shared.part_rules import PartRules, Refusal, Replica
 
 
 class ExactPartRules(PartRules):
-    """`sizes` returns what compares the norms of the parts, in a run that checks work."""
+    """In a run that checks work, it compares the norms of the parts."""
 
     lone_replica_keeps_gradient = True
 
-    def __init__(self, context: StepContext, sizes: Callable[[], PartSizes | None]) -> None:
-        super().__init__(context)
-        self._sizes = sizes
+    def __init__(self, context: StepContext, replica: Replica) -> None:
+        super().__init__(context, replica)
         self._judged: tuple[PartSizes, AverageFormat] | None = None
         """The norm check and the format of this round; None without checks, or if the step only prepares the codec."""
 
     def heard(self, peer: str, message: GradientSlice) -> None:
         """Note the size that its sender declares."""
-        sizes = self._sizes()
+        sizes = self._replica.sizes
         if sizes is not None and message.part is not None and message.step_id == self._context.step_id:
             sizes.heard(peer, message.part)
 
@@ -43,7 +43,7 @@ class ExactPartRules(PartRules):
     ) -> AllReduce:
         """Begin the check of the sizes, too."""
         context = self._context
-        sizes = self._sizes()
+        sizes = self._replica.sizes
         self._judged = None
         group, grid = seated(context, order.groups[context.me.stage], order.weights_of(context.me.stage))
         if sizes is not None and not context.setup.codec_steps.prepares(order.step):
@@ -66,10 +66,9 @@ class ExactPartRules(PartRules):
             resumable=order.attempt_of(context.me.stage) is not None,
         )
 
-    @property
-    def declared(self) -> PartSize | None:
-        """The size, if that is checked."""
-        return None if self._judged is None else self._judged[0].own
+    def outgoing(self, message: GradientSlice, values: Chunk) -> GradientSlice:
+        """Declare the part's size, if that is checked."""
+        return message if self._judged is None else replace(message, part=self._judged[0].own)
 
     def refusal_of_slice(self, peer: str, message: GradientSlice, array: Any) -> Refusal:
         """Note the size of a slice and of its sender's part."""

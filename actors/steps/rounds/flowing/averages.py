@@ -8,19 +8,22 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from statistics import median_low
 
+from actors.run_events.flow import CodecNotLearned
 from actors.steps.averaging import allreduce
-from actors.steps.averaging.codec_sketch import boundaries_agree
-from actors.steps.averaging.grid import Grid, grid_of, seated
-from actors.steps.averaging.ownership import weights_for
+from actors.steps.averaging.codec_sketch import boundaries_agree, differing_sides, is_plausible, sum_spans
+from actors.steps.averaging.grid import Grid, flowing_grid_of, seated
+from actors.steps.averaging.ownership import FEWEST_PARTS, grid_weights, weights_for
 from actors.steps.consensus.attempt import Attempt
+from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.flow_orders import FlowAverage, StageParts
+from actors.steps.consensus.flow_orders import CROWD_LEVEL, FlowAverage, StageParts, SumsSource
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.consensus.planned_route import PlanNumber
 from actors.steps.consensus.round_trace import AveragedChunks
 from actors.steps.core.founders import founders_among
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.member_reports import MemberReports
+from actors.steps.rounds.flowing.codec_sums import hands_on_sums
 from actors.steps.rounds.flowing.memory import FlowMemory, RunningAverage
 from actors.steps.rounds.flowing.standings import Cause
 from actors.steps.rounds.flowing.trace import trace_of
@@ -30,6 +33,10 @@ from actors.steps.schema.packed_work import PackedWork
 
 MAX_BEHIND = 0.25
 """The share of a stage's parts that may be given up so that its average need not go far back."""
+MAX_HANDOVERS = 3
+"""After this many tries to make the two sides of all boundaries equal, the codecs learn nothing from the round."""
+MAX_NAMED = 8
+"""A record names up to this many of the members that stand by, the slowest first."""
 
 
 class FlowAverages(RoundAverages):
@@ -50,7 +57,7 @@ class FlowAverages(RoundAverages):
 
     def _goes_on(self, stage: int, workers: Sequence[str]) -> bool:
         running = self._memory.led.averages.get(stage)
-        if running is None or running.is_broken:
+        if running is None or running.is_broken or (stage, running.attempt.order) in self._memory.led.refused:
             return False
         group = [peer for peer in workers if peer in running.counts]
         if not founders_among(self._context, group) or not running.adding_holders.issubset(group):
@@ -84,20 +91,48 @@ class FlowAverages(RoundAverages):
     def _attempt(self, stage: int, workers: Sequence[str], place: PlanNumber, length: int) -> RunningAverage:
         context = self._context
         before = self._memory.led.averages.get(stage)
-        chunks, group = self._resumption(workers, length)
+        chunks, group = self._resumption(stage, workers, length)
         for peer in workers:
             if peer not in group and self._memory.ledger.work_of(peer):
                 self._memory.leave_out(peer, "it lacks the chunks with which the average resumes")
         counts = self._counts(group)
         senders = [peer for peer in group if counts[peer]]
-        weights = self._shares(group, senders)
+        weights = self._owners(group, senders)
         cut_for = len(group)
         history: list[AveragedChunks] = []
         if chunks and before is not None:
             cut_for = before.cut_for
             history = [earlier for earlier in before.history if earlier.first_chunk < chunks]
         history.append(AveragedChunks(stage, chunks, cut_for, tuple(map(context.name, senders))))
-        return RunningAverage(Attempt(place, length, chunks), counts, weights, cut_for, history)
+        checker = self._checker(group, senders)
+        return RunningAverage(Attempt(place, length, chunks), counts, weights, cut_for, history, checker=checker)
+
+    def _checker(self, group: Sequence[str], senders: Sequence[str]) -> str:
+        """Return the founder that checks the sums, a holder if possible. A single part has no sums to speak of."""
+        context = self._context
+        has_sums = len(senders) > 1 and not context.decision.contributors.isdisjoint(senders)
+        if not has_sums or context.decision.level < CROWD_LEVEL or flowing_grid_of(context, len(senders)):
+            return ""
+        stalls = self._memory.led.stalls
+        return min(founders_among(context, group), key=lambda peer: (stalls[peer], not context.is_holder(peer)))
+
+    def _weights(self, group: Sequence[str]) -> tuple[int, ...]:
+        rates = self._context.speeds.uplinks(group)
+        return grid_weights(rates) if flowing_grid_of(self._context, len(group)) else weights_for(rates)
+
+    def _owners(self, group: Sequence[str], senders: Sequence[str]) -> dict[str, int]:
+        """Return `_shares` without those who should not add. A newcomer's uplink may be too thin for sums."""
+        context = self._context
+        weights = self._shares(group, senders)
+        able = {peer: weight for peer, weight in weights.items() if peer not in self._memory.standings.adding_nothing}
+        contributors = context.decision.contributors.intersection(senders)
+        able = {peer: able[peer] for peer in able if not (peer in contributors and self._memory.led.stalls[peer])}
+        spared = {peer for peer in contributors if not context.speeds.has_uplink(peer)}
+        if 2 * len(spared) <= len(senders):
+            able = {peer: weight for peer, weight in able.items() if peer not in spared}
+        if any(able.values()):
+            return able
+        return {max(founders_among(context, group), key=able.__contains__): 1}
 
     def _shares(self, group: Sequence[str], senders: Sequence[str]) -> dict[str, int]:
         """Return the weights of the owners. Holders add chunks too, unless they have held up this round.
@@ -106,7 +141,7 @@ class FlowAverages(RoundAverages):
         """
         context = self._context
         memory = self._memory
-        if self._wrong or grid_of(context, len(senders)) is not None:
+        if self._wrong or flowing_grid_of(context, len(senders)) is not None:
             return dict(zip(senders, self._weights(senders) or [1] * len(senders), strict=True))
         rates = dict(zip(senders, context.speeds.uplinks(senders), strict=True))
         usual = median_low(rates.values())
@@ -115,10 +150,14 @@ class FlowAverages(RoundAverages):
             adds = context.is_holder(peer) and not memory.led.stalls[peer] and not memory.standings.probes(peer)
             (measured,) = context.speeds.uplinks([peer])
             rates[peer] = memory.holder_rates.rate(peer, measured, usual) if adds else 0.0
+        founders = founders_among(context, senders)
+        if len(senders) < FEWEST_PARTS and 0 < len(founders) < len(senders):
+            # The first home of a stage sends only its part, and the lab's processors share the sums.
+            return dict.fromkeys([*founders, *filter(rates.__getitem__, listeners)], 1)
         weights = weights_for(list(rates.values()), range(len(senders), len(rates)))
         return dict(zip(rates, weights or [1] * len(rates), strict=True))
 
-    def _resumption(self, workers: Sequence[str], length: int) -> tuple[int, Sequence[str]]:
+    def _resumption(self, stage: int, workers: Sequence[str], length: int) -> tuple[int, Sequence[str]]:
         """Return the chunks that a stage keeps, and who has them. No stranger makes the others begin again."""
         context = self._context
         reports = self._member_reports.reports
@@ -126,6 +165,8 @@ class FlowAverages(RoundAverages):
         known = [reached[peer] for peer in founders_among(context, reached)]
         best = max(known, key=lambda attempt: (attempt.order, attempt.chunks), default=None)
         if best is None or self._wrong or best.length != length or best.order < self._memory.ledger.opening:
+            return 0, workers
+        if (stage, best.order) in self._memory.led.refused:
             return 0, workers
         chunks = {peer: attempt.chunks for peer, attempt in reached.items() if attempt.order == best.order}
         least = max(1, best.chunks - allreduce.WINDOW * len(workers))
@@ -142,13 +183,18 @@ class FlowAverages(RoundAverages):
         size = context.setup.num_microbatches
         self.members = frozenset(peer for group in groups.values() for peer in group)
         work = {peer: memory.ledger.work_of(peer) for peer in self.members}
+        needed = memory.standings.needed_uplink
+        part_s = context.setup.part_bytes / needed if needed and context.decision.level >= CROWD_LEVEL else 0.0
         parts = {}
         weights = {}
         gaps = {}
         for stage, group in groups.items():
             running = memory.led.averages[stage]
             probing = tuple(filter(memory.standings.probes, group))
-            parts[stage] = StageParts(tuple(running.counts[peer] for peer in group), running.cut_for, probing)
+            if running.codec_sums is not None and running.codec_sums.peer not in self.members:
+                running.codec_sums = None
+            counts = tuple(running.counts[peer] for peer in group)
+            parts[stage] = StageParts(counts, running.cut_for, probing, part_s, running.checker, running.codec_sums)
             weights[stage] = tuple(running.weights.get(peer, 0) for peer in group)
             gaps[stage] = to_bitmap(set(range(length * size)).difference(*(work[peer] for peer in group)))
         secret = hashlib.blake2b(context.proofs.sign_statement("sketch", context.step_id), digest_size=6).digest()
@@ -168,7 +214,7 @@ class FlowAverages(RoundAverages):
 
     def _seated(self, group: Sequence[str], weights: tuple[int, ...]) -> tuple[tuple[str, ...], Grid | None]:
         running = self._memory.led.averages[self._member_reports.stage_of(group[0]) or 0]
-        return seated(self._context, group, weights, listeners=set(group) - running.senders)
+        return seated(self._context, group, weights, set(group) - running.senders, flowing_grid_of)
 
     def give_up(self) -> None:
         """The stages whose replicas disagree average again."""
@@ -182,6 +228,12 @@ class FlowAverages(RoundAverages):
     def sends(self, peer: str) -> bool:
         """Whether an average needs this member's part."""
         return any(running.counts.get(peer) for running in self._memory.led.averages.values())
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether a founder has refused one of the attempts under way."""
+        led = self._memory.led
+        return any((stage, running.attempt.order) in led.refused for stage, running in led.averages.items())
 
     def accuse(self, sender: str, missing: Collection[str]) -> None:
         """Note whose slices a replica has missed for too long. With none, it takes that back."""
@@ -200,15 +252,17 @@ class FlowAverages(RoundAverages):
         """End the attempts that have missed their deadline, and return who is blamed for that."""
         context = self._context
         found = []
-        for running in self._memory.led.averages.values():
-            if not running.accusations:
+        for stage, running in self._memory.led.averages.items():
+            if not running.accusations or (stage, running.attempt.order) in self._memory.led.refused:
                 continue
             blamed = self._outvoted(running)
             for peer in blamed:
-                self._memory.suspend(peer, Cause.UPLINK)
-            if blamed:  # a part may be withheld from one owner, whose sums are late then
-                self.count_stall({other for peer in blamed for other in self._lone_accused(running, peer)} - {*blamed})
-            elif context.now >= running.accused_at + context.setup.min_timeout_s:
+                # A part may be withheld from one owner, whose sums are late then. Both try again without chunks.
+                if withholding := self._lone_accused(running, peer).difference(blamed):
+                    self.count_stall({peer, *withholding})
+                else:
+                    self._memory.suspend(peer, Cause.UPLINK)
+            if not blamed and context.now >= running.accused_at + context.setup.min_timeout_s:
                 accused = running.adding_holders & frozenset().union(*running.accusations.values())
                 blamed = sorted(accused) or self._most_likely(running)  # it costs a holder nothing but its chunks
                 self.count_stall(blamed)
@@ -219,7 +273,7 @@ class FlowAverages(RoundAverages):
     def _outvoted(self, running: RunningAverage) -> list[str]:
         """Return the contributors that half of their receivers miss, or that a founder misses alone."""
         context = self._context
-        grid = grid_of(context, len(running.senders))
+        grid = flowing_grid_of(context, len(running.senders))
         owners = grid.sides[0] if grid else sum(map(bool, running.weights.values()))
         votes = Counter(peer for missing in running.accusations.values() for peer in missing)
         enough = min(max(2, owners // 2), len(running.senders) - 1)
@@ -268,7 +322,10 @@ class FlowAverages(RoundAverages):
 
     @property
     def founders_are_ready(self) -> bool:
-        """Whether a founder has the average of each stage."""
+        """Whether a founder has the average of each stage, and has checked its sums."""
+        checkers = self.members.intersection(running.checker for running in self._memory.led.averages.values())
+        if not checkers <= self.reports.keys():
+            return False
         ready = founders_among(self._context, self.reports)
         return len({self._member_reports.stage_of(peer) for peer in ready}) == self._context.setup.stages
 
@@ -279,7 +336,56 @@ class FlowAverages(RoundAverages):
         groups = {stage: tuple(filter(self.reports.__contains__, group)) for stage, group in order.groups.items()}
         self._order_for((order.slot, order.ballot, order.number), groups, order.length)
 
+    # The codecs' sums
+
+    def _witnesses(self) -> list[str]:
+        """Return a founder of each stage that has its average."""
+        assert self._order is not None
+        return [founders_among(self._context, group)[0] for group in self._order.groups.values()]
+
+    def hand_on_sums(self) -> bool:
+        """All are ready. Return whether a stage first has to take over the codec's sums, by another order."""
+        context = self._context
+        led = self._memory.led
+        if not hands_on_sums(context) or self._wrong or led.handovers >= MAX_HANDOVERS:
+            return False
+        witnesses = self._witnesses()
+        differing = differing_sides([self.reports[peer].sketches for peer in witnesses])
+        if not differing or not all(is_plausible(*sides) for sides in differing.values()):
+            return False
+        seconds = context.setup.min_timeout_s
+        for stage in differing:
+            source = witnesses[stage - 1]
+            running = led.averages[stage]
+            running.codec_sums = SumsSource(source, self.reports[source].average_hash)
+            span = sum_spans(context.setup.gradient_layouts, stage)[0]
+            seconds += 4 * (span.stop - span.start) * len(running.counts) / context.speeds.uplinks([source])[0]
+        led.handovers += 1
+        led.handed_at = context.now
+        led.handover_due = context.now + seconds
+        led.founders_ready_at = None
+        return True
+
+    def awaits_handover(self) -> bool:
+        """Whether senders still have time to fetch the sums: twice as long as most of them have taken."""
+        now = self._context.now
+        led = self._memory.led
+        fetching = {peer for running in led.averages.values() if running.codec_sums for peer in running.senders}
+        homes = fetching & self._context.decision.contributors
+        if 2 * len(homes & self.reports.keys()) > len(homes):
+            led.handover_due = min(led.handover_due, 2 * now - led.handed_at)
+        return now < led.handover_due and not fetching <= self.reports.keys()
+
     # The commit
+
+    def _with_standings(self, record: CommitRecord, *, codec_learned: bool) -> CommitRecord:
+        """Add what the report and the door need to know."""
+        context = self._context
+        if context.decision.level < CROWD_LEVEL:
+            return record
+        slowest = sorted((rate, peer) for peer, rate in self._memory.standings.standing_by.items())[:MAX_NAMED]
+        standing_by = tuple((context.name(peer), rate) for rate, peer in slowest)
+        return replace(record, codec_learned=codec_learned and hands_on_sums(context), standing_by=standing_by)
 
     def _completed(self, decision: Decision) -> Decision:
         """Add what was dropped, and the trace. Tokens are the mean of what the stages have counted."""
@@ -291,12 +397,16 @@ class FlowAverages(RoundAverages):
         tokens = sum(map(len, order.work.values())) * setup.tokens_per_microbatch // setup.stages
         local = replace(record.local_steps, flows=True)
         record = replace(record, tokens=tokens, dropped_tokens=record.tokens - tokens, local_steps=local)
-        sketches = [self.reports[founders_among(context, group)[0]].sketches for group in order.groups.values()]
-        decision = replace(decision, record=record, codec_learns=boundaries_agree(sketches))
+        sketches = [self.reports[peer].sketches for peer in self._witnesses()]
+        learns = boundaries_agree(sketches)
+        if not learns and hands_on_sums(context):
+            context.notify(CodecNotLearned(context.step))
+        record = self._with_standings(record, codec_learned=learns and any(map(any, sketches)))
+        decision = replace(decision, record=record, codec_learns=learns)
         histories = [running.history for running in self._memory.led.averages.values()]
         averages = [chunks for history in histories for chunks in history]
         is_known = all(history[0].first_chunk == 0 for history in histories)
-        if not is_known or any(grid_of(context, len(chunks.names)) for chunks in averages):
+        if not is_known or any(flowing_grid_of(context, len(chunks.names)) for chunks in averages):
             return decision
         trace = trace_of(self._memory.ledger, setup, order.length, order.work, averages)
         traced = replace(decision, record=replace(record, local_steps=replace(local, trace=trace)))

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property
 
-from actors.steps.averaging.part_sizes import PartSizes
 from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.flow_orders import CROWD_LEVEL
 from actors.steps.consensus.leader_messages import Plan, StartAveraging
 from actors.steps.core.founders import is_contributor
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
@@ -21,7 +20,7 @@ from actors.steps.rounds.flowing.work import FlowWork
 from actors.steps.rounds.shared.kind import RoundKind
 from actors.steps.rounds.shared.leader_phase import Phase
 from actors.steps.rounds.shared.led_slot import LedSlot
-from actors.steps.rounds.shared.part_rules import PartRules
+from actors.steps.rounds.shared.part_rules import PartRules, Replica
 from actors.steps.rounds.shared.work import RoundWork, Worker
 from actors.steps.view_change.admission_queue import AdmissionQueue
 
@@ -55,8 +54,8 @@ class FlowingRounds(RoundKind):
     def work(self, worker: Worker) -> RoundWork:
         return FlowWork(self._context, worker)
 
-    def part_rules(self, sizes: Callable[[], PartSizes | None]) -> PartRules:
-        return FlowPartRules(self._context)
+    def part_rules(self, replica: Replica) -> PartRules:
+        return FlowPartRules(self._context, replica)
 
     def fits(self, order: StartAveraging) -> bool:
         return order.flow is not None and order.attempts is not None
@@ -76,6 +75,10 @@ class FlowingRounds(RoundKind):
             return replace(report, counted={})
         routes = context.route_table(context.plan.routes if context.paxos.is_voter else {})
         return replace(report, counted={}, routes=replace(routes, flow=context.plan.flow))
+
+    @property
+    def has_routine_checks(self) -> bool:
+        return self._context.decision.level >= CROWD_LEVEL
 
     def meets_common_weights(self, index: int, *, is_in_first_plan: bool) -> bool:
         return index < self._context.setup.num_microbatches

@@ -7,17 +7,21 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from actors.run_events.flow import WorkLeftOut, WorkResumed
+from actors.steps.averaging.messages import SumFault, SumsRefused
 from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.committed_view import Route
+from actors.steps.consensus.flow_orders import SumsSource
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.consensus.round_trace import AveragedChunks
 from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part
+from actors.steps.core.part import Part, on_message
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.useful_uplink import MBIT
 from actors.steps.pipeline.messages import LeftOut, PassLog
 from actors.steps.rounds.flowing.holder_rates import HolderRates
 from actors.steps.rounds.flowing.ledger import RoundLedger
+from actors.steps.rounds.flowing.own_link import OwnLink
 from actors.steps.rounds.flowing.pace import Pace
 from actors.steps.rounds.flowing.route_losses import RouteLosses
 from actors.steps.rounds.flowing.standings import Cause, Standings
@@ -33,6 +37,10 @@ class Flight:
     """Whether its origin says so. It is done once the last stage has told its loss, too."""
     is_inherited: bool = False
     """Whether an earlier leader has released it, so that its time is not known."""
+    is_excused: bool = False
+    """Whether it was under way while the leader's link was in doubt, so that nobody is blamed for it."""
+    extra_s: float = 0.0
+    """The further time that it gets because a replica of its route is known to be slow."""
 
 
 @dataclass
@@ -49,6 +57,9 @@ class RunningAverage:
     accusations: dict[str, frozenset[str]] = field(default_factory=dict)
     """Replica -> those whose slices it has missed for too long."""
     accused_at: float = 0.0
+    checker: str = ""
+    codec_sums: SumsSource | None = None
+    """See `StageParts` for these two."""
 
     @property
     def senders(self) -> set[str]:
@@ -87,6 +98,14 @@ class LedRound:
     stalls: Counter[str] = field(default_factory=Counter)
     """Replica -> the attempts that were given up because of it."""
     founders_ready_at: float | None = None
+    refused: set[tuple[int, PlanNumber]] = field(default_factory=set)
+    """The stages and attempts that a founder has refused. None of their chunks is kept."""
+    handovers: int = 0
+    """How often stages were told to take over a codec's sums."""
+    handed_at: float = -math.inf
+    handover_due: float = -math.inf
+    is_cut_off: bool = False
+    """Whether the round has waited for the leader's link, and has not gone on since."""
 
 
 class FlowMemory(Part):
@@ -97,11 +116,14 @@ class FlowMemory(Part):
         self.ledger = RoundLedger(context)
         self.led = LedRound()
         self.pace = Pace()
+        self.window = 0
+        """The microbatches that should be under way, by the pipeline's rate and latency; 0 before the first plan."""
         self.late_step = -math.inf
         """The newest step in which microbatches have missed their deadline."""
         self.standings = Standings(context)
         self.route_losses = RouteLosses()
         self.holder_rates = HolderRates()
+        self.own_link = OwnLink(context)
 
     def open(self, opening: PlanNumber = (0, 0, 0)) -> None:
         """Begin another round, or the same one anew."""
@@ -116,6 +138,7 @@ class FlowMemory(Part):
             return
         self.open()
         self.holder_rates.end_round()
+        self.pace.end_round()
         for peer in self.standings.end_round():
             context.notify(WorkResumed(context.step, context.name(peer)))
 
@@ -142,6 +165,44 @@ class FlowMemory(Part):
             self.ledger.add_log(peer, log)
         else:
             context.ignore("a log of another round")
+
+    def review_uplinks(self) -> None:
+        """Tell those whose uplink no longer suffices what they would need, and note those who help again."""
+        context = self._context
+        standings = self.standings
+        before = standings.standing_by
+        standings.review_uplinks()
+        for peer, rate in standings.standing_by.items():
+            if peer not in before:
+                rates = f"{rate / MBIT:.3g} Mbit/s, and needs {standings.needed_uplink / MBIT:.3g}"
+                self._tell(peer, f"{Cause.THIN.value}. Its uplink has {rates} beside the present contributors")
+        for peer in before:
+            if peer in context.view.peers and standings.cause(peer) is None:
+                context.notify(WorkResumed(context.step, context.name(peer)))
+
+    @on_message(SumsRefused)
+    def sums_refused(self, sender: str, message: SumsRefused) -> None:
+        """All voters remember wrong sums. The leader also tells their owner, and its stage averages anew."""
+        context = self._context
+        peer = message.peer
+        member = context.view.member(peer)
+        founder = context.view.member(sender)
+        assert founder is not None
+        is_repeated = (founder.stage, message.attempt) in self.led.refused
+        self.led.refused.add((founder.stage, message.attempt))
+        if member is None or member.stage != founder.stage or is_repeated:
+            return
+        if message.fault is not SumFault.UNPROVEN:
+            self.standings.adding_nothing.add(peer)
+        if context.leader.peer_id != context.me.peer_id:
+            return
+        if message.fault is SumFault.OVERSIZED:
+            self.suspend(peer, Cause.OVERSIZED)
+        elif message.fault is SumFault.WRONG:
+            self.ledger.out.add(peer)
+            self._tell(peer, f"{founder.name} has found its sums of the average wrong, so it adds no chunks any more")
+        elif peer in context.decision.contributors:
+            self.suspend(peer, Cause.UPLINK)
 
     def leave_out(self, peer: str, reason: str) -> None:
         """Go on without a member's work of this round, and tell it why."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Sequence
 from statistics import median
@@ -29,6 +30,7 @@ class Pace:
         """Recent deadlines that most of a step has missed. Each doubles the next: if everybody has become slower, the
         few microbatches that still return in time would never show it."""
         self._returns = 0
+        self._shortest_s = math.inf
 
     def returned(self, seconds: float, setup: StepSetup) -> None:
         """A microbatch has returned after this time."""
@@ -36,6 +38,7 @@ class Pace:
         if self._returns % setup.num_microbatches == 0:
             self._misses = max(0, self._misses - 1)
         self._seconds.append(seconds)
+        self._shortest_s = min(self._shortest_s, seconds)
         while len(self._seconds) > min(SAMPLES, 2 * setup.num_microbatches):
             self._seconds.popleft()
 
@@ -43,6 +46,15 @@ class Pace:
     def usual_s(self) -> float:
         """The median time; 0 before any microbatch has returned."""
         return median(self._seconds or [0.0])
+
+    @property
+    def shortest_s(self) -> float:
+        """The time of a microbatch that has met no queue; 0 before any has returned."""
+        return self._shortest_s if self._seconds else 0.0
+
+    def end_round(self) -> None:
+        """The next round begins with an empty pipeline, whose members may be slower."""
+        self._shortest_s = min(self._seconds, default=math.inf)
 
     def missed(self) -> None:
         """Most of a step was missing at its deadline."""
@@ -59,10 +71,10 @@ class Pace:
         """
         if not self._seconds:
             seconds = FIRST * setup.min_timeout_s
-        elif are_many:
+        elif are_many or not is_idle:  # the floor leaves a weak card the time for its inner step
             seconds = max(LATE * median(self._seconds), setup.grace_s)
         else:
-            seconds = max((LATE_WHILE_IDLE if is_idle else LATE) * median(self._seconds), setup.heartbeat_s)
+            seconds = max(LATE_WHILE_IDLE * median(self._seconds), setup.heartbeat_s)
         return seconds * 2.0**self._misses
 
 

@@ -4,23 +4,28 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any
 
 from actors.run_events.checks import PartRefused
 from actors.steps.averaging.allreduce import AllReduce
 from actors.steps.averaging.clipping import ClippedAllReduce, CountedParts, typical_size
 from actors.steps.averaging.codec_sketch import sketches_of
 from actors.steps.averaging.formats import AverageFormat
-from actors.steps.averaging.grid import seated
-from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize, SlicesLate
+from actors.steps.averaging.grid import flowing_grid_of, seated
+from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize, SlicesLate, SumFault, SumsRefused
+from actors.steps.consensus.flow_orders import CROWD_LEVEL
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.planned_route import PlanNumber
 from actors.steps.core.arrays import Chunk, Float32
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import on_timer
 from actors.steps.core.step_state import StepContext
-from actors.steps.rounds.shared.part_rules import PartRules, Refusal
+from actors.steps.rounds.flowing.codec_sums import CodecSumsTransfer, hands_on_sums
+from actors.steps.rounds.flowing.sum_checks import CheckedAttempt, SumChecks
+from actors.steps.rounds.shared.part_rules import CompletedAverage, PartRules, Refusal, Replica
 from sharding.codecs.gradient_layout import GradientLayout
 
 LAG = 3.0
@@ -29,6 +34,8 @@ window. That window leaves at the full rate of each uplink, so no slow replica c
 up to two such times, since each also has a window of sums to send."""
 HOLDER_LAG = 6.0
 """The same at a holder. It waits longer, because the leader believes a founder without asking for other voices."""
+SLOWEST_LAG = 2.0
+"""However fast the majority is, a part may lag by this many windows of the slowest uplink that the run admits."""
 SUM_LAG = 2.0
 """A sum has this many times as long, because its owner may be waiting for a part."""
 SLACK = 2.0
@@ -47,6 +54,8 @@ class _Watch:
     parts: CountedParts
     began_at: float
     declared: dict[str, PartSize]
+    slowest_window_s: float
+    """The time in which the slowest useful uplink sends a window."""
     first_window_s: float | None = 0.0
     """None while a replica that adds no chunk of the first window waits for its sums, by which it times it."""
     majority_at: dict[int, float] = field(default_factory=dict)
@@ -61,8 +70,13 @@ class FlowPartRules(PartRules):
 
     lone_replica_keeps_gradient = False
 
-    def __init__(self, context: StepContext) -> None:
-        super().__init__(context)
+    def __init__(self, context: StepContext, replica: Replica) -> None:
+        super().__init__(context, replica)
+        self._checks = SumChecks(context)
+        self._codec_sums = CodecSumsTransfer(context, replica)
+        self.helpers = (self._checks, self._codec_sums)
+        self._patience_s = 0.0
+        """The time that owners have to show their terms, once the average is complete."""
         self._watch: _Watch | None = None
         self._sizes: deque[float] = deque(maxlen=HISTORY)
         """The norms of the last averages, each over the sum of its round's learning rates."""
@@ -76,6 +90,18 @@ class FlowPartRules(PartRules):
             self._newest_size = 0.0
         if change.stage_changed:
             self._sizes.clear()
+        if change.ends_work or change.stage_changed:
+            self.shards_lost()
+
+    def shards_lost(self) -> None:
+        """No average of this round is reported any more."""
+        self._checks.begin(None)
+        self._codec_sums.end_round()
+
+    @property
+    def worth_resuming_s(self) -> float:
+        """The trace says where an average has resumed, so even a short one may."""
+        return self._context.setup.grace_s
 
     def stop(self) -> None:
         """Stop watching."""
@@ -99,11 +125,13 @@ class FlowPartRules(PartRules):
         ordered = order.flow.parts[me.stage]
         counts = dict(zip(order.groups[me.stage], ordered.counts, strict=True))
         layout = setup.gradient_layouts[me.stage] if setup.gradient_layouts else GradientLayout()
-        parts = CountedParts(counts, order.length * setup.num_microbatches, layout.of_length(len(values)).parameters)
+        parameters = layout.of_length(len(values)).parameters
+        parts = CountedParts(counts, order.length * setup.num_microbatches, parameters, hands_on_sums(context))
         weights = order.weights_of(me.stage)
-        group, grid = seated(context, list(counts), weights, listeners={peer for peer in counts if not counts[peer]})
+        listeners = {peer for peer in counts if not counts[peer]}
+        group, grid = seated(context, list(counts), weights, listeners, flowing_grid_of)
         if counts[me.peer_id] or weights[list(counts).index(me.peer_id)]:
-            context.timeouts.after(context.now, ("lag",), setup.grace_s / 2, "")
+            context.timeouts.after(context.now, ("lag",), setup.grace_s / 4, "")
         reduce = ClippedAllReduce(
             group,
             me.peer_id,
@@ -120,32 +148,63 @@ class FlowPartRules(PartRules):
             probes=me.peer_id in ordered.probing,
         )
         own = PartSize(counts[me.peer_id], math.sqrt(squares))
-        self._watch = _Watch(attempt.order, reduce, parts, context.now, {me.peer_id: own})
+        self._watch = _Watch(
+            attempt.order, reduce, parts, context.now, {me.peer_id: own}, ordered.part_s * reduce.window_share
+        )
+        checked = CheckedAttempt(attempt.order, ordered.checker, reduce, parts, format_)
+        self._checks.begin(checked if ordered.checker else None)
+        self._codec_sums.stop()
         if not reduce.adds_in_first_window:
             self._watch.first_window_s = None
         return reduce
 
-    @property
-    def declared(self) -> PartSize | None:
+    def outgoing(self, message: GradientSlice, values: Chunk) -> GradientSlice:
         """Founders bound the average by the declared sizes."""
-        return self._watch.declared[self._context.me.peer_id] if self._watch else None
+        assert self._watch is not None
+        is_own = message.phase is AllReducePhase.SCATTER
+        signature = self._checks.signature(message.chunk, values) if is_own else b""
+        return replace(message, part=self._watch.declared[self._context.me.peer_id], signature=signature)
 
-    def takes(self, peer: str, message: GradientSlice) -> bool:
+    def takes(self, peer: str, message: GradientSlice, array: Any) -> bool:
         """A listener sends only sums."""
         watch = self._watch
         assert watch is not None
         if not watch.parts.counts.get(peer) and message.phase is not AllReducePhase.GATHER:
             self._context.ignore("a slice that only measures an uplink")
             return False
+        is_term = message.phase is AllReducePhase.SCATTER
+        if is_term and not self._checks.admits(peer, message.chunk, array, message.signature):
+            self._context.ignore("a slice that its sender has not signed")
+            return False
         if message.part is not None:
             watch.declared.setdefault(peer, message.part)
         return True
 
     def took(self, message: GradientSlice) -> None:
-        """It may have made the majority of a chunk's parts."""
+        """It may have made the majority of a chunk's parts, or be a sum to check."""
         watch = self._watch
-        if watch is not None and message.phase is AllReducePhase.SCATTER and message.chunk not in watch.majority_at:
+        assert watch is not None
+        if message.phase is AllReducePhase.SCATTER and message.chunk not in watch.majority_at:
             self._note_majority(watch, message.chunk)
+        elif message.phase is AllReducePhase.GATHER and watch.reduce.spoilt_by:
+            self._tell_voters(watch, watch.reduce.spoilt_by, SumFault.WRONG)
+        elif message.phase is AllReducePhase.GATHER:
+            self._checks.sum_arrived(message.chunk)
+
+    def _tell_voters(self, watch: _Watch, peer: str, fault: SumFault) -> None:
+        context = self._context
+        if context.decision.level >= CROWD_LEVEL and context.me.peer_id not in context.decision.contributors:
+            context.send_voters(SumsRefused(context.step_id, watch.attempt, peer, fault))
+
+    def finish(self, order: StartAveraging, done: CompletedAverage, report: Callable[[CompletedAverage], None]) -> None:
+        """Wait for the checks of the sums, and take over those of the codec if the order says so."""
+        assert order.flow is not None
+        source = order.flow.parts[self._context.me.stage].codec_sums
+        if source is None:
+            self._codec_sums.stop()
+            self._checks.when_confirmed(self._patience_s, partial(report, done))
+        else:
+            self._checks.when_confirmed(self._patience_s, partial(self._codec_sums.take_over, source, done, report))
 
     def sketches(self, order: StartAveraging, average: Float32) -> tuple[tuple[float, ...], ...]:
         """Only founders learn the seed."""
@@ -170,7 +229,7 @@ class FlowPartRules(PartRules):
         if watch is None:
             return
         reduce = watch.reduce
-        context.timeouts.after(context.now, ("lag",), context.setup.grace_s / 2, "")
+        context.timeouts.after(context.now, ("lag",), context.setup.grace_s / 4, "")
         for chunk in reduce.open_sums - watch.majority_at.keys():  # this replica's own part may have made the majority
             self._note_majority(watch, chunk)
         watch.majority_at = {chunk: at for chunk, at in watch.majority_at.items() if chunk in reduce.open_sums}
@@ -179,7 +238,7 @@ class FlowPartRules(PartRules):
                 return
             watch.first_window_s = context.now - watch.began_at
         lag = LAG if watch.parts.counts[context.me.peer_id] else HOLDER_LAG
-        limit_s = max(context.setup.grace_s, lag * watch.first_window_s)
+        limit_s = max(context.setup.grace_s, lag * watch.first_window_s, SLOWEST_LAG * watch.slowest_window_s)
         overdue = (chunk for chunk, at in watch.majority_at.items() if context.now - at > limit_s)
         late = {peer for chunk in overdue for peer in reduce.stragglers(chunk)}
         late_owners = self._late_owners(watch, SUM_LAG * limit_s)
@@ -201,12 +260,14 @@ class FlowPartRules(PartRules):
         context = self._context
         watch = self._watch
         assert watch is not None
+        self._patience_s = max(context.setup.grace_s, SLOWEST_LAG * watch.slowest_window_s)
         norm = watch.reduce.norm
         rates = sum(map(context.setup.learning_rate, range(order.step, order.step + order.length)))
         contributors = context.decision.contributors
         largest = watch.reduce.largest_contribution()
         if largest in contributors and context.me.peer_id not in contributors and norm > self._largest(watch, rates):
             context.notify(PartRefused(context.step, context.named(largest)))
+            self._tell_voters(watch, largest, SumFault.OVERSIZED)
             return (largest,)
         self._newest_size = norm / rates if rates else 0.0
         return None

@@ -18,7 +18,7 @@ from actors.steps.rounds.flowing.route_losses import RoutedLoss
 from actors.steps.rounds.flowing.standings import Cause
 from actors.steps.rounds.shared.average_phase import BaseAveragePhase
 from actors.steps.rounds.shared.leader_phase import LeaderPhase
-from actors.steps.rounds.shared.led_slot import LedSlot
+from actors.steps.rounds.shared.led_slot import LedSlot, PauseReason
 from actors.steps.rounds.shared.work_phase import BaseWorkPhase
 
 CHECK_HEARTBEATS = 0.25
@@ -74,7 +74,32 @@ class FlowWorkPhase(BaseWorkPhase):
         """A stop has to know whether the round has complete steps."""
         self._slot.planner.round.losses = self._memory.led.losses or list(self._context.plan.losses)
         self._is_reviewed = False
-        return super().consider()
+        _check_soon(self._slot)
+        return self.name if self._awaits_link() else super().consider()
+
+    def _awaits_link(self) -> bool:
+        """Pause while the leader's link is in doubt, and then until the contributors have found their way back."""
+        context = self._context
+        link = self._memory.own_link
+        led = self._memory.led
+        if link.is_suspect and link.back_at is not None:
+            link.is_suspect = not self._are_all_back() and context.now < link.back_at + context.setup.min_timeout_s
+        if link.is_suspect and context.has_quorum and not context.peers.stopping:
+            led.is_cut_off = True
+            self._slot.pause(PauseReason.OWN_LINK, "nearly all contributors are silent, so the lab's link may be down")
+            return True
+        if led.is_cut_off:
+            led.is_cut_off = False
+            self._planner.excuse_outage()
+        return False
+
+    def _are_all_back(self) -> bool:
+        reports = self._slot.member_reports
+        ledger = self._memory.ledger
+        working = ledger.logs.keys() - ledger.out
+        return all(
+            reports.is_worker(peer) and working.isdisjoint(reports.reports[peer].unreachable) for peer in working
+        )
 
     def _advance(self) -> LeaderPhase:
         self._planner.review()
@@ -206,6 +231,10 @@ class FlowWorkPhase(BaseWorkPhase):
         """Drop what is late."""
         if timer != "deadline":
             return super().timeout(timer, text)
+        _check_soon(self._slot)
+        self._slot.broadcast.poll(self._memory.own_link.review())
+        if self._memory.own_link.is_suspect or self._memory.led.is_cut_off:
+            return self.consider()
         if self._may_plan:
             self._planner.drop_late()
         return self._continue()
@@ -220,6 +249,7 @@ class FlowAveragePhase(BaseAveragePhase):
         self._averaging = slot.averaging
         self._memory = slot.planner.memory
         self._ordered_at = self._context.now
+        self._judges_from = -math.inf
 
     def enter(self) -> LeaderPhase:
         """Order the averages, and watch their deadlines."""
@@ -248,6 +278,9 @@ class FlowAveragePhase(BaseAveragePhase):
         if not self._averaging.is_current(sender, message):
             return self.name
         self._averaging.accuse(sender, message.missing or [sender])
+        if self._judges_from == -math.inf:
+            # A founder may be about to name the true cause.
+            self._judges_from = self._context.now + self._context.setup.heartbeat_s / 2
         return self._judge()
 
     def slices_late(self, sender: str, message: SlicesLate) -> LeaderPhase:
@@ -259,7 +292,9 @@ class FlowAveragePhase(BaseAveragePhase):
         return self._judge()
 
     def _judge(self) -> LeaderPhase:
-        blamed = self._averaging.judge()
+        if self._averaging.is_refused:
+            return self._break_off("a founder has refused its stage's sums")
+        blamed = self._averaging.judge() if self._context.now >= self._judges_from else []
         return self._break_off(f"{self._context.names(blamed)} did not keep up") if blamed else self.name
 
     def ready_to_commit(self, sender: str, message: ReadyToCommit) -> LeaderPhase:
@@ -270,6 +305,9 @@ class FlowAveragePhase(BaseAveragePhase):
 
     def timeout(self, timer: str, text: str) -> LeaderPhase:
         """Go on without those who have missed a deadline."""
+        if timer == "prepared" and self._averaging.awaits_handover():
+            self._context.timeouts.after(self._context.now, ("prepared",), self._context.setup.min_timeout_s, text)
+            return self.name
         if timer == "prepared":
             late = self._averaging.members - self._averaging.reports.keys()
             self._averaging.count_stall(late)
@@ -277,7 +315,20 @@ class FlowAveragePhase(BaseAveragePhase):
         if timer != "deadline":
             return super().timeout(timer, text)
         _check_soon(self._slot)
-        return self._without_unready() if self._averaging.founders_are_ready else self._judge()
+        self._slot.broadcast.poll(self._memory.own_link.review())
+        if self._memory.own_link.is_suspect:
+            return self._break_off("nearly all contributors are silent")
+        if self._averaging.founders_are_ready and not self._averaging.awaits_handover():
+            return self._without_unready()
+        return self._judge()
+
+    def _conclude(self) -> LeaderPhase:
+        if self._averaging.is_refused:
+            return self._judge()
+        if self._averaging.hand_on_sums():
+            self._ordered_at = self._context.now
+            return self.enter()
+        return super()._conclude()
 
     def _without_unready(self) -> LeaderPhase:
         context = self._context

@@ -20,6 +20,7 @@ from actors.steps.consensus.flow_orders import FlowState
 from actors.steps.consensus.leader_messages import Plan
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.core.founders import founders_among
+from actors.steps.core.pipeline_rates import QUEUEING, memory_limits, stage_time
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import MicrobatchDone
@@ -52,6 +53,9 @@ many steps after a drop, only `LEAD` of the next step is released ahead, or what
 HOLDER_TIMEOUTS = 3
 """A round ends when holders have computed for this many minimum timeouts. Their processors could need days for the rest
 of it, and only between rounds can one of the lab's cards take their place."""
+HEADROOM = 1.25
+LEAST_USE = 0.15
+"""The lab's cards fill a stage up to `HEADROOM` times the slowest one, but use this share of their speed at least."""
 
 
 class FlowPlanner(RoundPlanner):
@@ -153,7 +157,7 @@ class FlowPlanner(RoundPlanner):
             cause = self.memory.standings.cause(peer)
             if cause is None:
                 return 2 if peer in spares else 0
-            return 3 if peer in self._context.decision.contributors else 1
+            return 3 if peer in self._context.decision.contributors and cause is not Cause.THIN else 1
 
         best = min(map(rank, peers), default=0)
         return [peer for peer in peers if rank(peer) == best]
@@ -227,6 +231,7 @@ class FlowPlanner(RoundPlanner):
     @property
     def _window(self) -> int:
         window = min(self._most_rows, math.ceil(QUEUED * self._context.setup.max_in_flight) * len(self._origins))
+        window = min(window, self.memory.window or window)
         return min(window, HOLDER_IN_FLIGHT * self._computing_holders or window)
 
     def _due(self) -> list[Key]:
@@ -286,7 +291,7 @@ class FlowPlanner(RoundPlanner):
                 del memory.led.flights[Purpose.TRAIN, index]
                 memory.led.done.add(index)
                 self._landed_at = context.now
-                if not flight.is_inherited:
+                if not (flight.is_inherited or flight.is_excused):
                     memory.pace.returned(context.now - flight.released_at, context.setup)
                 memory.standings.delivered((flight.route.origin, *flight.route.replicas))
 
@@ -310,6 +315,24 @@ class FlowPlanner(RoundPlanner):
         led = self.memory.led
         return [self.memory.ledger.routes.get(index, ()) for index in range(first, led.released) if index in led.done]
 
+    def excuse_outage(self) -> None:
+        """The leader's link was in doubt: drop what was lost with it, and let all other deadlines begin anew."""
+        context = self._context
+        led = self.memory.led
+        cut_off = context.plan.interrupted
+        for key, flight in list(led.flights.items()):
+            flight.released_at = context.now
+            flight.is_excused = True
+            if not cut_off.isdisjoint(flight.route.replicas):
+                del led.flights[key]
+        for average in led.averages.values():
+            average.accusations.clear()
+            average.is_broken |= not cut_off.isdisjoint(average.counts)
+        led.founders_ready_at = None
+        if led.drained_at is not None and not led.is_settled:
+            led.drained_at = context.now
+        self._lacks_logs = True
+
     def drop_late(self) -> None:
         """Give up the microbatches that have missed their deadline, and give less work to who has held them up."""
         context = self._context
@@ -321,7 +344,8 @@ class FlowPlanner(RoundPlanner):
         step = context.step + self._front
         if self._front_step()[1] > 0.5:
             memory.pace.missed()
-        routes = [led.flights.pop(key).route for key in late]
+        flights = [led.flights.pop(key) for key in late]
+        routes = [flight.route for flight in flights if not flight.is_excused]
         since = min(index for _, index in late) - context.setup.num_microbatches // 2
         timely = self._timely_since(since)
         blamed = culprits(((route.origin, *route.replicas) for route in routes), timely, context.decision.contributors)
@@ -357,8 +381,11 @@ class FlowPlanner(RoundPlanner):
         late = []
         for key, flight in led.flights.items():
             age = context.now - flight.released_at
-            if age <= (front_s if key[1] in step else others_s):
+            patience_s = front_s if key[1] in step else others_s
+            if age <= patience_s:
                 break
+            if age <= patience_s + flight.extra_s:
+                continue
             # Founders are worth a wait: a hiccup of the lab's machines should drop nothing.
             hops = (flight.route.origin, *flight.route.replicas)
             if age > setup.min_timeout_s or not context.decision.contributors.isdisjoint(hops):
@@ -398,6 +425,7 @@ class FlowPlanner(RoundPlanner):
         if opens:
             memory.open(place)
             memory.led.last_plan = place
+            memory.review_uplinks()
             self.review()
         led = memory.led
         self._end_steps()
@@ -428,12 +456,66 @@ class FlowPlanner(RoundPlanner):
         speeds: dict[str, float] = {}
         for peers in (self._origins, *self._active):
             speeds |= self.memory.standings.speeds(peers)
+        times = [stage_time([speeds[peer] for peer in replicas]) for replicas in self._active]
         self._lead = self._lead_for(speeds)
+        self.memory.window = self._window_for(speeds, times)
+        extra_s = self._extra_times(times)
+        for replicas, limit in zip(self._active, memory_limits(context.setup, times), strict=True):
+            speeds |= {peer: min(speeds[peer], limit) for peer in replicas}
+        speeds |= self._spared_cards(speeds)
         choose = partial(LaneChoice, microbatches=context.setup.num_microbatches) if context.is_large else RouteChoice
         choice = choose(self._active, self._origins, speeds, reports.unreachable, {}, mixes=True)
         choice.add_queued(flight.route for flight in led.flights.values())
-        nobody = ("",) * context.setup.stages
+        overlooked = self._overlooked()
+        # The first microbatches wait for the outer step, which takes a host less time than the average.
+        update_s = max(0.0, context.times.decided_at + context.setup.part_host_s - context.now)
         for purpose, index in keys:
-            led.flights[purpose, index] = Flight(PlannedRoute(place, *choice.choose(index, nobody)), context.now)
+            wanted = tuple(peers.pop() if peers else "" for peers in overlooked)
+            route = PlannedRoute(place, *choice.choose(index, wanted))
+            slowest_s = max(extra_s[peer] for peer in route.replicas)
+            led.flights[purpose, index] = Flight(route, context.now, extra_s=slowest_s + update_s)
             led.released += purpose is Purpose.TRAIN
         self.round.begun = max(1, -(-led.released // context.setup.num_microbatches))
+
+    def _spared_cards(self, speeds: dict[str, float]) -> dict[str, float]:
+        """Return lower speeds for the lab's cards in stages that have more than enough.
+
+        What a card computes among homes crosses the lab's link twice, and the reserved stage needs that link.
+        """
+        wanted = HEADROOM * min(sum(speeds[peer] for peer in replicas) for replicas in self._active)
+        found = {}
+        for replicas in self._active:
+            cards = founders_among(self._context, replicas)
+            of_cards = sum(speeds[peer] for peer in cards)
+            lacking = wanted - (sum(speeds[peer] for peer in replicas) - of_cards)
+            for peer in cards:
+                found[peer] = speeds[peer] * min(1.0, max(LEAST_USE, lacking / of_cards))
+        return found
+
+    def _window_for(self, speeds: dict[str, float], times: list[float]) -> int:
+        """Return the microbatches that keep the slowest stage busy. More would only queue, and be lost with a member.
+
+        The measured time of the quickest trips covers what the speeds do not show, such as long round trips.
+        """
+        setup = self._context.setup
+        rate = min(sum(speeds[peer] for peer in replicas) for replicas in self._active)
+        trip = max(QUEUEING * sum(times), self.memory.pace.shortest_s / setup.tokens_per_microbatch)
+        return math.ceil(QUEUED * max(setup.max_in_flight, rate * trip))
+
+    def _extra_times(self, times: list[float]) -> dict[str, float]:
+        """Return by how much each replica is slower with a microbatch than its stage. Its claim is bounded."""
+        setup = self._context.setup
+        found = {}
+        for replicas, usual in zip(self._active, times, strict=True):
+            for peer in replicas:
+                is_known = self._context.speeds.measured(peer)
+                own = 1 / self._context.speeds.of(peer) if is_known else usual
+                found[peer] = min(setup.grace_s, 2 * setup.tokens_per_microbatch * max(0.0, own - usual))
+        return found
+
+    def _overlooked(self) -> list[list[str]]:
+        """Return the contributors of each stage that the round's plans have passed over, since others are faster."""
+        if not self.memory.ledger.routes:
+            return [[] for _ in self._active]
+        waiting = self._context.decision.contributors - self.memory.ledger.logs.keys()
+        return [[peer for peer in replicas if peer in waiting] for replicas in self._active]

@@ -8,7 +8,9 @@ from enum import Enum
 from statistics import median_low
 
 from actors.steps.core.measured_speeds import SLOWEST_UPLINK
+from actors.steps.core.stage_assignment import serving
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.useful_uplink import MEASURING_ERROR, Offer, needed_uplink
 
 SHARPEST_CUT = 0.1
 LEAST_TRUST = 0.02
@@ -24,23 +26,23 @@ MAX_LEAD = 4.0
 MAX_ROUNDS_OUT = 64
 FORGIVEN_AFTER = 16
 """Rounds of work after which earlier suspensions no longer lengthen the next one."""
-RECOVERED_UPLINK = 0.5
-"""The share of its stage's median uplink with which a member gets work again."""
 
 
 class Cause(Enum):
     """Why a member is suspended. The value is what it is told."""
 
     SILENT = "its microbatches do not come back"
-    UPLINK = "it has missed the deadline of the average, and gets work again when its uplink has recovered"
+    UPLINK = "it has missed the deadline of the average, and gets work again when its uplink is fast enough"
     LOSSES = "its microbatches have clearly higher losses than those of its peers"
     SPOILT = "values that are not finite keep arising on its routes"
     WRONG = "what it has sent does not fit the round"
+    OVERSIZED = "its values have made the average far too large"
+    THIN = "its part would lengthen each round by more than its work saves"
 
     @property
     def may_be_uplink(self) -> bool:
         """Whether the member has to measure its uplink again before it gets work."""
-        return self in (Cause.SILENT, Cause.UPLINK)
+        return self in (Cause.SILENT, Cause.UPLINK, Cause.THIN)
 
 
 FIRST_ROUNDS_OUT = {Cause.LOSSES: 16, Cause.SPOILT: 16}
@@ -69,6 +71,12 @@ class Standings:
         self._silent: dict[str, int] = {}
         """Member -> the steps in a row in which it has delivered nothing."""
         self._suspensions: dict[str, _Suspension] = {}
+        self.needed_uplink = 0.0
+        """The bytes/s with which a contributor helps in this round."""
+        self.standing_by: dict[str, float] = {}
+        """Contributor that has less -> its bytes/s. That is no fault, so it works again as soon as it helps."""
+        self.adding_nothing: set[str] = set()
+        """Members whose sums were wrong."""
 
     def speeds(self, replicas: Sequence[str]) -> dict[str, float]:
         """Return the tokens/s by which the replicas of one stage get their work."""
@@ -125,7 +133,23 @@ class Standings:
     def cause(self, peer: str) -> Cause | None:
         """Return why a member is suspended; None if it is not."""
         suspension = self._suspensions.get(peer)
-        return None if suspension is None or suspension.is_lifted else suspension.cause
+        if suspension is not None and not suspension.is_lifted:
+            return suspension.cause
+        return Cause.THIN if peer in self.standing_by else None
+
+    def review_uplinks(self) -> None:
+        """Find the needed uplink for the next round, and those who lack it."""
+        context = self._context
+        speeds = context.speeds
+        contributors = context.decision.contributors
+        computing = serving(context)
+        uplinks = {peer: speeds.uplinks([peer])[0] for peer in computing if speeds.has_uplink(peer)}
+        uplinks = {peer: rate for peer, rate in uplinks.items() if peer in contributors and rate > SLOWEST_UPLINK}
+        believed = self.speeds(list(uplinks))
+        homes = [Offer(believed[peer], rate) for peer, rate in uplinks.items()]
+        cards = [speeds.of(peer) for peer in computing if peer not in contributors]
+        self.needed_uplink = needed_uplink(context.setup, cards, homes)
+        self.standing_by = {peer: rate for peer, rate in uplinks.items() if not self._has_uplink(peer)}
 
     def end_round(self) -> list[str]:
         """Return the members that get work again."""
@@ -147,9 +171,5 @@ class Standings:
 
     def _has_uplink(self, peer: str) -> bool:
         """Whether it has measured enough. One that only says so misses the next deadline, and waits twice as long."""
-        context = self._context
-        replicas = context.view.replicas(context.decision.assignments[peer][-1])
-        others = [other.peer_id for other in replicas if other.peer_id != peer]
-        others = [other for other in others if other in context.decision.contributors]  # the lab's link is no measure
-        own, *rates = context.speeds.uplinks([peer, *others])
-        return own > SLOWEST_UPLINK and own >= RECOVERED_UPLINK * median_low(rates or [own])
+        (rate,) = self._context.speeds.uplinks([peer])
+        return rate > SLOWEST_UPLINK and rate >= MEASURING_ERROR * self.needed_uplink

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
 from typing import ClassVar
 
-from actors.steps.averaging.part_sizes import PartSizes
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import Plan, StartAveraging
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.rounds.shared.leader_phase import Phase
 from actors.steps.rounds.shared.led_slot import LedSlot
-from actors.steps.rounds.shared.part_rules import PartRules
+from actors.steps.rounds.shared.part_rules import PartRules, Replica
 from actors.steps.rounds.shared.work import RoundWork, Worker
 from actors.steps.view_change.admission_queue import AdmissionQueue
 
@@ -53,8 +51,8 @@ class RoundKind(ABC):
         """Return what takes a replica's inner steps, and measures its speed."""
 
     @abstractmethod
-    def part_rules(self, sizes: Callable[[], PartSizes | None]) -> PartRules:
-        """Return what adds and judges the parts of an average. `sizes` returns `ReplicaRound.sizes`."""
+    def part_rules(self, replica: Replica) -> PartRules:
+        """Return what adds and judges the parts of an average."""
 
     @abstractmethod
     def fits(self, order: StartAveraging) -> bool:
@@ -73,6 +71,11 @@ class RoundKind(ABC):
         """Return what a member tells the leader of all that it holds."""
 
     # Checking work
+
+    @property
+    @abstractmethod
+    def has_routine_checks(self) -> bool:
+        """Whether a twin returns to the common weights only on suspicion; see `CheckOrder.is_routine`."""
 
     @abstractmethod
     def meets_common_weights(self, index: int, *, is_in_first_plan: bool) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
@@ -158,6 +158,12 @@ class LeaderBroadcast:
             self._spread_at = context.now
             context.send_members(heartbeat)
 
+    def poll(self, peers: Iterable[str]) -> None:
+        """Ask some members for their reports."""
+        paxos = self._context.paxos
+        for peer in peers:
+            self._context.send(peer, Heartbeat(paxos.slot, paxos.promised, 0, wants_reports=True))
+
     def announce(self, decided: Decided) -> None:
         """Send a decision to all members, and to those that it adds."""
         context = self._context
@@ -184,6 +190,8 @@ class PauseReason(enum.Enum):
     NO_QUORUM = "no quorum"
     STAGE_MISSING = "stage missing"
     """No reachable member holds the parameters of some stage."""
+    OWN_LINK = "own link"
+    """Nearly all contributors have fallen silent at once."""
     NO_CORPUS = "no corpus"
     NO_ROUTE = "no route"
     """Activations cannot pass through all stages, as members cannot reach each other."""
@@ -365,6 +373,8 @@ class LedSlot:
             if self.is_refused:
                 return True
         paused = self.paused is not None and self.paused.reason.is_fault
+        if self.paused is not None and self.paused.reason is PauseReason.OWN_LINK:
+            paused = False  # a successor would know nothing of the silence, and remove them all
         stuck = paused or not context.has_quorum
         self._stuck_heartbeats = self._stuck_heartbeats + 1 if stuck else 0
         if self._stuck_heartbeats < STEP_DOWN_HEARTBEATS:

@@ -3,25 +3,67 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
-from typing import Any, ClassVar
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, ClassVar, Protocol
 
 from actors.steps.averaging.allreduce import AllReduce
 from actors.steps.averaging.formats import AverageFormat
-from actors.steps.averaging.messages import GradientSlice, PartSize
+from actors.steps.averaging.messages import GradientSlice
+from actors.steps.averaging.part_sizes import PartSizes
 from actors.steps.consensus.leader_messages import StartAveraging
-from actors.steps.core.arrays import Chunk, Float32
+from actors.steps.core.arrays import Chunk, Float32, KeptGradient
 from actors.steps.core.part import Part
+from actors.steps.core.step_state import StepContext
+from actors.steps.schema.signed_sum import SignedSum
 
 Refusal = tuple[str, ...] | None
 """Those who have spoilt an average, as far as they are known; None if it is sound."""
 
 
+@dataclass(frozen=True)
+class CompletedAverage:
+    """A finished round."""
+
+    step: int
+    digest: str
+    """The hash by which a decision names it."""
+    sum_of_squares: float
+    average: Float32 | KeptGradient
+    hashes: tuple[bytes, ...]
+    """The hashes of the chunks in which the replicas have added it."""
+    replicas: int
+    sums: tuple[SignedSum, ...] = ()
+    """The signed sums, in a signed round."""
+    length: int = 1
+    """Steps that it stands for."""
+    codes: tuple[Chunk, ...] = ()
+    """The bytes of a rounded average's chunks, from which `average` was decoded."""
+
+
+class Replica(Protocol):
+    """What `PartRules` may use of their `ReplicaRound`."""
+
+    sizes: PartSizes | None
+
+    def known(self, digest: str) -> CompletedAverage | None:
+        """Return the complete average with that digest."""
+
+
 class PartRules(Part, ABC):
-    """A `ReplicaRound` calls these methods for each attempt, in this order. It also passes on the hook `decided`."""
+    """A `ReplicaRound` calls these for each attempt, in this order. It passes on `decided` and `shards_lost`."""
 
     lone_replica_keeps_gradient: ClassVar[bool]
     """Whether a stage's only replica need not take its gradient out of the shards."""
+
+    def __init__(self, context: StepContext, replica: Replica) -> None:
+        super().__init__(context)
+        self._replica = replica
+
+    @property
+    def worth_resuming_s(self) -> float:
+        """An average that has run for less time begins anew after a loss."""
+        return self._context.setup.min_timeout_s
 
     def heard(self, peer: str, message: GradientSlice) -> None:
         """A slice has come, of any attempt."""
@@ -36,12 +78,11 @@ class PartRules(Part, ABC):
     ) -> AllReduce:
         """Begin an attempt with this replica's part, which has this sum of squares, after the `final` chunks."""
 
-    @property
     @abstractmethod
-    def declared(self) -> PartSize | None:
-        """What this replica's slices say about its part."""
+    def outgoing(self, message: GradientSlice, values: Chunk) -> GradientSlice:
+        """Return a slice with what this replica declares about it."""
 
-    def takes(self, peer: str, message: GradientSlice) -> bool:
+    def takes(self, peer: str, message: GradientSlice, array: Any) -> bool:
         """Whether a slice of this attempt is for the all-reduce."""
         return True
 
@@ -62,6 +103,10 @@ class PartRules(Part, ABC):
 
     def stop(self) -> None:
         """The attempt has ended."""
+
+    def finish(self, order: StartAveraging, done: CompletedAverage, report: Callable[[CompletedAverage], None]) -> None:
+        """Call `report` with the average that may be committed, now or later. Each order may ask again."""
+        report(done)
 
     def sketches(self, order: StartAveraging, average: Float32) -> tuple[tuple[float, ...], ...]:
         """Return `ReadyToCommit.sketches`."""

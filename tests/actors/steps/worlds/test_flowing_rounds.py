@@ -25,7 +25,7 @@ INTERVAL = 6
 class Homes(FlowWorld):
     """Four contributors have the first stage, and two founders the last. `change` rewrites what `home` sends."""
 
-    def __init__(self, contributors=4, **changes):
+    def __init__(self, contributors=4, founders=(0, 2), **changes):
         self.change = lambda send: send
         self.home = None
         self.owners = set()
@@ -38,7 +38,7 @@ class Homes(FlowWorld):
             "compute_s": 0.2,
             "meddle": self._meddled,
         }
-        super().__init__(1, (0, 2), **settings | changes)
+        super().__init__(1, founders, **settings | changes)
         self.until(lambda: all(node.core.started for node in self.up()))
         self.contribute(contributors)
         self.next_round()
@@ -271,7 +271,8 @@ def test_a_stop_commits_the_steps_under_way():
 
 
 @pytest.mark.slow
-def test_a_large_stage_averages_on_a_grid_without_a_silent_home():
+def test_a_large_stage_averages_on_a_grid_without_a_silent_home(monkeypatch):
+    monkeypatch.setattr("actors.steps.averaging.grid.MOST_FLOWING_PARTS", 4)
     world = Homes(contributors=9, max_links=12, few=0)
     world.change = lambda send: None if isinstance(send.message, GradientSlice) else send
     assert workers(world.next_round()) == workers(world.clean) - {"c0"}

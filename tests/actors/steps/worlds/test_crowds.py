@@ -1,0 +1,184 @@
+"""Unequal homes, wrong sums and a lab that reboots, in flowing rounds in virtual time."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from actors.steps.averaging.messages import AllReducePhase, SumTerm
+from actors.steps.core import effects
+from actors.steps.core.setup import ConsensusConfig, LostStagePolicy
+from actors.steps.core.useful_uplink import MBIT
+from benchmarks.open import rough, rough_homes
+from benchmarks.open.rough_homes import RoughHomes, Sizes, scaled_chunks
+from orchestrator.simulation.faults import WorldFault
+from tests.actors.steps.worlds.test_flowing_rounds import Homes, workers
+
+SIZES = Sizes(0, 0, 12, 8, 4, 1e5, 1e5, (2.0, 2.0), 0.0, (100e6, 100e6), (1e6, 1e6))
+
+
+@pytest.fixture
+def timed(monkeypatch):
+    """Return a world in which bytes take their time, with homes of these Mbit/s."""
+    monkeypatch.setattr(rough_homes, "AVERAGE_CHUNKS", 30)
+    monkeypatch.setattr(rough_homes, "STATE_CHUNKS", 10)
+    monkeypatch.setattr(RoughHomes, "homes_measure", True)
+
+    def make(founders, rates, **sizes):
+        world = RoughHomes(replace(SIZES, **sizes), founders=founders, consensus=ConsensusConfig())
+        for number, rate in enumerate(rates):
+            world.uplink(f"c{number}").rate = rate * MBIT
+        world.contribute(len(rates))
+        return world
+
+    with scaled_chunks():
+        yield make
+
+
+def after(world, rounds):
+    return [world.next_round() for _ in range(rounds)][-1]
+
+
+def is_phase(send, phase):
+    return getattr(send.message, "phase", None) is phase
+
+
+@pytest.mark.parametrize("factor", [-3.0, 0.0, 1.2, np.nan])
+def test_a_member_with_wrong_sums_hears_so_and_adds_no_more(factor):
+    world = Homes(gradient_layouts=())
+    owner = world.choose_an_owner()
+    world.change = lambda send: (
+        replace(send, payload=(send.payload[0] * np.float32(factor),))
+        if is_phase(send, AllReducePhase.GATHER)
+        else send
+    )
+    assert workers(world.next_round()) == workers(world.clean) - {owner}
+    assert "sums of the average wrong" in world.told("left-out", owner)[0]
+    world.fault("kill", world.leader)  # its successor remembers
+    world.owners.clear()
+    assert owner in workers(world.next_round()) - world.owners
+
+
+@pytest.mark.parametrize("shown", [None, 2.0], ids=["withheld", "forged"])
+def test_an_owner_cannot_evade_the_check(shown):
+    world = Homes(gradient_layouts=())
+    owner = world.choose_an_owner()
+
+    def doubled(send):
+        if isinstance(send.message, SumTerm):
+            return shown and replace(send, payload=(send.payload[0] * np.float32(shown),))
+        return replace(send, payload=(2 * send.payload[0],)) if is_phase(send, AllReducePhase.GATHER) else send
+
+    world.change = doubled
+    assert workers(world.next_round()) == workers(world.clean) - {owner}
+
+
+def test_a_sender_cannot_make_owners_look_wrong():
+    world = Homes()
+    world.change = lambda send: (
+        replace(send, payload=(-send.payload[0],)) if is_phase(send, AllReducePhase.SCATTER) else send
+    )
+    assert workers(world.next_round()) >= workers(world.clean) - {"c0"}
+    assert not any("wrong" in text for text in world.told("left-out"))
+
+
+def test_a_stage_with_more_parts_than_links_has_holders_that_add_and_a_trace():
+    world = Homes(contributors=6, averaging_links=3)
+    assert world.clean.local_steps.trace is not None
+    assert world.owners & {"s0h0", "s0h1"}
+
+
+def test_routine_checks_swap_no_weights():
+    class Watched(Homes):
+        swaps = checks = 0
+
+        def _meddled(self, name, effect):
+            if isinstance(effect, effects.Recompute):
+                self.checks += 1
+                self.swaps += effect.common and bool(self.named(name).core._worker.inner_steps)
+            return [effect]
+
+    world = Watched(consensus=ConsensusConfig(check_share=0.5))
+    assert world.checks > 50 and not world.swaps
+
+
+@pytest.mark.parametrize("in_average", [False, True])
+def test_an_outage_of_the_labs_link_costs_nobody_its_work(in_average):
+    world = Homes(max_in_flight=2)
+    world.to_middle()
+    world.until(lambda: world.is_averaging or not in_average)
+    world.begin(WorldFault(world.now, "partition", ("c0", "c1", "c2", "c3"), 30.0))
+    record = world.next_round()
+    assert workers(record) == workers(world.clean)
+    assert record.tokens >= 0.85 * world.clean.tokens
+    assert "the lab's link" in world.told("paused")[0]
+    assert not world.told("left-out")
+
+
+def test_the_leader_does_not_wait_for_half_of_the_homes():
+    world = Homes(contributors=6)
+    for node in world.contributors[:3]:
+        world.fault("freeze", node, 1000.0)
+    assert len(workers(world.next_round())) == 5
+    assert not world.told("paused")
+
+
+def holders_off(seconds, wait_s=3.0):
+    world = Homes(checkpoint_interval=1000, on_stage_lost=LostStagePolicy.ROLLBACK, founders=(0, 3))
+    world.run(wait_s)
+    for name in ("s0h0", "s0h1"):
+        world.fault("kill", world.named(name), seconds)
+    return world
+
+
+def test_holders_that_reboot_cost_no_step():
+    world = holders_off(100.0)
+    record = world.next_round()
+    assert (record.step, record.era) == (world.clean.commit, 0)
+    assert workers(record) == workers(world.clean)
+
+
+def test_holders_that_go_off_before_their_snapshots_are_written_cost_one_round():
+    world = holders_off(100.0, wait_s=0.0)
+    assert world.next_round().step == world.clean.step
+
+
+def test_a_card_replaces_a_holder_that_stays_away():
+    world = Homes(founders=(0, 3), moves=True, compute_s=1.0)
+    world.fault("kill", world.named("s0h0"))
+    world.run(100.0)
+    assert not world.told("moves")
+    world.run(150.0)
+    founders = [node.name for node in world.up() if node.core.stage == 0 and node not in world.contributors]
+    assert len(founders) == 2
+
+
+def test_a_first_home_that_would_slow_the_run_down_stands_by_and_hears_what_it_needs(timed):
+    alone = timed([1, 1], [])
+    after(alone, 2)
+    world = timed([1, 1], [50])
+    record = after(world, 3)
+    assert not record.work.get("c0")
+    assert dict(record.standing_by) == {"c0": pytest.approx(50 * MBIT, rel=0.1)}
+    assert rough._speed(world) >= 0.99 * rough._speed(alone)
+    (told,) = (text for _, name, kind, text in world.said if (name, kind) == ("c0", "left-out"))
+    assert "50 Mbit/s, and needs 150" in told
+    world.uplink("c0").rate = 1000 * MBIT
+    assert after(world, 5).work["c0"]
+
+
+def test_a_slow_home_that_helps_keeps_its_work_among_fast_ones(timed):
+    world = timed([0, 4], [10, 200, 200, 200], microbatch_s=(80.0, 40.0))
+    after(world, 2)  # nobody waits for an uplink that is not measured yet
+    world.said.clear()
+    assert all(world.next_round().work["c0"] for _ in range(3))
+    assert not [text for _, _, kind, text in world.said if kind == "left-out"]
+
+
+def test_a_stage_whose_memory_limits_the_work_in_flight_gets_homes_although_it_is_fast(timed):
+    sizes = {"average_bytes": (1e6,) * 3, "state_bytes": (1e6,) * 3, "max_in_flight": 4}
+    world = timed([1, 1, 3], [200] * 4, microbatch_s=(0.1, 2.0, 2.0), **sizes)
+    world.next_round()
+    assert len(world.contributors_of(0)) >= 2
