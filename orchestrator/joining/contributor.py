@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from pydantic import TypeAdapter
 
-from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, Allowance
+from actors.limits.allowance import DISMISSED, LEAVE, LEFT_FOR_LIMIT, Allowance
 from actors.participant.storage.state_dir import joined_folders
 from actors.steps.consensus.contributors import MachineName
 from actors.transport.security.identity import Identity
@@ -54,6 +54,8 @@ STEADY_S = 600.0
 SERVICE_PAUSE_S = 900.0
 """A service does not end for such failures, or for a minimum that it misses. It tries again after this time."""
 ATTEMPTS = "attempts.json"
+TFLOPS = "tflops"
+"""The file with the measured speed, since a command that starts again does not measure."""
 
 
 @dataclass(frozen=True)
@@ -101,6 +103,9 @@ class ContributorRole:
             self._attempts = _ATTEMPTS.validate_json((self._folder / ATTEMPTS).read_bytes())
         if not system.is_restarted:  # its person may have repaired the machine
             self._attempts = Attempts(self._attempts.start)
+        with contextlib.suppress(OSError, ValueError):
+            client.tflops = float((self._folder / TFLOPS).read_text())
+        client.limit_mbps = limits_config(settings).limits.up_mbps
         self._began = 0.0
         self._is_void = False
 
@@ -134,6 +139,8 @@ class ContributorRole:
         while True:
             machine = self._system.measure(config, self.queue.uplink_mbps(terms.min_up_mbps))
             self._notify(machine.sentence)
+            self._client.tflops = machine.tflops
+            write_atomic(self._folder / TFLOPS, str(machine.tflops))
             missed = "; and ".join(shortfalls(config, terms, machine))
             if not missed:
                 return
@@ -187,6 +194,9 @@ class ContributorRole:
         def ask_for_news() -> None:
             if self.is_void():
                 stop()
+            elif self.queue.dismissal and not (self._folder / DISMISSED).exists():
+                self._notify(f"This machine ends its round, keeps its credit and queues again: {self.queue.dismissal}.")
+                (self._folder / DISMISSED).touch()
 
         try:
             with self._system.repeating(ask_for_news, NEWS_S, "news of the door"):

@@ -24,6 +24,8 @@ PAGE_S = 600.0
 LOW_RATES = 4
 MEASUREMENTS = 24
 """An uplink is too slow after `LOW_RATES`. Without any rate it counts as enough: others could keep a door busy."""
+MEASURE_AGAIN_S = 600.0
+"""The seconds between two measurements of an uplink for which a door keeps the machine waiting."""
 LAST_DOOR = "door"
 """The file that names the door in whose queue this machine stands."""
 MAX_TEXT = 500
@@ -52,6 +54,8 @@ class DoorQueue:
         self._run_id = client.line.run_id
         self._waiting = waiting
         self._clock = clock
+        self.dismissal = ""
+        """Why the door wants this machine's seat back, by its newest answer."""
         with contextlib.suppress(OSError):
             client.door = (waiting.folder / LAST_DOOR).read_text()
 
@@ -98,12 +102,14 @@ class DoorQueue:
         except NoDoorError:
             return False
         self._keep_standing(answer)
+        self.dismissal = _printable(answer.dismissal)
         return answer.start not in ("", start)
 
     def _ask(self, wants: Literal["terms", "ticket", "news"]) -> Answer:
         """Return an answer that is no refusal."""
         heard_at = self._clock.monotonic()
         page_due_at = heard_at
+        measure_at = heard_at
         while True:
             try:
                 answer = self.client.ask(wants)
@@ -125,6 +131,10 @@ class DoorQueue:
             if not answer.refusal:
                 return answer
             self._waiting.wait(_printable(answer.refusal), RETRY_S)
+            if answer.needed_mbps and heard_at >= measure_at:
+                measure_at = heard_at + MEASURE_AGAIN_S
+                with contextlib.suppress(NoDoorError):
+                    self.client.uplink_mbps()
 
     def _keep_standing(self, answer: Answer) -> None:
         """Store what an answer says of credit and page. A door that has not counted yet takes nothing away."""

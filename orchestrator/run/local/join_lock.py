@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psutil
 
-from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, PAUSE, PAUSED
+from actors.limits.allowance import DISMISSED, LEAVE, LEFT_FOR_LIMIT, PAUSE, PAUSED
 from actors.participant.storage.state_dir import joined_folder as joined_folder
 from actors.participant.storage.state_dir import joined_folders as joined_folders
 from checkpoint.storage.file_lock import FileLock
@@ -86,7 +86,7 @@ def only_join(folder: Path, *, by_user: bool = True) -> Iterator[Callable[[str],
             lock.write(f"{os.getpid()} {why_waiting}")
 
     try:
-        for name in (LEAVE, LEFT_FOR_LIMIT, IN_PART) if by_user else (LEFT_FOR_LIMIT,):
+        for name in (LEAVE, LEFT_FOR_LIMIT, DISMISSED, IN_PART) if by_user else (LEFT_FOR_LIMIT, DISMISSED):
             (folder / name).unlink(missing_ok=True)
         note("")
         yield note

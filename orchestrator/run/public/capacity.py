@@ -6,8 +6,10 @@ import math
 from collections.abc import Set
 
 from actors.interface.status import MeshStatus, RunPhase
+from actors.steps.consensus.flow_orders import MOST_STAGE_SEATS
 from orchestrator.config.checks import run_shape
 from orchestrator.config.run_config import RunConfig
+from orchestrator.planning.layouts.open_forecasts import has_flowing_rounds
 
 CHECKED_REPLICAS = 3
 """Wrong work is convicted only among this many replicas, so a stage takes them also if it gets no faster."""
@@ -31,28 +33,52 @@ def joining(status: MeshStatus) -> set[str]:
 def room(config: RunConfig, status: MeshStatus, stuck: Set[str] = frozenset()) -> int:
     """Return how many machines may be admitted: as many as the replicas can feed at once, and as the run can use.
 
-    `stuck`: those that have been joining for too long to keep others waiting.
+    `stuck`: those that have been joining, or leaving, for too long to keep others waiting.
     """
     if status.phase != RunPhase.TRAINING:
         return 0
-    members = {one.name for one in (*status.votes, *status.non_voters)}
-    speeds: list[list[float]] = [[] for _ in range(config.layout.stages)]
+    members = _members(status)
+    coming = len(present(status) - stuck - members)
+    opened = [replicas for stage, replicas in _speeds(config, status).items() if stage not in config.layout.reserved]
+    fed = sum(max(1, (len(replicas) + config.layout.holders) // SOURCES) for replicas in opened) - coming
+    count = max(0, min(fed, free_seats(config, status, stuck), MAX_MEMBERS - len(members) - coming))
+    return count if run_shape(config).can_begin(len(members) + coming + count) else 0
+
+
+def most_seats(config: RunConfig) -> int:
+    """Return how many contributors a run takes at most. Larger stages could not check their sums."""
+    layout = config.layout
+    most = config.public.max_contributors or MAX_MEMBERS
+    if has_flowing_rounds(config):
+        most = min(most, MOST_STAGE_SEATS * (layout.stages - len(layout.reserved)))
+    return most
+
+
+def free_seats(config: RunConfig, status: MeshStatus, stuck: Set[str] = frozenset()) -> int:
+    """Return how many more machines the run can use."""
+    here = present(status) - stuck
+    free = most_seats(config) - len(here)
+    if config.public.max_contributors:
+        return free
+    speeds = _speeds(config, status, stuck)
+    wanted = HEADROOM * min(sum(speeds.pop(stage)) for stage in config.layout.reserved)
+    microbatches = config.steering.after(status.changes).newest.train.num_microbatches
+    lacking = sum(_lacking(replicas, wanted, microbatches) for replicas in speeds.values())
+    return min(free, lacking - len(here - _members(status)))
+
+
+def _members(status: MeshStatus) -> set[str]:
+    return {one.name for one in (*status.votes, *status.non_voters)}
+
+
+def _speeds(config: RunConfig, status: MeshStatus, without: Set[str] = frozenset()) -> dict[int, list[float]]:
+    """Return stage -> the tokens/s of the members that compute it."""
+    members = _members(status) - without
+    speeds: dict[int, list[float]] = {stage: [] for stage in range(config.layout.stages)}
     for one in status.participants:
         if one.name in members and not one.is_holder:
             speeds[one.stage].append(one.tokens_per_s)
-    reserved = config.layout.reserved
-    opened = [replicas for stage, replicas in enumerate(speeds) if stage not in reserved]
-    here = present(status) - stuck
-    coming = len(here - members)
-    fed = sum(max(1, (len(replicas) + config.layout.holders) // SOURCES) for replicas in opened) - coming
-    if config.public.max_contributors:
-        used = config.public.max_contributors - len(here)
-    else:
-        wanted = HEADROOM * min(sum(speeds[stage]) for stage in reserved)
-        microbatches = config.steering.after(status.changes).newest.train.num_microbatches
-        used = sum(_lacking(replicas, wanted, microbatches) for replicas in opened) - coming
-    count = max(0, min(fed, used, MAX_MEMBERS - len(members) - coming))
-    return count if run_shape(config).can_begin(len(members) + coming + count) else 0
+    return speeds
 
 
 def _lacking(speeds: list[float], wanted: float, microbatches: int) -> int:

@@ -51,6 +51,9 @@ class DoorClient:
     """The address that is asked first. Without one, the machine's key chooses it, which spreads the machines."""
     exchange: Callable[[str, bytes, int], bytes] = exchange_over_tcp
     """How a request reaches a door. The simulation hands in its own."""
+    tflops: float = 0.0
+    limit_mbps: float = 0.0
+    """See `Request` for these two."""
 
     def ask(self, wants: Literal["terms", "ticket", "news"], padding: int = 0) -> Answer:
         """Return a door's answer. Raises NoDoorError."""
@@ -86,6 +89,8 @@ class DoorClient:
             level=NEWEST_LEVEL,
             nonce=secrets.token_hex(16),
             padding=padding,
+            tflops=self.tflops,
+            limit_mbps=self.limit_mbps,
         )
         body = request.model_dump_json().encode()
         answer = self.exchange(door, frame(body, self.account.sign(REQUEST + body)), padding)

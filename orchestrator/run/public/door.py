@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from collections import Counter, deque
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import count
 from operator import attrgetter
 
@@ -25,8 +27,19 @@ ARRIVAL_S = 300.0
 REOPENING_S = 90.0
 """After a restart of the door, all count as present for this long, so that the fastest do not overtake the others."""
 MISSED_ASKS = 3
+REFUSED_ASK_S = 10.0
+"""A machine that is refused for now asks again after this time."""
 FIRST_TURN_S = 60.0
 """The least time that a wait assumes for each place while the door has seen too few admissions to know it."""
+SPEED_CLASS = 1.25
+"""Machines whose speeds differ by less than this factor mostly keep the order in which they have come."""
+CLEARLY_FASTER = 1.5
+TENURE_S = 4 * 3600.0
+"""In a full run, a machine that is this much faster gets the seat of one that has had it for this long."""
+LEAVING_S = 1800.0
+"""A machine that is asked to leave blocks its seat for this long at most."""
+DISPLACING_S = 300.0
+"""The least time between two such requests. Speeds are only claimed, so a liar must not empty the run."""
 
 
 def account_id(key: str) -> str:
@@ -56,6 +69,10 @@ class Applicant:
     """The public name of its person."""
     source: str
     """The address from which it asks; see `source_of`."""
+    tflops: float = 0.0
+    """What it says that it has measured; 0 if it says nothing."""
+    up_mbps: float = 0.0
+    """Its uplink, as this door has measured it; 0 if it has not."""
 
 
 @dataclass
@@ -74,6 +91,19 @@ class Entry:
     """Whether the run has shown it since its last admission."""
     place: int = 0
     """Its place among those who are present; 0 while it is absent."""
+    speed: float = 0.0
+    """The tokens/s that it is expected to add to a stage."""
+    seated_at: float = 0.0
+    dismissal: str = ""
+    """Why it should give up its seat; empty while it may stay."""
+    dismissed_at: float = 0.0
+    limit_mbps: float = 0.0
+    """The uplink that the run has measured, if that was too thin. It counts for an hour after the dismissal."""
+
+    @property
+    def up_mbps(self) -> float:
+        """The lower of its known rates; 0 if there is none."""
+        return min(filter(None, (self.applicant.up_mbps, self.limit_mbps)), default=0.0)
 
 
 @dataclass
@@ -115,7 +145,7 @@ class Refused:
 
 
 class Door:
-    """Admits machines in the order of their first request, as far as the run has room.
+    """Admits the fastest machines first, and equal ones in the order of their first request, as far as there is room.
 
     The caller passes each request to `ask`, which takes constant time, and calls `look` about once a second, whose
     time grows with the queue. Times are seconds since 1970. Nobody is admitted before the first `look`.
@@ -144,6 +174,9 @@ class Door:
         self._sources: Counter[str] = Counter()
         self._admissions: deque[float] = deque(maxlen=16)
         self._free = 0
+        self._displaced_at = now
+        self.needed_mbps = 0.0
+        """The uplink without which a machine would slow the run down now. The caller sets it."""
         self._unadmitted = 0
         self.waiting = 0
         """The machines in the queue that are present."""
@@ -163,6 +196,53 @@ class Door:
     def names(self) -> dict[str, str]:
         """The account of each `folded` name. The caller must not change it."""
         return self._names
+
+    @property
+    def seated(self) -> list[Entry]:
+        """The machines with a seat."""
+        return [entry for entry in self._entries.values() if entry.seat]
+
+    def asking(self, now: float) -> list[Entry]:
+        """Return the machines that want a seat, also those that the run cannot use now."""
+        return [entry for entry in self._entries.values() if not entry.seat and self._is_heard(now, entry)]
+
+    def _is_heard(self, now: float, entry: Entry) -> bool:
+        return now - entry.heard_at <= (MISSED_ASKS + 1) * max(
+            ask_again_s(entry.place or self.waiting), REFUSED_ASK_S if self.lack_of(entry) else 0.0
+        )
+
+    def lack_of(self, entry: Entry) -> str:
+        """Return why a machine would not help now, and what it would need; empty if it would help."""
+        if not 0 < entry.up_mbps < self.needed_mbps:
+            return ""
+        return (
+            f"with its uplink of {entry.up_mbps:.3g} Mbit/s, this machine would slow the run down. Beside the present "
+            f"contributors it needs {math.ceil(self.needed_mbps)} Mbit/s, and maybe less when more have come"
+        )
+
+    def dismissal_of(self, applicant: Applicant) -> str:
+        """Return why a machine should give up its seat; empty if it may stay."""
+        entry = self._entries.get(_key(applicant))
+        return entry.dismissal if entry is not None and entry.seat else ""
+
+    def dismiss(self, now: float, entry: Entry, reason: str) -> None:
+        """Ask a machine to leave after its round. It keeps its credit, and its number in the queue."""
+        if not entry.dismissal:
+            entry.dismissal = reason
+            entry.dismissed_at = now
+            self.changed = True
+
+    def displace(self, now: float) -> None:
+        """The run is full: free the seat of its slowest machine if a clearly faster one waits."""
+        settled = [entry for entry in self.seated if not entry.dismissal and now - entry.seated_at >= TENURE_S]
+        first = next((entry for entry in self._entries.values() if entry.place == 1), None)
+        is_freeing = any(entry.dismissal and now - entry.dismissed_at < LEAVING_S for entry in self.seated)
+        if first is None or not settled or is_freeing or now - self._displaced_at < DISPLACING_S:
+            return
+        slowest = min(settled, key=attrgetter("speed"))
+        if _believed_speed(first) > CLEARLY_FASTER * slowest.speed:
+            self._displaced_at = now
+            self.dismiss(now, slowest, "all seats are taken, and a clearly faster machine waits")
 
     def knows(self, applicant: Applicant) -> bool:
         """Whether a machine was admitted before. It needs no open line to return."""
@@ -204,11 +284,15 @@ class Door:
             self._sources[applicant.source] += 1
             self.changed = True
         if entry.seat:
-            return Admitted(entry.seat)
-        if entry.applicant.name != applicant.name:
-            entry.applicant = replace(entry.applicant, name=applicant.name)
-            self.changed = True
+            return Refused(entry.dismissal, final=False) if entry.dismissal else Admitted(entry.seat)
+        known = entry.applicant
+        entry.applicant = replace(applicant, source=known.source, up_mbps=applicant.up_mbps or known.up_mbps)
+        self.changed |= entry.applicant != known
         entry.heard_at = now
+        if now - entry.dismissed_at > KEEP_PLACE_S:
+            entry.limit_mbps = 0.0
+        if lack := self.lack_of(entry):
+            return Refused(lack, final=False)
         if not entry.place:  # the next look finds its true place
             self.waiting += 1
             entry.place = self.waiting
@@ -249,6 +333,8 @@ class Door:
         entry.seat = next(name for name in names if name not in self._seats)
         entry.was_admitted = True
         entry.has_come = False
+        entry.seated_at = now
+        entry.dismissal = ""
         self._seats.add(entry.seat)
         self.reserve(applicant.name, applicant.account)
         self._admissions.append(now)
@@ -274,7 +360,7 @@ class Door:
             if entry.seat in present:
                 entry.heard_at = now
                 entry.has_come = True
-            elif entry.seat and now - entry.heard_at > ARRIVAL_S:
+            elif entry.seat and (entry.dismissal or now - entry.heard_at > ARRIVAL_S):
                 entry.seat = ""
                 if not entry.has_come:  # or it could take the next free seat for ever
                     entry.number = self._next_number
@@ -289,11 +375,21 @@ class Door:
         self._unadmitted = self._sources.total()
         self._free = max(0, room - sum(seat not in present for seat in self._seats))
         self.waiting = 0
-        for entry in kept:
-            is_heard = now - entry.heard_at <= (MISSED_ASKS + 1) * ask_again_s(entry.place or self.waiting)
-            is_present = not entry.seat and (is_heard or now - self._opened_at < REOPENING_S)
+        for entry in sorted(kept, key=partial(_rank, now)):
+            is_heard = self._is_heard(now, entry) or now - self._opened_at < REOPENING_S
+            is_present = is_heard and not entry.seat and not self.lack_of(entry)
             self.waiting += is_present
             entry.place = self.waiting if is_present else 0
+
+
+def _believed_speed(entry: Entry) -> float:
+    return 0.0 if entry.was_admitted and not entry.has_come else entry.speed
+
+
+def _rank(now: float, entry: Entry) -> tuple[bool, int]:
+    """Return what orders the queue before the numbers do. A machine that restarts within its tenure comes first."""
+    has_tenure = entry.has_come and not entry.dismissal and now - entry.seated_at < TENURE_S
+    return not has_tenure, -round(math.log(1 + _believed_speed(entry), SPEED_CLASS))
 
 
 def _key(applicant: Applicant) -> tuple[str, str]:

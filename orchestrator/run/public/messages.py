@@ -54,6 +54,10 @@ class Request(BaseModel, frozen=True):
     nonce: Annotated[str, Field(max_length=32)]
     padding: Annotated[int, Field(ge=0, le=MAX_PADDING)] = 0
     """This many bytes follow, by which the door measures the machine's uplink."""
+    tflops: Annotated[float, Field(ge=0, le=1e6)] = 0.0
+    """What the machine has measured of itself; 0 if it has not."""
+    limit_mbps: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
+    """Its `limits.up_mbps`."""
 
 
 class Terms(BaseModel, frozen=True):
@@ -105,6 +109,10 @@ class Answer(BaseModel, frozen=True):
     """The number of accounts with credit."""
     state: str = ""
     """The state of the run, as on the page: starting, training, paused, stopped or finished."""
+    needed_mbps: float = 0.0
+    """With a refusal: the uplink that the run needs now."""
+    dismissal: str = ""
+    """Why the machine should leave after its round, and queue again; empty if it may stay."""
 
 
 def frame(body: bytes, signature: bytes) -> bytes:

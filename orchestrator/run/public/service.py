@@ -42,20 +42,29 @@ from orchestrator.run.participants.tickets import Ticket, reachable_addresses
 from orchestrator.run.public import preflight
 from orchestrator.run.public.accounts import account_check
 from orchestrator.run.public.bans import BanList
-from orchestrator.run.public.capacity import joining, present, room
-from orchestrator.run.public.door import Admitted, Applicant, Door, Queued, Refused, account_id, ask_again_s, folded
+from orchestrator.run.public.door import (
+    MAX_WAITING,
+    Admitted,
+    Applicant,
+    Door,
+    Queued,
+    Refused,
+    account_id,
+    ask_again_s,
+    folded,
+)
 from orchestrator.run.public.files import DoorFiles, DoorNote, OwnerFiles
 from orchestrator.run.public.line import PublicLine
 from orchestrator.run.public.look_alikes import skeletons
 from orchestrator.run.public.messages import ANSWER, Answer, Request, Terms, frame, name_error
 from orchestrator.run.public.port import DoorPort
+from orchestrator.run.public.seating import JOINING_S as JOINING_S
+from orchestrator.run.public.seating import Seating
 
 log = logging.getLogger("tessera.door")
 TICKET_DAYS = 30
 """The owner's driver renews the tickets of members."""
 SAVE_S = 5.0
-JOINING_S = 3600.0
-"""A machine that does not compute after this long no longer keeps the queue waiting."""
 REVOCATIONS_PER_LOOK = 500
 """A resume repeats the revocations of months, and a participant answers no probe while it checks their signatures."""
 CONVICTED = "convicted"
@@ -108,7 +117,9 @@ class DoorService:
         self._founders: set[str] = set()
         """The `folded` names of all founders that the run has shown."""
         self._founder_skeletons: set[str] = set()
-        self._joining_since: dict[str, float] = {}
+        self._seating: Seating | None = None
+        self._uplinks: dict[tuple[str, str], float] = {}
+        """Account and machine -> the Mbit/s that this door has last measured, for the newest of them."""
         self._lock = threading.Lock()
         self._door: Door | None = None
         self._status: MeshStatus | None = None
@@ -179,6 +190,7 @@ class DoorService:
             state = self._state if self._door is None else self._door.state
             self._door = Door(self._clock(), self._delegate.name, timeline, start, state)
             self._config = config
+            self._seating = Seating(config)
             self._start = start
             self._terms = terms
             self._status = None
@@ -200,13 +212,10 @@ class DoorService:
             log.warning("The door cannot keep its bans: %s", error)
         with self._lock:
             self._status = status
-            if self._door is not None:
+            if self._door is not None and self._seating is not None:
                 for machine in status.contributors:
                     self._door.reserve(public_name(machine.name), machine.account)
-                now = self._clock()
-                self._joining_since = {name: self._joining_since.get(name, now) for name in joining(status)}
-                stuck = {name for name, since in self._joining_since.items() if now - since > JOINING_S}
-                self._door.look(now, room(self._config, status, stuck), present(status), self._bans)
+                self._seating.review(self._door, self._clock(), status, self._bans)
         if self._clock() >= self._saved_at + SAVE_S:
             self._save()
         if self._owner is None:
@@ -283,10 +292,18 @@ class DoorService:
 
     def _respond(self, request: Request, source: str, mbps: float) -> bytes:
         with self._lock:
+            if mbps:
+                self._note_uplink(request, mbps)
             answer = self.answer(request, source)
         known = {"nonce": request.nonce, "start": self._start, "up_mbps": mbps, **self._certificates}
         body = answer.model_copy(update=known).model_dump_json(exclude_defaults=True).encode()
         return frame(body, self._key.sign(ANSWER + body))
+
+    def _note_uplink(self, request: Request, mbps: float) -> None:
+        self._uplinks.pop((request.key, request.machine), None)
+        self._uplinks[request.key, request.machine] = min(mbps, request.limit_mbps or mbps)
+        if len(self._uplinks) > MAX_WAITING:
+            del self._uplinks[next(iter(self._uplinks))]
 
     def answer(self, request: Request, source: str) -> Answer:
         """Return the answer to a request that its account has signed."""
@@ -308,15 +325,18 @@ class DoorService:
             return Answer(finished=True)
         if self._door is None or self._terms is None or status is None or not status.level:
             return Answer(refusal="the run is starting")
-        applicant = Applicant(account_id(request.key), request.machine, request.name, source)
+        up_mbps = self._uplinks.get((request.key, request.machine), 0.0)
+        applicant = Applicant(account_id(request.key), request.machine, request.name, source, request.tflops, up_mbps)
         if refusal := self._refusal(request, applicant, self._door, status):
             return Answer(refusal=refusal, final=True)
         terms = self._terms.model_copy(update={"settings": for_level(self._terms.settings, request.level)})
         if request.wants != "ticket":
-            return Answer(terms=terms if request.wants == "terms" else None)
+            return Answer(
+                terms=terms if request.wants == "terms" else None, dismissal=self._door.dismissal_of(applicant)
+            )
         match self._door.ask(self._clock(), applicant):
             case Refused(reason, final):
-                return Answer(refusal=reason, final=final)
+                return Answer(refusal=reason, final=final, needed_mbps=self._door.needed_mbps)
             case Queued(place, wait_s):
                 return Answer(place=place, wait_s=wait_s)
             case Admitted(name):

@@ -1,0 +1,96 @@
+"""Tells a door what the run needs: how many machines, with which uplink, and who should give up a seat. It is pure."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Collection, Sequence
+from operator import attrgetter
+
+from actors.interface.spec import step_setup
+from actors.interface.status import MeshStatus, RunPhase
+from actors.steps.core.useful_uplink import MBIT, Offer, needed_uplink
+from orchestrator.config.run_config import RunConfig
+from orchestrator.planning.layouts.stage_costs import StageCosts
+from orchestrator.run.participants.specs import participant_spec
+from orchestrator.run.public.capacity import free_seats, joining, most_seats, present, room
+from orchestrator.run.public.door import LEAVING_S, Door, Entry
+from sharding.plan.partition import partition
+
+JOINING_S = 3600.0
+"""A machine that does not compute after this long no longer keeps the queue waiting."""
+TRAINING_SHARE = 0.7
+"""The share of its measured peak that a card is expected to reach."""
+UNKNOWN_MBPS = 10.0
+"""A machine whose uplink was not measured is ranked as if it had this, or the run's minimum."""
+
+
+class Seating:
+    """Applies the leader's rule of `useful_uplink.py` to those who have not joined yet."""
+
+    def __init__(self, config: RunConfig) -> None:
+        layout = config.layout
+        costs = StageCosts(config)
+        stages = partition(costs.model, layout.stages, layout.layers_per_stage)
+        opened = [costs.without_memory(stage) for stage in stages if stage.index not in layout.reserved]
+        self._config = config
+        self._cost = max(opened, key=attrgetter("flops"))
+        self.setup = step_setup(participant_spec(config, "", 0, 0))
+        self._joining_since: dict[str, float] = {}
+        self._standing_by_since: dict[str, int] = {}
+        """Name -> the first commit of those in a row whose records name it."""
+
+    def review(self, door: Door, now: float, status: MeshStatus, banned: Collection[str] = ()) -> None:
+        """Let the door look at the run."""
+        seated = door.seated
+        asking = door.asking(now)
+        standing_by = dict(status.latest.standing_by) if status.latest else {}
+        for entry in seated:
+            if not entry.dismissal:
+                entry.limit_mbps = standing_by.get(entry.seat, 0.0) / MBIT
+        for entry in (*seated, *asking):
+            entry.speed = self._speed(entry)
+        door.needed_mbps = self._needed_mbps(status, seated, asking)
+        self._dismiss_idle(door, now, status, standing_by)
+        self._joining_since = {name: self._joining_since.get(name, now) for name in joining(status)}
+        stuck = {name for name, since in self._joining_since.items() if now - since > JOINING_S}
+        stuck |= {entry.seat for entry in seated if entry.dismissal and now - entry.dismissed_at > LEAVING_S}
+        door.look(now, room(self._config, status, stuck), present(status), banned)
+        if status.phase == RunPhase.TRAINING and free_seats(self._config, status, stuck) <= 0:
+            door.displace(now)
+
+    def _speed(self, entry: Entry) -> float:
+        """Return a machine's tokens/s on its card or over its uplink, whichever is less."""
+        flops = 1e12 * TRAINING_SHARE * (entry.applicant.tflops or self._config.public.min_tflops)
+        return min(flops / self._cost.flops, self._uplink(entry) / self._cost.sent)
+
+    def _uplink(self, entry: Entry) -> float:
+        return MBIT * (entry.up_mbps or self._config.public.min_up_mbps or UNKNOWN_MBPS)
+
+    def _needed_mbps(self, status: MeshStatus, seated: Sequence[Entry], asking: Sequence[Entry]) -> float:
+        """Slow homes may help together, although none would alone. Those who only ask cannot raise the bar."""
+        if not self.setup.has_flowing_rounds:
+            return 0.0
+        setup = self.setup.steered(status.changes)
+        homes = present(status)
+        members = {one.name for one in (*status.votes, *status.non_voters)}
+        computing = [one for one in status.participants if one.name in members and one.tokens_per_s > 0]
+        cards = [one.tokens_per_s for one in computing if one.name not in homes and not one.is_holder]
+        if len(cards) < len(setup.layout.reserved):
+            return 0.0
+        crowd = [Offer(entry.speed, self._uplink(entry)) for entry in seated]
+        # Of those that other doors have admitted, only the speed is known, and so the least uplink.
+        others = homes - {entry.seat for entry in seated}
+        crowd += [
+            Offer(one.tokens_per_s, one.tokens_per_s * self._cost.sent) for one in computing if one.name in others
+        ]
+        best = heapq.nlargest(most_seats(self._config) - len(crowd), asking, key=attrgetter("speed"))
+        larger = crowd + [Offer(entry.speed, self._uplink(entry)) for entry in best]
+        return min(needed_uplink(setup, cards, crowd), needed_uplink(setup, cards, larger)) / MBIT
+
+    def _dismiss_idle(self, door: Door, now: float, status: MeshStatus, standing_by: Collection[str]) -> None:
+        """Free a seat whose machine has stood by for two rounds, unless those who are coming will make it useful."""
+        commit = status.latest.commit if status.latest else 0
+        self._standing_by_since = {name: self._standing_by_since.get(name, commit) for name in standing_by}
+        for entry in door.seated:
+            if self._standing_by_since.get(entry.seat, commit) < commit and (lack := door.lack_of(entry)):
+                door.dismiss(now, entry, lack)
