@@ -122,6 +122,11 @@ def _show(run_id: str, address: str, via: str, *, as_json: bool, watch: bool, co
 
 def _picture(connection: RunConnection, status: MeshStatus, *, verbose: bool) -> RenderableType:
     tables = render_status(status, is_plain=status.hosted and not verbose)
+    if status.is_open:
+        from orchestrator.planning.present_gain import gain_sentence, present_gain
+
+        if (gain := present_gain(from_yaml(connection.config_text()), status)) is not None:
+            tables = Group(tables, Text(gain_sentence(gain), "bold"))
     if not status.without_driver_s or status.phase in ("finished", "failed", "stopped"):
         return tables
     warning = missing_without_driver(from_yaml(connection.config_text()), status.without_driver_s)

@@ -5,9 +5,12 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import replace
+from operator import attrgetter
 
 from orchestrator.planning.figures import DAY_S
 from orchestrator.planning.lab_alone import LabAlone, days_alone
+from orchestrator.planning.layouts.lab_placement import LabPlacements
+from orchestrator.planning.layouts.open_forecasts import OpenForecasts
 from orchestrator.planning.layouts.search import find_layouts
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.run_plan import RunPlan
@@ -24,6 +27,28 @@ def paying_uplink(plan: RunPlan, alone: LabAlone) -> float | None:
 
     first = bisect_left(UPLINKS_MBPS, True, key=pays)
     return UPLINKS_MBPS[first] if first < len(UPLINKS_MBPS) else None
+
+
+def paying_homes(plan: RunPlan, alone: LabAlone) -> int:
+    """Return how many contributors like those of a plan that gains are needed for any gain, with its stages."""
+    lab = [machine for machine in plan.participants if machine.lab]
+    used = (plan.participants[number] for number in plan.best.members)
+    homes = sorted((machine for machine in used if not machine.lab), key=attrgetter("flops"))
+    layout = plan.best.layout
+    stages = replace(plan.chosen.layout, stages=layout.stages, layers_per_stage=list(layout.layers))
+    stages = replace(stages, replicas=max(1, (len(plan.best.members) - len(homes)) // layout.stages))
+    config = replace(plan.chosen, layout=stages, train=layout.applied_to(plan.chosen.train))
+
+    def pays(count: int) -> bool:
+        machines = [*lab, *(homes[place * len(homes) // count] for place in range(count))]
+        forecasts = OpenForecasts(config, machines)
+        placed = LabPlacements(config, forecasts).configured()
+        if placed is None:
+            return False
+        fewer = replace(plan, participants=machines, layouts=[forecasts.forecast(placed)], configured=None)
+        return days_alone(plan, alone, fewer.loss()) > fewer.seconds_with_churn / DAY_S
+
+    return 1 + bisect_left(range(1, len(homes)), True, key=pays)
 
 
 def _with_at_least(machine: PlannedParticipant, mbps: float) -> PlannedParticipant:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from orchestrator.planning.break_even import paying_uplink
+from orchestrator.planning.break_even import paying_homes, paying_uplink
 from orchestrator.planning.figures import DAY_S
 from orchestrator.planning.improvements import Improvement, improvements
 from orchestrator.planning.lab_alone import LabAlone, lab_alone
@@ -44,6 +44,8 @@ class LabOutlook:
     gain_high: float | None = None
     paying_up_mbps: float | None = None
     """If the gain is below 1: the contributors' uplink from which it would be above, if there is one."""
+    paying_homes: int | None = None
+    """If the gain is above 1: the number of such contributors from which it is."""
 
 
 def lab_outlook(plan: RunPlan) -> LabOutlook | None:
@@ -61,6 +63,7 @@ def lab_outlook(plan: RunPlan) -> LabOutlook | None:
         gain_low=alone.days / days.lasting_gap,
         gain_high=alone.days / days.published,
         paying_up_mbps=paying_uplink(plan, alone) if alone.days < days.measured else None,
+        paying_homes=paying_homes(plan, alone) if alone.days > days.measured and outlook.contributor else None,
     )
 
 

@@ -91,7 +91,10 @@ def _alone(outlook: LabOutlook) -> str:
     )
     if outlook.gain < 1:
         return f"{text}The lab is faster without contributors: the open run is {outlook.gain:.2f} times as fast."
-    return f"{text}Contributors make the lab {outlook.gain:.2f} times as fast."
+    text += f"Contributors make the lab {outlook.gain:.2f} times as fast."
+    if outlook.paying_homes:
+        text += f" The run beats the lab alone from {outlook.paying_homes:,} such homes on."
+    return text
 
 
 def _range(outlook: LabOutlook) -> str:

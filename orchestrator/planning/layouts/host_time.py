@@ -14,10 +14,26 @@ HOST_UPDATE_S = 1.5e-9
 AVERAGING_S = 15e-9
 """An exact average on links without a limit: TLS, sums and hashes, measured on a CPU core."""
 
+# Around a round of local steps, on a core of 2 GHz: `scripts/bench open --only real-size`.
+BUILD_S = 55e-9
+PART_S = 4e-9
+ENCODE_S = 26e-9
+DECODE_S = 11e-9
+CLIP_S = 5e-9
+"""For each part that a replica adds, besides decoding it."""
+OUTER_STEP_S = 12e-9
+HASH_S = 2e-9
+SWAP_S = 15e-9
+"""To compute with the round's first weights after an inner step."""
+WRITE_S = 26e-9
+LOAD_S = 21e-9
+
 
 def host_s(run: Sections, replicas: int, round_steps: float, *, on_gpu: bool) -> float:
     """Return what a step takes besides the FLOPs of its update and the averaging. The hash is beside the next step."""
     local_steps = run.averaging.has_local_steps
     each_round = local_steps * HOST_UPDATE_S + 2 * COPY_S * (on_gpu and (replicas > 1 or local_steps))
+    if run.averaging.flowing and local_steps:
+        each_round = PART_S + OUTER_STEP_S + HASH_S  # a plan waits for the hash
     each_step = GPU_UPDATE_S if run.local.offload == "none" else HOST_UPDATE_S + 2 * COPY_S
     return on_gpu * each_step + each_round / round_steps

@@ -17,6 +17,7 @@ import numpy.typing as npt
 
 from actors.interface.spec import ParticipantSections
 from actors.shards.memory_fit import member_memory, without_bf16
+from actors.steps.consensus.flow_orders import MOST_FLOWING_PARTS
 from actors.steps.core.setup import StepSections, StepSetup
 from actors.steps.pipeline.schedules import schedule_of
 from orchestrator.config.run_config import RunConfig
@@ -31,6 +32,7 @@ from orchestrator.planning.layouts.forecasts import (
     PlannedLayout,
     RunLayout,
 )
+from orchestrator.planning.layouts.host_time import CLIP_S, DECODE_S, ENCODE_S
 from orchestrator.planning.layouts.placement import Floats, Groups, Placement, stages_of
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import Lab, PlannedParticipant
@@ -113,6 +115,7 @@ class OpenForecasts(LayoutForecasts):
         self.costs = costs or self.costs
         self.lab = lab_of(participants)
         self._flows = has_flowing_rounds(config)
+        self._most_without_grid = MOST_FLOWING_PARTS if self._flows else MOST_WITHOUT_GRID
         self._run = ParticipantSections(**ParticipantSections.taken_from(config, model=self.costs.model))
         self._flops = np.array([one.flops for one in machines])
         self._up = np.array([min(one.connection.up, UNLIMITED) for one in machines])
@@ -216,7 +219,7 @@ class OpenForecasts(LayoutForecasts):
         holders = self._config.layout.holders
         round_steps = self.costs.round_steps
         lab_rate = min(self.lab.internet.up, UNLIMITED) / opened if self.lab and holders else 0.0
-        adding = uplinks + lab_rate * (replicas <= MOST_WITHOUT_GRID)
+        adding = uplinks + lab_rate * (replicas <= self._most_without_grid)
         vectors_s = np.maximum((2 * replicas + holders - 2) / adding, (replicas + holders > 1) * replicas / uplinks)
         seconds = work_s + np.maximum(host_s, vectors_s * parameters * self._config.averaging.bits / 8) / round_steps
         rate = float(self._loss_rates[~self._in_lab].min())
@@ -341,10 +344,17 @@ class OpenForecasts(LayoutForecasts):
                 if not own.all():
                     rates = np.where(own, np.minimum(rates, lab_rate), rates)
                     holder_rate = min(holder_rate, lab_rate)
-            traffic = average_traffic(tuple(rates.tolist()), holders[stage.index], holder_rate, is_large=is_large)
+            on_grid = is_large and len(group) > self._most_without_grid
+            traffic = average_traffic(tuple(rates.tolist()), holders[stage.index], holder_rate, is_large=on_grid)
             seconds = max(AVERAGE_SLACK * traffic.seconds_per_byte * nbytes, least_s) + 2 * self._delays[group].max()
             found.append((float(seconds) if len(group) + holders[stage.index] > 1 else 0.0, traffic))
         return found
+
+    def _least_averaging_s(self, stage: StageSpec) -> float:
+        """A replica of a flowing round encodes its part, decodes the sums, and decodes and clips about one vector."""
+        if not self._flows or self._config.averaging.bits == 32:
+            return super()._least_averaging_s(stage)
+        return (ENCODE_S + 2 * DECODE_S + CLIP_S) * self._trained(stage)
 
     def _holders(self, stage: int, stages: int) -> int:
         return 0 if stage in self._reserved(stages) else self._config.layout.holders

@@ -172,6 +172,8 @@ def _tokens(report: Mapping[str, Any]) -> Markup:
     dropped = report["totals"].get("dropped_tokens", 0)
     if dropped:
         more += f"; {dropped / (dropped + report['totals']['tokens']):.1%} of the planned tokens dropped"
+    if "codec_learned_at" in report["totals"]:
+        more += f"; the codec last learned in step {report['totals']['codec_learned_at']}"
     tokens = report["totals"]["tokens"]
     if history := report.get("history"):
         steps += history[-1]["steps_so_far"]

@@ -256,6 +256,7 @@ def step_entry(record: CommitRecord, at: float) -> dict[str, Any]:
         "clip_factor": record.clip_factor,
         "lr": record.lr,
         "tokens": record.tokens,
+        **({"codec_learned": True} if record.codec_learned else {}),
         **({"dropped_tokens": record.dropped_tokens} if record.dropped_tokens else {}),
         "seconds": record.seconds,
         "work_seconds": record.work_seconds,

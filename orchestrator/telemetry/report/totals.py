@@ -32,6 +32,8 @@ class StepFigures(NamedTuple):
     microbatches: dict[str, int]
     """Participant -> the number of its microbatches."""
     dropped_tokens: int = 0
+    codec_learned_at: int | None = None
+    """The step, if the codecs have learned with it."""
 
     @classmethod
     def of(cls, record: CommitRecord) -> StepFigures:
@@ -48,6 +50,7 @@ class StepFigures(NamedTuple):
             {str(boundary): sent for boundary, sent in sorted(record.boundary_bytes.items())},
             {name: len(indices) for name, indices in sorted(record.counted.items())},
             record.dropped_tokens,
+            record.step if record.codec_learned else None,
         )
 
 
@@ -57,6 +60,8 @@ class StepSums:
     def __init__(self) -> None:
         self.steps = self.tokens = self.averaging_bytes = self.control_bytes = 0
         self.dropped_tokens = 0
+        self.codec_steps: set[int] = set()
+        """The steps with which the codecs have learned, in flowing rounds."""
         self.seconds = Fraction()
         self.boundary_bytes: Counter[str] = Counter()
         self.microbatches: Counter[str] = Counter()
@@ -73,6 +78,8 @@ class StepSums:
         self.steps += sign
         self.tokens += sign * figures.tokens
         self.dropped_tokens += sign * figures.dropped_tokens
+        if figures.codec_learned_at is not None:
+            (self.codec_steps.add if sign > 0 else self.codec_steps.discard)(figures.codec_learned_at)
         self.seconds += sign * Fraction(figures.seconds)
         self.averaging_bytes += sign * figures.averaging_bytes
         self.control_bytes += sign * figures.control_bytes
@@ -88,6 +95,7 @@ class StepSums:
         sums.seconds = Fraction(_representable(_durations(steps)))
         sums.tokens = sum(step["tokens"] for step in steps)
         sums.dropped_tokens = sum(step.get("dropped_tokens", 0) for step in steps)
+        sums.codec_steps = {step["step"] for step in steps if step.get("codec_learned")}
         sums.averaging_bytes = sum(step["averaging_bytes"] for step in steps)
         sums.control_bytes = sum(step["control_bytes"] for step in steps)
         sums.boundary_bytes.update(boundary_totals(steps))
@@ -107,6 +115,7 @@ def totals(
         "steps": sums.steps,
         "tokens": sums.tokens,
         **({"dropped_tokens": sums.dropped_tokens} if sums.dropped_tokens else {}),
+        **({"codec_learned_at": max(sums.codec_steps)} if sums.codec_steps else {}),
         "seconds": seconds,
         "tokens_per_s": sums.tokens / seconds if seconds > 0 else None,
         "boundary_bytes": sums.boundary_bytes.total(),
