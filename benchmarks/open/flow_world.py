@@ -43,7 +43,7 @@ class OpenStepWorld(StepWorld):
     Args:
         founders: the founders with cards of each stage.
         holders: as `layout.holders`.
-        changes: further arguments of `StepWorld`.
+        changes: `moves` as `layout.rebalance`, and further arguments of `StepWorld`.
     """
 
     def __init__(self, seed: int, founders: Sequence[int], holders: int = 2, **changes: Any) -> None:
@@ -51,7 +51,11 @@ class OpenStepWorld(StepWorld):
         self.rounds: list[tuple[float, Decision]] = []
         """The commits of rounds, each with its time."""
         layout = LayoutConfig(
-            len(founders), reserved_stages=[-1], max_model_share=1.0, rebalance=False, holders=holders
+            len(founders),
+            reserved_stages=[-1],
+            max_model_share=1.0,
+            rebalance=changes.pop("moves", False),
+            holders=holders,
         )
         changes.setdefault("averaging", AveragingConfig(4, growth=0, flowing=True))
         changes.setdefault("steps", 10**6)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import random
 import sys
+from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import fmean
 from typing import Any
 
@@ -14,8 +15,13 @@ import torch
 
 from actors.interface.spec import ParticipantSpec
 from actors.steps.pipeline.messages import Backward, Forward
-from benchmarks.cheating.checked_run import SourceCode
+from benchmarks.cheating.checked_run import MODEL, SourceCode
 from benchmarks.open.engine_world import OpenEngineWorld, open_spec
+from orchestrator.config.loading import load
+from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.run.participants.specs import participant_spec
+from orchestrator.simulation.faults import WorldFault
+from orchestrator.simulation.runtime.faults import begin
 from orchestrator.simulation.runtime.home import Home
 from sharding.codecs.base import Array
 from sharding.codecs.whole_model import Crossings
@@ -28,6 +34,7 @@ STEPS = 96
 COUNTED = 19
 """The microbatches that count in each step. A run that drops one of them plans 20."""
 CONTRIBUTORS = 6
+CHURNING = 4
 HELD_OUT = 512
 """Microbatches, which are 32,768 tokens."""
 PROMPT = b"    def __init__(self, "
@@ -127,6 +134,60 @@ def _sample(world: OpenEngineWorld) -> str:
     return bytes(ids).decode()
 
 
+@dataclass(frozen=True)
+class Churned:
+    """A run of the shipped small config."""
+
+    loss: float
+    tokens: int
+    learning_rounds: int
+    """The rounds from which its codec has learned."""
+    sample: str
+
+
+def small_spec(seed: int, microbatches: int, settings: Sequence[str] = ()) -> ParticipantSpec:
+    """Return `open_small.yaml` on the text of these worlds, without its checkpoints."""
+    given = [f"train.seed={seed}", f"train.num_microbatches={microbatches}", "train.validate_every=0", *settings]
+    text = [f"model.vocab_size={MODEL.vocab_size}", "model.separator_id=0"]
+    shipped = participant_spec(load(str(RUN_CONFIGS / "open_small.yaml"), [*given, *text]), "", 0, 0)
+    sections = ("model", "layout", "codec", "averaging", "consensus", "train", "optimizer")
+    return replace(open_spec(2, 1, 1), **{name: getattr(shipped, name) for name in sections})
+
+
+def train_small(spec: ParticipantSpec, *, churns: bool) -> Churned:
+    """With `churns`, the oldest contributor vanishes in the last step of each round, and another comes."""
+    with OpenEngineWorld(spec.train.seed, spec, CHURNING) as world:
+        homes = deque(world.named(f"c{number}") for number in range(CHURNING))
+        for number, first in enumerate(range(0, spec.train.steps * churns, spec.averaging.interval), 1):
+            world.reach(first + spec.averaging.interval - 1)
+            begin(world, WorldFault(world.now, "kill-machine", (homes.popleft().name,), 0.0))
+            homes.append(world.contribute())
+            world.commit(number)
+        world.finish()
+        return Churned(
+            _held_out_loss(world.engines(), SourceCode(spec).held_out(HELD_OUT // 2)),
+            sum(record.tokens for record in world.rounds),
+            sum(record.codec_learned for record in world.rounds),
+            _sample(world),
+        )
+
+
+def churn_figures(seeds: Sequence[int] = SEEDS) -> dict[str, float]:
+    """Compare a calm run with one that plans two more microbatches a step, which is about what its churn drops."""
+    pairs = []
+    for seed in seeds:
+        calm = train_small(small_spec(seed, 12), churns=False)
+        churned = train_small(small_spec(seed, 14), churns=True)
+        sys.stderr.write(f"calm: {calm}\nchurn: {churned}\n")
+        pairs.append((churned, calm))
+    return {
+        "calm_loss": fmean(calm.loss for _, calm in pairs),
+        "churn_loss_excess": fmean(churned.loss / calm.loss - 1 for churned, calm in pairs),
+        "churn_token_ratio": fmean(churned.tokens / calm.tokens for churned, calm in pairs),
+        "churn_learning_share": fmean(churned.learning_rounds / calm.learning_rounds for churned, calm in pairs),
+    }
+
+
 def figures() -> dict[str, float]:
     """Return each variant's held-out loss over that of exact rounds, less 1, as the mean of the seeds."""
     runs: dict[str, list[Trained]] = {}
@@ -140,4 +201,4 @@ def figures() -> dict[str, float]:
         found[f"{name}_loss_excess"] = fmean(run.loss / plain.loss - 1 for run, plain in pairs)
         found[f"{name}_token_ratio"] = fmean(run.tokens / plain.tokens for run, plain in pairs)
     found["dropped_share"] = fmean(run.dropped_tokens / (run.tokens + run.dropped_tokens) for run in runs["flowing"])
-    return found
+    return found | churn_figures()

@@ -1,7 +1,7 @@
-"""What faults and churn cost an open run: `scripts/bench open --only rough`. The world is that of `rough_homes.py`.
+"""What a real crowd, faults and churn cost an open run: `scripts/bench open --only rough`. See `crowd.py`.
 
-Goodput is the tokens that the records count each second, over those of a clean round of the same world. A short one
-comes before that, since nobody's speed is known at first.
+Goodput is the tokens that the records count each second, over those of a clean round of the same world once it has
+settled. Each story plays in a copy of that very round.
 """
 
 from __future__ import annotations
@@ -11,24 +11,30 @@ import math
 import multiprocessing
 import os
 import sys
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from functools import partial
+from itertools import pairwise
 from statistics import fmean, median
-from typing import Any
 
 from actors.steps.consensus.commit_record import CommitRecord
-from actors.steps.core.setup import ConsensusConfig
+from benchmarks.open.crowd import Crowd, CrowdWorld, few_chunks
 from benchmarks.open.flow_world import Member
-from benchmarks.open.predicted import plan_numbers
-from benchmarks.open.rough_homes import MBIT, RoughHomes, Sizes, scaled_chunks
+from benchmarks.open.rough_homes import MBIT, RoughHomes
+from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.world import Condition
-from sharding.config import AveragingConfig
 
 HOUR_S = 3600.0
 DAY_S = 24 * HOUR_S
 MEDIAN_STAY_S = 4 * HOUR_S
 LASTING_S = HOUR_S
 """For so long does a machine have a thin uplink, a game, a flapping link or restarts."""
+FIRST_CROWDS = (0, 1, 3, 10, 30)
+SHORTENED = 4
+"""The rounds with these are so much shorter than the shipped ones."""
+IDLE_ROUNDS = 3
+MOST_SETTLING_ROUNDS = 12
 
 
 def _nan(world: RoughHomes, node: Member) -> None:
@@ -36,8 +42,9 @@ def _nan(world: RoughHomes, node: Member) -> None:
 
 
 def _thin_uplink(world: RoughHomes, node: Member) -> None:
-    world.uplink(node.name).rate = MBIT
-    world.kernel.after(LASTING_S, setattr, world.uplink(node.name), "rate", world.sizes.home_up)
+    uplink = world.uplink(node.name)
+    world.kernel.after(LASTING_S, setattr, uplink, "rate", uplink.rate)
+    uplink.rate = MBIT
 
 
 def _repeatedly(world: RoughHomes, node: Member, every_s: float, strike: Callable[[], None]) -> None:
@@ -103,131 +110,194 @@ def _speed(world: RoughHomes, rounds: int = 1) -> float:
 
 def _next_round(world: RoughHomes, what: str) -> CommitRecord:
     record = world.next_round(12 * HOUR_S)
-    minutes = (world.rounds[-1][0] - world.rounds[-2][0]) / 60
-    dropped = record.dropped_tokens / (record.tokens + record.dropped_tokens)
-    working = sum(map(bool, record.work.values()))
+    seats = Counter((record.stages[name], name[0] == "c") for name, work in record.work.items() if work)
     sys.stderr.write(
-        f"{what}: {minutes:.1f} min, {record.work_seconds / 60:.1f} of work, {dropped:.1%} dropped, {working} parts\n"
+        f"{what}: {record.tokens / record.seconds:,.0f} tokens/s, {record.work_seconds:.0f} s of work, "
+        f"{record.seconds - record.work_seconds:.0f} of average, {_dropped(record):.1%} dropped, cards+homes "
+        + " ".join(f"{seats[stage, False]}+{seats[stage, True]}" for stage in range(world.sizes.stages))
+        + "\n"
     )
     return record
 
 
-def _warmed_up(sizes: Sizes, **changes: Any) -> RoughHomes:
-    """Return a world after a short round, in which its members have measured their speeds."""
-    growth = math.ceil(math.sqrt(sizes.interval)) - 1  # the least with which the third round is a full one
-    world = RoughHomes(sizes, averaging=AveragingConfig(sizes.interval, growth=growth, flowing=True), **changes)
-    _next_round(world, "short")
-    world.boundary_s.clear()
-    return world
+def _dropped(record: CommitRecord) -> float:
+    return record.dropped_tokens / (record.tokens + record.dropped_tokens)
 
 
-def goodput_of(world: RoughHomes, clean: CommitRecord, name: str) -> float:
-    """Play a story right after a clean round, and return the goodput of its worst round."""
+def _settle(world: CrowdWorld, what: str) -> CommitRecord:
+    """Return the first round in which nobody comes or moves, and whose members have all worked before."""
+    for _ in range(MOST_SETTLING_ROUNDS):
+        before = world.rounds[-1][1] if world.rounds else None
+        record = _next_round(world, what)
+        members = world.rounds[-1][1].members
+        if before is not None and before.members == members and len(members) == len(world.up()):
+            break
+    return record
+
+
+def growing_crowd(world: CrowdWorld, sizes: Sequence[int] = FIRST_CROWDS) -> dict[str, float]:
+    """Let homes come in a random order. Return the speeds with the first few that meet the minimums."""
+    homes = list(world.crowd.homes)
+    world.kernel.rng.shuffle(homes)
+    speeds = {}
+    for size in sizes:
+        while len(world.waiting) + len(world.contributors) < size:
+            world.come([homes.pop()])
+        _settle(world, f"{size} homes")
+        speeds[f"tokens_per_s_{size}_homes"] = _speed(world)
+    return speeds | {"worst_newcomer_ratio": min(later / earlier for earlier, later in pairwise(speeds.values()))}
+
+
+def _on_a_copy(play: Callable[[], float]) -> float:
+    """Play a story in a forked process, so that all begin alike. Raises RuntimeError if its world breaks."""
+    forking = multiprocessing.get_context("fork")
+    result = forking.Value("d", 0.0)
+    child = forking.Process(target=lambda: setattr(result, "value", play()))
+    child.start()
+    child.join()
+    if child.exitcode:
+        raise RuntimeError("a story has broken its world")
+    return float(result.value)
+
+
+def worst_speed(world: RoughHomes, name: str) -> float:
+    """Let a story's fault happen now, and return the tokens/s of its worst round."""
     story = STORIES[name]
-    clean_speed = _speed(world)
-    if story.in_average:
-        world.until(lambda: world.is_averaging)
-    world.run((clean.seconds - clean.work_seconds if story.in_average else clean.work_seconds) / 2)
     story.fault(world, story.victim(world))
     speeds = []
     for _ in range(story.rounds):
         _next_round(world, name)
         speeds.append(_speed(world))
-    return min(speeds) / clean_speed
+    return min(speeds)
 
 
-def _on_a_copy(world: RoughHomes, clean: CommitRecord, name: str) -> float:
-    """Play a story in a forked process, so that all begin alike. A world that breaks has no goodput."""
-    forking = multiprocessing.get_context("fork")
-    result = forking.Value("d", 0.0)
-    child = forking.Process(target=lambda: setattr(result, "value", goodput_of(world, clean, name)))
-    child.start()
-    child.join()
-    return float(result.value)
+def steps_lost_by_reboot(world: RoughHomes) -> float:
+    """Switch all founders of an open stage off for five minutes, and return how many steps the run goes back."""
+    step = world.leader.core.context.step
+    for node in world.up():
+        if node.core.stage == 1 and node not in world.contributors:
+            world.switch_off(node, 300.0)
+    return step - _next_round(world, "holders reboot").step
 
 
-def single_faults(sizes: Sizes, replicas: int = 0, microbatches: int = 16) -> dict[str, float]:
-    """Return the goodput of each story, in three stages. With 0 replicas, each is as large as in the plan."""
-    replicas = replicas or sizes.homes // (sizes.stages - 1)
-    world = _warmed_up(sizes.smaller(3, replicas, microbatches))
+def dropped_by_outage(world: RoughHomes) -> float:
+    """Cut the lab's link for a minute, and return the share of the round that is dropped."""
+    world.begin(WorldFault(world.now, "partition", tuple(node.name for node in world.contributors), 60.0))
+    planned = world.setup.most_microbatches * world.setup.tokens_per_microbatch
+    return 1 - _next_round(world, "lab outage").tokens / planned
+
+
+def single_faults(world: RoughHomes, settled: CommitRecord, names: Collection[str] = STORIES) -> dict[str, float]:
+    """Play a clean round, and return what each story makes of it."""
+
+    def speeds(*, in_average: bool) -> dict[str, float]:
+        chosen = [name for name in names if STORIES[name].in_average == in_average]
+        return {name: _on_a_copy(partial(worst_speed, world, name)) for name in chosen}
+
+    world.run(settled.work_seconds / 2)
+    found = speeds(in_average=False)
+    of_lab = {
+        "steps_lost_by_holders_reboot": _on_a_copy(partial(steps_lost_by_reboot, world)),
+        "dropped_by_lab_outage": _on_a_copy(partial(dropped_by_outage, world)),
+    }
+    world.until(lambda: world.is_averaging)
+    world.run((settled.seconds - settled.work_seconds) / 2)
+    found |= speeds(in_average=True)
     clean = _next_round(world, "clean")
-    found = {f"goodput_{name}": _on_a_copy(world, clean, name) for name in STORIES}
-    return found | {"worst_fault_goodput": min(found.values())}
+    goodputs = {f"goodput_{name}": speed / _speed(world) for name, speed in found.items()}
+    return {
+        "clean_round_minutes": clean.seconds / 60,
+        "clean_tokens_per_s": _speed(world),
+        **goodputs,
+        "worst_fault_goodput": min(goodputs.values()),
+        **of_lab,
+    }
 
 
 class RoughDay:
-    """From now on, each machine has one fault a day. Homes go without a word, and another one comes for each."""
+    """From now on, each machine has one fault a day. Homes go without a word, and one like each comes to the door."""
 
-    def __init__(self, world: RoughHomes) -> None:
+    def __init__(self, world: CrowdWorld) -> None:
         self._world = world
         self._rng = world.kernel.rng
-        self.arrived_at: dict[str, float] = {}
-        self.faults = 0
-        self._every(MEDIAN_STAY_S / math.log(2) / len(world.contributors), self._replace)
+        self._began = world.now
+        self.departures = 0
+        self.struck: list[str] = []
+        self._every(MEDIAN_STAY_S / math.log(2) / len(world.contributors), self._depart)
         self._every(DAY_S / len(world.nodes), self._strike)
 
-    def _every(self, mean_s: float, act: Callable[[], None]) -> None:
-        def again() -> None:
-            act()
-            self._every(mean_s, act)
+    def _every(self, gap_s: float, act: Callable[[], None]) -> None:
+        """Act once in each gap, at a random time. A short day would otherwise be calm or wild by chance."""
+        self._world.kernel.after(self._rng.uniform(0, gap_s), act)
+        self._world.kernel.after(gap_s, self._every, gap_s, act)
 
-        self._world.kernel.after(self._rng.expovariate(1 / mean_s), again)
-
-    def _replace(self) -> None:
+    def _depart(self) -> None:
         world = self._world
-        world.switch_off(self._rng.choice([node for node in world.contributors if node.condition is Condition.UP]))
-        world.contribute()
-        self.arrived_at[world.contributors[-1].name] = world.now
+        node = self._rng.choice([node for node in world.contributors if node.condition is Condition.UP])
+        world.switch_off(node)
+        world.come([world.machines[node.name]])
+        self.departures += 1
 
     def _strike(self) -> None:
         node = self._rng.choice(self._world.up())
         faults = HOME_FAULTS if node in self._world.contributors else FOUNDER_FAULTS
-        self._rng.choice(list(faults.values()))(self._world, node)
-        self.faults += 1
+        name = self._rng.choice(list(faults))
+        sys.stderr.write(f"rough: {name} at {node.name}\n")
+        faults[name](self._world, node)
+        self.struck.append(node.name)
+
+    def idle_seat_share(self) -> float:
+        """Return the share of the seats whose healthy homes have had them for some rounds, and have earned nothing."""
+        world = self._world
+        records = [decision.record for _, decision in world.rounds[-IDLE_ROUNDS:] if decision.record]
+        seated = [node.name for node in world.contributors if node.condition is Condition.UP]
+        since = world.rounds[-IDLE_ROUNDS - 1][0]
+        healthy = [name for name in seated if name not in self.struck and world.admitted_at[name] <= since]
+        return sum(not any(record.work.get(name) for record in records) for name in healthy) / len(seated)
 
     def join_minutes(self, before: float) -> float:
         """Return the median time to a first counted microbatch. Who has none by now has waited for ever."""
-        worked_at = self._world.worked_at
-        waits = [worked_at.get(name, math.inf) - at for name, at in self.arrived_at.items() if at < before]
-        return median(waits or [math.nan]) / 60
+        world = self._world
+        newcomers = {name: at for name, at in world.admitted_at.items() if self._began < at < before}
+        return median([world.worked_at.get(name, math.inf) - at for name, at in newcomers.items()] or [math.nan]) / 60
 
 
-def rough_day(sizes: Sizes, rounds: int = 10) -> dict[str, float]:
-    """Return the figures of a clean round, and of rough ones after a first in which newcomers begin to queue."""
-    world = _warmed_up(sizes, consensus=ConsensusConfig())
-    clean = _next_round(world, "clean")
+def rough_day(world: CrowdWorld, rounds: int = 8) -> dict[str, float]:
+    """Return the figures of the rough rounds after a clean one. Eight have a validation and a checkpoint."""
     clean_speed = _speed(world)
-    # The busiest uplinks limit the work. Whatever part of it they spend idle counts as filling and draining, queues
-    # included, except for the inner steps, during which a card passes nothing on.
-    stages = map(world.contributors_of, range(sizes.stages - 1))
-    busy_s = max(fmean(world.boundary_s[node.name] for node in homes) for homes in stages)
-    lab_s = sum(world.boundary_s[node.name] for node in world.nodes.values() if node not in world.contributors)
-    busy_s = max(busy_s, lab_s)
-    sys.stderr.write(f"clean: the busiest stage's uplinks have carried its work for {busy_s / 60:.1f} min\n")
-    updates_s = sizes.interval * sizes.inner_step_s
+    saved = len(world.store.complete)
     day = RoughDay(world)
-    for _ in range(1 + rounds):
+    idle = []
+    for _ in range(rounds):
         _next_round(world, "rough")
+        idle.append(day.idle_seat_share())
     return {
-        "clean_round_minutes": clean.seconds / 60,
-        "drain_share": (clean.work_seconds - busy_s - updates_s) / clean.seconds,
-        "inner_step_share": updates_s / clean.seconds,
-        "clean_tokens_per_s": clean_speed,
         "rough_tokens_per_s": _speed(world, rounds),
         "rough_goodput": _speed(world, rounds) / clean_speed,
+        "idle_seat_share": fmean(idle),
         "join_minutes": day.join_minutes(world.rounds[-2][0]),
-        "rough_departures": len(day.arrived_at),
-        "rough_faults": day.faults,
+        "rough_departures": day.departures,
+        "rough_faults": len(day.struck),
+        "rough_checkpoints": len(world.store.complete) - saved,
     }
+
+
+def full_run(crowd: Crowd) -> dict[str, float]:
+    """Return the figures of a run at whose door the whole crowd stands."""
+    world = CrowdWorld(crowd)
+    world.come(crowd.homes)
+    found = single_faults(world, _settle(world, "filling")) | rough_day(world)
+    found["plan_error"] = abs(crowd.plan.tokens_per_s_with_churn / found["rough_tokens_per_s"] - 1)
+    found["plan_error_clean"] = abs(crowd.plan.tokens_per_s / found["clean_tokens_per_s"] - 1)
+    return found
 
 
 def figures() -> dict[str, float]:
     """Return all figures."""
     began = sum(os.times()[:4])
     gc.set_threshold(200_000)  # the world has millions of long-lived objects
-    plan = plan_numbers()
-    with scaled_chunks():
-        found = rough_day(Sizes.of(plan)) | single_faults(Sizes.of(plan))
-    found["plan_error"] = abs(plan.tokens_per_s_with_churn / found["rough_tokens_per_s"] - 1)
-    found["plan_error_clean"] = abs(plan.tokens_per_s / found["clean_tokens_per_s"] - 1)
+    with few_chunks(SHORTENED):
+        found = growing_crowd(CrowdWorld(Crowd.shipped(shortened=SHORTENED)))
+    with few_chunks():
+        found |= full_run(Crowd.shipped())
     return found | {"rough_core_minutes": (sum(os.times()[:4]) - began) / 60}

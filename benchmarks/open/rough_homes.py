@@ -25,7 +25,7 @@ from unittest.mock import patch
 import numpy as np
 
 from actors.steps.averaging import allreduce
-from actors.steps.averaging.messages import GradientSlice
+from actors.steps.averaging.messages import GradientSlice, SumTerm
 from actors.steps.checks import witness
 from actors.steps.consensus.commit_record import StepProfile
 from actors.steps.consensus.committed_view import Voter
@@ -63,6 +63,8 @@ HOLDER_SLOWDOWN = 50.0
 
 AVERAGE_CHUNKS = 300
 STATE_CHUNKS = 650
+TERM_BYTES = 250e3
+"""The mean size of a term that a checker gets, with chunks of their real size."""
 
 
 @dataclass(frozen=True)
@@ -173,8 +175,11 @@ class RoughHomes(OpenStepWorld):
 
     Args:
         sizes: of the run.
-        changes: further changes to the setup.
+        changes: to the setup, and `founders` with the cards of each stage.
     """
+
+    homes_measure = False
+    """Whether homes, too, know their uplinks only by measuring."""
 
     def __init__(self, sizes: Sizes, seed: int = 1, **changes: Any) -> None:
         self.sizes = sizes
@@ -192,23 +197,23 @@ class RoughHomes(OpenStepWorld):
         changes.setdefault("max_in_flight", sizes.max_in_flight)
         changes.setdefault("averaging", AveragingConfig(sizes.interval, growth=sizes.interval, flowing=True))
         changes.setdefault("consensus", ConsensusConfig(check_share=CHECK_SHARE))
-        super().__init__(
-            seed,
-            [0] * (sizes.stages - 1) + [sizes.founder_cards],
-            quality=Quality(DELAY_S, 0.0),
-            make=self._protocol,
-            num_microbatches=sizes.microbatches,
-            tokens_per_microbatch=4096,
-            checkpoint_interval=257,
-            snapshot_interval=256,
-            on_stage_lost=LostStagePolicy.ROLLBACK,
-            validate_every=0,
-            min_timeout_s=40.0,
-            heartbeat_s=4.0,
-            smallest_chunk=1,
-            gradient_layouts=(),
-            **changes,
-        )
+        settings: dict[str, Any] = {
+            "quality": Quality(DELAY_S, 0.0),
+            "make": self._protocol,
+            "num_microbatches": sizes.microbatches,
+            "tokens_per_microbatch": 4096,
+            "checkpoint_interval": 257,
+            "snapshot_interval": 256,
+            "on_stage_lost": LostStagePolicy.ROLLBACK,
+            "validate_every": 0,
+            "min_timeout_s": 40.0,
+            "heartbeat_s": 4.0,
+            "smallest_chunk": 1,
+            "gradient_layouts": (),
+            "part_bytes": round(max(sizes.average_bytes[:-1])),
+        }
+        founders = changes.pop("founders", [0] * (sizes.stages - 1) + [sizes.founder_cards])
+        super().__init__(seed, founders, **settings | changes)
         # A check sends four tensors, and a pass two.
         self._with_checks = 1.0 if self.setup.consensus.check_share else 1 + 2 * CHECK_SHARE
         self.peers.suspicion_s = SUSPICION_S
@@ -241,7 +246,7 @@ class RoughHomes(OpenStepWorld):
 
     def _measured_uplink(self, name: str) -> float:
         """A founder does not know the lab's link. It sees only how fast its own messages leave."""
-        if name[0] == "c":
+        if name[0] == "c" and not self.homes_measure:
             return self.uplink(name).rate
         rate = self._lines[name].bytes_per_s()
         self._lines[name].fade()
@@ -302,6 +307,8 @@ class RoughHomes(OpenStepWorld):
         sizes = self.sizes
         if isinstance(message, StateChunk) and message.part is TransferKind.STATE:
             nbytes = sizes.state_bytes[node.core.stage] / STATE_CHUNKS
+        elif isinstance(message, SumTerm):
+            nbytes = TERM_BYTES
         elif isinstance(message, StateChunk | GradientSlice):
             nbytes = sizes.average_bytes[node.core.stage] / AVERAGE_CHUNKS
         else:
@@ -324,8 +331,10 @@ class RoughHomes(OpenStepWorld):
         if node.condition is Condition.PAUSED:
             self.kernel.after(1.0, self._uploaded, node, generation, send, nbytes, began)
             return
-        if node.name[0] != "c" and not isinstance(send.message, StateChunk):
+        if not isinstance(send.message, StateChunk):
             self._lines[node.name].add_transfer(send.to, round(nbytes), began, self.now)
+        if self.network.blocked(node.peer, send.to):
+            return
         target = self.nodes[send.to]
         payload = send.payload
         at = self.now

@@ -44,7 +44,8 @@ def test_a_thin_uplink_is_cut_from_the_average_and_gets_work_only_once_it_has_re
 
 
 def test_a_new_leader_does_not_take_the_work_that_it_inherits_for_the_pace(world):
-    rough.goodput_of(world, world.next_round(), "leader_reboot")
+    world.run(world.next_round().work_seconds / 2)
+    rough.worst_speed(world, "leader_reboot")
     record = world.rounds[-1][1].record
     assert world.notes["leader"]
     assert record.dropped_tokens < record.tokens / 10

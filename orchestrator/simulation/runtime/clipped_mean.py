@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from actors.steps.averaging.grid import Grid, seated
+from actors.steps.averaging.grid import Grid, flowing_grid_of, seated
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.core.arrays import chunk_size
 from actors.steps.core.step_state import StepContext
@@ -55,7 +55,8 @@ class OrderedAverage:
         assert order.flow is not None and attempt is not None
         parts = order.flow.parts[stage]
         counts = dict(zip(order.groups[stage], parts.counts, strict=True))
-        seats, grid = seated(context, list(counts), order.weights_of(stage), [p for p in counts if not counts[p]])
+        listeners = [peer for peer in counts if not counts[peer]]
+        seats, grid = seated(context, list(counts), order.weights_of(stage), listeners, flowing_grid_of)
         return cls({context.name(peer): counts[peer] for peer in seats}, grid, parts.cut_for, attempt.chunks)
 
     @property

@@ -66,6 +66,8 @@ class Home:
     """Exceptions that its process did not catch."""
     skips: Callable[[effects.Effect], bool] = lambda effect: False
     """Whether an effect is not carried out, such as a message that gets lost."""
+    changes: Callable[[effects.Effect], effects.Effect] = lambda effect: effect
+    """Returns what is carried out in place of an effect."""
 
     @property
     def name(self) -> str:
@@ -158,4 +160,4 @@ class SimulatedFaults(NoFaults):
 
     def instead(self, effect: effects.Effect, context: StepContext) -> Sequence[effects.Effect]:
         """Return the effect, unless the home skips it."""
-        return () if self._home.skips(effect) else (effect,)
+        return () if self._home.skips(effect) else (self._home.changes(effect),)

@@ -201,7 +201,8 @@ class RoundOracle:
             moved = {name: np.zeros(len(applied)) for name in attempt.senders}
             for name, count in attempt.senders.items():
                 if values := self._parts.get((name, step, count)):
-                    moved[name] = np.concatenate([value.ravel() for value in values.values()])
+                    flat = np.concatenate([value.ravel() for value in values.values()])
+                    moved[name][: len(flat)] = flat  # a codec's sums follow, which are all but zero
             return attempt.chunks(moved, cut_for)
 
         chunks = chunks_of(last)

@@ -8,12 +8,14 @@ import numpy as np
 
 from actors.run_events.flow import WorkLeftOut
 from actors.run_events.leadership import StepPaused
-from actors.steps.averaging.messages import GradientSlice
+from actors.steps.averaging.messages import GradientSlice, SumFault, SumsRefused
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.holdings import refusal
 from actors.steps.core import effects
 from actors.steps.core.shard_jobs import Tensors
+from actors.steps.rounds.flowing.own_link import PATIENCE_TIMEOUTS
+from actors.steps.rounds.shared.led_slot import PauseReason
 from actors.steps.state_transfer.messages import ChunkRequest, StateChunk
 from checkpoint.format.holdings import Holdings
 from orchestrator.simulation.runtime.home import Home
@@ -31,6 +33,7 @@ FIGURES = (
     "pauses",
 )
 """Each counts breaches of one promise."""
+RELINKING_S = 5.0
 LONGEST_ROUND_S = 120.0
 """A flowing round may meet several deadlines in turn, but it does not sit out a fault of minutes."""
 
@@ -47,6 +50,8 @@ class OpenAudit:
         self._committed_at = 0.0
         self._is_excused = True
         """Whether the founders have given a reason to pause since the last commit, as they do at the start."""
+        self._waited_s = 0.0
+        """The time for which the leader may rightly have suspected its link since the last commit."""
         world.watch = self._watch
 
     def _breach(self, figure: str, what: str) -> None:
@@ -64,6 +69,11 @@ class OpenAudit:
                     self._breach("states_from_strangers", f"{home.name} fetches from {context.name(to)}")
             case effects.Notify(WorkLeftOut(reason=reason)) if reason == FORGED_REASON:
                 self._breach("forgeries_believed", f"{home.name} shows its user a stranger's notice")
+            case effects.Send(_, SumsRefused(peer=peer, fault=SumFault.WRONG)) if home.peer in self._founders:
+                if context.name(peer) not in self._world.miscounters:
+                    self._breach("honest_convictions", f"{home.name} calls the sums of {context.name(peer)} wrong")
+            case effects.Notify(StepPaused(_, PauseReason.OWN_LINK.value)) if self._is_mostly_cut_off(home):
+                self._waited_s = PATIENCE_TIMEOUTS * context.setup.min_timeout_s
             case effects.Notify(StepPaused(reason=reason)):
                 # A process that has just started may take itself for the leader, while the others go on.
                 if context.decision.slot == self._slot and home.since < self._committed_at and not self._may_pause():
@@ -80,6 +90,13 @@ class OpenAudit:
     def _check_finite(self, home: Home, message: object, tensors: Tensors) -> None:
         if not all(np.isfinite(values).all() for values in (*tensors, getattr(message, "loss", 0.0))):
             self._breach("not_finite_sent", f"{home.name} sends such a {type(message).__name__}")
+
+    def _is_mostly_cut_off(self, leader: Home) -> bool:
+        """Whether most contributors cannot answer, or the network has changed a moment ago."""
+        world = self._world
+        members = [home for home in world.contributors if home.peer in world.decision.view.peers]
+        silent = sum(not home.up or world.network.blocked(home.peer, leader.peer) for home in members)
+        return 2 * silent > len(members) or world.now < world.liveness.disturbed_at + RELINKING_S
 
     def _absent_founders(self) -> list[Home]:
         """Return those that are off, have restarted since the last commit, or are no members."""
@@ -100,8 +117,9 @@ class OpenAudit:
 
     def _check_commit(self, record: CommitRecord) -> None:
         seconds = self._world.now - self._committed_at
-        if seconds > LONGEST_ROUND_S and not self._may_pause():
+        if seconds > LONGEST_ROUND_S + self._waited_s and not self._may_pause():
             self._breach("pauses", f"the round from step {record.step} takes {seconds:.0f} s")
+        self._waited_s = 0.0
         self._is_excused = self._lacks_founders()
         self._committed_at = self._world.now
         # One forged loss among a thousand would still show in their mean.

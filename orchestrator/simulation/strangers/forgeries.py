@@ -6,7 +6,7 @@ import math
 import random
 from collections.abc import Callable, Sequence
 
-from actors.steps.averaging.messages import SlicesLate
+from actors.steps.averaging.messages import SlicesLate, SumFault, SumsRefused
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import LeftOut, MicrobatchDone, PassLog
 from actors.steps.protocol import StepProtocol
@@ -48,7 +48,7 @@ def forged_log(participant: StepProtocol, rng: random.Random) -> Messages:
 
 
 def forged_lateness(participant: StepProtocol, rng: random.Random) -> Messages:
-    """Say that one replica is late with its slices, or all are, or somebody who does not exist."""
+    """Say that one replica is late with its slices, or all are, or somebody who does not exist. Deny its sums."""
     context = participant.context
     order = participant.averaging_order
     attempt = order.attempt_of(context.me.stage) if order is not None else None
@@ -56,6 +56,7 @@ def forged_lateness(participant: StepProtocol, rng: random.Random) -> Messages:
         others = tuple(peer for peer in order.groups[context.me.stage] if peer != context.me.peer_id)
         late = rng.choice([others[:1], others[-1:], others, ("nobody",)])
         yield context.leader.peer_id, SlicesLate(context.step_id, attempt.order, late)
+        yield context.leader.peer_id, SumsRefused(context.step_id, attempt.order, others[0], SumFault.WRONG)
 
 
 def forged_done(participant: StepProtocol, rng: random.Random) -> Messages:

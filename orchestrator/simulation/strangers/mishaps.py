@@ -70,6 +70,11 @@ def reversed_part(world: OpenWorld, home: Home, rng: random.Random) -> None:
     world.spoil_parts(home, rng.choice([-1.0, -6.0]))
 
 
+def wrong_sums(world: OpenWorld, home: Home, rng: random.Random) -> None:
+    """The chunks that it adds leave it wrong."""
+    world.spoil_sums(home)
+
+
 def reboot(world: OpenWorld, home: Home, rng: random.Random) -> None:
     """Its machine is off for a while."""
     begin(world, WorldFault(world.now, "kill-machine", (home.name,), rng.choice([3.0, 10.0, 30.0, 180.0])))
@@ -87,3 +92,32 @@ OF_HOMES: dict[str, Mishap] = {
 OF_PARTS: dict[str, Mishap] = {mishap.__name__: mishap for mishap in (hundredfold_part, reversed_part)}
 """Only flowing rounds promise to withstand these."""
 OF_HOLDERS: dict[str, Mishap] = {"holder_reboots": reboot, "holder_off": switch_off}
+
+
+def lab_outage(world: OpenWorld, home: Home, rng: random.Random) -> None:
+    """The lab has no internet for a while."""
+    names = tuple(contributor.name for contributor in world.contributors)
+    begin(world, WorldFault(world.now, "partition", names, rng.choice([4.0, 15.0, 45.0])))
+
+
+def holders_reboot(world: OpenWorld, home: Home, rng: random.Random) -> None:
+    """The machine with all holders of a stage is off for a while."""
+    stage = rng.randrange(world.spec.layout.stages - 1)
+    seconds = rng.choice([10.0, 60.0])
+    for holder in world.holders:
+        if holder.spec.stage.index == stage:
+            begin(world, WorldFault(world.now, "kill-machine", (holder.name,), seconds))
+
+
+def replacement(world: OpenWorld, home: Home, rng: random.Random) -> None:
+    """It goes without a word, and a machine of another speed comes."""
+    switch_off(world, home, rng)
+    name = f"c{len(world.contributors)}"
+    world.speeds[name] = rng.choice([0.3, 1.0, 3.0])
+    world.contribute(name)
+
+
+OF_CROWDS: dict[str, Mishap] = {
+    mishap.__name__: mishap for mishap in (wrong_sums, lab_outage, holders_reboot, replacement)
+}
+"""These are for flowing rounds, too."""

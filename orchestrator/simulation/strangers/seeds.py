@@ -3,7 +3,8 @@
     python -m orchestrator.simulation.strangers.seeds [--seeds N] [--first K] [--jobs J] [--contributors C]
 
 Three fifths of the contributors are one person. Each world draws that person's attacks, the owner's changes, a batch of
-garbage, mishaps of single machines, and restarts of founders. Most worlds have flowing rounds and holders.
+garbage, mishaps of single machines, and restarts of founders. Most worlds have flowing rounds and holders, and
+with them unequal homes, a codec that learns, wrong sums and outages of the lab.
 Beside the invariants of every run, `audit` says what must hold.
 """
 
@@ -29,7 +30,7 @@ from orchestrator.simulation.runtime.world import SHM
 from orchestrator.simulation.seeds import parser, run_seeds
 from orchestrator.simulation.strangers.audit import OpenAudit
 from orchestrator.simulation.strangers.forgeries import FORGERIES, forge
-from orchestrator.simulation.strangers.mishaps import OF_HOLDERS, OF_HOMES, OF_PARTS, reboot
+from orchestrator.simulation.strangers.mishaps import OF_CROWDS, OF_HOLDERS, OF_HOMES, OF_PARTS, reboot
 from orchestrator.simulation.strangers.sybil import ATTACKS, LEAVING
 from orchestrator.simulation.strangers.world import OpenWorld
 from sharding.config import AveragingConfig
@@ -112,7 +113,7 @@ def one(seed: int, contributors: int = 10, kind: tuple[bool, int] | None = None)
         first = samples * rng.randint(14, 20)
         garbage = range(first, first + samples * interval) if rng.random() < 0.3 else range(0)
         quality = Quality(rng.choice([0.005, 0.02, 0.1]), rng.choice([0.0, 0.02]))
-        with OpenWorld(seed, spec, quality, 0.4, garbage) as world:
+        with OpenWorld(seed, spec, quality, 0.4, garbage, learns=flowing) as world:
             return _play(world, rng, contributors)
 
 
@@ -120,6 +121,8 @@ def _play(world: OpenWorld, rng: random.Random, contributors: int) -> Counter[st
     audit = OpenAudit(world)
     world.until(lambda: 1 in world.invariants.decisions, 120, "the first decision")
     reserved = world.spec.layout.stages - 1
+    if world.spec.averaging.flowing:
+        world.speeds |= {f"c{n}": rng.choice([0.4, 1.0, 1.0, 2.0]) for n in range(contributors)}
     homes = [
         world.contribute(f"c{n}", wish=rng.choice([-1, reserved]) if n % 5 < 3 else -1) for n in range(contributors)
     ]
@@ -142,8 +145,8 @@ def _play(world: OpenWorld, rng: random.Random, contributors: int) -> Counter[st
             ATTACKS[what](world, homes if what in LEAVING and rng.random() < 0.5 else sybils)
         elif what in FORGERIES:
             forge(world, sybils, FORGERIES[what])
-        elif what in OF_HOMES | OF_PARTS:
-            (OF_HOMES | OF_PARTS)[what](world, _victim(world, homes, rng), rng)
+        elif what in OF_HOMES | OF_PARTS | OF_CROWDS:
+            (OF_HOMES | OF_PARTS | OF_CROWDS)[what](world, _victim(world, homes, rng), rng)
         elif what in OF_HOLDERS:
             OF_HOLDERS[what](world, _victim(world, world.holders, rng), rng)
         elif what == "leader_reboots":
@@ -165,7 +168,7 @@ def _drawn_mishaps(world: OpenWorld, rng: random.Random) -> list[tuple[int, str]
     flowing = world.spec.averaging.flowing
     if not (flowing or world.holders):
         return []
-    names = [*OF_HOMES, *OF_PARTS, *FORGERIES] if flowing else list(OF_HOMES)
+    names = [*OF_HOMES, *OF_PARTS, *FORGERIES, *OF_CROWDS] if flowing else list(OF_HOMES)
     drawn = [name for name in (*names, "leader_reboots") if rng.random() < 0.4]
     if world.holders and rng.random() < 0.7:
         drawn.append(rng.choice(list(OF_HOLDERS)))
@@ -195,9 +198,11 @@ def _reached(world: OpenWorld) -> Counter[str]:
     reached["samples were skipped"] = any(one.skipped for one in decision.changes)
     reached["the run returned to a commit"] = bool(decision.rollbacks)
     reached["flowing rounds"] = world.spec.averaging.flowing
+    records = [one.record for one in world.invariants.decisions.values() if one.record]
+    reached["a home stood by"] = any(record.standing_by for record in records)
     reached["holders"] = bool(world.holders)
     reached["an average has resumed"] = bool(world.invariants.mixed_averages)
-    for kind in ("late", "left-out", "work-resumed", "round-reopened", "not-finite", "suspended"):
+    for kind in ("late", "left-out", "work-resumed", "round-reopened", "not-finite", "suspended", "codec"):
         reached[f"the event {kind}"] = bool(world.invariants.notes[kind])
     return +reached
 

@@ -5,10 +5,14 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
+
+import numpy as np
 
 from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import TokenSourceOpener
+from actors.steps.averaging.messages import AllReducePhase, CodecSums, GradientSlice, SumsRefused
 from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.messages import Accepted
@@ -17,8 +21,10 @@ from actors.steps.core.steering_rules import owners_changes
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.runtime.home import Home
+from orchestrator.simulation.runtime.numpy_engine import Array
 from orchestrator.simulation.runtime.numpy_model import Reference, reference
 from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.simulation.strangers.learning import LearningEngine, with_sums
 from orchestrator.simulation.strangers.tokens import OpenNumberedTokens
 from orchestrator.simulation.trace import Trace
 from sharding.plan.steering import Change
@@ -32,11 +38,21 @@ class OpenWorld(RuntimeWorld):
     Args:
         spec: the run, with reserved stages. Only founders get its store.
         garbage: the samples that make the loss spike.
+        learns: whether the stages have sums, as with a codec that learns.
     """
 
     def __init__(
-        self, seed: int, spec: ParticipantSpec, quality: Quality, compute_s: float, garbage: range = range(0)
+        self,
+        seed: int,
+        spec: ParticipantSpec,
+        quality: Quality,
+        compute_s: float,
+        garbage: range = range(0),
+        *,
+        learns: bool = False,
     ) -> None:
+        self.learns = learns
+        self._sums: dict[tuple[int, int, int], Array] = {}
         self._tickets: dict[str, str] = {}
         self._tokens = OpenNumberedTokens(spec, garbage)
         tickets = self._tickets
@@ -54,11 +70,26 @@ class OpenWorld(RuntimeWorld):
         self.holders = [home for home in self.founders if home.spec.is_holder]
         self.cheats: set[str] = set()
         """The peers that have sent wrong work, and so may be convicted."""
+        self.miscounters: set[str] = set()
+        """The names of those whose sums are wrong."""
+        if learns:
+            self._engine = lambda own, seed: LearningEngine(own, seed, partial(self._learned, own.name))
+
+    def _learned(self, name: str, boundary: int, step: int, sums: Array) -> None:
+        participant = self.named(name).participant
+        assert participant is not None
+        place = (boundary, participant.context.timeline_of(step + 1), step)
+        if not np.allclose(self._sums.setdefault(place, sums), sums, rtol=1e-4):
+            self.problems.append(f"{name} learns other sums of boundary {boundary} than others, in step {step}")
 
     def _opener(self) -> TokenSourceOpener:
         return self._tokens
 
     def _seen(self, home: Home, effect: effects.Effect) -> None:
+        if self.learns and home.participant is not None and home.participant.context.setup.codec == self.spec.codec:
+            home.participant.context.setup = with_sums(home.participant.context.setup)
+        if isinstance(effect, effects.Send) and isinstance(effect.message, CodecSums | SumsRefused):
+            self.reached[f"the message {type(effect.message).__name__}"] += 1
         is_forged = isinstance(effect, effects.Send) and isinstance(effect.message, Accepted)
         if not (is_forged and home.peer in self._tickets):  # the rules for votes bind only honest voters
             super()._seen(home, effect)
@@ -89,6 +120,19 @@ class OpenWorld(RuntimeWorld):
         if home.shards is not None:
             self.cheats.add(home.peer)
             home.shards.engine.part_factor = factor
+
+    def spoil_sums(self, home: Home) -> None:
+        """Let the chunks that a machine adds leave it wrong."""
+
+        def spoilt(effect: effects.Effect) -> effects.Effect:
+            match effect:
+                case effects.Send(_, GradientSlice(phase=AllReducePhase.GATHER), (values,)):
+                    wrong = ~values if values.dtype == np.uint8 else values * np.float32(-3)
+                    return replace(effect, payload=(wrong,))
+            return effect
+
+        self.miscounters.add(home.name)
+        home.changes = spoilt
 
     def founder_addresses(self) -> tuple[str, ...]:
         """Return the addresses of the founders that run, as a ticket has them."""
