@@ -71,8 +71,16 @@ class Accelerator:
         """Return the most bytes that this process had on the device at any time."""
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
+    def reset_peak_memory(self) -> None:
+        """Let the peak begin anew, where the device can do that."""
+
     def synchronize(self) -> None:
         """Wait until the device has finished what it was given."""
+
+    def mark(self) -> torch.cuda.Event | None:
+        """Return a mark for a `Stopwatch`. A device that has none is waited for instead."""
+        self.synchronize()
+        return None
 
     def record_event(self, device: torch.device) -> Callable[[], None]:
         """Return a function that waits for the copies which this thread has begun so far."""
@@ -122,8 +130,16 @@ class _Nvidia(Accelerator):
     def peak_memory(self) -> int:
         return torch.cuda.max_memory_allocated()
 
+    def reset_peak_memory(self) -> None:
+        torch.cuda.reset_peak_memory_stats()
+
     def synchronize(self) -> None:
         torch.cuda.synchronize()
+
+    def mark(self) -> torch.cuda.Event | None:
+        event = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
+        event.record()
+        return event
 
     def record_event(self, device: torch.device) -> Callable[[], None]:
         wait: Callable[[], None] = torch.cuda.current_stream(device).record_event().synchronize

@@ -99,6 +99,9 @@ class LocalConfig:
     """Start although a device seems to have too little memory for its stage."""
     overrides: list[LocalOverride] = field(default_factory=list)
     """Other devices for single participants or stages. Later entries override earlier ones."""
+    kept_microbatches: Annotated[int, Interval(ge=0, le=1_000_000)] = 0
+    """How many microbatches in flight keep their activations; 0 for all. The others repeat their forward pass. A
+    contributor's machine chooses this by its memory."""
 
     @property
     def world_size(self) -> int:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from actors.transport.wire.errors import IdentityError
+
 OWN_PACKAGES = ("actors", "checkpoint", "orchestrator", "sharding", "tessera")
 
 
@@ -55,4 +57,4 @@ def problem(error: Exception) -> str | None:
         return f"Ray failed: {reason(error)}"
     if isinstance(error, OSError):
         return f"{error.filename}: {error.strerror}" if error.filename and error.strerror else reason(error)
-    return str(error) if isinstance(error, ValueError) else None
+    return str(error) if isinstance(error, ValueError | IdentityError) else None

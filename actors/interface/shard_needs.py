@@ -19,14 +19,18 @@ class ShardNeeds:
     """The CPUs for each shard."""
     gpus: float = 0.0
     """The GPUs for each shard, at most 1. A shard with less than 1 shares its GPU."""
+    memory: int = 0
+    """The bytes of main memory for each shard. Only holders reserve any, since no GPU decides where they run."""
 
     def bundles(self) -> list[dict[str, float]]:
         """Return the resources of each shard, as Ray's placement groups take them."""
         shard = {"CPU": self.cpus, "GPU": self.gpus} if self.gpus else {"CPU": self.cpus}
-        return [shard] * self.shards
+        return [shard | {"memory": self.memory} if self.memory else shard] * self.shards
 
     def __str__(self) -> str:
         cpus = counted(self.shards * self.cpus, "CPU")
+        if self.memory:
+            cpus += f" with {self.shards * self.memory / 2**30:.1f} GiB of memory"
         return f"{counted(self.shards * self.gpus, 'GPU')} and {cpus}" if self.gpus else cpus
 
 
@@ -38,6 +42,11 @@ def gpus_per_shard(local: LocalConfig, common: float) -> float:
     if not local.wants_cards or (local.device == "auto" and not common):
         return 0.0
     return common if common and local.world_size == 1 else 1.0
+
+
+def holder_shares(holder: LocalConfig, common: LocalConfig, gpus: float) -> int:
+    """Return how many times a usual shard's CPUs a holder reserves for its threads. Beside a GPU, that is one CPU."""
+    return max(1, holder.threads // (1 if gpus else common.threads))
 
 
 def counted(number: float, what: str) -> str:

@@ -25,6 +25,7 @@ from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.preparation import calibration_values, codec_steps
 from sharding.config import ModelConfig
 from sharding.plan.codec_steps import CodecSteps
+from sharding.plan.holders import is_large_stage
 from sharding.plan.layer_shares import LayerShares
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.partition import StageSpec, partition, share, stage_parameters, trained_parameters
@@ -202,6 +203,7 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
         gradient_layouts=layouts,
         part_bytes=rounded_bytes(largest, spec.averaging.bits),
         part_host_s=largest.parameters * (ROUNDED_HOST_S if spec.averaging.bits < 32 else EXACT_HOST_S),
+        large_stages=frozenset(stage.index for stage in stages if is_large_stage(spec, stage)),
         tokens_per_microbatch=train.microbatch_size * train.seq_len,
         max_in_flight=schedule_of(train).in_flight(spec.layout.stages),
         learning_rate=lambda step: (

@@ -16,6 +16,7 @@ from actors.steps.core.shard_jobs import ChunkOf, Payload, TokensOf
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import LinkError, WireError
 from actors.transport.wire.values import Array
+from checkpoint.states.shared_state import LiveState
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.codecs.preparation import used_codecs
 
@@ -149,6 +150,8 @@ class SendQueues:
     def put(self, to: str, message: object, payload: Payload) -> None:
         """Queue a message."""
         priority = Priority.of(message, payload)
+        if isinstance(payload, ChunkOf) and isinstance(payload.source, LiveState):  # an update may come before its turn
+            payload = self._resolve(payload)
         queue = self._queues.get((to, priority))
         if queue is None:
             queue = self._queues[to, priority] = SendQueue(self._limits.queued_bytes)

@@ -12,6 +12,7 @@ from actors.interface.serving_setup import max_context
 from actors.interface.spec import ParticipantSections, ParticipantSpec, step_setup
 from actors.serving.cache_room import MAX_PARKED_STATES
 from actors.serving.messages import MAX_VERSIONS
+from actors.steps.core.setup import StepSections
 from actors.steps.pipeline.schedules import HOLDER_IN_FLIGHT, schedule_of
 from actors.steps.state_transfer.provider import kept_averages
 from sharding.codecs.gradient_layout import codec_sums
@@ -21,6 +22,7 @@ from sharding.generation.memory import serving_memory
 from sharding.local_config import LocalConfig
 from sharding.measurement.amd import amd_cards
 from sharding.measurement.nvidia import Card, find_driver
+from sharding.plan.holders import holds_lean, is_large_stage
 from sharding.plan.memory import Duties, MemoryEstimate, Microbatches, estimate_memory
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.sections import Sections
@@ -71,11 +73,18 @@ def participant_memory(spec: ParticipantSpec) -> MemoryEstimate:
 
 
 def holder_memory(run: ParticipantSections, stage: StageSpec, *, on_gpu: bool = False) -> MemoryEstimate:
-    """Return the same for a holder, which may have to compute its stage, and keeps the newest averages."""
+    """Return the same for a holder, which may have to compute a small stage, and keeps the newest averages."""
     layout = dataclasses.replace(run.layout, replicas=max(2, run.layout.holders))
     in_flight = min(HOLDER_IN_FLIGHT, schedule_of(run.train).in_flight(layout.stages))
     train = dataclasses.replace(run.train, local_snapshot_interval=1, max_in_flight=in_flight)
-    estimate = member_memory(dataclasses.replace(run, layout=layout, train=train), stage, on_gpu=on_gpu)
+    run = dataclasses.replace(run, layout=layout, train=train)
+    steps = StepSections(**StepSections.taken_from(run))
+    is_lean = not on_gpu and holds_lean(run, run.local.compute_type(run.model.dtype, has_bf16=False))
+    if is_lean and steps.has_flowing_rounds and is_large_stage(run, stage) and not run.serve.answers:
+        return stage_memory(run, stage, on_gpu=False, only_holds=True)
+    estimate = member_memory(run, stage, on_gpu=on_gpu)
+    if steps.spares_disks:  # its averages are on the disk
+        return estimate
     average = math.ceil(trained_parameters(run.model, stage) * run.averaging.bits / 8)
     kept = kept_averages(average) * average // run.local.world_size
     machine = dataclasses.replace(estimate.machine, averaging=estimate.machine.averaging + kept)
@@ -98,15 +107,27 @@ def member_memory(run: ParticipantSections, stage: StageSpec, *, on_gpu: bool) -
 
 
 def stage_memory(
-    run: Sections, stage: StageSpec, *, on_gpu: bool, checkpoints: bool = False, checks: bool = False
+    run: Sections,
+    stage: StageSpec,
+    *,
+    on_gpu: bool,
+    checkpoints: bool = False,
+    checks: bool = False,
+    only_holds: bool = False,
 ) -> MemoryEstimate:
     """Return what each shard of a stage needs with these settings."""
     train = run.train
     layout = run.layout
-    flying = min(schedule_of(train).in_flight(layout.stages), math.ceil(train.num_microbatches / layout.replicas))
-    work = Microbatches(train.microbatch_size, train.seq_len, flying, schedule_of(train).weights_apart)
+    # In an open run, a replica may have its stage for itself or share it, however many founders there are.
+    fewest, replicas = (1, 2) if layout.reserved_stages else (layout.replicas, layout.replicas)
+    flying = min(schedule_of(train).in_flight(layout.stages), math.ceil(train.num_microbatches / fewest))
+    work = Microbatches(
+        train.microbatch_size, train.seq_len, 1 if only_holds else flying, schedule_of(train).weights_apart
+    )
     sums = codec_sums(run.model, stage, run.codec)
-    duties = Duties(True, layout.replicas, run.averaging, train.local_snapshot_interval > 0, checkpoints, checks, sums)
+    snapshots = train.local_snapshot_interval > 0
+    spares_disk = layout.has_holders and run.averaging.has_local_steps
+    duties = Duties(True, replicas, run.averaging, snapshots, checkpoints, checks, sums, spares_disk, only_holds)
     return estimate_memory(run.model, stage, run.optimizer, run.local, work, on_gpu=on_gpu, duties=duties)
 
 

@@ -12,8 +12,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from actors.shards.storage.state_saver import StateWritten as StateWritten
 from actors.steps.core import effects, events
 from actors.steps.core.arrays import KeptGradient
+from actors.steps.core.arrays import rank_ranges as rank_ranges
 from checkpoint.compat.moved import deprecated
 
 Operation = effects.ShardOperation
@@ -30,14 +32,6 @@ Outcome = events.ShardAnswer | SnapshotFailed | None
 """The outcome of an operation. None: the operation succeeded and needs no answer, or another rank answers."""
 
 
-@dataclass(frozen=True)
-class StateWritten:
-    """The state is in a file that other replicas will fetch, once this participant's main process has opened it."""
-
-    commit: int
-    path: str
-
-
 Answer = Outcome | StateWritten
 
 FAILURES = (
@@ -49,12 +43,6 @@ FAILURES = (
 )
 WRITES = (effects.ExportState, effects.SaveSnapshot, effects.SavePart, effects.FinalizeStage)
 """Operations that end with a write to a disk or store. `Shard.finish` does that beside later operations."""
-
-
-def rank_ranges(length: int, ranks: int) -> list[range]:
-    """Return the elements of a flat vector that each rank exports and applies."""
-    size = -(-length // ranks)
-    return [range(min(length, rank * size), min(length, (rank + 1) * size)) for rank in range(ranks)]
 
 
 def split(operation: Operation, lengths: Sequence[int]) -> list[Operation]:

@@ -20,12 +20,13 @@ from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.limits.store_uploads import upload_meter
 from actors.shards.cheats import Cheater, Glitch
-from actors.shards.operations import Answer, Operation, SnapshotFailed, StateWritten
+from actors.shards.operations import Answer, Operation, SnapshotFailed
 from actors.shards.recompute import TwinEngine, recompute
 from actors.shards.storage.part_saver import PartSaver, describe, finalize_parts, load_checkpoint
-from actors.shards.storage.state_saver import StateSaver, fetched_state, snapshot_folder
+from actors.shards.storage.state_saver import StateSaver, fetched_state, snapshot_folder, spill_folder
 from actors.steps.core import effects, events
-from actors.steps.core.arrays import CHUNK, MAX_AVERAGES, Float32, KeptGradient
+from actors.steps.core.arrays import MAX_AVERAGES, Float32, KeptGradient
+from actors.steps.core.arrays import sum_of_squares as _sum_of_squares
 from actors.steps.core.effects import ExportGradient
 from actors.steps.core.shard_jobs import COUNTED, Job, JobKind, NotFinite, Purpose
 from actors.steps.pipeline.schedules import schedule_of
@@ -111,11 +112,6 @@ class KeptGradients:
         if len(self._copies) > MAX_AVERAGES:
             del self._copies[next(iter(self._copies))]
         return values
-
-
-def _sum_of_squares(values: Float32) -> float:
-    chunks = (values[begin : begin + CHUNK].astype(np.float64) for begin in range(0, len(values), CHUNK))
-    return sum((float(np.dot(wide, wide)) for wide in chunks), 0.0)
 
 
 class EngineLoss(Protocol):
@@ -245,6 +241,7 @@ class Shard:
         self._seal = seal_terms(spec)
         meter = upload_meter(spec.limits, spec.offered_relay_mbps, spec.folder)
         self._saver = PartSaver(engine, self._lock, self._seal, meter)
+        self._saver.spill_folder = spill_folder(spec)
         self._states = StateSaver(spec, engine, self._lock, rank)
         self._kept = KeptGradients(engine)
         self._hashes_at_once = trained_parameters(spec.model, spec.stage) < HASH_AT_ONCE
@@ -368,7 +365,7 @@ class Shard:
                 case effects.Discard():
                     self._kept.detach()
                     if self._spec.averaging.has_local_steps:  # the moments are forgotten
-                        self._saver.detach()
+                        self._saver.detach_moments()
                     engine.discard()
                     self._has_stepped = False
                     self._has_bad_step = False
@@ -376,7 +373,7 @@ class Shard:
                         cast("RoundEngine", engine).forget_moments()
                 case effects.InnerStep(step):
                     self._has_stepped = True
-                    self._saver.detach()  # a checkpoint has the moments; other states have nothing that changes
+                    self._saver.detach_moments()
                     norm = cast("RoundEngine", engine).inner_step(step)
                     self._has_bad_step |= not math.isfinite(norm or 0.0)
                     if operation.drops_rest:
@@ -422,7 +419,7 @@ class Shard:
         if self._spec.codec_steps.scores(operation.step):
             export = self._pairs.export_scores
         if self._is_local(operation.step):
-            self._saver.detach()  # the last inner step may still be open
+            self._saver.detach_moments()  # the last inner step may still be open
             export = partial(cast("RoundEngine", engine).export_round, operation.step, operation.length)
         if operation.alone:
             return self._kept.keep(operation, export)
@@ -467,8 +464,8 @@ class Shard:
                 return events.ParametersHashed(number, found.result())
             case effects.ExportState(commit):
                 try:
-                    return StateWritten(commit, str(self._states.export(operation)))
-                except OSError as error:
+                    return self._states.provide(operation)
+                except (OSError, DivergedError) as error:
                     return events.StateNotExported(commit, str(error))
             case effects.SaveSnapshot():
                 try:
@@ -485,7 +482,9 @@ class Shard:
                 stage = self._spec.stage.index
                 averages = self._spec.saves_averages(commit, ends_early=operation.ends_early)
                 try:
-                    receipt = finalize_parts(self._engine, place, stage, receipts, self._seal, averages=averages)
+                    receipt = finalize_parts(
+                        self._engine, place, stage, receipts, self._seal, averages=averages, moments=operation.moments
+                    )
                 except Exception as error:  # an error of any store library costs this checkpoint, and nothing else
                     return events.SaveFailed(timeline, commit, describe(error))
                 return events.StageFinalized(timeline, commit, receipt)
@@ -507,8 +506,8 @@ class Shard:
         path = snapshot_folder(self._spec).path(operation.timeline, operation.commit)
         self._detach()
         try:
-            self._states.load(path)
-        except ValueError as error:
+            self._states.restore(operation.timeline, operation.commit)
+        except (ValueError, OSError) as error:
             return SnapshotFailed(f"{path.name} cannot be loaded: {describe(error).rstrip('.')}")
         return events.StateRestored(operation.commit, self._engine.parameter_hash())
 
@@ -542,6 +541,15 @@ class Shard:
         if self._rank == 0:
             writer = ascii_name(self._spec.name)
             place = (self._spec.checkpoint.url, operation.timeline, operation.commit)
-            self._saver.begin(place, self._spec.stage.index, part, parts, writer, copy=several, averages=averages)
+            self._saver.begin(
+                place,
+                self._spec.stage.index,
+                part,
+                parts,
+                writer,
+                copy=several,
+                averages=averages,
+                moments=operation.moments,
+            )
         elif several:
-            self._saver.contribute(part, parts, averages=averages)
+            self._saver.contribute(part, parts, averages=averages, moments=operation.moments)

@@ -38,9 +38,10 @@ from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.slices import TensorSlice
 from sharding.local_config import DeviceKind
 from sharding.measurement.stopwatch import Activity, Stopwatch
+from sharding.plan.holders import is_large_stage
 from sharding.plan.partition import stage_parameters
 from sharding.sections import Sections
-from sharding.zero.heap import keep_small_heap
+from sharding.zero.heap import keep_small_heap, return_freed_memory
 
 if TYPE_CHECKING:
     import numpy as np
@@ -126,6 +127,7 @@ class ShardActor:
             codec_steps=spec.codec_steps,
             first_step=spec.checkpoint.first_commit,
             first_sample=spec.checkpoint.first_sample,
+            is_holder=spec.is_holder,
         )
         if spec.serve.only:
             self._engine = self._generator = ServingEngine(settings, kept_channels(spec))
@@ -138,6 +140,8 @@ class ShardActor:
             self._drafting = Drafting(self._generator, small, spec.model.vocab_size)
         engine = self._engine
         keep_small_heap(stage_parameters(spec.model, spec.stage))
+        if spec.is_holder and is_large_stage(spec, spec.stage):
+            return_freed_memory()
         self._shard = Shard(spec, self._rank, engine)
         self._stopwatch = engine.stopwatch
         state = tuple(TensorSlice.of(one) for one in engine.state_inventory())
@@ -165,7 +169,7 @@ class ShardActor:
         codec_s = self._stopwatch.seconds[Activity.CODEC]
         with self._explaining_memory(in_pass=True), self._stopwatch.during(ACTIVITIES[job.kind]):
             out, loss = self._shard.compute(job, tensors)
-        with self._stopwatch.during(ACTIVITIES[job.kind]):  # by now, it has waited for the GPU
+        with self._stopwatch.during(ACTIVITIES[job.kind]):
             self._pace(job, began + self._stopwatch.seconds[Activity.CODEC] - codec_s)
         size, turn = self._shard.received
         seconds = time.perf_counter() - began

@@ -30,16 +30,19 @@ from actors.shards.profiler import StepProfiler
 from actors.shards.stage_weights import Prepared, StageWeights
 from actors.shards.storage.chunk_writer import ChunkWriter
 from actors.shards.storage.state_saver import snapshot_folder
+from actors.shards.storage.stored_rounds import store_round
 from actors.shards.token_reader import TokenReader
+from actors.steps.averaging.rounding import kernels, pays_to_compile
 from actors.steps.core import effects, events
 from actors.steps.core.shard_jobs import ChunkOf, Job, Payload, TokensOf
 from actors.transport.wire.levels import FIRST_LEVEL
 from actors.transport.wire.values import Array
-from checkpoint.states.shared_state import ProvidedState
+from checkpoint.states.shared_state import LiveState, ProvidedState
 from checkpoint.states.snapshot_folder import SnapshotFolder
 from sharding.codecs.formats import token_dtype
 from sharding.devices import Device, PassMemoryError, describe_devices
 from sharding.generation.batch import Batch, Computed
+from sharding.plan.partition import trained_parameters
 
 log = logging.getLogger("tessera.shards")
 BUILD_DELAYS_S = (0.0, 0.0, 1.0, 5.0, 30.0)
@@ -132,6 +135,8 @@ class ShardSupervisor:
         """Writes the state that is fetched from other replicas."""
         self._saving: set[effects.SaveSnapshot] = set()
         """Snapshots that the present group is writing."""
+        self._storing: set[effects.SaveSnapshot] = set()
+        """Those whose rounds this process is writing."""
         # Jobs of the training that the shards have, and whether there is none.
         self._jobs = 0
         self._idle = asyncio.Event()
@@ -207,6 +212,8 @@ class ShardSupervisor:
         if self._closed or number != self._number - 1:
             return
         self._saving = set()
+        if pays_to_compile(trained_parameters(self._spec.model, self._spec.stage), self._spec.averaging.bits):
+            await asyncio.to_thread(kernels)
         prepared = await self._prepare(required=self._founds and number == 0)
         if prepared is None or number != self._number - 1:
             return
@@ -416,6 +423,9 @@ class ShardSupervisor:
         if isinstance(operation, effects.SaveSnapshot):
             if operation in self._saving:  # a pause may ask for the snapshot that its interval has asked for
                 return
+            if self._round_suffices(operation):
+                return
+            operation = dataclasses.replace(operation, round=None)
             if len(self._saving) >= MAX_SAVING:
                 self._snapshot_failed(operation, "earlier snapshots are still being written")
                 return
@@ -441,6 +451,27 @@ class ShardSupervisor:
                 self._answer(operation, answer)
 
         self._spawn(finish(), self._number - 1)
+
+    def _round_suffices(self, snapshot: effects.SaveSnapshot) -> bool:
+        """Store a snapshot's round if it has one. Return whether the shards need not write their state."""
+        folder = self._snapshots
+        if snapshot.round is None or folder is None or len(self._storing) >= MAX_SAVING:
+            return False
+        before = snapshot.round.before
+        suffices = effects.SaveSnapshot(*before) in self._saving or folder.has_room_after(before)
+
+        async def store() -> None:
+            try:
+                self._tell(events.RoundStored(snapshot.commit, await asyncio.to_thread(store_round, folder, snapshot)))
+            except (OSError, ValueError) as error:
+                self._snapshot_failed(snapshot, str(error))
+            finally:
+                self._storing.discard(snapshot)
+            self._list_snapshots()
+
+        self._storing.add(snapshot)
+        self._spawn(store(), self._number - 1)
+        return suffices
 
     def store(self, effect: effects.StoreChunk) -> None:
         """Write a fetched chunk of a state to the disk; `ChunkStored` answers it."""
@@ -570,6 +601,8 @@ def _lacks_memory_in_a_pass(error: BaseException) -> bool:
 def _exported(written: StateWritten) -> events.StateExported | events.StateNotExported:
     """Open a state that the shards have written for other replicas."""
     try:
-        return events.StateExported(written.commit, ProvidedState(Path(written.path)))
+        if written.in_memory is not None:
+            return events.StateExported(written.commit, LiveState(written.in_memory))
+        return events.StateExported(written.commit, ProvidedState(Path(written.path), is_snapshot=written.is_snapshot))
     except (OSError, ValueError) as error:
         return events.StateNotExported(written.commit, str(error))

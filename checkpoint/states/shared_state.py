@@ -5,7 +5,10 @@ from __future__ import annotations
 import os
 import threading
 import weakref
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import accumulate
 from pathlib import Path
 
 import numpy as np
@@ -22,13 +25,13 @@ PREFIX_BYTES = 16
 
 
 class ProvidedState:
-    """An open state file, of which others fetch blocks. It has no name any more: its space is free when this object and
-    the process are gone.
+    """An open state file, of which others fetch blocks. It loses its name, unless it is a snapshot too. So its
+    space is free when this object or the process is gone.
 
     Raises DamagedError when the file cannot be read.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, is_snapshot: bool = False) -> None:
         index = read_index(path)
         self._size = index.files[0].size
         self._block_bytes = index.block_bytes
@@ -36,13 +39,49 @@ class ProvidedState:
         """The hash prefix of each block."""
         self._file = os.open(path, os.O_RDONLY)
         weakref.finalize(self, close_in_background, self._file).atexit = False
-        path.unlink()
+        if not is_snapshot:
+            path.unlink()
 
     def read(self, block: int) -> Float32:
         """Return a block. Raises OSError."""
         start = block * self._block_bytes
         data = os.pread(self._file, min(self._block_bytes, self._size - start), start)
         return np.frombuffer(data, np.float32)
+
+
+@dataclass(frozen=True)
+class StateMap:
+    """Where a state's values are in a shard's memory."""
+
+    pieces: tuple[tuple[str, int, int], ...]
+    """The anonymous file, the offset and the bytes of each tensor, in order."""
+    block_bytes: int
+    blocks: tuple[str, ...]
+    """The hash of each block."""
+
+
+class LiveState:
+    """Reads the same blocks as `ProvidedState` from a shard's memory, until its next update. Raises OSError."""
+
+    def __init__(self, state: StateMap) -> None:
+        self._state = state
+        self.hashes = tuple(bytes.fromhex(block)[:PREFIX_BYTES] for block in state.blocks)
+        self._starts = list(accumulate((size for _, _, size in state.pieces), initial=0))
+        self._files: dict[str, int] = {}
+        for path in {path for path, _, _ in state.pieces}:
+            self._files[path] = os.open(path, os.O_RDONLY)
+            weakref.finalize(self, close_in_background, self._files[path]).atexit = False
+
+    def read(self, block: int) -> Float32:
+        """Return a block."""
+        start = block * self._state.block_bytes
+        stop = min(start + self._state.block_bytes, self._starts[-1])
+        found = []
+        for piece in range(bisect_right(self._starts, start) - 1, bisect_left(self._starts, stop)):
+            path, offset, size = self._state.pieces[piece]
+            first = max(0, start - self._starts[piece])
+            found.append(os.pread(self._files[path], min(size, stop - self._starts[piece]) - first, offset + first))
+        return np.frombuffer(b"".join(found), np.float32)
 
 
 class ReceivedState:

@@ -1,4 +1,7 @@
-"""Local snapshots: the newest states of a participant's stage on its own disk, in case all other replicas are lost."""
+"""Local snapshots: the newest states of a participant's stage on its own disk, in case all other replicas are lost.
+
+A snapshot is a whole state, or the average of one round on top of an earlier snapshot.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,14 @@ from checkpoint.storage.atomic_file import atomic_write
 MAX_SNAPSHOTS = 3
 """Number of snapshots to keep. A replica that crashes during a save still has the previous one, like all others."""
 _NAME = re.compile(r"stage-(\d{1,9})-timeline-(\d{1,9})-commit-(\d{1,12})\.state")
+_ROUND = re.compile(r"stage-(\d{1,9})-timeline-(\d{1,9})-commit-(\d{1,12})-after-(\d{1,9})-(\d{1,12})\.round")
+
+MAX_ROUNDS = 64
+MAX_ROUND_STATES = 4
+"""A whole state is written after this many rounds, or when they take this many times its room. With more, a restart
+takes longer; with fewer, the disk wears sooner."""
+Place = tuple[int, int]
+"""Timeline and commit."""
 
 
 class SnapshotFolder:
@@ -29,8 +40,33 @@ class SnapshotFolder:
         self.stage = stage
 
     def saved(self) -> frozenset[tuple[int, int]]:
-        """Return (timeline, commit) of all snapshots, without verifying them."""
-        return frozenset(self._found())
+        """Return (timeline, commit) of the newest snapshots, without verifying them."""
+        chains = self._chains()
+        return frozenset(sorted(chains)[-MAX_SNAPSHOTS:])
+
+    def files_of(self, timeline: int, commit: int) -> list[Path]:
+        """Return a whole state, and the rounds that lead from it to this snapshot."""
+        return self._chains().get((timeline, commit), [self.path(timeline, commit)])
+
+    def _chains(self) -> dict[Place, list[Path]]:
+        chains = {place: [path] for place, path in self._found().items()}
+        for place, before, path in self._rounds():
+            if before in chains:
+                chains.setdefault(place, [*chains[before], path])
+        return chains
+
+    def _rounds(self) -> list[tuple[Place, Place, Path]]:
+        """Return each round in order, with the snapshot that it follows."""
+        named = ((_ROUND.fullmatch(path.name), path) for path in self._folder.glob(f"stage-{self.stage}-*.round"))
+        return sorted(((int(m[2]), int(m[3])), (int(m[4]), int(m[5])), path) for m, path in named if m)
+
+    def has_room_after(self, before: Place) -> bool:
+        """Whether a snapshot exists, and one more round may follow it."""
+        try:
+            state, *rounds = (path.stat().st_size for path in self.files_of(*before))
+        except OSError:
+            return False
+        return len(rounds) < MAX_ROUNDS and sum(rounds) < MAX_ROUND_STATES * state
 
     def _found(self) -> dict[tuple[int, int], Path]:
         found: dict[tuple[int, int], Path] = {}
@@ -52,30 +88,47 @@ class SnapshotFolder:
 
         Raises OSError, as for a full disk.
         """
+        self._write(self.path(timeline, commit), write)
+
+    def save_round(self, place: Place, before: Place, write: Callable[[BinaryIO], None]) -> Path:
+        """Do the same with the round that leads from one snapshot to the next, and return its path."""
+        path = self._folder / f"{self.path(*place).stem}-after-{before[0]}-{before[1]}.round"
+        self._write(path, write)
+        return path
+
+    def _write(self, path: Path, write: Callable[[BinaryIO], None]) -> None:
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with atomic_write(self.path(timeline, commit)) as file:
+        with atomic_write(path) as file:
             write(file)
-        found = self._found()
-        for key in sorted(found)[:-MAX_SNAPSHOTS]:
-            found[key].unlink(missing_ok=True)
+        # The files are listed first, because another thread may add one.
+        files = [*self._found().items(), *((place, path) for place, _, path in self._rounds())]
+        chains = self._chains()
+        needed = {path for place in sorted(chains)[-MAX_SNAPSHOTS:] for path in chains[place]}
+        newest = sorted({place for place, _ in files})[-MAX_SNAPSHOTS:]  # their state may still be being written
+        for place, old in files:
+            if old not in needed and place not in newest:
+                old.unlink(missing_ok=True)
 
     def delete(self, timeline: int, commit: int) -> None:
         """Delete a snapshot if it exists."""
         with contextlib.suppress(OSError):
             delete_large_file(self.path(timeline, commit))
+            for place, before, path in self._rounds():
+                if (timeline, commit) in (place, before):
+                    delete_large_file(path)
 
     def delete_other_stages(self) -> None:
         """Delete the snapshots of other stages, after the participant has moved to this one."""
         with contextlib.suppress(OSError):
             for path in self._folder.iterdir():
-                match = _NAME.fullmatch(path.name)
+                match = _NAME.fullmatch(path.name) or _ROUND.fullmatch(path.name)
                 if match is not None and int(match[1]) != self.stage:
                     delete_large_file(path)
 
 
 def delete_snapshots_from(folder: Path, timeline: int) -> None:
     """Delete the snapshots of all stages that have this timeline or a later one. Raises OSError."""
-    for path in folder.glob("*.state"):
-        match = _NAME.fullmatch(path.name)
+    for path in folder.glob("stage-*"):
+        match = _NAME.fullmatch(path.name) or _ROUND.fullmatch(path.name)
         if match is not None and int(match[2]) >= timeline:
             delete_large_file(path)

@@ -88,6 +88,14 @@ def write_index(file: BinaryIO, index: PartIndex) -> None:
     file.write(FOOTER.pack(len(data), blake3(data).digest()))
 
 
+def block_hashes(tensors: Iterable[Tensor], block_bytes: int) -> list[str]:
+    """Return the hashes that `write_state` would give the blocks of these tensors."""
+    hashes = _BlockHashes(block_bytes)
+    for values in tensors:
+        hashes.add(value_bytes(values))
+    return hashes.finish()
+
+
 class _BlockHashes:
     """Hashes consecutive bytes in blocks."""
 

@@ -33,10 +33,22 @@ def open_place(text: str) -> tuple[Any, str]:
 
     if (path := local_path(text)) is not None:
         return fsspec.filesystem("file"), os.path.abspath(path)
-    place: tuple[Any, str] = fsspec.core.url_to_fs(text, **(client_options() if text.startswith(SCHEMES) else {}))
+    options = client_options() if text.startswith(SCHEMES) else _proxy_options(text)
+    place: tuple[Any, str] = fsspec.core.url_to_fs(text, **options)
     if text.startswith(SCHEMES):
         renew_key(place[0])
     return place
+
+
+def _proxy_options(text: str) -> dict[str, Any]:
+    """Unlike most clients, aiohttp reads `http_proxy` and `no_proxy` only if it is told to."""
+    from urllib.request import getproxies
+
+    scheme = text.partition("://")[0] if "::" not in text.partition("/")[0] else text.split("::")[1].partition(":")[0]
+    if scheme not in ("http", "https") or not getproxies().keys() & {"http", "https"}:
+        return {}
+    options = {"client_kwargs": {"trust_env": True}}
+    return options if text.startswith(scheme) else {scheme: options}
 
 
 def open_public_place(text: str) -> tuple[Any, str]:

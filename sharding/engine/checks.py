@@ -136,15 +136,17 @@ class StageChecks:
         if weights is None and not self._work.stepped:
             yield
             return
-        own = self.copy_weights()
+        named = self._named
+        named.wake()
+        own = named.full_tensor if named.has_master_copy else self.copy_weights().__getitem__
         if weights is not None:
-            self._named.load_parameters(lambda name, _: weights[name])
+            named.compute_with(weights.__getitem__)
         elif self._common is not None:
-            self._common.restore()
+            named.compute_with(self._common.weights)
         try:
             yield
         finally:
-            self._named.load_parameters(lambda name, _: own[name])
+            named.compute_with(own)
             self._work.drop_graphs()
 
 

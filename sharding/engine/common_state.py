@@ -15,6 +15,7 @@ from torch import Tensor
 from sharding.engine.host_copies import moved
 from sharding.engine.named_state import MODEL, STEP, NamedState, SliceAddress, StateSlice, tensor_name
 from sharding.engine.rank_parts import RankParts
+from sharding.engine.shared_values import SharedValues, can_share
 from sharding.model.subspace import LearnedBox
 from sharding.optimizers.outer import outer_step
 
@@ -33,6 +34,7 @@ class CommonState:
         parts: of the flat gradient.
         device: that the ranks send from.
         boxes: of the parameters that learn only in part.
+        shares: whether other processes should be able to read the state.
     """
 
     def __init__(
@@ -42,6 +44,8 @@ class CommonState:
         parts: RankParts,
         device: str,
         boxes: Mapping[str, LearnedBox] | None = None,
+        *,
+        shares: bool = False,
     ) -> None:
         self._boxes = boxes or {}
         self._own = own
@@ -49,11 +53,15 @@ class CommonState:
         self._parts = parts
         self._device = device
         length = sum(here.stop - here.start for here, _ in map(parts.common, shapes))
-        self._start = torch.empty(length)
-        self._velocity = torch.zeros(length)
+        self.shared = SharedValues(2 * length) if shares and can_share() and not parts.is_divided else None
+        both = torch.zeros(2 * length) if self.shared is None else self.shared.values
+        self._start = both[:length]
+        self._velocity = both[length:]
         self._updates = 0.0
         """The updates of the run, before this round: the optimizer's step count in a state, whoever writes it."""
         self._take_own_weights()
+        if own.is_dormant:
+            self.restore()
         own.forget_moments()
 
     def write_difference(self, flat: Tensor, share: float) -> None:
@@ -87,7 +95,10 @@ class CommonState:
 
     def restore(self) -> None:
         """Give the replica the start weights."""
-        self._own.load_parameters(lambda name, _: self.weights(name))
+        if self._own.is_dormant:
+            self._own.borrow_weights(self.weights)
+        else:
+            self._own.load_parameters(lambda name, _: self.weights(name))
 
     def weights(self, name: str) -> Tensor:
         """Return the start weights of a parameter, on the CPU. Do not write to them."""

@@ -51,7 +51,7 @@ from sharding.engine.stage_codecs import Messages, StageCodecs
 from sharding.engine.stage_pairs import StagePairs
 from sharding.engine.step_work import StepWork
 from sharding.engine.weight_update import WeightUpdate, groups_by_name
-from sharding.measurement.device import peak_flops, peak_memory, synchronize
+from sharding.measurement.device import peak_flops, peak_memory
 from sharding.measurement.stopwatch import Activity, Stopwatch
 from sharding.model.attention_probe import AttentionProbe
 from sharding.model.dropout import AdapterDropout
@@ -61,6 +61,7 @@ from sharding.model.preference import PreferenceLoss
 from sharding.model.stage import build_stage
 from sharding.model.subspace import learned_box
 from sharding.optimizers.builder import build_matrix_updates, build_optimizer, set_learning_rate
+from sharding.optimizers.stacked_muon import orthogonalized_in_bf16
 from sharding.parallel.local_ranks import (
     LocalRanks,
     ModelParallelUnit,
@@ -71,6 +72,7 @@ from sharding.parallel.local_ranks import (
 from sharding.parallel.slices import parameter_slices
 from sharding.parallel.weight_gradients import WeightGradients
 from sharding.plan.codec_steps import CodecSteps
+from sharding.plan.holders import holds_lean
 from sharding.plan.pairs import PairPlan, PassId
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.plan.rounds import outer_rule, stage_clip_factor
@@ -111,6 +113,8 @@ class EngineSpec(Sections):
     first_step: int = 0
     first_sample: int = 0
     """Where a resumed run begins. A preference-tuning run knows from them which pairs a microbatch has."""
+    is_holder: bool = False
+    """Whether the engine mostly applies the averages of others, and may never take a step of its own."""
 
     seed = Alias[int]("train.seed")
     total_steps = Alias[int]("train.steps")
@@ -152,7 +156,7 @@ class StageEngine(FormerMembers):
         self.device = choose_device(local.device)
         self._exact_device = self.device if accelerator(self.device).updates_exactly else "cpu"
         """The device that computes what must have the same bits on all replicas."""
-        self.stopwatch = Stopwatch(lambda: synchronize(self.device))
+        self.stopwatch = Stopwatch(mark=accelerator(self.device).mark)
         """Counts encoding, the forward pass before a loss and updates; callers count what else they do."""
         torch.set_num_threads(local.threads)
         deepspeed = import_deepspeed(self.device, compiles=local.compile)
@@ -163,6 +167,9 @@ class StageEngine(FormerMembers):
             spec.rank, local.data_parallel, self._tensor_weights(), sequence_parallel=local.sequence_parallel
         )
         compute_type = self.computes_on.compute_type
+        is_dormant = spec.is_holder and self.device == "cpu" and holds_lean(spec, compute_type)
+        if is_dormant:
+            local = replace(local, zero_stage=0, offload="none")
         computed = replace(spec.model, dtype=compute_type)
         values = InitialValues(spec.model, spec.seed)
         offloaded = local.zero_stage == 3 and local.offload != "none" and self.device != "cpu"
@@ -203,8 +210,17 @@ class StageEngine(FormerMembers):
         self._codecs = StageCodecs(spec.codec, spec.model, spec.stage, compute_type, self.device, spec.averaging)
         shapes = {name: one.shape for name, one in self._slices.items()}
         self._matrices = build_matrix_updates(shapes, spec.optimizer, ranks, self._exact_device)
+        # Replicas differ between averages anyway. A run that has to equal its reference computes in fp32.
+        if spec.averaging.has_local_steps and compute_type == "bf16" and self._exact_device != "cpu":
+            self._matrices.orthogonalized = orthogonalized_in_bf16
         self._named = NamedState(
-            self._parameters, self._optimizer, spec.optimizer, self._slices, local.world_size, self._matrices
+            self._parameters,
+            self._optimizer,
+            spec.optimizer,
+            self._slices,
+            local.world_size,
+            self._matrices,
+            is_dormant=is_dormant,
         )
         if compute_type != spec.model.dtype:
             self._named.load_parameters(values)
@@ -244,7 +260,11 @@ class StageEngine(FormerMembers):
         """The parameters of which only a part learns. Rounding or a cheat can put values elsewhere in an average."""
         self._common: CommonState | None = None
         if local_steps:
-            self._common = CommonState(self._named, shapes, self._accumulator.parts, self.device, self._boxes)
+            self._common = CommonState(
+                self._named, shapes, self._accumulator.parts, self.device, self._boxes, shares=spec.layout.has_holders
+            )
+        self.shared_state = self._common.shared if self._common else None
+        """Has the weights and the outer momentum of `named_state`, if other processes can read them."""
         self._kept: Tensor | None = None
         """See `keep_gradient`."""
         self.calibration = CalibrationStep(self._passes, ranks)
@@ -280,7 +300,8 @@ class StageEngine(FormerMembers):
         given = self._passes.receive(x, labels_BT, coding, PassId(*key, trains=keep))
         if keep:
             given = self._probed(given, key)
-        y_BTD = self._passes.output(given, keep=keep)
+        has_room = self._work.with_graphs < (self.spec.local.kept_microbatches or math.inf)
+        y_BTD = self._passes.output(given, keep=keep and has_room)
         with self.stopwatch.during(Activity.CODEC):
             leaving_BTD = self._passes.tested(self._passes.leaving(y_BTD, False))
             sent = self._codecs.after.using(coding).forward.encode(leaving_BTD, given.known)
@@ -302,7 +323,7 @@ class StageEngine(FormerMembers):
             g_BTD = after.decode_gradient(gradient, microbatch.y, microbatch.sent, microbatch.known)
         self._passes.test_input(g_BTD)
         self._passes.arriving(g_BTD, after.backward, True)
-        if not microbatch.y.requires_grad:  # an inner step has changed the weights since its forward pass
+        if not microbatch.y.requires_grad:  # there was no room, or an inner step has changed the weights since
             microbatch = replace(microbatch, y=self._passes.output(microbatch, keep=True))
         return self._differentiate(key, microbatch, g_BTD, gradient, count=count)
 
@@ -484,6 +505,7 @@ class StageEngine(FormerMembers):
             norm = self._accumulator.norm(flat) * scale
             if not math.isfinite(norm):
                 return norm
+            self._named.wake()
             self._named.set_step_count(spec.codec_steps.updates_before(step))
             self._update(flat, scale * stage_clip_factor(norm, spec.optimizer.max_grad_norm, spec.stage.stages), step)
             self._accumulator.clear(self._parameters)  # the sums of the codecs are those of the whole round
@@ -503,6 +525,9 @@ class StageEngine(FormerMembers):
         assert self._common is not None
         norm = self.inner_step(step + length - 1)
         flat = host_tensor(self.gradient_length, out)
+        if not self._work.counted:  # the memory of the gradients stays untouched, so a holder never gets it
+            zeros: Array = flat.zero_().numpy()
+            return zeros
         sums = self._accumulator.export()
         for here, _ in map(self._accumulator.parts.common, self._codecs.slices):
             copy_values(flat[here], sums[here])

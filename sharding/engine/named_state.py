@@ -22,7 +22,8 @@ from sharding.engine.host_copies import copy_values, moved
 from sharding.engine.zero_fragments import Fragment, find_fragments
 from sharding.optimizers.builder import state_kinds
 from sharding.optimizers.matrix_updates import MatrixUpdates
-from sharding.optimizers.outer import UNKNOWN, fill_unknown, second_moment_from
+from sharding.optimizers.outer import UNKNOWN, fill_unknown, second_moment_from, typical_square
+from sharding.optimizers.reproducible import chunks
 from sharding.parallel.slices import ParameterSlice
 
 MODEL = "model"
@@ -59,6 +60,10 @@ def tensor_name(kind: str, parameter: str) -> str:
     return f"{MODEL}.{parameter}" if kind == MODEL else f"optimizer.{kind}.{parameter}"
 
 
+def _unlearned(kind: str) -> float:
+    return UNKNOWN if kind == SECOND_MOMENT else 0.0
+
+
 def _counts_steps(kinds: Collection[str]) -> bool:
     """Whether an optimizer with these kinds of state has a step count, too."""
     return "exp_avg" in kinds
@@ -74,6 +79,7 @@ class NamedState:
         slices: what this rank holds of each parameter; all of it without tensor parallelism.
         world_size: number of ranks in the process group, the participant's local devices.
         matrices: has the optimizer state of the parameters that are in it.
+        is_dormant: see `wake`. It needs one rank, whose parameters are their own master weights.
     """
 
     def __init__(
@@ -84,7 +90,10 @@ class NamedState:
         slices: Mapping[str, ParameterSlice],
         world_size: int,
         matrices: MatrixUpdates | None = None,
+        *,
+        is_dormant: bool = False,
     ) -> None:
+        self.is_dormant = is_dormant
         self._parameters = dict(parameters)
         self._slices = dict(slices)
         self._inner = getattr(optimizer, "optimizer", optimizer)
@@ -130,6 +139,8 @@ class NamedState:
         The result may share the engine's memory. Where several ranks have parts, elements that a rank lacks are -0.0,
         whose bits are the smallest int32: the maximum over the ranks has the exact bits of all parts.
         """
+        if kind != MODEL and self.is_dormant:
+            return torch.full(self._slices[name].shape, _unlearned(kind))
         if kind != MODEL and name in self._matrices:
             return self._matrices.momentum(name)
         if not self._partitioned:
@@ -201,15 +212,43 @@ class NamedState:
     def set_step_count(self, count: float) -> None:
         """Set how many updates the optimizer has behind it."""
         for name in self._fragments:
-            if _counts_steps(self._kinds[name]):
+            if _counts_steps(self._kinds[name]) and not self.is_dormant:
                 self._optimizer_state(name)[STEP] = torch.tensor(float(count))
 
     @torch.no_grad()
     def forget_moments(self) -> None:
         """Set the optimizer's averages to zero, and its second moments to `UNKNOWN`."""
-        for one, kind, name in self.entries():
-            if kind not in (MODEL, STEP):
-                self._put(name, kind, torch.full(one.shape, UNKNOWN if kind == SECOND_MOMENT else 0.0))
+        self._matrices.forget()
+        for _, kind, name in () if self.is_dormant else self.entries():
+            if kind in (MODEL, STEP) or name in self._matrices:
+                continue
+            if kind == SECOND_MOMENT:
+                self._unknown.add(name)
+            if (fragment := self._fragments.get(name)) is not None:
+                fragment.of_master(self._optimizer_state(name)[kind]).fill_(_unlearned(kind))
+
+    def borrow_weights(self, weights: Callable[[str], Tensor]) -> None:
+        """Let a dormant state compute with these tensors, instead of copies of them."""
+        for name, parameter in self._parameters.items():
+            parameter.data = weights(name)
+
+    def wake(self) -> None:
+        """A dormant state has no moments, and borrows its weights. Give it its own, so that it can take steps."""
+        if self.is_dormant:
+            self.borrow_weights(lambda name: self._parameters[name].data.clone())
+            self.is_dormant = False
+            self.forget_moments()
+
+    @property
+    def has_master_copy(self) -> bool:
+        """Whether the module computes with rounded copies of the master weights."""
+        return all(parameter.dtype != torch.float32 for parameter in self._parameters.values())
+
+    @torch.no_grad()
+    def compute_with(self, weights: Callable[[str], Tensor]) -> None:
+        """Replace the weights that the module computes with. Separate master weights stay as they are."""
+        for name, held in self._slices.items():
+            self._put_parameter(self._parameters[name], self._fragments.get(name), held.of(weights(name)))
 
     @torch.no_grad()
     def complete_moments(self, name: str, gradient: Tensor, scale: float = 1.0) -> None:
@@ -219,8 +258,10 @@ class NamedState:
         """
         if name in self._unknown and (fragment := self._fragments.get(name)) is not None:
             state = self._optimizer_state(name)
-            estimate = self._slices[name].of(second_moment_from(gradient * scale, self._beta2, float(state[STEP]) - 1))
-            fill_unknown(fragment.of_master(state[SECOND_MOMENT]), fragment.of_parameter(estimate))
+            least = typical_square(gradient, scale)
+            own = fragment.of_parameter(self._slices[name].of(gradient))
+            for given, moment in chunks(own, fragment.of_master(state[SECOND_MOMENT])):
+                fill_unknown(moment, second_moment_from(given * scale, self._beta2, float(state[STEP]) - 1, least))
         self._unknown.discard(name)
 
     @torch.no_grad()
@@ -247,6 +288,8 @@ class NamedState:
         return max((float(self._inner.state.get(m, {}).get(STEP, 0.0)) for m in masters.values()), default=0.0)
 
     def _put(self, name: str, kind: str, values: Tensor) -> None:
+        if kind != MODEL and self.is_dormant:
+            return
         if kind != MODEL and name in self._matrices:
             self._matrices.set_momentum(name, values)
             return
@@ -256,8 +299,9 @@ class NamedState:
         values = self._slices[name].of(values)
         if fragment is not None:
             target = fragment.master if kind == MODEL else self._optimizer_state(name)[kind]
-            values = moved(values, target.device) if kind == MODEL and not target.is_cpu else values  # for both copies
-            copy_values(fragment.of_master(target), fragment.of_parameter(values))
+            written = copy_values(fragment.of_master(target), fragment.of_parameter(values))
+            if written.numel() == values.numel():  # so that the values cross the bus only once
+                values = written
         if kind == MODEL:
             self._put_parameter(self._parameters[name], fragment, values)
 

@@ -17,6 +17,11 @@ class StepWork:
     stepped: int = 0
     """This many of the counted ones have gone into inner steps."""
 
+    @property
+    def with_graphs(self) -> int:
+        """The number of microbatches in flight whose forward pass need not be repeated."""
+        return sum(microbatch.y.requires_grad for microbatch in self.in_flight.values())
+
     def drop_graphs(self) -> None:
         """Call this when the weights are written to: the forward passes in flight then have to be repeated."""
         self.in_flight = {key: replace(one, y=one.y.detach()) for key, one in self.in_flight.items()}

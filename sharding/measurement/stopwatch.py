@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import StrEnum
+from typing import Any, Protocol
 
 
 class Activity(StrEnum):
@@ -20,6 +22,16 @@ class Activity(StrEnum):
     """Exporting, loading, saving and hashing state and gradients."""
 
 
+class Mark(Protocol):
+    """A place in a device's queue of kernels, such as an event of CUDA."""
+
+    def query(self) -> bool:
+        """Whether the device has got here."""
+
+    def elapsed_time(self, end_event: Any) -> float:
+        """Return the milliseconds up to a later mark."""
+
+
 class Stopwatch:
     """Counts each second for one activity, the innermost of those that are under way. Not thread-safe.
 
@@ -27,10 +39,15 @@ class Stopwatch:
         synchronize: waits until the device has finished what it was given. Kernels on a GPU run after the call that
             starts them, so without it their time would count for a later activity.
         clock: seconds.
+        mark: lets a device take the time itself, so that nobody has to wait for it; returns None if it cannot. The
+            seconds are then counted once the device has got that far.
     """
 
     def __init__(
-        self, synchronize: Callable[[], None] = lambda: None, clock: Callable[[], float] = time.perf_counter
+        self,
+        synchronize: Callable[[], None] = lambda: None,
+        clock: Callable[[], float] = time.perf_counter,
+        mark: Callable[[], Mark | None] = lambda: None,
     ) -> None:
         self.seconds = dict.fromkeys(Activity, 0.0)
         """The time of each activity since the start."""
@@ -38,6 +55,8 @@ class Stopwatch:
         self._clock = clock
         self._activity: Activity | None = None
         self._since = 0.0
+        self._mark = mark
+        self._marks: deque[tuple[Mark, Activity | None]] = deque()
 
     @contextmanager
     def during(self, activity: Activity) -> Iterator[None]:
@@ -51,10 +70,20 @@ class Stopwatch:
     def _switch(self, activity: Activity | None) -> Activity | None:
         """Begin another activity; return the one before."""
         self._synchronize()
+        mark = self._mark()
         now = self._clock()
         before = self._activity
-        if before is not None:
+        if mark is not None:
+            self._marks.append((mark, activity))
+            self._count_reached()
+        elif before is not None:
             self.seconds[before] += now - self._since
         self._activity = activity
         self._since = now
         return before
+
+    def _count_reached(self) -> None:
+        while len(self._marks) > 1 and self._marks[1][0].query():
+            began, activity = self._marks.popleft()
+            if activity is not None:
+                self.seconds[activity] += began.elapsed_time(self._marks[0][0]) / 1000

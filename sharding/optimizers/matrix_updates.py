@@ -6,7 +6,7 @@ The local ranks share the matrices, so that all of them compute at the same time
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import torch
 import torch.distributed as dist
@@ -39,7 +39,9 @@ class MatrixUpdates:
         self._ranks = ranks or LocalRanks()
         self._rank_of = share_matrices(shapes, self._ranks.world_size)
         self._gradients: dict[str, Tensor] = {}
-        self._momenta = {name: self._empty(name).zero_() for name in shapes if self._is_own(name)}
+        self._momenta: dict[str, Tensor] = {}
+        self.orthogonalized: Callable[[Tensor], Tensor] = orthogonalized
+        """By default it has the same bits on all devices."""
 
     def __contains__(self, name: str) -> bool:
         return name in self._shapes
@@ -66,22 +68,33 @@ class MatrixUpdates:
     def _update(self, name: str, gradient: Tensor) -> Tensor:
         """Add the gradient to the momentum, and return the update. Each operation rounds once, see `reproducible`."""
         decay = self._decay
-        momentum = self._momenta[name]
+        momentum = self._own_momentum(name)
         momentum *= decay
         momentum += gradient * (1.0 - decay)
         ahead = gradient * (1.0 - decay) + momentum * decay  # Nesterov's
         size = ADAMW_SIZE * math.sqrt(max(self._shapes[name]))
-        return (orthogonalized(ahead) * size).float()
+        return (self.orthogonalized(ahead) * size).float()
 
     def momentum(self, name: str) -> Tensor:
         """Return the momentum of a matrix, on the CPU. A collective call. Do not write to the result."""
-        own = self._momenta.get(name)
+        own = self._own_momentum(name) if self._is_own(name) else None
         return (own if own is not None and self._ranks.world_size == 1 else self._from_its_rank(name, own)).cpu()
 
     def set_momentum(self, name: str, values: Tensor) -> None:
         """Replace the momentum of a matrix."""
         if self._is_own(name):
-            self._momenta[name].copy_(values)
+            self._own_momentum(name).copy_(values)
+
+    def forget(self) -> None:
+        """Set all momenta to zero."""
+        for momentum in self._momenta.values():
+            momentum.zero_()
+
+    def _own_momentum(self, name: str) -> Tensor:
+        """It is allocated when it is first needed, which a holder's may never be."""
+        if name not in self._momenta:
+            self._momenta[name] = self._empty(name).zero_()
+        return self._momenta[name]
 
     def _is_own(self, name: str) -> bool:
         return self._rank_of[name] == self._ranks.rank

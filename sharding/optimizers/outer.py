@@ -3,15 +3,26 @@
 from __future__ import annotations
 
 import math
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from sharding.optimizers.reproducible import chunks
+from sharding.optimizers.reproducible import UpdateRule, Values, chunks, update_elements
 
 UNKNOWN = -0.0
 """An element of AdamW's second moment that no gradient has gone into, although the run has begun long ago. No update
 gives this value, and whatever does not look for it reads zero."""
+
+
+class _Nesterov(UpdateRule):
+    def update(self, weights: Values, difference: Values, spare: Values, *others: Any) -> None:
+        velocity, lr, momentum = others
+        velocity *= momentum
+        velocity += difference
+        difference += velocity * momentum
+        difference *= lr
+        weights -= difference
 
 
 @torch.no_grad()
@@ -25,28 +36,34 @@ def outer_step(weights: Tensor, velocity: Tensor, difference: Tensor, lr: float,
         lr: the outer learning rate.
         momentum: decay rate of `velocity`.
     """
-    for w, v, d in chunks(weights, velocity, difference):
-        v *= momentum
-        v += d
-        w -= (d + v * momentum) * lr
+    update_elements(_Nesterov(), (lr, momentum), weights, difference, [velocity], threads=torch.get_num_threads())
 
 
-def second_moment_from(gradient: Tensor, beta2: float, count: float) -> Tensor:
-    """Return what takes the place of an `UNKNOWN` second moment, from the next gradient of the whole parameter.
+def typical_square(gradient: Tensor, scale: float = 1.0) -> float:
+    """Return the mean square of a scaled gradient, as a power of two: devices sum in different orders.
+
+    It is summed in blocks, because torch copies a tensor in order to reduce it in a wider type.
+    """
+    sums = [(block * scale).square_().sum(dtype=torch.float64) for (block,) in chunks(gradient.contiguous())]
+    mean = float(torch.stack(sums).sum()) / gradient.numel()
+    return 2.0 ** round(math.log2(mean)) if 0 < mean < 2.0**100 else 0.0
+
+
+def second_moment_from(gradient: Tensor, beta2: float, count: float, least: float | None = None) -> Tensor:
+    """Return what takes the place of an `UNKNOWN` second moment, from the next gradient.
 
     With zeros, a late bias correction makes updates several times too large. With this estimate and a first moment
     of zero, they grow to their usual size within a few steps. One small element says little, so none counts less than
-    the mean. That is rounded to a power of two, because devices sum in different orders and must get the same bits.
+    the mean.
 
     Args:
         gradient: fp32.
         beta2: AdamW's.
         count: of the updates before this one.
+        least: the `typical_square` of the whole parameter, if `gradient` is only a part of it.
     """
-    squares = gradient * gradient
-    mean = float(squares.mean(dtype=torch.float64))
-    least = 2.0 ** round(math.log2(mean)) if 0 < mean < 2.0**100 else 0.0
-    return squares.clamp_(min=least).mul_(1.0 - beta2**count)
+    least = typical_square(gradient) if least is None else least
+    return (gradient * gradient).clamp_(min=least).mul_(1.0 - beta2**count)
 
 
 def fill_unknown(second_moment: Tensor, estimate: Tensor) -> None:

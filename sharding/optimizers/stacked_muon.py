@@ -1,4 +1,4 @@
-"""Muon's updates from plain fp32 products, for trainings whose bits need not equal those of another machine.
+"""Muon's updates from plain products, for trainings whose bits need not equal those of another machine.
 
 Matrices of one shape are orthogonalised together, which is many times as fast for small ones.
 """
@@ -26,6 +26,11 @@ def orthogonalized_stack(matrices: Tensor) -> Tensor:
         gram = x @ x.mT
         x = torch.baddbmm(x, torch.baddbmm(gram, gram, gram, beta=b, alpha=c), x, beta=a)
     return x
+
+
+def orthogonalized_in_bf16(matrix: Tensor) -> Tensor:
+    """The same iteration on one fp32 matrix, with a card's tensor cores, as Muon's authors run it."""
+    return orthogonalized_stack(matrix.bfloat16()[None])[0].contiguous().float()
 
 
 def replace_gradients_by_updates(matrices: Iterable[Tensor], state: Mapping[Tensor, Any], decay: float) -> None:

@@ -27,6 +27,11 @@ GPU_CONTEXT = 500 << 20
 """What CUDA takes on a GPU for each process."""
 CONTROL_PROCESS = 100 << 20
 """Memory of a participant's control process, without gradients."""
+DRIVER = 800 << 20
+"""Memory of `tessera join` and of the Ray processes that it starts beside a participant."""
+COMPILED_FROM = 1 << 23
+COMPILER = 150 << 20
+"""A stage with this many parameters rounds its averages with compiled code, which takes this memory."""
 STAGING = 64 << 20
 """Blocks in which a shard copies to and from a GPU, and updates there."""
 
@@ -97,6 +102,10 @@ class Duties:
     """Whether it computes the microbatches of others again."""
     codec_values: int = 0
     """The size of what its codecs learn, which is about that of their sums."""
+    spares_disk: bool = False
+    """Whether it provides states from memory, and leaves the rest of a slow write on its disk."""
+    only_holds: bool = False
+    """Whether it never takes a step of its own. It then computes only disputed passes."""
 
 
 @dataclass(frozen=True)
@@ -191,6 +200,21 @@ def estimate_memory(
         working=round(max(passes, update - activations)),  # the update comes after the passes
     )
     machine = _outside_the_engine(FP32 * trained, FP32 * (kinds * (trained - matrices) + matrices), local, duties)
+    if duties.spares_disk:
+        machine = _beside_holders(machine, FP32 * trained, FP32 * largest, local, duties)
+    # For a dispute, each rank puts its weights aside, unless it has master weights from which to restore them.
+    swaps = duties.checks and duties.averaging.has_local_steps and not is_bf16 and not duties.only_holds
+    compiles = trained >= COMPILED_FROM and duties.averaging.bits < 16 and duties.control_process
+    machine = _sum(machine, MemoryParts(imports=compiles * COMPILER, working=swaps * FP32 * trained))
+    if duties.only_holds:
+        state = MemoryParts()
+        fetched = FP32 * trained + learned  # an average that it catches up with
+        disputed = round(activations + passes)
+        if local.activation_checkpointing:  # its heap keeps nothing, so only the inputs of the blocks add up
+            blocks = _blocks_bytes(model, stage, local, work, share, size, on_gpu=False)
+            kept = (len(blocks) + 2) * size * model.boundary_width + 2 * max(blocks, default=0)
+            disputed = min(disputed, work.sequences * work.tokens * kept)
+        computing = MemoryParts(optimizer_state=learned, activations=max(fetched, disputed))
     waiting = _waiting_on_host(model, stage, local, work, size) if on_gpu else 0
     machine = _sum(machine, MemoryParts(parameters=round(weights.embedding * share), activations=waiting))
     # The sums are a part of the average, and the processor corrects a copy of the tables.
@@ -227,10 +251,24 @@ def _outside_the_engine(weights: int, moments: int, local: LocalConfig, duties: 
         snapshot = max(min(snapshot, COPIED_AT_ONCE), snapshot - round(SNAPSHOT_PATIENCE_S * DISK_BYTES_PER_S))
     return MemoryParts(
         imports=IMPORTS + duties.control_process * CONTROL_PROCESS // local.world_size,
-        working=duties.checks * local_steps * weights,  # each rank puts its weights aside, to use those of the commit
         averaging=round(vectors * weights + common) // local.world_size,
         saving=(snapshot + checkpoint) // local.world_size,
     )
+
+
+def _beside_holders(usual: MemoryParts, weights: int, largest: int, local: LocalConfig, duties: Duties) -> MemoryParts:
+    """Correct the result of `_outside_the_engine` for a run with holders. `largest`: the bytes of one tensor."""
+    sent = round(weights * (duties.averaging.bits + 0.25) / 32)
+    # The average before stays for those who are behind. Who computes also keeps the terms of its sums for a check.
+    kept = sent if duties.only_holds else 4 * sent + weights // 2
+    sums = 2 * FP32 * duties.codec_values  # as they were sent, and those of the other side or for a newcomer
+    saving = min(usual.saving, COPIED_AT_ONCE) + largest
+    return dataclasses.replace(usual, averaging=usual.averaging + (kept + sums) // local.world_size, saving=saving)
+
+
+def _with_graphs(local: LocalConfig, work: Microbatches) -> int:
+    """Return how many microbatches have their activations at once, with one whose forward pass is repeated."""
+    return min(work.in_flight, local.kept_microbatches + 1) if local.kept_microbatches else work.in_flight
 
 
 def _waiting_on_host(model: ModelConfig, stage: StageSpec, local: LocalConfig, work: Microbatches, size: int) -> int:
@@ -244,7 +282,7 @@ def _waiting_on_host(model: ModelConfig, stage: StageSpec, local: LocalConfig, w
     block = 1 << (tokens * size * model.boundary_width - 1).bit_length()
     if stage.head:
         return (len(stage.layers) + FINAL_NORM_COPIES) * block
-    return work.in_flight * (len(stage.layers) + 2) * block
+    return (_with_graphs(local, work) * len(stage.layers) + 2 * work.in_flight) * block
 
 
 def _gpu_temporaries(
@@ -314,7 +352,7 @@ def _activations(
     """Return the bytes that microbatches in flight keep for their backward pass. The last stage has one at a time, but
     others may wait for their weight gradients there."""
     tokens = -(-work.sequences // local.data_parallel) * work.tokens
-    flying = 1 if stage.head else work.in_flight
+    flying = 1 if stage.head else _with_graphs(local, work)
     size = 2 if is_bf16 else FP32
     layers = len(stage.layers)
     columns = round(model.intermediate_size * share)
@@ -329,6 +367,8 @@ def _activations(
         recorded = FP32 * (8 * model.hidden_size + 5 * columns) if work.weights_apart and not model.lora_rank else 0
         recorded = block if recorded and model.generic else recorded
         kept = flying * sum(blocks) + layers * (work.in_flight - flying) * recorded
+    if not (stage.head or (local.activation_checkpointing and on_gpu)):  # the others keep their input and output
+        kept += (work.in_flight - flying) * 2 * size * model.boundary_width
     logits = LOGIT_COPIES * FP32 * round(model.vocab_size * share) if stage.head and not on_gpu else 0
     return tokens * kept + chunk_tokens(tokens, model.vocab_size, model.hidden_size) * logits
 

@@ -36,6 +36,12 @@ def keep_small_heap(parameters: int) -> None:
             ctypes.CDLL(None).mallopt(M_TOP_PAD, THREAD_HEAP_BYTES)
 
 
+def return_freed_memory() -> None:
+    """Give freed tensors back to the system at once. That costs page faults, which only rare passes can afford."""
+    with contextlib.suppress(AttributeError):  # another C library
+        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 1 << 18)
+
+
 def trim_heap(parameters: int) -> None:
     """Call when a stage with this many parameters is built: glibc keeps the memory of copies that were freed."""
     if parameters >= MIN_PARAMETERS:

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
+import tempfile
 import threading
 import time
+import weakref
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import cached_property, partial
+from io import BufferedRandom
+from pathlib import Path
 from typing import Any
 
+from checkpoint.format.tensor_entry import value_bytes
 from sharding.plan.memory import COPIED_AT_ONCE
 
 STALLED_S = 1.0
@@ -27,7 +34,7 @@ class LiveTensors:
         self._live = live
         self._lock = threading.Condition(lock)
         self._unread = nbytes
-        self._copies: deque[tuple[Any, Any]] | None = None
+        self._copies: deque[tuple[Any, Callable[[], Any]]] | None = None
 
     def __iter__(self) -> LiveTensors:
         return self
@@ -42,16 +49,55 @@ class LiveTensors:
                     return tensor_slice, values.clone()
         if not self._copies:
             raise StopIteration
-        return self._copies.popleft()
+        tensor_slice, read = self._copies.popleft()
+        return tensor_slice, read()
 
-    def detach(self, patience_s: float = 0.0) -> None:
+    def detach(self, patience_s: float = 0.0, folder: Path | None = None) -> None:
         """Copy the tensors that were not read yet. The caller holds the lock and is about to change the engine.
 
         patience_s: how long the reader may go on first, while the copies would take much memory.
+        folder: takes the copies that would.
         """
         deadline = time.monotonic() + patience_s
         while self._copies is None and self._unread > COPIED_AT_ONCE and (left := deadline - time.monotonic()) > 0:
-            if not self._lock.wait(min(left, STALLED_S)):
+            if not self._lock.wait(min(left, max(STALLED_S, patience_s / 5))):  # one tensor may be large
                 break
-        if self._copies is None:
-            self._copies = deque((tensor_slice, values.clone()) for tensor_slice, values in self._live)
+        if self._copies is not None:
+            return
+        copies: deque[tuple[Any, Callable[[], Any]]] = deque()
+        spill = _Spill(folder)
+        for tensor_slice, values in self._live:
+            copies.append((tensor_slice, spill.keep(values)))
+        self._copies = copies
+
+
+class _Spill:
+    """Keeps the first copies in memory, and the others in a file without a name."""
+
+    def __init__(self, folder: Path | None) -> None:
+        self._folder = folder
+        self._kept = 0
+
+    @cached_property
+    def _file(self) -> BufferedRandom:
+        file = tempfile.TemporaryFile(dir=self._folder)  # noqa: SIM115 - it lives as long as its copies
+        weakref.finalize(self, file.close)
+        return file
+
+    def keep(self, values: Any) -> Callable[[], Any]:
+        """Return a function that returns the present values."""
+        self._kept += values.nbytes
+        if self._folder is not None and self._kept > COPIED_AT_ONCE:
+            with contextlib.suppress(OSError):  # with a full disk, the memory has to do
+                start = self._file.tell()
+                self._file.write(value_bytes(values))
+                self._file.flush()
+                return partial(self._read, start, values.new_empty(0), values.shape)
+        copy = values.clone()
+        return lambda: copy
+
+    def _read(self, start: int, like: Any, shape: tuple[int, ...]) -> Any:
+        values = like.new_empty(shape)
+        self._file.seek(start)
+        self._file.readinto(value_bytes(values))
+        return values

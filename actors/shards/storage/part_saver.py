@@ -11,6 +11,7 @@ import json
 import threading
 import time
 from collections.abc import Generator, Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
 from actors.interface.spec import ParticipantSpec
@@ -23,7 +24,7 @@ from checkpoint.format.errors import CheckpointError
 from checkpoint.format.names import CheckpointId, PartPlace
 from checkpoint.format.receipts import PartReceipt, StageReceipt
 from checkpoint.format.seal import SealTerms
-from checkpoint.format.slices import SliceLike, TensorSlice, part_of, without_averages
+from checkpoint.format.slices import FIRST_MOMENT, SECOND_MOMENT, SliceLike, TensorSlice, part_of, without_averages
 from checkpoint.format.tensor_entry import empty
 from checkpoint.load import load_manifest, load_named_manifest
 from checkpoint.reader import Reader, open_checkpoint
@@ -37,6 +38,7 @@ checkpoint."""
 OPTIMIZER_STATE = "optimizer."
 """The names of tensors that belong to the optimizer begin with this."""
 CODEC_STATE = f"{OPTIMIZER_STATE}codec."
+INNER_MOMENTS = (FIRST_MOMENT, SECOND_MOMENT, f"{OPTIMIZER_STATE}momentum_buffer.")
 Key = tuple[int, int, int]
 """Timeline, commit and part."""
 Place = tuple[str, int, int]
@@ -58,9 +60,11 @@ def checkpoint_state(engine: Any) -> Any:
     return getattr(engine, "checkpoint_state", engine)
 
 
-def saved_inventory(state: Any, *, averages: bool) -> Sequence[SliceLike]:
+def saved_inventory(state: Any, *, averages: bool, moments: bool = True) -> Sequence[SliceLike]:
     """Return the slices of a `checkpoint_state` that a checkpoint has; see `ParticipantSpec.saves_averages`."""
     inventory: Sequence[SliceLike] = state.state_inventory()
+    if not moments:
+        inventory = [one for one in inventory if not one.name.startswith(INNER_MOMENTS)]
     return inventory if averages else without_averages(inventory)
 
 
@@ -85,20 +89,33 @@ class PartSaver:
         """Parts that are being written."""
         self._results: dict[Key, bytes | CheckpointError] = {}
         self._done = threading.Condition()
+        self._has_moments = True
+        self.spill_folder: Path | None = None
 
     def begin(
-        self, place: Place, stage: int, part: int, parts: int, writer: str, *, copy: bool, averages: bool = True
+        self,
+        place: Place,
+        stage: int,
+        part: int,
+        parts: int,
+        writer: str,
+        *,
+        copy: bool,
+        averages: bool = True,
+        moments: bool = True,
     ) -> None:
         """Begin to write; the caller holds the lock. Parts of other commits are given up.
 
         copy: copy all tensors now, which is necessary where several ranks put them together.
         averages: also write those of the optimizer.
+        moments: also those that inner steps change.
         """
+        self._has_moments = moments
         url, timeline, commit = place
         for key, old in list(self._tensors.items()):
             if key[:2] != (timeline, commit):
                 self._finish(key, old, CheckpointError("the next checkpoint is due"))
-        inventory = saved_inventory(self._engine, averages=averages)
+        inventory = saved_inventory(self._engine, averages=averages, moments=moments)
         names = {piece.name for piece in part_of(inventory, part, parts)}
         key = (timeline, commit, part)
         tensors = LiveTensors(self._engine.named_state(names), self._lock)
@@ -119,9 +136,12 @@ class PartSaver:
 
         threading.Thread(target=work, name="checkpoint", daemon=True).start()
 
-    def contribute(self, part: int, parts: int, *, averages: bool = True) -> None:
+    def contribute(self, part: int, parts: int, *, averages: bool = True, moments: bool = True) -> None:
         """Take part, on a rank that does not write, while the ranks put the tensors of a part together."""
-        names = {piece.name for piece in part_of(saved_inventory(self._engine, averages=averages), part, parts)}
+        names = {
+            piece.name
+            for piece in part_of(saved_inventory(self._engine, averages=averages, moments=moments), part, parts)
+        }
         for _ in self._engine.named_state(names):
             pass
 
@@ -139,7 +159,12 @@ class PartSaver:
     def detach(self) -> None:
         """Copy what is not written yet. The caller holds the lock and is about to change the engine."""
         for tensors in list(self._tensors.values()):
-            tensors.detach()
+            tensors.detach(folder=self.spill_folder)
+
+    def detach_moments(self) -> None:
+        """Do the same before an inner step, which changes nothing else of a checkpoint."""
+        if self._has_moments:
+            self.detach()
 
     def _finish(self, key: Key, tensors: LiveTensors, result: bytes | CheckpointError) -> None:
         with self._done:
@@ -167,11 +192,12 @@ def finalize_parts(
     seal: SealTerms | None = None,
     *,
     averages: bool = True,
+    moments: bool = True,
 ) -> bytes:
     """Complete a stage whose parts are all written; return its receipt. Raises CheckpointError."""
     url, timeline, commit = place
     parts = [PartReceipt.from_json(json.loads(one)) for one in receipts]
-    inventory = saved_inventory(checkpoint_state(engine), averages=averages)
+    inventory = saved_inventory(checkpoint_state(engine), averages=averages, moments=moments)
     store = Store.open(url, PATIENT)
     id = CheckpointId(timeline, commit)
     return encode(finalize_stage(store, id, stage, parts, inventory, seal))
@@ -239,4 +265,9 @@ def _with_empty_averages(reader: Reader, inventory: Iterable[SliceLike]) -> Iter
     missing |= {table.name for table in tables if reader.shape(table.name) != table.shape}
     with contextlib.closing(reader.read([one for one in slices if one.name not in missing])) as read:
         for one in slices:
-            yield (one, empty(one).zero_()) if one.name in missing else next(read)
+            if one.name not in missing:
+                yield next(read)
+            elif one.name.replace(SECOND_MOMENT, f"{OPTIMIZER_STATE}step.") in saved and one.name not in saved:
+                yield one, empty(one).zero_().neg_()  # `UNKNOWN`: the steps go on, but holders have kept no moments
+            else:
+                yield one, empty(one).zero_()

@@ -5,27 +5,48 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
 from actors.interface.spec import ParticipantSpec
 from actors.shards.storage.live_tensors import LiveTensors
+from actors.shards.storage.stored_rounds import apply_stored_round
 from actors.steps.core.effects import ExportState, SaveSnapshot
 from actors.steps.state_transfer.chunks import state_chunk_size
 from checkpoint.format.errors import DivergedError
 from checkpoint.format.slices import TensorSlice
 from checkpoint.format.tensor_entry import all_finite
+from checkpoint.states.shared_state import StateMap
 from checkpoint.states.snapshot_folder import SnapshotFolder
-from checkpoint.states.state_file import open_state, write_state
+from checkpoint.states.state_file import block_hashes, open_state, write_state
 from sharding.plan.memory import SNAPSHOT_PATIENCE_S
 
 SNAPSHOT_BLOCK_BYTES = 1 << 20
 """The size of a snapshot's blocks, each of which has a hash."""
+HOLDER_PATIENCE_S = 60.0
+"""A holder's update waits this long for its disk. Nobody needs it until the round's end."""
+
+
+@dataclass(frozen=True)
+class StateWritten:
+    """The state is in a file that other replicas will fetch, once this participant's main process has opened it."""
+
+    commit: int
+    path: str
+    is_snapshot: bool = False
+    in_memory: StateMap | None = None
+    """Where it is if nothing had to be written."""
 
 
 def states_folder(spec: ParticipantSpec) -> Path:
     """Return the folder for states on this machine's disk."""
     return spec.states_folder
+
+
+def spill_folder(spec: ParticipantSpec) -> Path | None:
+    """Return where the rest of a slow write waits, in a run whose estimates leave no memory for it."""
+    return states_folder(spec) if spec.layout.has_holders and spec.averaging.has_local_steps else None
 
 
 def snapshot_folder(spec: ParticipantSpec) -> SnapshotFolder:
@@ -55,12 +76,19 @@ class StateSaver:
         self._rank = rank
         self._tensors: dict[ExportState | SaveSnapshot, LiveTensors] = {}
         """The tensors of the files that are being written."""
+        self._views: dict[ExportState, list[Any]] = {}
+        """Those of the states that will be provided from memory."""
+        self._unshared: object = None
+        """Keeps the copy of the small tensors of the newest of them."""
 
     def begin(self, operation: ExportState | SaveSnapshot) -> None:
         """Begin to save; the caller holds the lock. Several ranks put tensors together, so they do it at once."""
         if self._rank > 0:
             for _ in self._engine.named_state():
                 pass
+            return
+        if isinstance(operation, ExportState) and operation.is_live and getattr(self._engine, "shared_state", None):
+            self._views[operation] = [values for _, values in self._engine.named_state()]
             return
         nbytes = sum(TensorSlice.of(one).nbytes for one in self._engine.state_inventory())
         tensors = self._tensors[operation] = LiveTensors(self._engine.named_state(), self._lock, nbytes)
@@ -70,11 +98,14 @@ class StateSaver:
     def detach(self) -> None:
         """Copy what is not written yet. The caller holds the lock and is about to change the engine."""
         for operation, tensors in list(self._tensors.items()):
-            tensors.detach(SNAPSHOT_PATIENCE_S if isinstance(operation, SaveSnapshot) else 0.0)  # a join stops no one
+            patience_s = SNAPSHOT_PATIENCE_S if isinstance(operation, SaveSnapshot) else 0.0  # a join stops no one
+            tensors.detach(HOLDER_PATIENCE_S if self._spec.is_holder else patience_s, spill_folder(self._spec))
 
     def save(self, operation: SaveSnapshot) -> None:
         """Write a snapshot. Raises OSError, and DivergedError when a value is not finite."""
+        self._save(operation, operation.timeline, SNAPSHOT_BLOCK_BYTES)
 
+    def _save(self, operation: ExportState | SaveSnapshot, timeline: int, block_bytes: int) -> None:
         def finite() -> Iterator[tuple[Any, Any]]:
             for described, values in self._tensors[operation]:
                 if not all_finite(values):
@@ -83,27 +114,70 @@ class StateSaver:
 
         try:
             snapshot_folder(self._spec).save(
-                operation.timeline, operation.commit, lambda file: self._write(file, finite(), SNAPSHOT_BLOCK_BYTES)
+                timeline, operation.commit, lambda file: self._write(file, finite(), block_bytes)
             )
         finally:
             del self._tensors[operation]
 
+    @property
+    def _chunk_bytes(self) -> int:
+        return 4 * state_chunk_size(sum(TensorSlice.of(one).elements for one in self._engine.state_inventory()))
+
+    def provide(self, operation: ExportState) -> StateWritten:
+        """Make the state readable for other replicas, with as few writes as possible. Raises like `save`."""
+        commit = operation.commit
+        if operation in self._views:
+            return StateWritten(commit, "", in_memory=self._mapped(self._views.pop(operation)))
+        if operation.timeline is None:
+            return StateWritten(commit, str(self.export(operation)))
+        self._save(operation, operation.timeline, self._chunk_bytes)
+        return StateWritten(commit, str(snapshot_folder(self._spec).path(operation.timeline, commit)), is_snapshot=True)
+
+    def _mapped(self, tensors: list[Any]) -> StateMap:
+        from sharding.engine.shared_values import SharedValues  # the control process does without torch
+
+        shared = self._engine.shared_state
+        rest = SharedValues(sum(values.numel() for values in tensors if shared.offset_of(values) is None))
+        self._unshared = rest
+        used = 0
+        pieces = []
+        for values in tensors:
+            if (offset := shared.offset_of(values)) is not None:
+                pieces.append((shared.path, offset, values.nbytes))
+                continue
+            rest.values[used : used + values.numel()] = values.reshape(-1)
+            pieces.append((rest.path, 4 * used, values.nbytes))
+            used += values.numel()
+        return StateMap(tuple(pieces), self._chunk_bytes, tuple(block_hashes(tensors, self._chunk_bytes)))
+
     def export(self, operation: ExportState) -> Path:
         """Write a file for other replicas and return its path. Raises OSError."""
         path = states_folder(self._spec) / "exported.state"
-        size = state_chunk_size(sum(TensorSlice.of(one).elements for one in self._engine.state_inventory()))
         try:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             path.unlink(missing_ok=True)
             with path.open("xb") as file:
                 path.chmod(0o600)
-                self._write(file, self._tensors[operation], 4 * size)
+                self._write(file, self._tensors[operation], self._chunk_bytes)
         finally:
             del self._tensors[operation]
         return path
 
     def _write(self, file: BinaryIO, tensors: Iterator[tuple[Any, Any]], block_bytes: int) -> None:
         write_state(file, self._spec.stage.index, self._engine.state_inventory(), tensors, block_bytes)
+
+    def restore(self, timeline: int, commit: int) -> None:
+        """Load a snapshot, like `load`. A damaged file is deleted, so that no other snapshot relies on it."""
+        state, *rounds = snapshot_folder(self._spec).files_of(timeline, commit)
+        path = state
+        try:
+            self.load(state)
+            for path in rounds:
+                apply_stored_round(self._engine, self._spec, self._rank, path)
+        except ValueError:
+            if self._rank == 0:
+                path.unlink(missing_ok=True)
+            raise
 
     def load(self, path: Path) -> None:
         """Replace the engine's state by that of a file. All ranks call it together.

@@ -30,7 +30,7 @@ from actors.steps.averaging.formats import AverageFormat, ExactFormat
 from actors.steps.averaging.grid import Grid
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.averaging.ownership import owner_of
-from actors.steps.core.arrays import Chunk, Float32, average_digest, digest
+from actors.steps.core.arrays import Chunk, Float32, average_digest, digest, sum_of_squares
 from actors.steps.schema.signed_sum import SignedSum
 
 # Chunks under way for each owner, and in all. 32 MiB keep a link of 1 Gbit/s busy at a round trip of 200 ms.
@@ -316,8 +316,7 @@ class AllReduce:
         """Take the sum of a chunk. Return False if it is not finite because of others."""
         values = self._format.values(chunk, result)
         with np.errstate(invalid="ignore"):
-            wide = values.astype(np.float64)
-            self._squares[chunk] = float(np.dot(wide, wide))
+            self._squares[chunk] = sum_of_squares(values)
         spoilt = not math.isfinite(self._squares[chunk]) and self._is_finite
         self.average[self._format.span(chunk)] = values
         self._digests[chunk] = digest(result)

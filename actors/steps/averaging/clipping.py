@@ -16,7 +16,7 @@ import numpy as np
 
 from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, ChunkRole
 from actors.steps.averaging.ownership import owner_of
-from actors.steps.core.arrays import Chunk, Float32
+from actors.steps.core.arrays import Chunk, Float32, sum_of_squares
 
 SUBSTANTIAL = 0.25
 """Parts with less than this share of the mean work are clipped, but do not set the median. A replica that has come at
@@ -65,7 +65,7 @@ def clipped_sum(parts: Sequence[Float32], counts: Sequence[int], parameters: int
     for part, norm, count in zip(parts, norms, counts, strict=True):
         if math.isfinite(norm):
             factor = typical * count / norm if norm > typical * count else 1.0
-            total[:parameters] += part[:parameters] * np.float32(factor)
+            total[:parameters] += part[:parameters] if factor == 1 else part[:parameters] * np.float32(factor)
             total[parameters:] += part[parameters:]
     return total
 
@@ -83,8 +83,9 @@ def with_bounded_sums(parts: Sequence[Float32], counts: Sequence[int], parameter
 
 
 def _norm(values: Float32) -> float:
-    wide = values.astype(np.float64)
-    return math.sqrt(np.dot(wide, wide))
+    with np.errstate(all="ignore"):
+        squares = float(np.dot(values, values))
+    return math.sqrt(squares if 1e-25 < squares < math.inf else sum_of_squares(values))
 
 
 class ClippedAllReduce(AllReduce):

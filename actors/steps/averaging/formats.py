@@ -6,20 +6,20 @@ The arrays of the finished chunks are the average. Its hashes are theirs, and a 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
 
-from actors.steps.averaging.rounding import decode, encode, encoded_size
+from actors.steps.averaging.rounding import decode, encode, encoded_size, pays_to_compile
 from actors.steps.core.arrays import CHUNK, Chunk, Float32, chunk_size, largest_chunk
 from actors.steps.core.setup import StepSetup
 from sharding.codecs.coefficients.table_size import ROW as BLOCK
 from sharding.codecs.gradient_layout import GradientLayout
 
-ROUNDED_HOST_S = 37e-9
+ROUNDED_HOST_S = 14e-9
 EXACT_HOST_S = 15e-9
 """The seconds for each value in which a core of 2 GHz sends its part and takes the sums."""
 
@@ -97,6 +97,7 @@ class RoundedFormat:
     def __init__(self, layout: GradientLayout, bits: int, replicas: int) -> None:
         self.length = layout.length
         self._bits = bits
+        self._compiled = pays_to_compile(layout.parameters, bits)
         self._tensors = layout.tensors
         self._first_blocks = list(accumulate((rows * _blocks(width) for rows, width in layout.tensors), initial=0))
         self._first_values = list(accumulate((rows * width for rows, width in layout.tensors), initial=0))
@@ -121,10 +122,10 @@ class RoundedFormat:
         if chunk >= self._rounded:
             return (values.copy() if values.any() else np.zeros(1, np.float32)).view(np.uint8)
         if (used_BM := self._used(chunk)) is None:
-            return encode(values.reshape(-1, BLOCK), self._bits, (key, chunk))
+            return encode(values.reshape(-1, BLOCK), self._bits, (key, chunk), compiled=self._compiled)
         x_BM = np.zeros(used_BM.shape, np.float32)
         x_BM[used_BM] = values
-        return encode(x_BM, self._bits, (key, chunk))
+        return encode(x_BM, self._bits, (key, chunk), compiled=self._compiled)
 
     def fits(self, chunk: int, array: Chunk, terms: int = 1) -> bool:
         """Whether an array is bytes of a possible length."""
@@ -143,7 +144,7 @@ class RoundedFormat:
         terms = array.reshape(-1, encoded_size(blocks, self._bits))
         terms_TBM = np.empty((len(terms), blocks, BLOCK), np.float32)
         for term, out_BM in zip(terms, terms_TBM, strict=True):
-            decode(term, self._bits, out_BM)
+            decode(term, self._bits, out_BM, compiled=self._compiled)
         x_BM: Float32 = terms_TBM[0]
         with np.errstate(all="ignore"):  # the caller finds what is not finite
             for other_BM in terms_TBM[1:]:
@@ -193,6 +194,19 @@ def format_of_step(setup: StepSetup, stage: int, step: int, length: int, replica
         return ExactFormat(length, replicas)
     layout = setup.gradient_layouts[stage] if setup.gradient_layouts else GradientLayout()
     return average_format(layout.of_length(length), setup.averaging.bits, replicas)
+
+
+def decoded(format_: AverageFormat, chunks: Iterable[Chunk]) -> Float32:
+    """Return the vector for all chunks of an average. Raises ValueError if they are of another format."""
+    vector = np.empty(format_.length, np.float32)
+    for chunk, array in zip(range(format_.count), chunks, strict=True):
+        vector[format_.span(chunk)] = format_.values(chunk, array)
+    return vector
+
+
+def without_values(vector: Float32) -> Float32:
+    """Return what stands for a vector of which only the codes are kept. It has its length, and takes no memory."""
+    return np.broadcast_to(np.float32(np.nan), len(vector))
 
 
 def rounded_bytes(layout: GradientLayout, bits: int) -> int:

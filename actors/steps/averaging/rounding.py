@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import cache
+from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -23,6 +24,7 @@ from blake3 import blake3
 from actors.steps.core.arrays import Float32
 from sharding.codecs.coefficients.normal_levels import normal_levels
 from sharding.codecs.coefficients.table_size import ROW as BLOCK
+from sharding.plan.memory import COMPILED_FROM
 
 Bytes = npt.NDArray[np.uint8]
 Signs = npt.NDArray[np.int8]
@@ -44,12 +46,25 @@ SMALLEST_SCALE = 2.0**-110
 """Smaller scales count as 0, because processors can be set to treat subnormal numbers differently."""
 
 
+def pays_to_compile(parameters: int, bits: int) -> bool:
+    """Whether a stage is large enough for `compiled` rounding, which costs time at the start, and memory."""
+    return bits < 16 and parameters >= COMPILED_FROM
+
+
+@cache
+def kernels() -> ModuleType:
+    """Return the compiled loops. The first call takes seconds, so a participant makes it beside its event loop."""
+    from actors.steps.averaging import rounding_kernels
+
+    return rounding_kernels
+
+
 def encoded_size(blocks: int, bits: int) -> int:
     """Return the bytes of this many blocks."""
     return blocks * BLOCK * bits // 8 + (0 if bits == 16 else SEED_BYTES + 2 * blocks)
 
 
-def encode(x_BM: Float32, bits: int, key: object) -> Bytes:
+def encode(x_BM: Float32, bits: int, key: object, *, compiled: bool = False) -> Bytes:
     """Return the bytes of blocks. The errors under different keys are independent; a key is used by its `repr`."""
     if bits == 16:
         return _to_bfloat16(x_BM.reshape(-1))
@@ -57,6 +72,15 @@ def encode(x_BM: Float32, bits: int, key: object) -> Bytes:
     data[:SEED_BYTES] = np.frombuffer(blake3(repr(key).encode()).digest(length=SEED_BYTES), np.uint8)
     with np.errstate(all="ignore"):  # blocks that are zero or not finite get their scales at the end
         for blocks, signs_MB, scales, codes in _groups(data, len(x_BM), bits):
+            if compiled:
+                codes_MB = np.empty(signs_MB.shape, np.uint8)
+                scales_B = np.empty(signs_MB.shape[1], np.float32)
+                kernels().round_group(
+                    np.ascontiguousarray(x_BM[blocks]), signs_MB, *_grid(bits), GRID, codes_MB, scales_B
+                )
+                codes[:] = _joined(codes_MB.reshape(-1), bits)
+                scales[:] = _to_bfloat16(scales_B)
+                continue
             y_MB = x_BM[blocks].T.copy()
             largest_B = np.maximum(y_MB.max(0), -y_MB.min(0))
             y_MB /= largest_B  # so that no square overflows or vanishes
@@ -66,20 +90,24 @@ def encode(x_BM: Float32, bits: int, key: object) -> Bytes:
     return data
 
 
-def decode(data: Bytes, bits: int, out_BM: Float32) -> None:
+def decode(data: Bytes, bits: int, out_BM: Float32, *, compiled: bool = False) -> None:
     """Write the blocks that bytes of `encoded_size` stand for."""
     if bits == 16:
         out_BM[:] = _from_bfloat16(data).reshape(-1, BLOCK)
         return
     with np.errstate(all="ignore"):  # the caller finds what is not finite
         for blocks, signs_MB, scales, codes in _groups(data, len(out_BM), bits):
+            scales_B = _from_bfloat16(scales)
+            scales_B[np.abs(scales_B) < SMALLEST_SCALE] = 0
+            if compiled:
+                codes_MB = _unpacked(codes, bits).reshape(signs_MB.shape)
+                kernels().restore_group(codes_MB, _levels(bits), signs_MB, scales_B, out_BM[blocks])
+                continue
             y_MB = np.empty(signs_MB.shape, np.float32)
             levels = _levels_of_bytes(bits)
             for part, rows in zip(codes.reshape(PARTS, -1), y_MB.reshape(PARTS, -1), strict=True):
                 levels.take(part, mode="wrap", out=rows.view(levels.dtype))
             _rotate(y_MB)
-            scales_B = _from_bfloat16(scales)
-            scales_B[np.abs(scales_B) < SMALLEST_SCALE] = 0
             y_MB *= signs_MB
             y_MB *= scales_B
             out_BM[blocks] = y_MB.T
@@ -108,6 +136,15 @@ def _packed(codes: Bytes, bits: int) -> np.ndarray[Any, Any]:
     return words
 
 
+def _joined(codes: Bytes, bits: int) -> Bytes:
+    return codes if bits == 8 else _joined(kernels().join_codes(codes, bits), 2 * bits)
+
+
+def _unpacked(data: Bytes, bits: int) -> Bytes:
+    codes: Bytes = data.copy() if bits == 8 else kernels().split_codes(_unpacked(data, 2 * bits), bits)
+    return codes
+
+
 def _groups(data: Bytes, blocks: int, bits: int) -> Iterator[tuple[slice, Signs, Bytes, Bytes]]:
     """Yield for each group its blocks, its signs [M, B], and the parts of `data` with its scales and its codes."""
     stream = blake3(data[:SEED_BYTES].tobytes())
@@ -117,8 +154,15 @@ def _groups(data: Bytes, blocks: int, bits: int) -> Iterator[tuple[slice, Signs,
     for first in range(0, blocks, GROUP):
         stop = min(blocks, first + GROUP)
         random = np.frombuffer(stream.digest(length=(stop - first) * BLOCK // 8, seek=first * BLOCK // 8), np.uint8)
-        signs_MB = 1 - 2 * np.unpackbits(random).view(np.int8).reshape(BLOCK, -1)
+        signs_MB = _signs_of_bytes().take(random, mode="wrap").view(np.int8).reshape(BLOCK, -1)
         yield slice(first, stop), signs_MB, scales[2 * first : 2 * stop], codes[width * first : width * stop]
+
+
+@cache
+def _signs_of_bytes() -> npt.NDArray[np.uint64]:
+    """Return the eight signs of each byte, as one item."""
+    signs: Signs = 1 - 2 * np.unpackbits(np.arange(256, dtype=np.uint8)).view(np.int8)
+    return signs.view(np.uint64)
 
 
 def _rotate(x_MB: Float32) -> None:
@@ -152,6 +196,7 @@ def _from_bfloat16(data: Bytes) -> Float32:
     return words.view(np.float32)
 
 
+@cache
 def _levels(bits: int) -> Float32:
     levels: Float32 = np.rint(LEVEL_UNIT * np.array(normal_levels(bits).levels)).astype(np.float32)
     return levels

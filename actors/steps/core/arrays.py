@@ -61,6 +61,18 @@ PROJECTIONS = 256
 """Random projections by which two tensors are compared. They give a distance to about 5 %."""
 
 
+def sum_of_squares(values: Float32) -> float:
+    """Return it as computed in float64, in blocks that stay in a processor's cache."""
+    blocks = (values[begin : begin + (1 << 15)].astype(np.float64) for begin in range(0, len(values), 1 << 15))
+    return sum((float(np.dot(wide, wide)) for wide in blocks), 0.0)
+
+
+def rank_ranges(length: int, ranks: int) -> list[range]:
+    """Return the elements of a flat vector that each rank exports and applies."""
+    size = -(-length // ranks)
+    return [range(min(length, rank * size), min(length, (rank + 1) * size)) for rank in range(ranks)]
+
+
 def digest(values: Chunk) -> bytes:
     """Return the BLAKE3 hash of a chunk, shortened to HASH_BYTES."""
     return blake3(values.view(np.uint8).data).digest(length=HASH_BYTES)

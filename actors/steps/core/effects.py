@@ -9,7 +9,7 @@ from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.details import Details
 from actors.steps.consensus.proof import ProvenDecision
-from actors.steps.core.arrays import Float32, KeptGradient
+from actors.steps.core.arrays import Chunk, Float32, KeptGradient
 from actors.steps.core.shard_jobs import Job, Payload, Tensors, TokensOf
 from checkpoint.format.holdings import Holding
 from sharding.plan.steering import Change
@@ -114,6 +114,10 @@ class ExportState:
     `StateExported` or `StateNotExported`."""
 
     commit: int
+    is_live: bool = False
+    """Whether it is read only until the next update, so that the shards need not write it."""
+    timeline: int | None = None
+    """That of the commit, if the file should also be kept as its snapshot."""
 
 
 @dataclass(frozen=True)
@@ -184,12 +188,26 @@ class SaveAcceptorState:
 
 
 @dataclass(frozen=True)
+class AppliedRound:
+    """A decided average, in the chunks in which it has travelled."""
+
+    before: tuple[int, int]
+    """Timeline and commit of the state to which it was applied."""
+    chunks: tuple[Chunk, ...]
+    elements: int
+    replicas: int
+    codec_learns: bool
+
+
+@dataclass(frozen=True)
 class SaveSnapshot:
     """Write the shards' state to the local disk while training continues; answered by `SnapshotsListed`."""
 
     timeline: int
     """On which the commit was made."""
     commit: int
+    round: AppliedRound | None = field(default=None, compare=False, repr=False)
+    """What has led to the commit. It may be stored instead of the state, which `RoundStored` tells."""
 
 
 @dataclass(frozen=True)
@@ -218,6 +236,8 @@ class SavePart:
     parts: int
     ends_early: bool = False
     """Whether the run stops at this commit, before `train.steps`."""
+    moments: bool = True
+    """Whether it has those of the inner optimizer."""
 
 
 @dataclass(frozen=True)
@@ -228,7 +248,8 @@ class FinalizeStage:
     commit: int
     receipts: tuple[bytes, ...]
     ends_early: bool = False
-    """The same as in the `SavePart` of each part."""
+    moments: bool = True
+    """Both as in the `SavePart` of each part."""
 
 
 @dataclass(frozen=True)

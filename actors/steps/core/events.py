@@ -150,6 +150,14 @@ class GradientExported:
 
 
 @dataclass(frozen=True)
+class RoundStored:
+    """The average that has led to a commit can be read from the disk."""
+
+    commit: int
+    average: ChunkSource
+
+
+@dataclass(frozen=True)
 class StateExported:
     """Other replicas can fetch the state of this participant's stage."""
 
@@ -387,6 +395,7 @@ ShardAnswer = (
     | Recomputed
     | Applied
     | ParametersHashed
+    | RoundStored
     | StateExported
     | StateNotExported
     | StateLoaded

@@ -15,6 +15,7 @@ from actors.steps.core.arrays import SMALLEST
 from actors.transport.wire.levels import NEWEST_LEVEL
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding
+from checkpoint.states.snapshot_folder import MAX_ROUNDS
 from sharding.codecs.gradient_layout import GradientLayout
 from sharding.config import LayoutConfig
 from sharding.plan.codec_steps import CodecSteps
@@ -53,6 +54,11 @@ class StepSections(Sections):
         is_wanted = self.averaging.flowing and self.averaging.has_local_steps
         is_trusted = self.layout.stages - 1 in self.layout.reserved and not self.consensus.liars
         return is_wanted and is_trusted and not self.train.has_pairs
+
+    @property
+    def spares_disks(self) -> bool:
+        """Whether states are provided from memory, and stored as rounds. Both need a state that lasts for a round."""
+        return self.layout.has_holders and self.averaging.has_local_steps
 
 
 @accepts_aliases(
@@ -138,6 +144,8 @@ class StepSetup(StepSections):
     """The size of a replica's part of an average, in the largest open stage; 0: not known."""
     part_host_s: float = 0.0
     """About how long a processor works on that average, however fast the links are."""
+    large_stages: frozenset[int] = frozenset()
+    """Those in which holders could not stand in for cards in any useful time."""
     steering: Steering | None = field(default=None, compare=False)
     """The settings of all steps, of which the sections have the newest. None: the run cannot be steered."""
 
@@ -220,6 +228,11 @@ class StepSetup(StepSections):
     def share(self, stage: int) -> float:
         """Share of the model in a stage."""
         return self.shares[stage] if self.shares else 1.0 / self.stages
+
+    @property
+    def replay_s(self) -> float:
+        """How long a founder may need to apply its stored rounds again."""
+        return MAX_ROUNDS * self.part_host_s if self.spares_disks else 0.0
 
     def needs(self, stage: int) -> int:
         """Bytes of memory that a stage takes; 0: not known."""

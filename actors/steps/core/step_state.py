@@ -99,6 +99,8 @@ class HeldParameters:
     """Whether `parameter_hash` is still being computed, beside the step. It is empty meanwhile."""
     is_fresh: bool = field(default=True, kw_only=True)
     """Whether the shards have neither restored a state nor been up to date since they were built."""
+    applied: PendingUpdate | None = field(default=None, kw_only=True)
+    """The decided update that has just led to `commit`, while the parts hear of that."""
 
 
 @dataclass

@@ -41,6 +41,10 @@ class CheckpointProgress:
     """Whether a holder was lost meanwhile, or this participant has not followed the checkpoint from its beginning."""
     failures: int = 0
     """How many of the parts in `asked` the store has refused since they were last begun."""
+    moments: bool = True
+    """Whether this stage's parts have the inner optimizer's moments. Holders keep none."""
+    advanced_at: float = 0.0
+    """When the newest part of this stage was complete."""
 
     @property
     def writers(self) -> list[str]:

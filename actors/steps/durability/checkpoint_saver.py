@@ -30,6 +30,7 @@ from actors.run_events.checkpoints import (
     StoreFailed,
 )
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
+from actors.steps.consensus.flow_orders import CROWD_LEVEL
 from actors.steps.core import effects, events
 from actors.steps.core.best_rules import may_become_best
 from actors.steps.core.hooks import DecisionChange
@@ -48,6 +49,10 @@ from checkpoint.compat.moved import deprecated, moved_name
 
 REPEAT_TIMEOUTS = 3.0
 """In a club, progress is reported again after this many minimum timeouts, in case a message was lost."""
+UPLOAD_BYTES_PER_S = 1e7
+"""No writer counts as late before it has had a second for this many bytes of the largest stage's memory."""
+UPLOAD_PATIENCE = 3.0
+"""One whose own part is under way suspects nobody for this many times the wait for a last checkpoint."""
 MAX_EARLY = 256
 MAX_REASON = 400
 """Characters of a reason that is sent to others."""
@@ -173,6 +178,8 @@ class CheckpointSaver(Part):
             context.notify(CheckpointNotWritten(context.step, why))
         else:
             self._due = CheckpointProgress(place, holders, holders.get(context.me.peer_id, -1), for_stop=for_stop)
+            is_held = context.setup.spares_disks and context.setup.layout.holders_of(context.me.stage)
+            self._due.moments = not (is_held and context.decision.level >= CROWD_LEVEL)
 
     def save_now(self) -> None:
         """Write a checkpoint of the newest commit, unless one was due anyway. All members must know the same view."""
@@ -299,6 +306,9 @@ class CheckpointSaver(Part):
         if self._is_being_copied or (now.written and self._awaits_validation(now)):
             self._await("stages")
             return
+        if self._is_uploading(now):
+            self._await("stages" if now.written else "parts")
+            return
         if self._context.is_large and self._context.me.peer_id not in self._writers.collectors(now, now.writers):
             self._await("parts")
             return
@@ -312,6 +322,22 @@ class CheckpointSaver(Part):
         now.sealing = now.committing = False
         self._await("stages")
         self._advance()
+
+    def _is_uploading(self, now: CheckpointProgress) -> bool:
+        """Whether the writers are merely slow. A second upload of a part would then slow all of them down.
+
+        Large parts get the time of a thin link. The writers of a lab share theirs, so they also wait while their own
+        part is under way, and for as long again as the newest part has taken.
+        """
+        context = self._context
+        setup = context.setup
+        if now.failures or len(now.stages) == setup.stages:
+            return False
+        least_s = max(setup.stage_bytes, default=0) / UPLOAD_BYTES_PER_S
+        if not setup.layout.has_holders:
+            return context.now - now.began < least_s
+        is_writing = bool(now.asked - now.mine.keys()) and context.now < now.began + UPLOAD_PATIENCE * self._copy_s
+        return is_writing or context.now - now.began < max(least_s, 2 * (now.advanced_at - now.began))
 
     def shards_lost(self) -> None:
         """The shards are gone with the commit: tell the other holders. If it returns, write the part then."""
@@ -359,7 +385,7 @@ class CheckpointSaver(Part):
             if not now.sealing and self._writers.is_our_turn(now, now.writers):
                 now.sealing = True
                 ends_early = context.ends_early_at(now.place[1])
-                context.out.append(effects.FinalizeStage(*now.place, _in_order(now.parts), ends_early))
+                context.out.append(effects.FinalizeStage(*now.place, _in_order(now.parts), ends_early, now.moments))
         elif self._awaits_validation(now):
             return
         elif is_complete and not now.committing and self._writers.is_our_turn(now, now.holders):
@@ -450,6 +476,7 @@ class CheckpointSaver(Part):
             self._parts.take_over(self._now)
         elif message.stage == now.stage and 0 <= message.part < len(now.writers) and message.part not in now.parts:
             now.parts[message.part] = message.receipt
+            now.advanced_at = self._context.now
             now.unable.discard(peer)
             # Its store works again, so it can help others.
             if self._writers.failed_at.get(peer, math.inf) < message.commit:

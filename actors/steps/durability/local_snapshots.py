@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from actors.run_events.parameters import CheckpointNotLoaded, SnapshotRestored
+from actors.steps.averaging.formats import ExactFormat
 from actors.steps.consensus.decision import UnusableCheckpoint
-from actors.steps.core.effects import DeleteSnapshot, FetchCheckpoint, LoadSnapshot, SaveSnapshot
+from actors.steps.core.arrays import KeptGradient
+from actors.steps.core.effects import AppliedRound, DeleteSnapshot, FetchCheckpoint, LoadSnapshot, SaveSnapshot
 from actors.steps.core.events import CheckpointUnusable, KeysNotGiven, SnapshotsListed, StateRestored
 from actors.steps.core.founders import is_contributor
 from actors.steps.core.hooks import DecisionChange
@@ -72,7 +74,20 @@ class LocalSnapshots(Part):
         if not due or commit in (self._asked, *context.rollback_candidates):
             return
         self._asked = commit
-        context.out.append(SaveSnapshot(context.timeline_of(commit), commit))
+        context.out.append(SaveSnapshot(context.timeline_of(commit), commit, self._round() if every == 1 else None))
+
+    def _round(self) -> AppliedRound | None:
+        """Return the average that may be stored in the place of the state."""
+        context = self._context
+        last = context.held.applied
+        if not context.setup.spares_disks or last is None or isinstance(last.average, KeptGradient):
+            return None
+        step = last.commit - last.length
+        if context.setup.codec_steps.prepares(step):
+            return None
+        exact = ExactFormat(len(last.average), last.replicas)
+        chunks = last.codes or tuple(last.average[exact.span(chunk)] for chunk in range(exact.count))
+        return AppliedRound((context.timeline_of(step), step), chunks, exact.length, last.replicas, last.codec_learns)
 
     def _interval(self) -> int:
         """Return the steps between two snapshots; 0 for none.
@@ -116,7 +131,9 @@ class LocalSnapshots(Part):
     def _load(self, commit: int) -> None:
         context = self._context
         context.out.append(LoadSnapshot(context.timeline_of(commit), commit))
-        context.timeouts.start(context.now, ("load",), "load", f"the shards of {context.me.name} took no state")
+        text = f"the shards of {context.me.name} took no state"
+        times = 1 + context.setup.replay_s / context.timeouts.timeout("load")
+        context.timeouts.start(context.now, ("load",), "load", text, times=times)
 
     def _may_fetch(self, source: tuple[int, int]) -> bool:
         """Whether a checkpoint is not known to be damaged, and the pause after a failure of the store is over."""

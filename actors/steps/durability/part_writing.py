@@ -38,7 +38,7 @@ class PartWriting:
         """Ask the shards for a part, unless they are writing it or have written the same one recently."""
         now.asked.add(part)
         context = self._context
-        effect = effects.SavePart(*now.place, part, len(now.writers), context.ends_early_at(now.place[1]))
+        effect = effects.SavePart(*now.place, part, len(now.writers), context.ends_early_at(now.place[1]), now.moments)
         earlier, written_at, receipt = self._written.get((now.stage, part), (None, 0.0, b""))
         if earlier == effect and context.now < written_at + REWRITE_S:
             now.mine[part] = receipt

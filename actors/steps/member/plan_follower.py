@@ -265,7 +265,7 @@ class PlanFollower(Part):
             said = statement_of(context, context.me.peer_id, (digest, sum_of_squares), group, order.work, order.length)
             signed = sign_average(context, said)
         earlier = self._ready
-        is_repeated = earlier is not None and self._averaging.known(earlier.average_hash) is not None
+        is_repeated = earlier is not None and self._averaging.has(earlier.average_hash)
         if earlier is not None and order.attempts and digest and is_repeated:
             speed, traffic, profile = earlier.tokens_per_s, earlier.traffic, earlier.profile  # no record has them yet
         else:

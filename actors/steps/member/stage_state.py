@@ -173,6 +173,8 @@ class StageState(Part):
         learns = decision.codec_learns
         length = decision.step - before
         if held.applying is None and held.commit == before and done is not None and done.length == length:
+            self._provider.before_update()
+            done.exchange_sums()
             update = (decision.step, done.average, factor, done.hashes, done.replicas)
             held.applying = PendingUpdate(*update, length=length, codec_learns=learns, codes=done.codes)
             text = f"step {before}: the shards of {context.me.name} did not apply the update"
@@ -193,10 +195,12 @@ class StageState(Part):
             context.timeouts.done(context.now, ("apply",))
             context.held.commit = applying.commit
             context.held.parameter_hash = event.parameter_hash
+            context.held.applied = applying
             self._provider.applied(applying)
         elif not self._fetcher.applied(event.step, event.parameter_hash):
             return
         context.parameters_changed()
+        context.held.applied = None
 
     def _request_hash(self) -> None:
         context = self._context

@@ -7,8 +7,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
+
 from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, SliceOut
-from actors.steps.averaging.formats import format_of_step
+from actors.steps.averaging.formats import decoded, format_of_step, without_values
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.averaging.part_sizes import PartSizes
 from actors.steps.consensus.attempt import Attempt
@@ -110,6 +112,7 @@ class ReplicaRound(Part):
         self._advanced_at = 0.0
         self._rounds: dict[str, CompletedAverage] = {}
         """Digest -> complete averages of the step, the newest last."""
+        self._only_codes: set[str] = set()
 
     def decided(self, change: DecisionChange) -> None:
         """Stop the round, unless it outlasts that. Averages of the step are kept until the decided one is applied."""
@@ -134,7 +137,25 @@ class ReplicaRound(Part):
 
     def known(self, digest: str) -> CompletedAverage | None:
         """The complete average with that digest: a decision may name an earlier one than the newest."""
+        context = self._context
+        done = self._rounds.get(digest)
+        if done is not None and isinstance(done.average, np.ndarray) and digest in self._only_codes:
+            self._only_codes.remove(digest)
+            format_ = format_of_step(context.setup, context.me.stage, done.step, len(done.average), done.replicas)
+            self._rounds[digest] = replace(done, average=decoded(format_, done.codes))
         return self._rounds.get(digest)
+
+    def has(self, digest: str) -> bool:
+        """Whether `known` would return that average."""
+        return digest in self._rounds
+
+    def _free_vectors(self) -> None:
+        """Keep only the codes of earlier results, so that another attempt needs no further memory."""
+        self._only_codes.clear()
+        for digest, done in self._rounds.items():
+            if done.codes and isinstance(done.average, np.ndarray):
+                self._rounds[digest] = replace(done, average=without_values(done.average), other_sums=None)
+                self._only_codes.add(digest)
 
     @property
     def completed(self) -> CompletedAverage | None:
@@ -160,7 +181,10 @@ class ReplicaRound(Part):
         done = self.known(digest)
         if done is None or isinstance(done.average, KeptGradient):
             return ()
-        return self._rules.sketches(order, done.average)
+        done.exchange_sums()
+        sketches = self._rules.sketches(order, done.average)
+        done.exchange_sums()
+        return sketches
 
     def stop(self) -> None:
         """Stop the round. The first chunks of an attempt stay."""
@@ -253,6 +277,7 @@ class ReplicaRound(Part):
         text = f"step {context.step}: the shards of {context.me.name} did not hand out their gradient"
         context.timeouts.start(context.now, ("export",), "export", text)
         self._exports += 1
+        self._free_vectors()
         group = order.groups[context.me.stage]
         has_all = self._has_all_replicas(group)
         if has_all and all(member.peer_id in group for member in context.view.replicas(context.me.stage)):
@@ -474,6 +499,7 @@ class ReplicaRound(Part):
 
     def _keep(self, done: CompletedAverage) -> None:
         self._rounds.pop(done.digest, None)
+        self._only_codes.discard(done.digest)
         self._rounds[done.digest] = done
         if len(self._rounds) > MAX_AVERAGES:
             del self._rounds[next(iter(self._rounds))]

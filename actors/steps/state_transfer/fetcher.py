@@ -266,7 +266,8 @@ class StateFetcher(Part):
         """A replica does not provide it any more."""
         if (fetch := self._transfers.find(message.part, message.commit)) is not None:
             fetch.without(peer)
-        if not self._transfers.provided:
+        is_cut_off = fetch is not None and fetch is self._transfers.state and not fetch.providers
+        if not self._transfers.provided or (is_cut_off and self._context.setup.spares_disks):
             self._restart()
         self._next()
 

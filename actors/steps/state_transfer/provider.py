@@ -6,14 +6,17 @@ averages as long as they may be requested.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import math
+import zlib
+from dataclasses import dataclass, replace
 
 from actors.run_events.parameters import StateNotProvided, StateProvided, StateRefused
+from actors.steps.averaging.formats import without_values
 from actors.steps.consensus.membership_messages import RequestDenied
 from actors.steps.core.arrays import KeptGradient, average_digest, chunk_size
 from actors.steps.core.effects import ExportState
-from actors.steps.core.events import StateExported, StateNotExported
-from actors.steps.core.founders import is_contributor
+from actors.steps.core.events import RoundStored, StateExported, StateNotExported
+from actors.steps.core.founders import founders_among, is_contributor
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import ChunkOf, ChunkSource
@@ -36,6 +39,9 @@ MAX_AVERAGES = 8
 """Averages that are kept. A replica that needs an earlier one begins with a newer state."""
 MAX_AVERAGE_BYTES = 2 << 30
 """Memory for them. The newest two are always kept, as a replica still fetches one when the next is made."""
+HOME_AVERAGES = 2
+"""A contributor keeps only these where holders have the others."""
+MAX_POSTPONED = 4096
 IDLE_FLOORS = 6.0
 """Shortest timeouts without a request after which the state is dropped."""
 
@@ -61,6 +67,8 @@ class _Kept:
 
     source: ChunkSource
     offer: StateOffer
+    is_live: bool = False
+    """Whether it is read from the shards' memory, and so ends with their next update."""
 
 
 class StateProvider(Part):
@@ -74,6 +82,9 @@ class StateProvider(Part):
     nobody asks any more. A request that cannot be served may get no answer, so the asking side repeats it.
 
     A holder keeps the newest averages although nobody has asked, for members that are off at the moment.
+
+    In a run that `spares_disks`, states are provided from memory. If a transfer outlasts the round, one founder of the
+    stage writes the state to its disk, and provides the rest.
     """
 
     def __init__(self, context: StepContext) -> None:
@@ -89,6 +100,13 @@ class StateProvider(Part):
         """In a large mesh or with holders: the state before it, while that is fetched, which can outlast a round."""
         self._averages: dict[int, _Kept] = {}
         """Commit -> the average that leads to it. Without gaps, the newest last."""
+        self._exports_live = False
+        self._needs_file = False
+        """Whether a round has ended before a state in memory could even be offered."""
+        self._read_at = -math.inf
+        """When the state was last offered or read."""
+        self._postponed: list[tuple[str, ChunkRequest]] | None = None
+        """The requests that wait while the state moves from memory to the disk."""
 
     # Requests
 
@@ -133,6 +151,7 @@ class StateProvider(Part):
         if not context.ready or not self._asked:
             return
         self._keep_last()
+        self._drop_outdated()
         # With holders, all ask for the newest state. A third export would end the transfers of the first.
         is_full = context.setup.layout.has_holders and self._replaced is not None
         for peer, want in list(self._asked.items()):
@@ -144,10 +163,49 @@ class StateProvider(Part):
             elif (is_full or begins >= max(want.oldest_useful, 0)) and self._leads_here(begins):
                 assert self._snapshot is not None
                 context.send(peer, self._snapshot.offer)
+                self._read_at = context.now
                 self._offer_averages(peer, begins)
             elif context.held.commit >= want.oldest_useful and self._exporting is None and not context.held.hashing:
-                self._exporting = context.held.parameter_hash
-                context.out.append(ExportState(context.held.commit))
+                self._export(is_live=context.setup.spares_disks and not self._needs_file)
+
+    def _export(self, *, is_live: bool) -> None:
+        context = self._context
+        commit = context.held.commit
+        self._exporting = context.held.parameter_hash
+        self._exports_live = is_live
+        self._needs_file = False
+        is_snapshot = context.setup.spares_disks and self._keeps_averages and not is_live
+        context.out.append(ExportState(commit, is_live, context.timeline_of(commit) if is_snapshot else None))
+
+    def before_update(self) -> None:
+        """Save the state in memory if it is still being fetched, and it is this founder's turn."""
+        context = self._context
+        self._drop_outdated()
+        is_fetched = self._receivers and context.now < self._read_at + context.setup.min_timeout_s
+        if not (self._snapshot and self._snapshot.is_live and is_fetched and self._exporting is None):
+            return
+        replicas = {member.peer_id for member in context.view.replicas(context.me.stage)} - self._receivers.keys()
+        founders = founders_among(context, sorted(replicas.intersection(context.decision.holders)))
+        keepers = list(filter(context.is_holder, founders)) or founders
+        turn = zlib.crc32(str(context.held.commit).encode())
+        if keepers and keepers[turn % len(keepers)] == context.me.peer_id:
+            self._postponed = []
+            self._export(is_live=False)
+
+    def _is_in_memory(self, commit: int) -> bool:
+        held = self._context.held
+        return held.commit == commit and held.applying is None and not held.loading
+
+    def _drop_outdated(self) -> None:
+        if self._snapshot and self._snapshot.is_live and not self._is_in_memory(self._snapshot.offer.commit):
+            self._snapshot = self._replaced
+            self.drop_replaced()
+
+    def _answer_postponed(self) -> None:
+        postponed = self._postponed or []
+        self._postponed = None
+        for peer, request in postponed:
+            self.on_chunk_request(peer, request)
 
     def _leads_here(self, commit: int) -> bool:
         """Whether the averages kept here lead from that commit to the held one."""
@@ -175,27 +233,44 @@ class StateProvider(Part):
         hashes = event.state.hashes
         proof = self._exporting or ""
         self._exporting = None
+        self._drop_outdated()
+        if self._exports_live and not self._is_in_memory(commit):
+            self._needs_file = not is_contributor(context, context.me.peer_id)
+            self.serve()
+            return
         offer = StateOffer(TransferKind.STATE, commit, context.timeline_of(commit), hashes, proof, 1.0, 1)
         self._replaced = self._snapshot if context.is_large or context.setup.layout.has_holders else None
-        self._snapshot = _Kept(event.state, offer)
+        self._snapshot = _Kept(event.state, offer, self._exports_live)
         if self._replaced is not None:
             self._restart_idle_timer("replaced")
         self._restart_idle_timer()
         receivers = sorted(context.name(peer) for peer in self._asked if peer in context.peers.reachable)
-        context.notify(StateProvided(context.me.name, commit, tuple(receivers)))
+        if self._postponed is None:
+            context.notify(StateProvided(context.me.name, commit, tuple(receivers)))
+        self._answer_postponed()
         self.serve()
+
+    @on_event(RoundStored)
+    def round_stored(self, event: RoundStored) -> None:
+        """Free the memory of an average that is on the disk now."""
+        kept = self._averages.get(event.commit)
+        if kept is not None and kept.offer.chunks == event.average.hashes:
+            self._averages[event.commit] = replace(kept, source=event.average)
 
     @on_event(StateNotExported)
     def not_exported(self, event: StateNotExported) -> None:
         """The disk is full, for example: those that asked get the state from others, or ask again."""
         self._exporting = None
         self._asked.clear()
+        self._answer_postponed()
         self._context.notify(StateNotProvided(self._context.me.name, event.commit, event.reason))
 
     def applied(self, last: PendingUpdate) -> None:
         """There is another commit: offer its average to all that hold the one before."""
         context = self._context
         self._last = last
+        if last.codes and not isinstance(last.average, KeptGradient):  # the next part needs the vector's memory
+            self._last = replace(last, average=without_values(last.average))
         if isinstance(last.average, KeptGradient):  # those that have come since its round need the state after it
             self._asked |= dict.fromkeys(self._receivers, StateRequest(-1, last.commit))
             self._receivers.clear()
@@ -245,7 +320,8 @@ class StateProvider(Part):
             codec_learns=last.codec_learns,
         )
         self._averages[last.commit] = _Kept(average, offer)
-        while len(self._averages) > kept_averages(nbytes):
+        is_home = self._context.setup.spares_disks and is_contributor(self._context, self._context.me.peer_id)
+        while len(self._averages) > (HOME_AVERAGES if is_home else kept_averages(nbytes)):
             del self._averages[next(iter(self._averages))]
 
     @on_message(ChunkRequest)
@@ -257,11 +333,18 @@ class StateProvider(Part):
         if not may_receive(self._context, peer):
             return
         context = self._context
+        self._drop_outdated()
         kept = self._kept(message)
+        may_come = kept is None and message.part is TransferKind.STATE
+        if may_come and self._postponed is not None and len(self._postponed) < MAX_POSTPONED:
+            self._postponed.append((peer, message))
+            return
         if kept is None or not 0 <= message.chunk < len(kept.offer.chunks):
             context.send(peer, ChunkUnavailable(message.part, message.commit))
             return
         self._restart_idle_timer()
+        if kept is self._snapshot:
+            self._read_at = context.now
         if kept is self._replaced:
             self._restart_idle_timer("replaced")
         chunk = ChunkOf(kept.source, message.chunk)
@@ -319,6 +402,7 @@ class StateProvider(Part):
     def shards_lost(self) -> None:
         """The shards are gone: replicas ask others."""
         self._exporting = None
+        self._postponed = None
         self._last = None
         self._averages.clear()
         self._asked.clear()

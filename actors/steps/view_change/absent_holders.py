@@ -32,5 +32,5 @@ def patience_s(context: StepContext, stage: int) -> float:
     if back_at is None:
         return seconds
     # All are back, and have their time to load what their disks have.
-    loaded_at = back_at + setup.min_timeout_s + setup.needs(stage) / LOAD_BYTES_PER_S
-    return min(seconds, loaded_at - context.times.stage_lost_at.get(stage, back_at))
+    loaded_at = back_at + setup.min_timeout_s + setup.needs(stage) / LOAD_BYTES_PER_S + setup.replay_s
+    return min(seconds + setup.replay_s, loaded_at - context.times.stage_lost_at.get(stage, back_at))

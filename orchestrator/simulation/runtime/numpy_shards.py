@@ -267,7 +267,7 @@ class NumpyShardGroup:
         """The real engine's tensors share its memory, and the next update may come before they are written."""
         state = checkpoint_state(self.engine)
         averages = self._spec.saves_averages(operation.commit, ends_early=operation.ends_early)
-        inventory = saved_inventory(state, averages=averages)
+        inventory = saved_inventory(state, averages=averages, moments=operation.moments)
         names = {piece.name for piece in part_of(inventory, operation.part, operation.parts)}
         return inventory, iter([(one, copy.deepcopy(values)) for one, values in state.named_state(names)])
 

@@ -44,10 +44,8 @@ def _pieces(sums: Float32) -> Chunking:
 class _Fetch:
     source: SumsSource
     own: CompletedAverage
-    average: Float32
-    """A copy of the own average, since a later leader may still have that one decided."""
     sums: Float32
-    """The part of it that is replaced."""
+    """They stay beside the own average, since a later leader may still have that one decided."""
     report: Callable[[CompletedAverage], None]
     begun: int = 0
     awaited: set[int] = field(default_factory=set)
@@ -97,9 +95,8 @@ class CodecSumsTransfer(Part):
         fetch = self._fetch
         assert not isinstance(own.average, KeptGradient)
         if fetch is None or (fetch.source, fetch.own.digest) != (source, own.digest):
-            average = own.average.copy()
-            sums = average[sum_spans(context.setup.gradient_layouts, context.me.stage)[0]]
-            fetch = self._fetch = _Fetch(source, own, average, sums, report)
+            sums = np.empty_like(own.average[sum_spans(context.setup.gradient_layouts, context.me.stage)[0]])
+            fetch = self._fetch = _Fetch(source, own, sums, report)
         fetch.report = report
         self._continue(fetch)
 
@@ -151,16 +148,19 @@ class CodecSumsTransfer(Part):
         """The sums are too small to change the norm."""
         context = self._context
         own = fetch.own
-        format_ = format_of_step(context.setup, context.me.stage, own.step, len(fetch.average), own.replicas)
+        assert not isinstance(own.average, KeptGradient)
+        format_ = format_of_step(context.setup, context.me.stage, own.step, len(own.average), own.replicas)
         replaced = sum_spans(context.setup.gradient_layouts, context.me.stage)[0]
         hashes = list(own.hashes)
         codes = list(own.codes)
+        result = replace(own, other_sums=(replaced, fetch.sums))
+        result.exchange_sums()
         for chunk in range(format_.count):
             span = format_.span(chunk)
             if span.stop > replaced.start and span.start < replaced.stop:
-                array = format_.encode(chunk, fetch.average[span], None)
+                array = format_.encode(chunk, own.average[span], None)
                 hashes[chunk] = digest(array)
                 if codes:
                     codes[chunk] = array
-        name = average_digest(hashes)
-        return replace(own, digest=name, average=fetch.average, hashes=tuple(hashes), codes=tuple(codes))
+        result.exchange_sums()
+        return replace(result, digest=average_digest(hashes), hashes=tuple(hashes), codes=tuple(codes))

@@ -62,7 +62,8 @@ class RoundLedger:
             if purpose is Purpose.TRAIN and self.routes.get(index) != route.replicas and all(route.replicas):
                 self.routes[index] = route.replicas
                 for peer in route.replicas:
-                    self._log_of(peer)
+                    if peer in self._context.view.peers:  # a plan can outlast one of its members
+                        self._log_of(peer)
 
     def _log_of(self, peer: str) -> MemberLog:
         if peer not in self.logs:

@@ -93,6 +93,12 @@ class FlowWorkPhase(BaseWorkPhase):
             self._planner.excuse_outage()
         return False
 
+    def _awaited_stages(self) -> list[int]:
+        """What the round has done so far is committed first."""
+        flow = self._context.plan.flow
+        is_inherited = flow and flow.released and self._memory.led.last_plan < self._context.plan.last_plan
+        return [] if self._memory.led.released or is_inherited else self._planner.stages_without_cards()
+
     def _are_all_back(self) -> bool:
         reports = self._slot.member_reports
         ledger = self._memory.ledger
@@ -131,7 +137,7 @@ class FlowWorkPhase(BaseWorkPhase):
             self._context.notify(RoundReopened(self._context.step))
             self._memory.open()
             self._send_plan()
-            return self.name
+            return self.consider() if self._awaited_stages() else self.name
         return self.name if self._awaits_progress() or not self._best_is_saved() else LeaderPhase.AVERAGE
 
     def _send_plan(self, wants_log: Collection[str] = (), wants_report: Collection[str] = ()) -> None:

@@ -51,8 +51,8 @@ WARY_STEPS = 3
 """A replica that waits for a late microbatch puts two steps into one inner step, and learns half as much. So for this
 many steps after a drop, only `LEAD` of the next step is released ahead, or what fills the pipeline. That costs time."""
 HOLDER_TIMEOUTS = 3
-"""A round ends when holders have computed for this many minimum timeouts. Their processors could need days for the rest
-of it, and only between rounds can one of the lab's cards take their place."""
+"""A round ends when holders have computed a small stage for this many minimum timeouts. They could need days for the
+rest of it, and only between rounds can one of the lab's cards take their place."""
 HEADROOM = 1.25
 LEAST_USE = 0.15
 """The lab's cards fill a stage up to `HEADROOM` times the slowest one, but use this share of their speed at least."""
@@ -89,7 +89,7 @@ class FlowPlanner(RoundPlanner):
         self._validated = led.validated
         self.round.losses = led.losses
         self.round.begun = max(1, -(-led.released // context.setup.num_microbatches))
-        able = [peer for peer in reports.workers() if peer not in self.memory.ledger.out]
+        able = [peer for peer in self._computing() if peer not in self.memory.ledger.out]
         unreachable = reports.unreachable
         self._active = [self._preferred(stage) for stage in reports.by_stage(able)]
         if not find_route(self._active, unreachable):
@@ -106,6 +106,18 @@ class FlowPlanner(RoundPlanner):
             if is_lost or (is_cut and not all(connected(*link, unreachable) for link in pairwise(hops))):
                 del led.flights[key]
                 self.planned = False
+
+    def _computing(self) -> list[str]:
+        """Return the workers without the holders of large stages. Such a stage ends its round when it has no card."""
+        context = self._context
+        reports = self._member_reports
+        large = context.setup.large_stages
+        return [peer for peer in reports.workers() if not (context.is_holder(peer) and reports.stage_of(peer) in large)]
+
+    def stages_without_cards(self) -> list[int]:
+        """Return the large stages for which not even a new round would have anybody to compute."""
+        stages = self._member_reports.by_stage(self._computing()) if self._context.setup.large_stages else []
+        return [stage for stage, peers in enumerate(stages) if not peers]
 
     def _review_cards(self) -> None:
         context = self._context

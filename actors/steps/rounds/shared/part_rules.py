@@ -39,6 +39,16 @@ class CompletedAverage:
     """Steps that it stands for."""
     codes: tuple[Chunk, ...] = ()
     """The bytes of a rounded average's chunks, from which `average` was decoded."""
+    other_sums: tuple[slice, Float32] | None = None
+    """The place and the values of a codec's sums that `average` lacks, because it is shared with another result."""
+
+    def exchange_sums(self) -> None:
+        """Put those into the vector. A second call undoes that."""
+        if self.other_sums is not None and not isinstance(self.average, KeptGradient):
+            place, sums = self.other_sums
+            present = self.average[place].copy()
+            self.average[place] = sums
+            sums[:] = present
 
 
 class Replica(Protocol):

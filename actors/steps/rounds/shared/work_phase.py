@@ -89,8 +89,16 @@ class BaseWorkPhase(Phase, ABC):
         if not reports.has_route:
             slot.pause(PauseReason.NO_ROUTE, "members cannot reach each other, so no route passes through all stages")
             return self.name
+        if stages := ", ".join(map(str, self._awaited_stages())):
+            slot.pause(PauseReason.NO_CARD, f"stage {stages} has no card, and is too large for its holders' processors")
+            context.timeouts.after(context.now, ("start",), context.setup.min_timeout_s, "")
+            return self.name
         slot.resume()
         return self._advance()
+
+    def _awaited_stages(self) -> list[int]:
+        """Return the stages that need a card before anything can be done."""
+        return []
 
     def _halt(self) -> LeaderPhase:
         """Decide nothing more, so that the checkpoint of the newest commit is the last one."""

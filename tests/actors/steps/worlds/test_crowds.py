@@ -16,6 +16,7 @@ from benchmarks.open.rough_homes import RoughHomes, Sizes, scaled_chunks
 from orchestrator.simulation.faults import WorldFault
 from tests.actors.steps.worlds.test_flowing_rounds import Homes, workers
 
+pytestmark = pytest.mark.slow
 SIZES = Sizes(0, 0, 12, 8, 4, 1e5, 1e5, (2.0, 2.0), 0.0, (100e6, 100e6), (1e6, 1e6))
 
 
@@ -26,8 +27,10 @@ def timed(monkeypatch):
     monkeypatch.setattr(rough_homes, "STATE_CHUNKS", 10)
     monkeypatch.setattr(RoughHomes, "homes_measure", True)
 
-    def make(founders, rates, **sizes):
-        world = RoughHomes(replace(SIZES, **sizes), founders=founders, consensus=ConsensusConfig())
+    def make(founders, rates, saves=0, **sizes):
+        world = RoughHomes(
+            replace(SIZES, **sizes), founders=founders, consensus=ConsensusConfig(), checkpoint_interval=saves
+        )
         for number, rate in enumerate(rates):
             world.uplink(f"c{number}").rate = rate * MBIT
         world.contribute(len(rates))
@@ -182,3 +185,59 @@ def test_a_stage_whose_memory_limits_the_work_in_flight_gets_homes_although_it_i
     world = timed([1, 1, 3], [200] * 4, microbatch_s=(0.1, 2.0, 2.0), **sizes)
     world.next_round()
     assert len(world.contributors_of(0)) >= 2
+
+
+def test_a_large_stage_without_cards_commits_what_it_has_and_waits_for_one():
+    world = Homes(large_stages=frozenset({0}))
+    world.to_middle()
+    for node in world.contributors:
+        world.fault("kill", node)
+    assert workers(world.next_round()) == {"s1r0", "s1r1"}
+    world.run(30.0)
+    assert "has no card" in world.told("paused")[-1]
+    world.contribute(1)
+    assert workers(world.next_round()) == {"c4", "s1r0", "s1r1"}
+
+
+def test_a_card_of_the_lab_comes_to_such_a_stage():
+    world = Homes(large_stages=frozenset({0}), founders=(0, 3), moves=True)
+    for node in world.contributors:
+        world.fault("kill", node)
+    assert workers(after(world, 3)) == {"s1r0", "s1r1", "s1r2"}
+
+
+def performed(world, kind, monkeypatch):
+    """Return the list to which each such effect is added from now on, with its member's name."""
+    found = []
+    perform = world.perform
+
+    def noting(node, effect):
+        if isinstance(effect, kind):
+            found.append((node.name, effect))
+        perform(node, effect)
+
+    monkeypatch.setattr(world, "perform", noting)
+    return found
+
+
+def test_only_one_holder_writes_a_state_for_a_download_that_outlasts_its_round(timed, monkeypatch):
+    world = timed([0, 2], [200] * 3, state_bytes=(1.5e10, 1e6), average_bytes=(1e6, 1e6))
+    after(world, 2)
+    exports = performed(world, effects.ExportState, monkeypatch)
+    world.contribute(1)
+    world.until(lambda: "c3" in world.worked_at, 2000.0)
+    assert {name for name, export in exports if export.is_live} > {"s0h0", "s0h1"}
+    assert [name for name, export in exports if not export.is_live] in (["s0h0"], ["s0h1"])
+
+
+def test_a_slow_upload_of_a_checkpoint_is_not_begun_again(timed, monkeypatch):
+    world = timed([0, 2], [200] * 2, microbatch_s=(80.0, 80.0), saves=8)
+    world.storage.stage_s = 2 * 14 * 60.0
+    parts = performed(world, effects.SavePart, monkeypatch)
+    world.until(lambda: world.store.complete, 20_000.0)
+    assert sorted((name, part.moments) for name, part in parts) == [
+        ("s0h0", False),
+        ("s0h1", False),
+        ("s1r0", True),
+        ("s1r1", True),
+    ]
