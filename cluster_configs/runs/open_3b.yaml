@@ -33,10 +33,10 @@ public:
   # data: What it is trained on
   # license: Apache-2.0
   # reward: The weights at the end, and your name in the model card
-local:
+local:  # for the lab's machines. A contributor's machine chooses the settings with which it fits
   dtype: auto
   activation_checkpointing: true
-  overrides: [{who: holders, threads: 8}]  # they compute a pass again when contributors disagree
+  overrides: [{who: holders, threads: 2}]  # they compute a pass again when contributors disagree
 codec:
   name: transform
   ratio: 4  # 4 bits a value each way. Up to 6, all channels travel, and the export is a plain Qwen3
@@ -61,7 +61,7 @@ train:
   z_loss: 0.0001
   attention_logit_every: 16  # each replica measures one microbatch in this many steps
   validate_every: 1024
-  local_snapshot_interval: 256  # for contributors; founders write one in every round
+  local_snapshot_interval: 1024  # for contributors; founders store every round
   on_stage_lost: rollback
   max_spike_rollbacks: 10
 optimizer:  # many replicas lose less with Muon, and with a short memory of its momentum
@@ -79,7 +79,7 @@ checkpoint:
   # url: s3://bucket/folder
   # resume: ${checkpoint.url}
   keep_model: true  # without invitations, in outputs/models/
-  interval: 512  # founders upload about 7 GB a stage
+  interval: 512  # founders upload about 4 GB a stage
   # Damage may be noticed late, and the newest three cover eight hours. Together these take about 1 TB:
   keep_every_n: 4096  # about one a day, if a step takes 20 s
   keep_hours: 672  # for four weeks

@@ -32,7 +32,7 @@ from sharding.local_config import LocalConfig
 from sharding.measurement.nvidia import find_driver
 
 SHORT = ("two stages", "check of work", "serving")
-FULL = (*SHORT, "LoRA on 4 bits", "local steps", "Muon and compression", "speed")
+FULL = (*SHORT, "LoRA on 4 bits", "local steps", "Muon and compression", "open run", "open run's plan", "speed")
 TIMEOUT_S = 300.0
 REPORT = Path("tessera-device.json")
 

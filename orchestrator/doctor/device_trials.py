@@ -6,6 +6,7 @@ exchange their results as they go. Passes may differ by rounding. Weights must h
 
 from __future__ import annotations
 
+import gc
 import json
 import math
 import time
@@ -20,14 +21,22 @@ import numpy as np
 import torch
 from safetensors.torch import save_file
 
+from actors.shards.memory_fit import stage_memory
+from actors.steps.averaging.formats import RoundedFormat, decoded
 from actors.steps.checks.verdict import TOLERANCE
+from orchestrator.config.loading import load
+from orchestrator.config.run_config import RunConfig
 from orchestrator.doctor.trial_result import TrialResult
+from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.planning.layouts.stage_costs import StageCosts
+from orchestrator.planning.machines.participants_file import GEFORCE_SHARE
 from orchestrator.planning.machines.this_machine import is_too_old_for_4_bits
 from sharding.accelerators import accelerator
 from sharding.codecs.base import Array, Arrays
+from sharding.codecs.gradient_layout import gradient_layout
 from sharding.config import AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.devices import UnusableGpuError
-from sharding.engine.device_choice import is_out_of_memory
+from sharding.engine.device_choice import choose_device, is_out_of_memory
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.generation.batch import Batch, NewSequence, SamplingRule
 from sharding.generation.engine import ServingEngine
@@ -38,6 +47,7 @@ from sharding.pretrained.families import model_settings
 from sharding.pretrained.files import WeightFiles
 from sharding.pretrained.names import hub_name
 from sharding.pretrained.published import NO_BITSANDBYTES, has_bitsandbytes
+from sharding.sections import Sections
 
 MODEL = ModelConfig(vocab_size=251, hidden_size=128, num_layers=2, num_heads=4, num_kv_heads=2, intermediate_size=192)
 TIMED_MODEL = replace(MODEL, hidden_size=1024, num_heads=16, num_kv_heads=8, intermediate_size=2816)
@@ -46,6 +56,10 @@ TIMED_S = 3.0
 STEPS = 2
 FP32_TOLERANCE = 1e-3
 """The relative distance that results may have if nothing is rounded to fewer bits. Others may differ as in a run."""
+MUON_TOLERANCE = 0.3
+"""Muon enlarges the weak directions of a gradient, and with them the rounding of bf16. Unrelated updates have 1.4."""
+LATE_STEP = 3001
+"""Like most steps, it collects no sums for the codec."""
 
 Value = TypeVar("Value")
 
@@ -197,21 +211,97 @@ def _speed(replica: Replica, result: TrialResult) -> None:
     engine = StageEngine(replica.specs("auto", TIMED_MODEL, codec=CodecConfig(name="quantized"))[0])
     kind = accelerator(engine.device)
     (tokens, labels) = _samples(1 if engine.device == "cpu" else 8, TIMED_TOKENS)
-    seconds: list[float] = []
-    while len(seconds) < 2 or sum(seconds[1:]) < TIMED_S:  # the first pass loads kernels
-        began = time.perf_counter()
-        key = (0, len(seconds))
-        engine.backward(key, engine.forward(key, tokens, True, labels))
-        kind.synchronize()
-        seconds.append(time.perf_counter() - began)
+    seconds = _median_seconds(lambda n: engine.backward((0, n), engine.forward((0, n), tokens, True, labels)), engine)
     result.measured = {
         "device": engine.computes_on.name,
         "type": engine.computes_on.compute_type,
         "memory_gb": round(kind.properties().memory_bytes / 1e9),
         "threads": torch.get_num_threads(),
         "peak_tflops": round(engine.peak_flops() / 1e12, 3),
-        "layer_tokens_per_s": round(tokens.size / float(np.median(seconds[1:]))),
+        "layer_tokens_per_s": round(tokens.size / seconds),
     }
+
+
+def _open_config(replica: Replica, model: ModelConfig, tokens: int) -> RunConfig:
+    """Return the recipe of the shipped open run, with this model's size, and averages of two bits."""
+    sizes = ("vocab_size", "hidden_size", "num_layers", "num_heads", "num_kv_heads", "intermediate_size")
+    settings = [f"model.{name}={getattr(model, name)}" for name in sizes]
+    settings += ["model.separator_id=0", "layout.stages=2", "layout.layers_per_stage=[]", "layout.max_model_share=0.9"]
+    settings += [f"train.seq_len={tokens}", "averaging.bits=2", "optimizer.warmup_steps=0"]
+    config = load(str(RUN_CONFIGS / "open_3b.yaml"), settings)
+    return replace(config, local=replace(replica.local, dtype="auto", activation_checkpointing=True))
+
+
+def _open_engine(config: RunConfig, stage: int) -> StageEngine:
+    return StageEngine(EngineSpec(**Sections.taken_from(config), stage=partition(config.model, 2)[stage]))
+
+
+def _open_run(replica: Replica, result: TrialResult) -> None:
+    """Take rounds with the open run's codec and Muon, and apply their rounded averages."""
+    tokens, labels = _samples(8)
+    config = _open_config(replica, MODEL, tokens.shape[1])
+    first, last = engines = [_open_engine(config, stage) for stage in range(2)]
+    for step in range(STEPS):
+        _, sent = replica.exchange(first.forward((step, 0), tokens, True, labels))
+        expected, found = replica.exchange(last.loss((step, 0), sent, labels, 1.0))
+        result.compare("loss", abs(found.loss / expected.loss - 1), TOLERANCE)
+        first.backward((step, 0), found.gradient or ())
+        for engine in engines:
+            layout = gradient_layout(config.model, engine.spec.stage, config.codec)
+            both = replica.exchange(engine.export_round(step, 1))
+            result.compare("update", _distance(*(part[: layout.parameters] for part in both)), MUON_TOLERANCE)
+            format_ = RoundedFormat(layout, config.averaging.bits, 2)
+            total = both[0] + both[1]
+            codes, _ = replica.exchange([format_.encode(n, total[format_.span(n)], step) for n in range(format_.count)])
+            engine.apply_round(decoded(format_, codes), step, 1)
+            result.compare("weights' hash", len(set(replica.exchange(engine.parameter_hash()))) - 1, 0)
+
+
+def _open_plan(replica: Replica, result: TrialResult) -> None:
+    """Measure a short stage of the open run, beside what the plan assumes of it."""
+    if replica.is_reference:
+        return
+    device = choose_device(replica.local.device)
+    kind = accelerator(device)
+    if device == "cpu":
+        result.skipped = "the plan is for cards"
+        return
+    tokens, labels = _samples(1, 8 * TIMED_TOKENS)
+    config = _open_config(replica, replace(TIMED_MODEL, num_layers=4 * TIMED_MODEL.num_layers), tokens.size)
+    sent = _open_engine(config, 0).forward((0, 0), tokens, False, labels)
+    gradient = _open_engine(config, 1).loss((0, 0), sent, labels, 1.0).gradient or ()
+    gc.collect()
+    before = kind.own_memory()[0]
+    kind.reset_peak_memory()
+    engine = _open_engine(config, 0)
+
+    def both_passes(index: int) -> None:
+        engine.forward((LATE_STEP, index), tokens, True, labels)
+        engine.backward((LATE_STEP, index), gradient)
+
+    seconds = _median_seconds(both_passes, engine)
+    engine.inner_step(LATE_STEP)
+    peak = engine.peak_memory() - before
+    config = replace(config, local=replace(config.local, dtype=engine.computes_on.compute_type))
+    cost = StageCosts(config).without_memory(engine.spec.stage)
+    planned_s = tokens.size * cost.flops / (GEFORCE_SHARE * engine.peak_flops()) + cost.microbatch_s
+    planned = stage_memory(config, engine.spec.stage, on_gpu=True).gpu
+    result.measured = {
+        "tokens_per_s": round(tokens.size / seconds),
+        "planned_tokens_per_s": round(tokens.size / planned_s),
+        "card_mb": round(peak / 1e6),
+        "planned_card_mb": round((planned.total - planned.imports) / 1e6),
+    }
+
+
+def _median_seconds(work: Callable[[int], object], engine: StageEngine) -> float:
+    seconds: list[float] = []
+    while len(seconds) < 2 or sum(seconds[1:]) < TIMED_S:  # the first pass loads kernels
+        began = time.perf_counter()
+        work(len(seconds))
+        accelerator(engine.device).synchronize()
+        seconds.append(time.perf_counter() - began)
+    return float(np.median(seconds[1:]))
 
 
 TRIALS: dict[str, Callable[[Replica, TrialResult], None]] = {
@@ -227,5 +317,7 @@ TRIALS: dict[str, Callable[[Replica, TrialResult], None]] = {
         optimizer=OptimizerConfig(name="muon", warmup_steps=0),
         codec=CodecConfig(name="transform"),
     ),
+    "open run": _open_run,
+    "open run's plan": _open_plan,
     "speed": _speed,
 }

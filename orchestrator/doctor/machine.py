@@ -20,6 +20,7 @@ from actors.participant.storage.state_dir import state_folder
 from actors.transport.connections.sockets import own_addresses
 from checkpoint.storage.free_space import WINDOWS_DRIVE, free_bytes
 from checkpoint.storage.user_folders import UnusableFolderError
+from orchestrator.config.home_threads import allowed_cores, available_memory
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.tokens.tokenised import cache_folder
 from orchestrator.doctor.finding import Finding, Level, good
@@ -72,7 +73,7 @@ def check_wsl(*, lan: bool = False) -> Iterator[Finding]:
 
 def check_memory() -> Iterator[Finding]:
     """Check the memory that is free."""
-    free = psutil.virtual_memory().available
+    free = available_memory()
     if free < MIN_MEMORY:
         text = f"only {size(free)} are free; a participant needs {size(MIN_MEMORY)} beside its part of the model"
         yield Finding("memory", Level.PROBLEM, text, "End other programs")
@@ -92,9 +93,9 @@ def check_shared_memory(config: RunConfig) -> Iterator[Finding]:
 
 def check_processor() -> Iterator[Finding]:
     """Say how many cores there are, and whether others use them."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    cores = allowed_cores()
     load = os.getloadavg()[0]
-    if load > cores:
+    if load > max(cores, os.cpu_count() or 1):  # in a container, the load is that of its host
         text = f"{cores} cores, for which {load:.0f} processes compete"
         yield Finding("processor", Level.WARNING, text, "End other programs, or expect a slow participant")
     else:

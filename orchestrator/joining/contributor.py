@@ -32,9 +32,10 @@ from orchestrator.config.given import from_argument
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.joining.background import Waiting
+from orchestrator.joining.cards import equal_share, own_share, usable_cards, with_card
 from orchestrator.joining.door_queue import RETRY_S, DoorQueue
 from orchestrator.joining.last_join import remember_join, remembered_settings
-from orchestrator.joining.minimums import contributor_config, costs, shortfalls
+from orchestrator.joining.minimums import Machine, contributor_config, costs, fitting_settings, shortfalls
 from orchestrator.joining.role import RunEnded, StartOverError
 from orchestrator.joining.system import RunningSystem
 from orchestrator.joining.ticket_config import REPORTS
@@ -54,8 +55,8 @@ STEADY_S = 600.0
 SERVICE_PAUSE_S = 900.0
 """A service does not end for such failures, or for a minimum that it misses. It tries again after this time."""
 ATTEMPTS = "attempts.json"
-TFLOPS = "tflops"
-"""The file with the measured speed, since a command that starts again does not measure."""
+MEASURED = "machine.json"
+"""The file with what was measured, since a command that starts again does not measure."""
 
 
 @dataclass(frozen=True)
@@ -69,6 +70,7 @@ class Attempts:
 
 
 _ATTEMPTS = TypeAdapter(Attempts)
+_MACHINE = TypeAdapter(Machine)
 
 
 def limits_config(settings: Sequence[str]) -> RunConfig:
@@ -103,9 +105,11 @@ class ContributorRole:
             self._attempts = _ATTEMPTS.validate_json((self._folder / ATTEMPTS).read_bytes())
         if not system.is_restarted:  # its person may have repaired the machine
             self._attempts = Attempts(self._attempts.start)
-        with contextlib.suppress(OSError, ValueError):
-            client.tflops = float((self._folder / TFLOPS).read_text())
         client.limit_mbps = limits_config(settings).limits.up_mbps
+        self._share = own_share()
+        self._machine: Machine | None = None
+        with contextlib.suppress(OSError, ValueError):
+            self._note_machine(_MACHINE.validate_json((self._folder / MEASURED).read_bytes()))
         self._began = 0.0
         self._is_void = False
 
@@ -118,7 +122,8 @@ class ContributorRole:
             f"machine too, copy {shlex.quote(str(client.account.key_path))} there, and name it with --account."
         )
         earlier = remembered_settings(self._folder)
-        remember_join(self._folder, client.line.encode(), self._settings)  # the first wait may be long already
+        if self._share is None:  # the first wait may be long already
+            remember_join(self._folder, client.line.encode(), self._settings)
         terms = self.queue.terms()
         try:
             config = contributor_config(client.line, client.name, terms, self._folder, self._own_settings)
@@ -128,6 +133,7 @@ class ContributorRole:
         self._system.check_block(config, self._folder, self._block, console)
         self._system.check_machine(config, console, is_guest=True)
         self._await_minimums(config, terms)
+        self._choose_cards(config, terms, say=self._notify)
         if sentence := costs(config, terms):
             self._notify(sentence)
         if page := Standing.read(self._folder).page:
@@ -139,22 +145,67 @@ class ContributorRole:
         while True:
             machine = self._system.measure(config, self.queue.uplink_mbps(terms.min_up_mbps))
             self._notify(machine.sentence)
-            self._client.tflops = machine.tflops
-            write_atomic(self._folder / TFLOPS, str(machine.tflops))
-            missed = "; and ".join(shortfalls(config, terms, machine))
+            missed = "; and ".join(shortfalls(config, terms, self._note_machine(machine), self._settings))
             if not missed:
                 return
             if not self._system.is_service:
                 raise ConfigError(f"Run {self._client.line.run_id} cannot use this machine: {missed}.")
             self._waiting.wait(f"run {self._client.line.run_id} cannot use it now: {missed}", SERVICE_PAUSE_S)
 
+    def _note_machine(self, machine: Machine) -> Machine:
+        """Keep and return this command's share of a measured machine."""
+        if self._share is not None:
+            machine = self._share.of(machine)
+            self._client.limit_mbps = machine.up_mbps
+        self._machine = machine
+        self._client.tflops = machine.tflops
+        write_atomic(self._folder / MEASURED, _MACHINE.dump_json(machine).decode())
+        return machine
+
+    def _choose_cards(self, config: RunConfig, terms: Terms, say: Callable[[str], None]) -> list[int]:
+        """Return the cards that get a seat each; none if there is nothing to divide."""
+        machine = self._machine
+        if machine is None or len(machine.free.gpus) < 2 or config.local.world_size > 1:
+            return []
+        cards, limit = usable_cards(config, terms, machine, self._settings)
+        why = f"There is no room for more in {limit}." if limit else "limits.cards=1 would use only one."
+        say(f"It uses {len(cards)} of its {len(machine.free.gpus)} cards, each with a seat of its own. {why}")
+        return cards
+
+    def _start_cards(self) -> None:
+        client = self._client
+        machine = self._machine
+        if self._share is not None or machine is None or len(machine.free.gpus) < 2:
+            return
+        terms = self.queue.terms()
+        config = contributor_config(client.line, client.name, terms, self._folder, self._own_settings)
+        if cards := self._choose_cards(config, terms, say=lambda text: None):
+            self._share = equal_share(machine, len(cards))
+            block = ["--allow-block", self._block] if self._block else []
+            self._system.start_cards(self._folder, cards, self._share, [client.line.encode(), *self._settings, *block])
+            self._note_machine(with_card(machine, cards[0]))
+
+    def _fitted(self, ticket: Ticket) -> RunConfig:
+        """Return a ticket's config with the settings that fit. A resume may have changed what the run needs."""
+        config = self._system.ticket_config(ticket, self._folder, self._own_settings)
+        if self._machine is None or self._attempts.failures > 1:  # another program may have taken the memory
+            self._note_machine(self._system.measure(config, self._machine.up_mbps if self._machine else 0.0))
+        assert self._machine is not None
+        if fitting_settings(config, self._machine, self._settings) is None:
+            self._await_minimums(config, self.queue.terms())
+        if not (chosen := fitting_settings(config, self._machine, self._settings)):
+            return config
+        self._notify(f"To fit into its memory, this machine uses {' '.join(chosen)}.")
+        return self._system.ticket_config(ticket, self._folder, [*chosen, *self._own_settings])
+
     @contextlib.contextmanager
     def site(self) -> Iterator[RunConfig]:
         """Queue until a founder accepts this machine's ticket, and yield the config of its participant."""
         system = self._system
+        self._start_cards()
         while True:
             ticket = self.admitted()
-            config = system.ticket_config(ticket, self._folder, self._own_settings)
+            config = self._fitted(ticket)
             system.check_block(config, self._folder, self._block, self._waiting.console)
             try:
                 accepting = system.accepting(ticket, self._folder, config.mesh)
@@ -170,7 +221,7 @@ class ContributorRole:
         if failures:
             pause_s = RETRY_S * 2**failures / 4 if failures < MAX_FAILURES else SERVICE_PAUSE_S
             self._waiting.wait("it is out of the run for now, and will ask the door again", pause_s)
-        allowance = Allowance(limits_config(self._settings).limits, self._folder)
+        allowance = Allowance(limits_config(self._own_settings).limits, self._folder)
         while True:
             self._waiting.until_allowed(allowance)
             answer = self.queue.admission()
@@ -236,8 +287,9 @@ class ContributorRole:
     @property
     def _own_settings(self) -> list[str]:
         """Return the user's settings, after those that suit a contributor: the lab keeps the curves."""
-        defaults = [f"telemetry.output={REPORTS}/{self._client.name}", "telemetry.wandb=disabled"]
-        return [*defaults, "telemetry.live_page=false", *self._settings]
+        defaults = [f"telemetry.output={REPORTS}/{self._folder.name}", "telemetry.wandb=disabled"]
+        shared = self._share.limits(limits_config(self._settings)) if self._share else []
+        return [*defaults, "telemetry.live_page=false", *self._settings, *shared]
 
     def _fail(self, reason: str) -> None:
         if reason:

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from actors.interface.shard_needs import ShardNeeds
-from actors.shards.memory_fit import FreeMemory, Shortage, shortage
+from actors.interface.spec import ParticipantSections
+from actors.shards.home_fit import fitting_choice, least_shortages
+from actors.shards.memory_fit import FreeMemory
 from actors.transport.security.vouchers import Voucher
+from checkpoint.storage.free_space import free_bytes
+from orchestrator.config.given import from_argument
 from orchestrator.config.run_config import RunConfig
 from orchestrator.joining.ticket_config import joining_config
 from orchestrator.planning.offers import measured_device
 from orchestrator.run.participants.invitations import RunData
-from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.public.line import PublicLine
 from orchestrator.run.public.messages import Terms
@@ -54,12 +58,20 @@ def measure(config: RunConfig, up_mbps: float) -> Machine:
     return Machine(device, tflops, min(up_mbps, config.limits.up_mbps or up_mbps), free)
 
 
-def shortfalls(config: RunConfig, terms: Terms, machine: Machine) -> Iterator[str]:
-    """Yield each minimum that a machine misses, and by how much."""
-    if (lack := _least_shortage(config, machine.free)) is not None:
+def shortfalls(config: RunConfig, terms: Terms, machine: Machine, settings: Sequence[str] = ()) -> Iterator[str]:
+    """Yield each minimum that a machine misses, and by how much. `settings` are those that its owner has given."""
+    if fitting_settings(config, machine, settings) is None:
+        for lack in least_shortages(_sections(config), machine.free, _given(settings)):
+            yield (
+                f"the smallest stage needs {size(lack.needed)} of {lack.place}, which is "
+                f"{size(lack.needed - lack.free)} more than is free"
+            )
+        if helping := fitting_settings(config, machine):
+            yield f"it would fit with {' '.join(helping)}"
+    if (lacking := terms.disk_gb * 1e9 - disk_room(config)) > 0:
         yield (
-            f"the smallest stage needs {size(lack.needed)} of {lack.place}, which is {size(lack.needed - lack.free)} "
-            "more than is free"
+            f"it needs {size(terms.disk_gb * 1e9)} of disk, which is {size(lacking)} more than is free "
+            "(XDG_STATE_HOME chooses the disk)"
         )
     if machine.tflops < terms.min_tflops:
         yield (
@@ -79,18 +91,34 @@ def costs(config: RunConfig, terms: Terms) -> str:
         return ""
     traffic = f"sends and receives up to about {size(terms.gb_per_day * 1e9)} a day each"
     disk = f", and keeps {size(terms.disk_gb * 1e9)} on its disk" if terms.disk_gb else ""
+    writes = f" It writes about {size(terms.disk_gb_per_day * 1e9)} a day to the disk." if terms.disk_gb_per_day else ""
     if config.limits.gb_per_day:
-        return f"A machine in this run {traffic}{disk}. This one stops at {config.limits.gb_per_day:g} GB a day."
-    return f"A machine in this run {traffic}{disk}. --gb-per-day, --hours and --up limit that."
+        limit = f"This one stops at {config.limits.gb_per_day:g} GB a day."
+        return f"A machine in this run {traffic}{disk}. {limit}{writes}"
+    return f"A machine in this run {traffic}{disk}. --gb-per-day, --hours and --up limit that.{writes}"
 
 
-def _least_shortage(config: RunConfig, free: FreeMemory) -> Shortage | None:
-    if config.local.ignore_memory_estimate:
-        return None
-    needs = ShardNeeds(config.local.world_size, 1.0, float(bool(free.gpus)))
-    stages = [stage for stage in range(config.layout.stages) if stage not in config.layout.reserved]
-    found = [shortage([replace(participant_spec(config, "", stage, 0), needs=needs)], free) for stage in stages]
-    return None if None in found else min(filter(None, found), key=lambda one: one.needed - one.free)
+def fitting_settings(config: RunConfig, machine: Machine, settings: Sequence[str] = ()) -> list[str] | None:
+    """Return what a machine adds to its owner's settings so that it fits; None if nothing would be enough."""
+    choice = fitting_choice(_sections(config), machine.free, _given(settings))
+    return None if choice is None else [f"local.{name}={str(value).lower()}" for name, value in choice.items()]
+
+
+def _sections(config: RunConfig) -> ParticipantSections:
+    return ParticipantSections(**ParticipantSections.taken_from(config))
+
+
+def _given(settings: Sequence[str]) -> set[str]:
+    return {key.removeprefix("local.") for setting in settings for key in from_argument(setting)}
+
+
+def disk_room(config: RunConfig) -> float:
+    """Return the bytes that the run could have on this machine's disk, with those that it has already."""
+    folder = config.site.folder
+    with contextlib.suppress(OSError):
+        own = sum(path.stat().st_size for path in folder.rglob("*.state"))
+        return own + free_bytes(next(path for path in (folder, *folder.parents) if path.exists()))
+    return math.inf
 
 
 def _mbps(rate: float) -> str:

@@ -23,6 +23,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.doctor.command import check_before_hosting, check_before_joining, show_connection
 from orchestrator.doctor.greeting import Greeter, check_reachable
 from orchestrator.joining.background import AS_SERVICE, STARTED_AGAIN
+from orchestrator.joining.cards import Share, start_cards
 from orchestrator.joining.clock import CLOCK, Clock, repeating
 from orchestrator.joining.minimums import Machine, measure
 from orchestrator.joining.role import RunEnded
@@ -102,6 +103,10 @@ class JoiningSystem:
     def measure(self, config: RunConfig, up_mbps: float) -> Machine:
         """Measure its device and its memory, for the minimums of an open run."""
         return measure(config, up_mbps)
+
+    def start_cards(self, folder: Path, cards: Sequence[int], share: Share, arguments: Sequence[str]) -> None:
+        """Keep the first of these cards, and start a command for each other one."""
+        start_cards(folder, cards, share, arguments)
 
     def ticket_config(self, ticket: Ticket, folder: Path, settings: Sequence[str]) -> RunConfig:
         """Return the config of the guest's participant, with a port that is free now."""

@@ -5,16 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from actors.interface.overrides import holder_settings
 from actors.transport.emulation.shaping import OVERHEAD
-from checkpoint.states.snapshot_folder import MAX_SNAPSHOTS
+from orchestrator.planning.disk_use import founder_disk, home_disk
+from orchestrator.planning.disk_use import state_bytes as state_bytes
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.founders import founders_of
 from orchestrator.planning.layouts.open_forecasts import OpenForecasts
 from orchestrator.planning.layouts.placement import stages_of
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.run_plan import RunPlan
-from sharding.plan.memory import FP32
-from sharding.plan.partition import StageSpec, trained_parameters
+from sharding.plan.partition import StageSpec
 
 GIB = 2**30
 MBPS = OVERHEAD * 8e-6
@@ -36,6 +37,11 @@ class LabNeeds:
     """The uplink that activations and gradients take while microbatches pass."""
     averaging_up_mbps: float
     """The uplink that the lab's share of the averages takes while the stages average."""
+    holder_cores: int = 0
+    """Those of all holders together."""
+    disk_gb: float = 0.0
+    disk_gb_per_day: float = 0.0
+    """The room and the writes of a founder."""
 
 
 @dataclass(frozen=True)
@@ -52,6 +58,8 @@ class ContributorNeeds:
     """The download with which it begins."""
     gb_up_per_day: float
     gb_down_per_day: float
+    disk_gb_per_day: float = 0.0
+    """What it writes."""
 
 
 def lab_needs(plan: RunPlan) -> LabNeeds:
@@ -64,7 +72,11 @@ def lab_needs(plan: RunPlan) -> LabNeeds:
     # The lab's machines begin in all stages, and return to one whose contributors have left.
     own = [plan.participants[number] for number in best.members if plan.participants[number].lab]
     card, main = _memory_gib(plan, [(stage, machine) for stage in stages for machine in own])
+    disks = [founder_disk(plan, stage) for stage in stages]
     return LabNeeds(
+        holder_cores=founders.holders * holder_settings(plan.chosen.local, "", 0, -1).threads,
+        disk_gb=max(disk.room for disk in disks) / 1e9,
+        disk_gb_per_day=max(disk.daily_writes for disk in disks) / 1e9,
         machines=len(own),
         card_memory_gib=card,
         main_memory_gib=main,
@@ -85,22 +97,17 @@ def contributor_needs(plan: RunPlan) -> ContributorNeeds | None:
         return None
     card, main = _memory_gib(plan, [(stages[figures.stage], machine) for figures, machine in used])
     state = max(state_bytes(plan, stages[stage]) for stage in {figures.stage for figures, _ in used})
-    snapshots = MAX_SNAPSHOTS + 1 if plan.chosen.train.local_snapshot_interval else 0  # one more is being written
+    disks = [home_disk(plan, stages[stage]) for stage in {figures.stage for figures, _ in used}]
     return ContributorNeeds(
         machines=len(used),
         card_memory_gib=card,
         main_memory_gib=main,
-        disk_gb=(snapshots + 1) * state / 1e9,
+        disk_gb=max(disk.room for disk in disks) / 1e9,
+        disk_gb_per_day=max(disk.daily_writes for disk in disks) / 1e9,
         state_gb=state / 1e9,
         gb_up_per_day=max(figures.gb_up_per_day for figures, _ in used),
         gb_down_per_day=max(figures.gb_down_per_day for figures, _ in used),
     )
-
-
-def state_bytes(plan: RunPlan, stage: StageSpec) -> int:
-    """Return about the size of a stage's state: its weights, with the outer momentum or else with two moments."""
-    vectors = 2 if plan.chosen.averaging.has_local_steps else 3
-    return vectors * FP32 * trained_parameters(plan.costs.model, stage)
 
 
 def _memory_gib(plan: RunPlan, places: Sequence[tuple[StageSpec, PlannedParticipant]]) -> tuple[float, float]:
@@ -109,7 +116,7 @@ def _memory_gib(plan: RunPlan, places: Sequence[tuple[StageSpec, PlannedParticip
     train = plan.best.layout.applied_to(plan.chosen.train)
     kinds = {(stage, machine.on_gpu, machine.has_bf16): machine for stage, machine in places}
     estimates = [forecasts.member_memory(stage, train, machine) for (stage, _, _), machine in kinds.items()]
-    shards = plan.chosen.local.world_size
+    shards = plan.chosen.local.world_size if places[0][1].lab else 1
     card = max(estimate.gpu.total for estimate in estimates)
     main = max(estimate.machine.total for estimate in estimates)
     return shards * card / GIB, shards * main / GIB

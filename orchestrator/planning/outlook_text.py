@@ -119,6 +119,13 @@ def _lab(needs: LabNeeds) -> str:
     text += f", and an uplink of {count(round(needs.up_mbps, 1))} Mbit/s."
     if needs.averaging_up_mbps > needs.up_mbps:
         text += f" The plan uses {count(round(needs.averaging_up_mbps, 1))} Mbit/s to shorten the averages."
+    if needs.holders:
+        text += (
+            f" Together, the holders reserve {needs.holder_cores:,} cores and up to "
+            f"{size(needs.holders * needs.holder_memory_gib * GIB)}."
+        )
+    text += f" A founder keeps up to {size(needs.disk_gb * 1e9)} on its disk, "
+    text += f"and writes up to {size(needs.disk_gb_per_day * 1e9)} a day."
     return text
 
 
@@ -126,7 +133,7 @@ def _contributor(needs: ContributorNeeds) -> str:
     return (
         f"{_memory(needs.card_memory_gib, needs.main_memory_gib)}, and {size(needs.disk_gb * 1e9)} of disk. It "
         f"downloads {size(needs.state_gb * 1e9)} to begin, and then sends {size(needs.gb_up_per_day * 1e9)} and "
-        f"receives {size(needs.gb_down_per_day * 1e9)} a day."
+        f"receives {size(needs.gb_down_per_day * 1e9)} a day. It writes {size(needs.disk_gb_per_day * 1e9)} a day."
     )
 
 

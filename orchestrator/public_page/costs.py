@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
-from checkpoint.states.snapshot_folder import MAX_SNAPSHOTS
+from actors.interface.spec import ParticipantSections
+from actors.shards.home_fit import home_memory, open_stages_by_size
 from orchestrator.config.run_config import RunConfig
+from orchestrator.planning.disk_use import home_disk
 from orchestrator.planning.figures import participant_figures
-from orchestrator.planning.lab_needs import GIB, state_bytes
+from orchestrator.planning.lab_needs import GIB
 from orchestrator.planning.layouts.forecasts import RunLayout
 from orchestrator.planning.layouts.open_forecasts import OpenForecasts
 from orchestrator.planning.machines.participant import PlannedParticipant
@@ -34,6 +37,8 @@ class JoiningCosts:
     """The traffic in each direction."""
     up_mbps: float
     """The uplink for which that is estimated."""
+    disk_gb_per_day: float = 0.0
+    """What it writes."""
 
 
 def joining_costs(config: RunConfig) -> JoiningCosts:
@@ -55,12 +60,12 @@ def joining_costs(config: RunConfig) -> JoiningCosts:
     plan = RunPlan(forecasts.costs, forecasts.participants, planned, [planned], [], 0.0, config, config)
     figures = [machine for machine in participant_figures(planned, plan) if machine.stage not in layout.reserved]
 
-    estimates = [forecasts.member_memory(stage, train, home) for stage in opened]
-    smallest = min(estimates, key=lambda estimate: estimate.gpu.total)
-    shards = config.local.world_size
+    run = ParticipantSections(**ParticipantSections.taken_from(config, model=forecasts.costs.model))
+    smallest = [home_memory(run, stage) for stage in open_stages_by_size(run)[0]]
     return JoiningCosts(
-        card_gib=round(shards * smallest.gpu.total / GIB, 3),
-        memory_gib=round(shards * smallest.machine.total / GIB, 3),
+        card_gib=math.ceil(max(needed.gpu.total for needed in smallest) / GIB * 1000) / 1000,
+        memory_gib=math.ceil(max(needed.machine.total for needed in smallest) / GIB * 1000) / 1000,
+        disk_gb_per_day=round(max(home_disk(plan, stage).daily_writes for stage in opened) / 1e9, 3),
         disk_gb=round(max(disk_bytes(plan, stage) for stage in opened) / 1e9, 3),
         gb_per_day=round(max(max(machine.gb_up_per_day, machine.gb_down_per_day) for machine in figures), 1),
         up_mbps=up_mbps,
@@ -69,5 +74,4 @@ def joining_costs(config: RunConfig) -> JoiningCosts:
 
 def disk_bytes(plan: RunPlan, stage: StageSpec) -> int:
     """Return the room for a stage's snapshots, one that is being written, and a state that is fetched or provided."""
-    snapshots = MAX_SNAPSHOTS + 1 if plan.chosen.train.local_snapshot_interval else 0
-    return (snapshots + 1) * state_bytes(plan, stage)
+    return round(home_disk(plan, stage).room)

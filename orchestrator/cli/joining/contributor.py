@@ -8,12 +8,11 @@ from functools import partial
 
 from rich.console import Console
 
-from actors.participant.storage.state_dir import joined_folder
-from actors.transport.security.identity import Identity
 from checkpoint.compat.moved import moved_name
 from orchestrator.cli.joining.join import How
-from orchestrator.joining.account import own_account
+from orchestrator.joining.account import own_account, stored_account
 from orchestrator.joining.background import Waiting, service_unit, start_in_background
+from orchestrator.joining.cards import end_cards, note_card, own_seat, seat_folder, seat_key
 from orchestrator.joining.contributor import ContributorRole, limits_config
 from orchestrator.joining.door_queue import RunFinishedError
 from orchestrator.joining.runner import join_checked
@@ -45,15 +44,19 @@ def contribute(
     Raises ConfigError if this machine misses a minimum, or if the run refuses it for good.
     """
     own = limits_config(settings)
-    account = own_account(name, account_file)
+    machine = system or ProcessSystem("tessera join")
+    seat = "" if how is How.SERVICE else own_seat(line.run_id, is_restarted=machine.is_restarted)
+    if seat and name and (known := stored_account()) and known.name != name:
+        console.print(f"All cards of this machine contribute as {known.name}.", highlight=False, markup=False)
+    account = own_account("" if seat else name, account_file)
     if how is How.SERVICE:
         sys.stdout.write(service_unit(line.run_id, final_code=2))
         return 0
-    machine = system or ProcessSystem("tessera join")
-    folder = joined_folder(line.run_id, account.name)
+    folder = seat_folder(line.run_id, account, seat)
 
     def role(waiting: Waiting) -> ContributorRole:
-        key = Identity.load_or_create(account.identity.folder / "machines" / line.owner[:16])
+        note_card(folder)
+        key = seat_key(account, line.owner, seat)
         client = DoorClient(line, account.name, account.identity, key, exchange=exchange)
         return ContributorRole(client, settings, waiting, machine, block)
 
@@ -65,7 +68,9 @@ def contribute(
         return 0
     except KeyboardInterrupt:
         return STOPPED
-    return start_in_background(line.run_id, account.name, console) if how is How.BACKGROUND else code
+    finally:
+        end_cards()
+    return start_in_background(line.run_id, folder.name, console) if how is How.BACKGROUND else code
 
 
 __getattr__ = partial(moved_name, __name__)

@@ -17,11 +17,12 @@ AVERAGING_S = 15e-9
 # Around a round of local steps, on a core of 2 GHz: `scripts/bench open --only real-size`.
 BUILD_S = 55e-9
 PART_S = 4e-9
-ENCODE_S = 26e-9
-DECODE_S = 11e-9
-CLIP_S = 5e-9
+ENCODE_S = 8e-9
+DECODE_S = 4e-9
+CLIP_S = 6e-9
 """For each part that a replica adds, besides decoding it."""
-OUTER_STEP_S = 12e-9
+OUTER_STEP_S = 5e-9
+"""With the copy of the new weights to a card."""
 HASH_S = 2e-9
 SWAP_S = 15e-9
 """To compute with the round's first weights after an inner step."""

@@ -16,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from actors.interface.spec import ParticipantSections
+from actors.shards.home_fit import home_memory
 from actors.shards.memory_fit import member_memory, without_bf16
 from actors.steps.consensus.flow_orders import MOST_FLOWING_PARTS
 from actors.steps.core.setup import StepSections, StepSetup
@@ -42,7 +43,7 @@ from orchestrator.planning.steps.pipeline_simulation import PipelineTimes
 from orchestrator.planning.steps.planned_step import UNLIMITED, StepForecast, agreement_s, crowding, leader_bytes
 from orchestrator.planning.worth.reached_loss import token_factor
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
-from sharding.plan.memory import MemoryEstimate
+from sharding.plan.memory import FP32, MemoryEstimate
 from sharding.plan.partition import StageSpec
 from sharding.train_config import TrainConfig
 
@@ -148,7 +149,8 @@ class OpenForecasts(LayoutForecasts):
         saves = stage.index in self._reserved(stage.stages) or (machine.lab and not run.layout.has_holders)
         checkpoint = replace(run.checkpoint, url="store" if saves else "")
         own = replace(run, layout=layout, train=train, local=local, checkpoint=checkpoint)
-        return member_memory(own, stage, on_gpu=machine.on_gpu)
+        estimate = member_memory if machine.lab or saves else home_memory
+        return estimate(own, stage, on_gpu=machine.on_gpu)
 
     def has_main_memory(self, stage: StageSpec, train: TrainConfig | None = None) -> npt.NDArray[np.bool_]:
         """Return for each participant whether it has the main memory that a stage needs beside a GPU."""
@@ -291,6 +293,9 @@ class OpenForecasts(LayoutForecasts):
         costs = [self.costs.without_memory(stage) for stage in stages_of(layers)]
         compute_s = tokens * of_stages([cost.flops for cost in costs]) / self._flops[members]
         compute_s = (compute_s + of_stages([cost.microbatch_s for cost in costs])) * (1 + checked)
+        if self._flows:  # an inner step repeats the forward passes in flight, of which earlier stages have more
+            waiting = np.minimum(1.0, USUAL_IN_FLIGHT * len(members) / count)[:, None] * np.linspace(1, 0, stages)
+            compute_s *= 1 + of_stages(waiting) / (3 + self._config.local.activation_checkpointing)
         each_s = np.maximum(compute_s, link_s)
         shares = 1 / each_s / of_stages(by_stage(1 / each_s))
         served = shares * count[:, None]
@@ -298,7 +303,7 @@ class OpenForecasts(LayoutForecasts):
         in_lab = by_stage(shares * self._in_lab[members])
         leaving = in_lab[:, :-1] * (1 - in_lab[:, 1:])  # the shares of each boundary's activations
         entering = (1 - in_lab[:, :-1]) * in_lab[:, 1:]
-        lab_sent = count * (leaving * forward + entering * backward).sum(1)
+        lab_sent = count * (leaving * forward + entering * backward).sum(1) + self._saved_bytes(layers)
         lab_received = count * (entering * forward + leaving * backward).sum(1)
 
         together = self.costs.round_steps if self._flows else 1.0  # steps from one empty pipeline to the next
@@ -321,6 +326,15 @@ class OpenForecasts(LayoutForecasts):
             crowded = [crowding(replicas, n / replicas, share) for n, share in zip(numbers, link_shares, strict=True)]
             seconds = paced + way * (1 - 1 / stages + np.array(crowded))
         return _Work(seconds, served, compute_s, sent, received, lab_sent, lab_received)
+
+    def _saved_bytes(self, layers: Sequence[int]) -> float:
+        """Return a step's share of a checkpoint. The store is taken to be outside the lab."""
+        checkpoint = self._config.checkpoint
+        if not (checkpoint.interval and (checkpoint.url or checkpoint.keep_model)):
+            return 0.0
+        # Weights and outer momentum, and up to two moments where no holder writes.
+        vectors = [2 if self._holders(stage, len(layers)) else 4 for stage in range(len(layers))]
+        return FP32 * float(np.dot(vectors, list(map(self._trained, stages_of(layers))))) / checkpoint.interval
 
     def _averages(self, layers: Sequence[int], groups: Groups) -> list[tuple[float, AverageTraffic]]:
         """Return the seconds and the traffic of each stage's average."""

@@ -63,7 +63,9 @@ UPDATE_FLOPS = 200.0
 """Exporting the gradient of a parameter and updating it takes as long as this many FLOPs of a matrix product."""
 MUON_COST = 3.0
 """An exact FLOP of Muon takes about as long as this many of training. A CPU computes in float64; a GPU computes seven
-products of int8, which its data sheet has at two to four times the speed of bf16."""
+products of int8, which its data sheet has at two to four times the speed of bf16. Inner steps in bf16 are not exact."""
+SLOWEST_CARD = 2e12
+"""FLOP/s in training."""
 LEARNING_SHARE = 0.25
 """`transform` learns in float64, at this share of the speed at which a CPU trains."""
 LEARNING_FLOPS_PER_S = 70e9
@@ -191,7 +193,11 @@ class StageCosts:
         learning_s = learning / min(LEARNING_SHARE * flops_per_s, LEARNING_FLOPS_PER_S)
         flops = UPDATE_FLOPS * trained_parameters(self.model, stage)
         if self._sections.optimizer.name == "muon":
-            flops += MUON_COST * muon_flops(self.model, stage)
+            is_card = flops_per_s >= SLOWEST_CARD
+            in_bf16 = self._sections.local.compute_type(self.model.dtype, has_bf16=True) == "bf16"
+            flops += (1.0 if is_card and in_bf16 and self._averaging.has_local_steps else MUON_COST) * muon_flops(
+                self.model, stage
+            )
         return flops / flops_per_s + learning_s * self._sums_a_round / self.round_steps
 
     def _codecs(self, stage: StageSpec) -> Iterator[tuple[CodecConfig, Direction]]:

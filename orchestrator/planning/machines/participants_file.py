@@ -75,9 +75,9 @@ GPUS: Final[dict[GpuName, GpuModel]] = {
 """NVIDIA's data sheets, and the architecture papers of Ampere, Ada and Blackwell."""
 TRAINING_SHARE: Final = 0.4
 """Part of these FLOP/s that training reaches, as an assumption. Large models reach more, small microbatches less."""
-GEFORCE_SHARE: Final = 0.9
-"""The same for GeForce cards in bf16, whose data sheets give only half of their tensor cores' speed for fp32 sums. With
-it, the plan has the 3,083 tokens/s that torchtune publishes for LoRA of Llama-3.1-8B on an RTX 4090."""
+GEFORCE_SHARE: Final = 0.75
+"""The same for GeForce cards in bf16, whose data sheets give only half of their tensor cores' speed for fp32 sums. The
+hand-written kernels of LLMQ reach 75 to 80 %."""
 FASTEST_CPU: Final = 2e12
 """FLOP/s in training. A machine that is given only by a speed of at least this is a card."""
 

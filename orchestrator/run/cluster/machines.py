@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -29,12 +30,16 @@ class Machine:
     free_cpus: float
     free_gpus: float
     node_id: str = field(default="", compare=False)
+    free_memory: float = field(default=math.inf, compare=False)
+    """The bytes that nobody has reserved."""
 
     def room_for(self, needs: ShardNeeds) -> int:
         """Return how many participants with these needs fit into what is free."""
         fits = self.free_cpus / (needs.shards * needs.cpus)
         if needs.gpus:
             fits = min(fits, self.free_gpus / (needs.shards * needs.gpus))
+        if needs.memory:
+            fits = min(fits, self.free_memory / (needs.shards * needs.memory))
         return int(fits + 1e-6)  # quotients of decimal fractions are not exact
 
     def __str__(self) -> str:
@@ -56,7 +61,7 @@ def machines() -> list[Machine]:
                 source.get(kind, 0.0) for source in (total, left) for kind in ("CPU", "GPU")
             )
             name = address if host == address else f"{host}, {address}"
-            found.append(Machine(name, cpus, gpus, free_cpus, free_gpus, node["NodeID"]))
+            found.append(Machine(name, cpus, gpus, free_cpus, free_gpus, node["NodeID"], left.get("memory", 0.0)))
     return found
 
 
@@ -77,8 +82,8 @@ def spread_holders(
 ) -> list[str]:
     """Return the id of each holder's node; empty for one that has no room, so that Ray may start a node for it.
 
-    Ray would pack them, since they reserve little. But each takes much memory, and those of a stage must not fail
-    together. So each gets a machine without another holder of its stage, and with few participants for its size.
+    Ray would pack them, but those of a stage must not fail together. So each gets a machine without another holder of
+    its stage, and with few participants for its size.
 
     Args:
         holders: the stage and the needs of each.
@@ -104,6 +109,7 @@ def spread_holders(
             of_stage[best, stage] += 1
             participants[best] += 1
             left[best] = replace(left[best], free_cpus=left[best].free_cpus - needs.shards * needs.cpus)
+            left[best] = replace(left[best], free_memory=left[best].free_memory - needs.shards * needs.memory)
     return chosen
 
 

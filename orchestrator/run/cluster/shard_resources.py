@@ -7,7 +7,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from actors.interface.shard_needs import MIN_CPUS, ShardNeeds, gpus_per_shard
+from actors.interface.shard_needs import MIN_CPUS, ShardNeeds, gpus_per_shard, holder_shares
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import CoresShared, GpusShared
 from orchestrator.config.run_config import RunConfig
@@ -71,6 +71,13 @@ def choose_resources(
     everybody = _everybody(config, participants, devices)
     gpus = config.ray.gpus_per_shard or _gpus(everybody, available)
     wanted = 1.0 if gpus else float(config.local.threads)
+    if config.layout.has_holders:  # for the CPUs, a holder counts like a participant with several shards
+
+        def widened(local: LocalConfig) -> LocalConfig:
+            shares = 1 if local.wants_cards else holder_shares(local, config.local, gpus)
+            return dataclasses.replace(local, data_parallel=shares * local.data_parallel)
+
+        everybody = list(map(widened, everybody))
     cpus = config.ray.cpus_per_shard or _cpus(wanted, gpus, everybody, available)
     return dataclasses.replace(config, ray=dataclasses.replace(config.ray, cpus_per_shard=cpus, gpus_per_shard=gpus))
 

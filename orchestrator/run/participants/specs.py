@@ -7,8 +7,9 @@ from collections.abc import Collection
 from actors.interface.fault_schedule import Fault, parse_all
 from actors.interface.listen_address import ListenAddress
 from actors.interface.overrides import HOLDERS, holder_settings, settings_of
-from actors.interface.shard_needs import MIN_CPUS, ShardNeeds, gpus_per_shard
+from actors.interface.shard_needs import MIN_CPUS, ShardNeeds, gpus_per_shard, holder_shares
 from actors.interface.spec import ParticipantSections, ParticipantSpec
+from actors.shards.memory_fit import holder_memory
 from orchestrator.config.loading import as_yaml, config_hash
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.samples.source import FirstSample, tokens_opener
@@ -117,8 +118,16 @@ def participant_spec(
     local = settings(config.local, name, part.index, replica)
     gpus = gpus_per_shard(local, config.ray.gpus_per_shard)
     emulate = settings(config.emulate, name, part.index, replica)
+    sections = ParticipantSections.taken_from(config, local=local, emulate=emulate)
+    needs = ShardNeeds(local.world_size, config.ray.cpus_per_shard or MIN_CPUS, gpus)
+    if is_holder and not gpus:
+        memory = (
+            0 if local.ignore_memory_estimate else holder_memory(ParticipantSections(**sections), part).machine.total
+        )
+        shares = holder_shares(local, config.local, config.ray.gpus_per_shard)
+        needs = ShardNeeds(local.world_size, shares * needs.cpus, memory=memory)
     return ParticipantSpec(
-        **ParticipantSections.taken_from(config, local=local, emulate=emulate),
+        **sections,
         run_id=config.run_id,
         name=name,
         replica=replica,
@@ -133,7 +142,7 @@ def participant_spec(
             config.train,
             FirstSample(config.checkpoint.first_commit, config.checkpoint.first_sample, config.checkpoint.held_out),
         ),
-        needs=ShardNeeds(local.world_size, config.ray.cpus_per_shard or MIN_CPUS, gpus),
+        needs=needs,
         config_text=as_yaml(config),
         shareable_config_text=as_yaml(config, for_sharing=True),
     )

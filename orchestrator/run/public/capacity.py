@@ -7,6 +7,7 @@ from collections.abc import Set
 
 from actors.interface.status import MeshStatus, RunPhase
 from actors.steps.consensus.flow_orders import MOST_STAGE_SEATS
+from actors.steps.rounds.shared.led_slot import PauseReason
 from orchestrator.config.checks import run_shape
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.open_forecasts import has_flowing_rounds
@@ -35,7 +36,7 @@ def room(config: RunConfig, status: MeshStatus, stuck: Set[str] = frozenset()) -
 
     `stuck`: those that have been joining, or leaving, for too long to keep others waiting.
     """
-    if status.phase != RunPhase.TRAINING:
+    if status.phase != RunPhase.TRAINING and PauseReason.NO_CARD.value not in status.paused:
         return 0
     members = _members(status)
     coming = len(present(status) - stuck - members)

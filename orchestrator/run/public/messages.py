@@ -77,6 +77,8 @@ class Terms(BaseModel, frozen=True):
     """The memory that a stage takes on the GPU."""
     disk_gb: float = 0.0
     """The disk space for a stage's snapshots."""
+    disk_gb_per_day: float = 0.0
+    """What it writes."""
 
 
 class Answer(BaseModel, frozen=True):

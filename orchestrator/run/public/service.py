@@ -185,6 +185,7 @@ class DoorService:
             memory_gib=costs.memory_gib,
             card_gib=costs.card_gib,
             disk_gb=costs.disk_gb,
+            disk_gb_per_day=costs.disk_gb_per_day,
         )
         with self._lock:
             state = self._state if self._door is None else self._door.state

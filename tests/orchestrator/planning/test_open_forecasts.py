@@ -122,3 +122,8 @@ def test_the_lab_s_cards_compute_open_stages_where_contributors_or_holders_are_l
 def test_a_home_without_the_main_memory_for_a_stage_gets_none():
     own, everybody = lab_cards(cards=4, homes=20, home=replace(HOME, machine_memory=2**28))
     assert own == everybody
+
+
+def test_checkpoints_take_the_labs_uplink():
+    saving = forecast("checkpoint.url=memory://store", "checkpoint.interval=100")
+    assert 8 < 100 * (saving.lab_traffic.sent - forecast().lab_traffic.sent) / 350e6 < 12

@@ -33,7 +33,7 @@ def read(folder: Path, text: str) -> list[PlannedParticipant]:
 def test_participants_have_speed_memory_and_connection(tmp_path: Path) -> None:
     first, second, laptop = read(tmp_path, FILE)
     assert (first.name, second.name, laptop.name) == ("lab-1", "lab-2", "laptop")
-    assert first.flops == pytest.approx(0.9 * 165e12)
+    assert first.flops == pytest.approx(0.75 * 165e12)
     assert first.memory == GPUS["rtx-4090"].memory_gib * 2**30
     assert (first.connection.up, first.connection.down, first.connection.delay_s) == (10e6, math.inf, 0.02)
     assert (laptop.flops, laptop.memory, laptop.connection.up) == (5e8, 2 * 2**30, math.inf)
@@ -76,7 +76,7 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
 def test_several_gpus_add_up_their_speed_and_memory_and_a_participant_is_named_after_them(tmp_path: Path) -> None:
     text = "- {gpu: rtx-4090, gpus: 2}\n- {gpu: t4, memory_gib: 3}\n- {tflops: 1.5, down_mbps: 8.32}"
     two, limited, other = read(tmp_path, text)
-    assert (two.name, two.flops, two.memory) == ("rtx-4090", pytest.approx(1.8 * 165e12), 48 * 2**30)
+    assert (two.name, two.flops, two.memory) == ("rtx-4090", pytest.approx(1.5 * 165e12), 48 * 2**30)
     assert limited.memory == 3 * 2**30
     assert (other.name, other.flops, other.memory, other.connection.down) == ("participant", 1.5e12, math.inf, 1e6)
 
@@ -90,7 +90,7 @@ def test_numbers_outside_of_their_range_are_refused(tmp_path: Path, setting: str
         read(tmp_path, f"- tokens_per_s: 1\n  {setting}")
 
 
-@pytest.mark.parametrize(("dtype", "tflops"), [("model", [0.4 * 82.6, 3.24]), ("auto", [0.9 * 165, 3.24])])
+@pytest.mark.parametrize(("dtype", "tflops"), [("model", [0.4 * 82.6, 3.24]), ("auto", [0.75 * 165, 3.24])])
 def test_a_gpu_has_the_speed_of_the_type_that_it_computes_with(tmp_path, dtype, tflops):
     (tmp_path / "people.yaml").write_text("- gpu: rtx-4090\n- gpu: t4")
     plan = make_plan(load(None, [f"local.dtype={dtype}", "layout.max_model_share=1"]), str(tmp_path / "people.yaml"), 0)

@@ -18,6 +18,7 @@ from sharding.engine import weight_update
 from sharding.local_config import LocalConfig
 from sharding.measurement import amd
 from sharding.model import blocks
+from sharding.optimizers import outer, reproducible
 from tests.sharding.gpu.processes import on_gpus
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
@@ -119,3 +120,25 @@ def test_ray_and_the_memory_check_learn_of_amds_cards_from_torch(monkeypatch):
     monkeypatch.setattr(amd, "has_rocm_torch", lambda: True)
     with mock.patch("subprocess.check_output", return_value=f"a library's warning\n{listed}\n"):
         assert (gpu_count(), free_memory().gpus, free_memory().has_bf16) == (2, (20 << 30,) * 2, True)
+
+
+def test_a_card_takes_the_open_runs_path_with_muon_in_bf16_and_stays_within_its_plan(trials):
+    (path, plan), counts = trials(Card(), ["open run", "open run's plan"])
+    assert (path.verdict, plan.verdict) == ("ok", "ok"), (path, plan)
+    assert 0 < plan.measured["card_mb"] <= plan.measured["planned_card_mb"]
+    assert counts.calls["baddbmm"] and not counts.calls["_int_mm"]
+    assert not any(place.startswith("stopwatch") for place in counts.waits_at)
+
+
+def peaks_of_a_first_moment(gpu, rank, rendezvous):
+    reproducible.CHUNK["cuda"] = 1 << 12
+    table = torch.ones(1 << 20, device="cuda")
+    with gpu.counting() as whole:
+        table.mean(dtype=torch.float64)
+    with gpu.counting() as in_blocks:
+        assert outer.typical_square(table, 2.0) == 4.0
+    return [round(counts.peak_bytes / len(table)) for counts in (whole, in_blocks)]
+
+
+def test_the_mock_counts_the_copy_for_a_wider_mean_and_the_first_inner_step_makes_none():
+    assert on_gpus(peaks_of_a_first_moment) == [[12, 4]]
