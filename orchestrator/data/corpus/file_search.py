@@ -7,12 +7,13 @@ import os
 import stat
 from collections import defaultdict, deque
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
+from functools import partial
 from glob import escape, has_magic
 from itertools import takewhile
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO, cast
 
 from checkpoint.storage.urls import local_path, open_place
 from orchestrator.data.corpus.selection import Selection
@@ -20,6 +21,11 @@ from orchestrator.data.errors import DataError
 
 _CONTENT_MARKS = ("ETag", "etag", "md5Hash", "content_md5", "blob_id", "xet_hash")
 _EVERYTHING = ["**", "*"]
+HUB_BLOCK = 2**26
+"""The Hub limits the number of requests, and not their bytes."""
+LISTINGS = 3
+_listed_commits: dict[str, str] = {}
+"""Path on the Hub -> the commit whose listing its file system has cached."""
 
 
 @dataclass(frozen=True, order=True)
@@ -35,6 +41,16 @@ class FoundFile:
 
 
 @dataclass(frozen=True)
+class _Address:
+    """Is unpickled as the receiver's own instance of a file system."""
+
+    files: Any
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return partial(type(self.files), **self.files.storage_options), self.files.storage_args
+
+
+@dataclass(frozen=True)
 class Listing:
     """The files of a source. It keeps only their names, as a corpus may have millions."""
 
@@ -45,6 +61,32 @@ class Listing:
     """The rest of each path, sorted."""
     remote: dict[str, FoundFile] | None = None
     """The remote files by path; None on this machine."""
+    revision: str = ""
+    """The commit of a repository of the Hub that was listed. Its files are read from there, whatever follows it."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """The Hub's file system would take the listing of the whole dataset along, to each task of a cluster."""
+        files = self.file_system
+        return Listing, (
+            _Address(files) if _is_hub(files) else files,
+            self.folder,
+            self.names,
+            self.remote,
+            self.revision,
+        )
+
+    def open(self, path: str, block_size: int | None = None) -> BinaryIO:
+        """Open one of the remote files."""
+        files = self.file_system
+        options = {"block_size": block_size} if block_size else {}
+        if _is_hub(files) and self.remote is not None and path in self.remote:
+            # Without its size, the file would be looked up in a new listing of its folder.
+            options = {"block_size": HUB_BLOCK, "size": self.remote[path].size}
+            if self.revision:
+                place = files.resolve_path(path)
+                path = f"{place.unresolve().removesuffix('/' + place.path_in_repo).partition('@')[0]}@{self.revision}"
+                path += f"/{place.path_in_repo}"
+        return cast(BinaryIO, files.open(path, "rb", **options))
 
     def describe(self, name: str) -> FoundFile:
         """Return one of the files. Raises OSError."""
@@ -70,7 +112,7 @@ def list_files(source: str, selection: Selection | None = None) -> Listing:
     """
     files, path = open_place(source)
     if (local := local_path(source)) is None:
-        return _list_remote(files, path, selection)
+        return _list_hub(files, path, selection) if _is_hub(files) else _list_remote(files, path, selection)
     folder, parts = _literal_beginning(str(Path(local).absolute()))
     if not parts and not os.path.isdir(folder):
         if not stat.S_ISREG(os.stat(folder).st_mode):
@@ -190,6 +232,30 @@ class _Walk:
 def _is_file(path: str) -> bool:
     """Raises OSError for a broken link: the text behind it is missing."""
     return stat.S_ISREG(os.stat(path).st_mode)
+
+
+def _is_hub(files: Any) -> bool:
+    return getattr(files, "protocol", "") == "hf"
+
+
+def _list_hub(files: Any, path: str, selection: Selection | None) -> Listing:
+    """Paths keep the name of their branch, so that a commit which changes no data file leaves caches valid."""
+    from huggingface_hub import HfApi
+
+    place = files.resolve_path(path)
+    if not hasattr(place, "repo_id"):  # a bucket has no commits
+        return _list_remote(files, path, selection)
+    api = HfApi(files.endpoint, token=files.token)
+    about = partial(api.repo_info, place.repo_id, repo_type=place.repo_type, revision=place.revision, expand=["sha"])
+    for _ in range(LISTINGS):
+        commit = about().sha or ""
+        if _listed_commits.get(path, commit) != commit:
+            files.invalidate_cache()
+        _listed_commits[path] = commit
+        listing = _list_remote(files, path, selection)
+        if commit == (about().sha or ""):
+            return replace(listing, revision=commit)
+    raise DataError(f"{place.repo_id} keeps changing while its files are listed; name a revision, as in NAME@COMMIT.")
 
 
 def _list_remote(files: Any, path: str, selection: Selection | None) -> Listing:

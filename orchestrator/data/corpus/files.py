@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cached_property
 from itertools import accumulate
-from typing import BinaryIO, cast
+from typing import BinaryIO
 
 from checkpoint.storage.urls import open_place
 from orchestrator.data.corpus.conversations import Document
@@ -141,7 +141,7 @@ class TextFiles:
     def _open(self, path: str) -> BinaryIO:
         if self._listing.remote is None:
             return open(path, "rb")
-        return cast(BinaryIO, self._listing.file_system.open(path, "rb"))
+        return self._listing.open(path)
 
     def _small_content(self, path: str) -> bytes | None:
         """Return the content of a small file of this machine; else None."""

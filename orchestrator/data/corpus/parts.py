@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from itertools import count
-from typing import BinaryIO, cast
+from typing import BinaryIO
 
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.conversations import Document
@@ -130,7 +130,7 @@ class _FileRange(TextFiles):
     def _open(self, path: str) -> BinaryIO:
         if self._listing.remote is None:
             return super()._open(path)
-        return cast(BinaryIO, self._listing.file_system.open(path, "rb", block_size=_REMOTE_BLOCK))
+        return self._listing.open(path, _REMOTE_BLOCK)
 
     def _lines(self, file: BinaryIO, path: str) -> Iterator[Document]:
         part = self._part

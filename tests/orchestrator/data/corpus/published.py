@@ -131,6 +131,8 @@ LAYOUTS = {
 def hub(files: dict[str, bytes]):
     """Serve the dataset lab/web on loopback, and yield the address."""
 
+    committed = dict(files)
+
     def entry(path):
         if path not in files:
             return {"type": "directory", "path": path, "oid": "0", "size": 0}
@@ -149,9 +151,10 @@ def hub(files: dict[str, bytes]):
                 is_deep = "recursive=true" in address.query.lower()
                 listed = [entry(name) for name in below if is_deep or name.rpartition("/")[0] == tree[1]]
                 return self.answer(json.dumps(listed).encode())
-            if re.fullmatch(r"/api/datasets/lab/web(/revision/main)?", path):
-                return self.answer(b'{"id": "lab/web"}')
+            if re.fullmatch(r"/api/datasets/lab/web(/revision/(main|c0ffee))?", path):
+                return self.answer(b'{"id": "lab/web", "sha": "c0ffee"}')
             content = files.get(path.removeprefix("/datasets/lab/web/resolve/main/"))
+            content = committed.get(path.removeprefix("/datasets/lab/web/resolve/c0ffee/"), content)
             if content is None:
                 return self.answer(b"", 404)
             span = re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))

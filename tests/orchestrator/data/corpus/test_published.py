@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import gzip
 import json
+import pickle
 import random
 import tracemalloc
 
@@ -20,7 +21,9 @@ from orchestrator.cli.main import main
 from orchestrator.data.addresses import as_file_address
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
+from orchestrator.data.corpus.parts import divide
 from orchestrator.data.errors import DataError
+from orchestrator.data.notes import Notes
 from orchestrator.data.samples import overlap
 from orchestrator.data.stored.opening import open_ids
 from orchestrator.data.stored.shard_writer import write_shards
@@ -332,3 +335,27 @@ def test_a_search_of_only_a_part_says_so(tmp_path, capfd, monkeypatch):
     held = write(tmp_path / "b.txt", prose(1, 90))
     assert main(["data", f"data.source={trained}", f"data.validation={held}", "train.seq_len=64"]) == 0
     assert "No document of the validation is in the 10 % of the training data" in capfd.readouterr().out
+
+
+@pytest.mark.connected
+def test_a_part_carries_only_its_own_files_and_reads_them_from_the_listed_commit(monkeypatch):
+    files = {f"data/{number:04}.jsonl": lines([f"Text {number}"]) for number in range(500)}
+    with on_the_hub(files, monkeypatch):
+        config = DataConfig("hf://datasets/lab/web")
+        sent = pickle.dumps(divide(open_corpus(config), config, 100)[7])
+        assert len(sent) < 2000
+        files["data/0007.jsonl"] = lines(["Changed"])
+        HfFileSystem.clear_instance_cache()
+        part = pickle.loads(sent)
+        assert list(part.open(config, Notes())) == [b"Text 7"]
+        assert not part.listing.file_system.dircache
+        assert part.listing.open("datasets/lab/web/data/0007.jsonl").blocksize == 64 << 20
+
+
+@pytest.mark.connected
+def test_a_source_on_the_web_is_read_through_the_proxy(monkeypatch):
+    with hub({"a.txt": b"Roses"}) as proxy:
+        monkeypatch.setenv("http_proxy", proxy)
+        for name in ("no_proxy", "NO_PROXY"):
+            monkeypatch.delenv(name, raising=False)
+        assert list(open_corpus(DataConfig("http://127.0.0.1:1/datasets/lab/web/resolve/main/a.txt"))) == [b"Roses"]
