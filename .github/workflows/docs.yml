@@ -20,19 +20,19 @@ jobs:
     outputs:
       publishes: ${{ steps.pages.outcome == 'success' }}
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
       - id: pages
         if: github.event_name == 'workflow_dispatch' || (github.event_name == 'push' && vars.PUBLISH_DOCS == 'true')
-        uses: actions/configure-pages@v5
+        uses: actions/configure-pages@v6
       - run: scripts/docs
         env:
           TESSERA_SITE_URL: ${{ steps.pages.outputs.base_url }}
           TESSERA_SOURCE_URL: ${{ github.server_url }}/${{ github.repository }}/blob/${{ github.sha }}
           UV_TORCH_BACKEND: cpu
-      - uses: actions/upload-pages-artifact@v3
+      - uses: actions/upload-pages-artifact@v5
         with:
           path: build/site
   publish:
@@ -48,4 +48,4 @@ jobs:
       url: ${{ steps.deployment.outputs.page_url }}
     steps:
       - id: deployment
-        uses: actions/deploy-pages@v4
+        uses: actions/deploy-pages@v5

@@ -16,7 +16,7 @@ jobs:
     outputs:
       all: ${{ steps.list.outputs.all }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - id: list
         run: |
           jq -r '["--first", "--always"] + ([.slices[]] | unique | map("--slice \(.)")) | "all=\(tojson)"' \
@@ -30,8 +30,8 @@ jobs:
       matrix:
         part: ${{ fromJSON(github.event_name == 'schedule' && '["--long"]' || needs.parts.outputs.all) }}
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
           cache: pip
@@ -45,8 +45,8 @@ jobs:
     runs-on: macos-15
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.12"
       - run: pip install --constraint scripts/constraints.txt ".[nf4]"
@@ -62,8 +62,8 @@ jobs:
       matrix:
         torch: ["torch==2.6.*", "torch==2.11.*", "torch"]
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
       - run: pip install uv && uv pip install --system --torch-backend cpu "${{ matrix.torch }}" ".[nf4]"

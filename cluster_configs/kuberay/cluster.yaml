@@ -73,13 +73,15 @@ spec:
           terminationGracePeriodSeconds: 300
           tolerations:
             - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
-          volumes: [*key-volume]
+          volumes:
+            - *key-volume
+            - {name: snapshots, emptyDir: {sizeLimit: 60Gi}} # it outlives a restart of the container
           containers:
             - name: ray-worker
               image: tessera:ray2.61.0-gpu
-              env: [*key-file]
+              env: [*key-file, {name: XDG_STATE_HOME, value: /home/ray/state}]
               envFrom: *bucket
-              volumeMounts: [*key-mount]
+              volumeMounts: [*key-mount, {name: snapshots, mountPath: /home/ray/state}]
               securityContext: *no-privileges
               ports:
                 - {name: metrics, containerPort: 8080}
@@ -92,5 +94,5 @@ spec:
                       - -c
                       - pkill -TERM -f '^ray::MeshActor'; while pgrep -f '^ray::MeshActor' >/dev/null; do sleep 1; done
               resources:
-                requests: {cpu: "4", memory: 24Gi}
+                requests: {cpu: "4", memory: 24Gi, ephemeral-storage: 60Gi}
                 limits: {memory: 24Gi, nvidia.com/gpu: "1"}

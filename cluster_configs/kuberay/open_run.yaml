@@ -1,4 +1,4 @@
-# An open run on the cluster of cluster.yaml, which is submitted again whenever its driver fails:
+# An open run on the cluster of cluster.yaml and open_workers.yaml. It is submitted again whenever its driver fails:
 #
 #   kubectl apply -f cluster_configs/kuberay/open_run.yaml
 #   kubectl logs --follow job/tessera-open-run
@@ -34,7 +34,8 @@ spec:
             - name: RAY_AUTH_TOKEN
               valueFrom:
                 secretKeyRef: {name: tessera, key: auth_token}
-          command: [ray, job, submit, --address, "http://tessera-head-svc:8265", --]
+          # `ray job submit` alone would report success when its log breaks off.
+          command: [python, -m, orchestrator.run.cluster.follow_job, --address, "http://tessera-head-svc:8265", --]
           # Put in your buckets and the address of door.yaml, and the settings that `tessera plan` prints.
           args:
             - tessera
@@ -45,6 +46,8 @@ spec:
             - model.vocab_size=0
             - checkpoint.url=s3://lab/model
             - checkpoint.resume=s3://lab/model
+            - ray.gpus_per_shard=1 # or it would start without the workers that are not back yet
+            - ray.placement_timeout_s=3600
             - telemetry.output=/home/ray/tessera
             - public.page=s3://lab-public/page
             - public.doors=[door.lab.example:7480]

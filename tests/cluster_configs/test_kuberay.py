@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import subprocess
+from functools import reduce
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+import yaml
 from lightkube.models.batch_v1 import Job
 from lightkube.models.core_v1 import Container, PersistentVolumeClaim, Service
 
 from actors.participant.mesh_actor import MeshActor
 from orchestrator.cli.arguments import argument_parser
 from orchestrator.config.loading import load
+from orchestrator.run.cluster import follow_job
 from tests.cluster_configs import resources
 from tests.cluster_configs.files import CONFIGS, DOCKERFILE, PROJECT, RAY_VERSION, document
 
@@ -92,6 +97,8 @@ def test_an_open_run_is_submitted_again_with_the_same_id_and_its_door_is_public(
     parsed = argument_parser().parse_args(submitter.args[1:])
     config = load(str(CONFIGS / "runs" / Path(parsed.config).name), parsed.set)
     assert config.run_id and config.checkpoint.resume == config.checkpoint.url
+    assert config.ray.gpus_per_shard == 1 and config.ray.placement_timeout_s >= 1800
+    assert follow_job.__name__ in submitter.command
     door = standard("kuberay/door.yaml", Service).spec
     (port,) = door.ports
     (target,) = (own.containerPort for own in containers()[0].ports if own.name == port.targetPort)
@@ -114,3 +121,32 @@ def test_a_pod_ends_after_its_participants_have_left(tmp_path: Path) -> None:
     if done.returncode and "unshare" in done.stderr:
         pytest.skip(done.stderr.strip())
     assert done.stdout.split() == ["left", "ended"], done.stderr
+
+
+def test_the_workers_of_an_open_run_find_their_head_and_keep_their_snapshots():
+    cluster = yaml.safe_load((CONFIGS / "kuberay/cluster.yaml").read_text())
+    for change in yaml.safe_load((CONFIGS / "kuberay/open_workers.yaml").read_text()):
+        *parents, name = change["path"].split("/")[1:]
+        reduce(lambda node, key: node[int(key) if key.isdigit() else key], parents, cluster)[name] = change["value"]
+    (workers,) = resources.parse(cluster, resources.RayCluster).spec.worker_group_specs
+    pod = workers.template.spec
+    assert (pod.hostNetwork, pod.dnsPolicy) == (True, "ClusterFirstWithHostNet")
+    assert workers.replicas == load(str(CONFIGS / "runs/open_3b.yaml")).layout.stages
+    (worker,) = pod.containers
+    (state,) = (variable.value for variable in worker.env if variable.name == "XDG_STATE_HOME")
+    (mount,) = (mount for mount in worker.volumeMounts if mount.mountPath == state)
+    (volume,) = (volume for volume in pod.volumes if volume.name == mount.name)
+    assert volume.emptyDir.sizeLimit == worker.resources.requests["ephemeral-storage"]
+
+
+@pytest.mark.parametrize(("end", "code"), [("SUCCEEDED", 0), ("STOPPED", 0), ("FAILED", 1), (ConnectionError(), 1)])
+def test_a_job_whose_log_breaks_off_is_followed_to_its_end(end, code):
+    show_log = Mock()
+    status = Mock(side_effect=["RUNNING", ConnectionError(), "RUNNING", *[end] * follow_job.MOST_SILENT])
+    assert (follow_job.follow(status, show_log, 0.0), show_log.call_count) == (code, 2)
+
+
+def test_no_workflow_uses_githubs_actions_for_node_20():
+    first = {"checkout": 5, "setup-python": 6, "configure-pages": 6, "upload-pages-artifact": 5, "deploy-pages": 5}
+    text = "".join(path.read_text() for path in (PROJECT / ".github/workflows").iterdir())
+    assert all(int(version) >= first[name] for name, version in re.findall(r"uses: actions/(\S+)@v(\d+)", text))
