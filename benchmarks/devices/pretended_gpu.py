@@ -20,6 +20,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
+import time
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -42,7 +43,9 @@ SIZED_BY_VALUES = {"_local_scalar_dense", "nonzero", "bincount", "masked_select"
 """Operators for whose result the host has to wait."""
 INDEXING = {"index", "index_put", "index_put_", "_index_put_impl_"}
 """They take indices from the host, too."""
-PRODUCTS = {"mm", "addmm", "addmm_", "bmm", "_int_mm"}
+PRODUCTS = {"mm", "addmm", "addmm_", "bmm", "baddbmm", "_int_mm"}
+REDUCTIONS = {"sum", "mean", "prod", "cumsum", "linalg_vector_norm"}
+"""To reduce in another type, CUDA copies the operand first, unless that leads from 16 bits to fp32."""
 
 
 @dataclass(frozen=True)
@@ -324,6 +327,9 @@ class _Operators(TorchDispatchMode):
                 gpu.launch(name, operands, () if "out" in kwargs else _tensors((result,)))
             for tensor in _tensors((result,)):
                 gpu.allocate(tensor)
+            if name in REDUCTIONS and (wide := kwargs.get("dtype")) not in (None, args[0].dtype):
+                is_fused = args[0].element_size() == 2 and wide is torch.float32
+                gpu.allocate(torch.empty(0 if is_fused else args[0].numel(), dtype=wide))
         return result
 
     def _check(self, name: str, operands: list[Tensor], places: list[bool]) -> None:
@@ -516,6 +522,10 @@ def _replace_cuda(gpu: PretendedGpu) -> None:
 
         def __init__(self, *args: object, **kwargs: object) -> None:
             super().__init__()
+            self.made_at = time.perf_counter()
+
+        def elapsed_time(self, later: Finished) -> float:
+            return 1000 * (later.made_at - self.made_at)
 
         def __getattr__(self, name: str) -> Callable[..., object]:
             answers: dict[str, Callable[..., object]] = {"synchronize": gpu.wait, "record_event": Finished}

@@ -1,11 +1,11 @@
-"""scripts/bench open [--only predicted|messages|virtual|rough|losses|garbage|journey|unattended ...] [--json PATH]"""
+"""scripts/bench open [--only PART ...] [--json PATH]"""
 
 from __future__ import annotations
 
 import argparse
 import sys
 
-from benchmarks.open import garbage, journey, losses, predicted, rough, unattended, virtual_homes
+from benchmarks.open import garbage, journey, losses, predicted, real_size, rough, unattended, virtual_homes
 from benchmarks.open.long_round import LongRound
 
 ROUNDS = {"": (300, 8, 2048, 128), "_1000_members": (1000, 8, 2048, 32)}
@@ -31,6 +31,7 @@ PARTS = {
     "messages": _messages,
     "virtual": virtual_homes.figures,
     "rough": rough.figures,
+    "real-size": real_size.figures,
     "losses": losses.figures,
     "garbage": garbage.figures,
     "journey": journey.figures,

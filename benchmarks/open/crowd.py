@@ -41,8 +41,8 @@ from sharding.plan.partition import partition, trained_parameters
 
 DOOR_S = 10.0
 """The door looks at the run this often, and is asked this often."""
-HOLDER_SLOWDOWN = 400.0
-"""Eight cores, beside a card."""
+HOLDER_SLOWDOWN = 1600.0
+"""Two cores, beside a card."""
 SHARD_S = {
     effects.ExportGradient: host_time.PART_S,
     effects.ApplyUpdate: host_time.OUTER_STEP_S + host_time.HASH_S,
@@ -56,6 +56,16 @@ def few_chunks(shortened: int = 1) -> Iterator[None]:
     """Cut an average into 160 chunks, of which a stage of ten has a sixteenth under way, as a real one does."""
     with rough_homes.scaled_chunks(), patch.multiple(rough_homes, AVERAGE_CHUNKS=160 // shortened, STATE_CHUNKS=130):
         yield
+
+
+def shipped_plan(settings: Sequence[str] = ()) -> RunPlan:
+    """Return the plan of the configured layout of `open_3b.yaml`, without a search for others."""
+    machines = read_participants(str(MIXED_CROWD), float)
+    config = load(SHIPPED, list(settings))
+    forecasts = OpenForecasts(config, machines)
+    layout = LabPlacements(config, forecasts).configured()
+    assert layout is not None
+    return RunPlan(forecasts.costs, machines, None, [forecasts.forecast(layout)], [], 1e9, config, config)
 
 
 @dataclass(frozen=True)
@@ -75,27 +85,23 @@ class Crowd:
     @classmethod
     def shipped(cls, settings: Sequence[str] = (), shortened: int = 1) -> Crowd:
         """Return `open_3b.yaml`. With `shortened`, a round has so much less work, average and host's time."""
-        machines = read_participants(str(MIXED_CROWD), float)
-        config = load(SHIPPED, list(settings))
-        forecasts = OpenForecasts(config, machines)
-        layout = LabPlacements(config, forecasts).configured()
-        assert layout is not None
-        plan = plan_numbers(
-            RunPlan(forecasts.costs, machines, None, [forecasts.forecast(layout)], [], 1e9, config, config)
-        )
+        planned = shipped_plan(settings)
+        machines = planned.participants
+        config = planned.config
+        plan = plan_numbers(planned)
         card = next(machine for machine in machines if machine.lab)
-        stages = partition(forecasts.costs.model, config.layout.stages, config.layout.layers_per_stage)
-        costs = [forecasts.costs.without_memory(stage) for stage in stages]
+        stages = partition(planned.costs.model, config.layout.stages, config.layout.layers_per_stage)
+        costs = [planned.costs.without_memory(stage) for stage in stages]
         sizes = replace(
             Sizes.of(plan),
             homes=0,
             interval=plan.interval // shortened,
             microbatch_s=tuple(plan.microbatch_tokens * cost.flops / card.flops + cost.microbatch_s for cost in costs),
-            inner_step_s=forecasts.costs.update_s(stages[1], card.flops),
+            inner_step_s=planned.costs.update_s(stages[1], card.flops),
             average_bytes=tuple(nbytes / shortened for nbytes in plan.average_bytes),
             state_bytes=tuple(nbytes / shortened for nbytes in plan.state_bytes),
         )
-        parameters = tuple(trained_parameters(forecasts.costs.model, stage) / shortened for stage in stages)
+        parameters = tuple(trained_parameters(planned.costs.model, stage) / shortened for stage in stages)
         return cls(config, card, [machine for machine in machines if not machine.lab], plan, sizes, parameters)
 
 
@@ -126,6 +132,7 @@ class CrowdWorld(RoughHomes):
             "validation_microbatches": config.train.validation_microbatches,
             "checkpoint_interval": 8 * crowd.sizes.interval,
             "part_host_s": self._seating.setup.part_host_s * crowd.sizes.interval / crowd.plan.interval,
+            "large_stages": self._seating.setup.large_stages,
             "stage_bytes": self._seating.setup.stage_bytes,
             "averaging": replace(config.averaging, interval=crowd.sizes.interval, bits=32, growth=0.0),
         }

@@ -110,15 +110,16 @@ class Story:
     def _lines(self, file: str) -> list[dict[str, Any]]:
         return list(map(json.loads, self.owner.said(f"outputs/{RUN}/{file}").split("\n")[:-1]))
 
-    def await_work(self, stranger: Friend) -> None:
-        """Wait until a further step counts work of a stranger."""
+    def await_work(self, *strangers: Friend) -> None:
+        """Wait until further steps count work of these strangers."""
+        awaited = sorted(stranger.name for stranger in strangers)
         known = len(self.owner.steps(RUN))
 
         def has_worked() -> bool:
             names = (name for step in self.owner.steps(RUN)[known:] for name, work in step["counted"].items() if work)
-            return any(public_name(name) == stranger.name for name in names)
+            return set(map(public_name, names)).issuperset(awaited)
 
-        self.wait(has_worked, f"work of {stranger.name}")
+        self.wait(has_worked, f"work of {' and '.join(awaited)}")
 
     def give_nan(self, stranger: Friend) -> None:
         """Let a `FLAKY` card compute one NaN, and wait until both terminals name its machine."""
@@ -241,8 +242,8 @@ class Lab(Friend):
         (folder / "job").mkdir()
         shutil.copy(RUN_CONFIGS / "open_small.yaml", folder / "job")
 
-    def _ray(self, output: str, *arguments: str) -> subprocess.Popen[bytes]:
-        command = inside(self.site.namespace, "-m", "ray.scripts.scripts", *arguments)
+    def _ray(self, output: str, *arguments: str, module: str = "ray.scripts.scripts") -> subprocess.Popen[bytes]:
+        command = inside(self.site.namespace, "-m", module, *arguments)
         with (self.folder / output).open("ab") as file:
             streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
             self._started.append(subprocess.Popen(command, cwd=self.folder, env=self._environment, **streams))  # type: ignore[call-overload]
@@ -259,7 +260,8 @@ class Lab(Friend):
     def submit(self, *command: str) -> subprocess.Popen[bytes]:
         """Submit a `tessera` command, and follow its log."""
         where = "--address", "http://127.0.0.1:8265", "--working-dir", "job"
-        self.process = self._ray("output.txt", "job", "submit", *where, "--", "python", "-m", "orchestrator", *command)
+        job = "python", "-m", "orchestrator", *command
+        self.process = self._ray("output.txt", *where, "--", *job, module="orchestrator.run.cluster.follow_job")
         return self.process
 
 
