@@ -82,6 +82,8 @@ def disconnected(
     if not (route := set(find_route(preferred, unreachable))):
         return set()
     found = dead - route
+    if founders and not route.isdisjoint(corpus):  # or homes without it would give way to a holder that has just died
+        corpus = ()
     pairs = [pair for pair in pairs if found.isdisjoint(pair)]
     while pairs:
         found.add(max({worker for pair in pairs for worker in pair} - route, key=_rank(pairs, corpus)))

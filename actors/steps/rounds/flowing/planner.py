@@ -479,9 +479,12 @@ class FlowPlanner(RoundPlanner):
         choice = choose(self._active, self._origins, speeds, reports.unreachable, {}, mixes=True)
         choice.add_queued(flight.route for flight in led.flights.values())
         overlooked = self._overlooked()
+        is_only_plan = not led.released and len(keys) >= self._end
         # The first microbatches wait for the outer step, which takes a host less time than the average.
         update_s = max(0.0, context.times.decided_at + context.setup.part_host_s - context.now)
         for purpose, index in keys:
+            if is_only_plan and (purpose, index) == (Purpose.TRAIN, self._end // 2):
+                overlooked = self._overlooked()
             wanted = tuple(peers.pop() if peers else "" for peers in overlooked)
             route = PlannedRoute(place, *choice.choose(index, wanted))
             slowest_s = max(extra_s[peer] for peer in route.replicas)
@@ -527,7 +530,10 @@ class FlowPlanner(RoundPlanner):
 
     def _overlooked(self) -> list[list[str]]:
         """Return the contributors of each stage that the round's plans have passed over, since others are faster."""
-        if not self.memory.ledger.routes:
+        flights = self.memory.led.flights.values()
+        if not (self.memory.ledger.routes or flights):
             return [[] for _ in self._active]
         waiting = self._context.decision.contributors - self.memory.ledger.logs.keys()
+        if not self.memory.ledger.routes:
+            waiting = waiting.difference(*(flight.route.replicas for flight in flights))
         return [[peer for peer in replicas if peer in waiting] for replicas in self._active]

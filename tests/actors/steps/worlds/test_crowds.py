@@ -11,9 +11,11 @@ from actors.steps.averaging.messages import AllReducePhase, SumTerm
 from actors.steps.core import effects
 from actors.steps.core.setup import ConsensusConfig, LostStagePolicy
 from actors.steps.core.useful_uplink import MBIT
+from actors.steps.routing.connected_workers import disconnected
 from benchmarks.open import rough, rough_homes
 from benchmarks.open.rough_homes import RoughHomes, Sizes, scaled_chunks
 from orchestrator.simulation.faults import WorldFault
+from sharding.config import AveragingConfig
 from tests.actors.steps.worlds.test_flowing_rounds import Homes, workers
 
 pytestmark = pytest.mark.slow
@@ -241,3 +243,20 @@ def test_a_slow_upload_of_a_checkpoint_is_not_begun_again(timed, monkeypatch):
         ("s1r0", True),
         ("s1r1", True),
     ]
+
+
+def test_homes_without_the_corpus_do_not_give_way_to_a_holder_that_has_just_died():
+    founders = ["dead", "holder", "card"]
+    unreachable = dict.fromkeys(founders, ()) | {"ada": ["dead"], "bo": ["dead"]}
+    assert disconnected([["dead", "holder", "ada", "bo"], ["card"]], unreachable, founders, founders=founders) == {
+        "dead"
+    }
+
+
+def test_a_home_that_was_slow_once_gets_work_also_in_rounds_of_a_single_plan():
+    world = Homes(
+        contributors=2, num_microbatches=3, max_in_flight=32, averaging=AveragingConfig(2, growth=0, flowing=True)
+    )
+    world.fault("slow", world.home, 6.0, 8.0)
+    world.run(20.0)
+    assert all("c0" in workers(world.next_round()) for _ in range(3))
