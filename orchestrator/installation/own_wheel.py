@@ -21,7 +21,7 @@ from orchestrator.output.shareable import shareable
 
 DISTRIBUTION = "tessera-train"
 WHEEL_NAME = f"tessera_train-{VERSION}-py3-none-any.whl"
-PATTERNS = ("*.py", "py.typed", "*.py.txt", "static/*")
+PATTERNS = ("*.py", "py.typed", "*.py.txt", "static/*", "templates/*")
 """The files of a package that belong to it. Nothing else that lies in its folders is packed."""
 _INFO = f"tessera_train-{VERSION}.dist-info"
 _WHEEL = "Wheel-Version: 1.0\nGenerator: tessera\nRoot-Is-Purelib: true\nTag: py3-none-any\n"

@@ -233,6 +233,7 @@ def _terms(config: RunConfig, url: str, wheel: Wheel | None) -> Joining:
         needs_account=bool(public.accounts),
         main_memory_gib=costs.memory_gib,
         disk_gb=costs.disk_gb,
+        disk_gb_per_day=costs.disk_gb_per_day,
         gb_per_day=costs.gb_per_day,
         assumed_up_mbps=costs.up_mbps,
         wheel="" if wheel is None else wheel.path,

@@ -105,6 +105,8 @@ class Joining:
     """The uplink for which that is estimated."""
     wheel: str = ""
     """The path of the lab's release in the page's folder; empty if the page installs from elsewhere."""
+    disk_gb_per_day: float = 0.0
+    """What a machine writes."""
 
 
 @dataclass(frozen=True)

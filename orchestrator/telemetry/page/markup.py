@@ -14,6 +14,10 @@ class Markup(str):
 
     __slots__ = ()
 
+    def __html__(self) -> str:
+        """Templates of Jinja2 take it as it is."""
+        return self
+
 
 Attribute = str | float | None
 
