@@ -67,7 +67,8 @@ class ModelConfig:
     rope_factor: Annotated[float, Interval(ge=1, le=1e6)] = 1.0
     """How far they are stretched."""
     rope_original_positions: Annotated[int, Interval(ge=1, le=1_000_000_000)] = 8192
-    """`llama3`, `yarn`: length of the texts before that."""
+    """`llama3`, `yarn`: length of the texts before that. Unless it is given, that of the pretrained model or of the
+    resumed checkpoint."""
     rope_low_freq_factor: Annotated[float, Interval(gt=0, le=1e6)] = 1.0
     """`llama3`: frequencies with fewer turns within the original positions are stretched in full."""
     rope_high_freq_factor: Annotated[float, Interval(gt=0, le=1e6)] = 4.0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -110,6 +111,18 @@ class TrainConfig:
     similar_questions: bool = False
     """`teach`: also keep the model close to its base on the lesson's short questions about other subjects, and score
     whether the new answers leak into those. It needs `data.ordinary`. Turn it off to teach a style or a task."""
+    earlier_rows: str = ""
+    """Set by a resume that lengthens the rows: each earlier `seq_len`, and the samples after which it has ended."""
+
+    @property
+    def row_lengths(self) -> tuple[int, ...]:
+        """The lengths that the rows have had, and last the present one. The first one divides the corpus."""
+        return (*map(int, re.findall(r"(\d+)@\d", self.earlier_rows)), self.seq_len)
+
+    @property
+    def lengthened_at(self) -> tuple[int, ...]:
+        """The first sample with each length but the first."""
+        return tuple(map(int, re.findall(r"\d@(\d+)", self.earlier_rows)))
 
     @property
     def teaches(self) -> bool:

@@ -58,7 +58,8 @@ class Revocations:
             context.broadcasts.heard(_subject(name))
         elif len(context.table.revoked) >= MAX_REVOCATIONS:
             context.refused[TOO_MANY] += 1
-            if context.refused[TOO_MANY].bit_count() == 1:  # gossip repeats them
+            is_power_of_two = context.refused[TOO_MANY].bit_count() == 1
+            if is_power_of_two:  # gossip repeats them, so they are reported ever more rarely
                 context.report(RevocationRefused(name, MAX_REVOCATIONS))
         else:
             context.table.revoke(name, statement.wire)

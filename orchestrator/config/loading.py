@@ -17,6 +17,7 @@ from orchestrator.config.checks import check
 from orchestrator.config.given import Given, config_files, from_argument, from_file, from_mapping, verbatim
 from orchestrator.config.old_settings import OldSettings
 from orchestrator.config.pretrained import check_generic, with_pretrained
+from orchestrator.config.rotary import with_stretched_positions
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.settings import RESULTS, settings
 from orchestrator.config.validation import validated
@@ -92,7 +93,7 @@ def _composed(given: Given) -> RunConfig:
     if (continued := with_adapter(config, given)) is not given:
         given = continued
         config = validated(sizes | continued)
-    return _with_default_codec(with_pretrained(config, given), given)
+    return _with_default_codec(with_stretched_positions(with_pretrained(config, given), given), given)
 
 
 def _with_default_codec(config: RunConfig, given: Given) -> RunConfig:

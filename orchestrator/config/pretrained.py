@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from orchestrator.config.given import Given
+from orchestrator.config.rotary import FROM_A_LENGTH
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import invited_model, resumed_model
 from orchestrator.config.validation import validated
@@ -63,6 +64,8 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
     }
     if described := decided.get("model.architecture"):
         defaults |= _generic_defaults(described, model)
+    elif model.rope_scaling in FROM_A_LENGTH:
+        defaults["model.rope_original_positions"] = decided["model.max_positions"]
     if tokenizer and given.get("data.tokenizer", model.pretrained) == model.pretrained:
         given = {"data.tokenizer_revision": revision} | given | {"data.tokenizer": tokenizer}
     chosen = defaults | decided | given | {"model.revision": revision}

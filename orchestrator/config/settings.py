@@ -23,7 +23,7 @@ _RESULTS = {
     "checkpoint": "first_sample first_timeline held_out owner training resume_manifest resumed_best keepers pinned "
     "admitted club",
     "codec": "calibration_steps",
-    "train": "held_out_pairs scoring_steps auto_seq_len auto_warmup auto_steps learned_loss",
+    "train": "held_out_pairs scoring_steps auto_seq_len auto_warmup auto_steps learned_loss earlier_rows",
     "model": "pretrained_hash added_tokens adapter_hash architecture layer_costs transformers_version "
     "published_4bit published_format published_bytes block_hash block_sizes block_flops block_activations",
     "serve": "kept_channels published versions",

@@ -285,7 +285,7 @@ def _open_plan(replica: Replica, result: TrialResult) -> None:
     config = replace(config, local=replace(config.local, dtype=engine.computes_on.compute_type))
     cost = StageCosts(config).without_memory(engine.spec.stage)
     planned_s = tokens.size * cost.flops / (GEFORCE_SHARE * engine.peak_flops()) + cost.microbatch_s
-    planned = stage_memory(config, engine.spec.stage, on_gpu=True).gpu
+    planned = stage_memory(Sections(**Sections.taken_from(config)), engine.spec.stage, on_gpu=True).gpu
     result.measured = {
         "tokens_per_s": round(tokens.size / seconds),
         "planned_tokens_per_s": round(tokens.size / planned_s),

@@ -6,7 +6,7 @@ import math
 import re
 import tempfile
 from collections.abc import Iterator
-from itertools import islice
+from itertools import accumulate, islice, pairwise
 from pathlib import Path
 
 import numpy as np
@@ -20,6 +20,7 @@ from orchestrator.data.tokens.id_store import Tokens
 from orchestrator.evaluation.subjects import Advance, Subject, Text
 from orchestrator.output.evaluations import Figure
 from orchestrator.run.preparation.data_summary import reading_lines
+from sharding.packed_rows import text_lengths
 
 FILE_WINDOW = 2048
 """Tokens of plain text, unless the user says otherwise. Attention over a whole modern context would take very long."""
@@ -61,6 +62,7 @@ class FileLoss:
     ) -> None:
         self.name = Path(source.partition("?")[0]).name
         self._limit = limit
+        self._document_start = tokenizer.document_start
         with tempfile.TemporaryDirectory() as folder:
             for name, content in tokenizer.files().items():
                 (Path(folder) / name).write_text(content, encoding="utf-8")
@@ -77,9 +79,16 @@ class FileLoss:
         """The conversations of which an answer is scored without their beginning."""
         self.notes = list(map(_for_this_command, reading_lines(self._corpus.notes, source, self._corpus.record.tokens)))
         """Sentences about what was left out or changed."""
-        self.samples = sum(1 for _ in islice(self._samples(), limit))
+        self.samples = sum(1 for _ in self._texts())
         if not self.samples:
             raise DataError(f"--file '{source}' has no text or answer to score.")
+
+    def _texts(self) -> Iterator[Tokens]:
+        """Yield what the model sees at once. With document masks, that is each document's part of a window."""
+        for sample in islice(self._samples(), self._limit):
+            lengths = text_lengths(sample[None, 1:], self._document_start) or ((len(sample) - 1,),)
+            for start, end in pairwise(accumulate(lengths[0], initial=0)):
+                yield sample[start : end + 1]
 
     def _samples(self) -> Iterator[Tokens]:
         """Yield ids up to the last one that counts. One that does not count is `~id`."""
@@ -98,7 +107,7 @@ class FileLoss:
 
     def figures(self, subject: Subject, advance: Advance) -> list[Figure]:
         """Return the mean loss in nats, the perplexity, and the share of the tokens that were the likeliest."""
-        samples = islice(self._samples(), self._limit)
+        samples = self._texts()
         total = 0.0
         right = 0
         count = 0

@@ -45,6 +45,8 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
 
     @property
     def prefix_token_id(self) -> int:
+        if self._tokenizer.document_start is not None:
+            return self._tokenizer.document_start
         name = self._tokenizer.special_tokens.get("bos_token")
         return self._tokenizer.encode(name)[-1] if name else self.eot_token_id
 

@@ -17,6 +17,7 @@ from typing import Any
 import tokenizers
 
 from checkpoint.storage.urls import local_path
+from orchestrator.data.tokens.model_tokenizer import SENTENCEPIECE_FILE
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE
 from orchestrator.export.base_model import GENERATION_CONFIG, base_file, is_from_hub
 from orchestrator.export.boundaries import MODULE, boundary_config, boundary_weights, modelling_file
@@ -28,6 +29,7 @@ from orchestrator.export.safetensors_files import write_shards, write_weights
 from orchestrator.export.saved_model import SavedModel
 from orchestrator.export.token_rows import with_row_adapters
 from orchestrator.export.weights import ORIGINAL, adapter_weights, model_weights, modules_with_rows
+from orchestrator.saved.saved_tokenizer import sentencepiece_of
 from sharding.config import ModelConfig
 from sharding.plan.presets import adapted_matrices
 from sharding.pretrained.config_file import config_of
@@ -102,6 +104,8 @@ def export_model(
         weights += boundary_weights(saved)
         texts[f"{MODULE}.py"] = modelling_file(saved)
     carried = carried_files(saved, texts)
+    has_pieces = SENTENCEPIECE_FILE in carried.files
+    pieces = None if has_pieces else sentencepiece_of(saved.data, saved.tokenizer.tokenizer, saved.store)
     done = 0
     total = sum(one.nbytes for one in weights)
 
@@ -119,6 +123,8 @@ def export_model(
             (unfinished / name).write_text(text, encoding="utf-8")
         for name, path in carried.files.items():
             shutil.copyfile(path, unfinished / name)
+        if pieces:
+            (unfinished / SENTENCEPIECE_FILE).write_bytes(pieces)
     return Exported(parameters, weights[0].dtype, total, tuple(carried.left_out))
 
 
@@ -132,9 +138,9 @@ def _check_is_no_source(saved: SavedModel, folder: Path) -> None:
 def _model_configs(saved: SavedModel, dtype: str, is_tied: bool) -> dict[str, dict[str, Any]]:
     model = saved.model
     original = base_file(saved.base, CONFIG)
-    model = dataclasses.replace(model, tie_embeddings=is_tied, max_positions=model.max_positions or saved.seq_len)
+    model = dataclasses.replace(model, tie_embeddings=is_tied, max_positions=max(model.max_positions, saved.seq_len))
     ends = list(saved.end_ids)
-    beginning = saved.tokenizer.tokenizer.beginning
+    beginning = _bos(saved)
     tokens = {
         "bos_token_id": original.get("bos_token_id") if beginning is None else beginning,
         "eos_token_id": ends[0] if len(ends) == 1 else ends or None,
@@ -191,6 +197,14 @@ def _computes_otherwise(saved: SavedModel, original: dict[str, Any]) -> bool:
     return any(getattr(saved.model, name) != theirs[name] for name in theirs if name.startswith(("rope_", "norm_")))
 
 
+def _bos(saved: SavedModel) -> int | None:
+    """Return the one token that programs such as llama.cpp put before each prompt, also before that of a chat."""
+    tokenizer = saved.tokenizer
+    if saved.is_chat:
+        return tokenizer.tokenizer.beginning
+    return next(filter(tokenizer.token_name, reversed(tokenizer.opening)), None)
+
+
 def _tokenizer_files(saved: SavedModel) -> dict[str, str]:
     files = saved.tokenizer.files()
     settings = json.loads(files[SETTINGS_FILE])
@@ -199,18 +213,22 @@ def _tokenizer_files(saved: SavedModel) -> dict[str, str]:
     if "eos_token" in settings:
         settings.setdefault("pad_token", settings["eos_token"])
     # Unless it is told, Ollama begins each prompt of Qwen3 with a token that the model has never seen there.
-    settings["add_bos_token"] = saved.tokenizer.tokenizer.beginning is not None
+    settings["add_bos_token"] = _bos(saved) is not None
+    settings |= saved.tokenizer.document_settings
+    if _bos(saved) != saved.tokenizer.tokenizer.beginning:
+        settings["bos_token"] = saved.tokenizer.token_name(saved.tokenizer.opening[0])
     files[SETTINGS_FILE] = json.dumps(settings, indent=2) + "\n"
-    files[DEFINITION_FILE] = _as_trained(files[DEFINITION_FILE], saved.tokenizer.tokenizer.beginning)
+    files[DEFINITION_FILE] = _as_trained(
+        files[DEFINITION_FILE], list(filter(saved.tokenizer.token_name, saved.tokenizer.opening))
+    )
     return files
 
 
-def _as_trained(definition: str, beginning: int | None) -> str:
-    """Return a tokenizer.json that neither truncates nor pads, and adds no special token but BOS, if there is one."""
+def _as_trained(definition: str, first: list[int]) -> str:
+    """Return a tokenizer.json that neither truncates nor pads, and adds only these tokens before a text."""
     library: Any = tokenizers.Tokenizer.from_str(definition)
     library.no_truncation()
     library.no_padding()
-    first = [] if beginning is None else [beginning]
     if library.encode("").ids != first:
         added = [(library.id_to_token(token), token) for token in first]
         single = [*(name for name, _ in added), "$A"]

@@ -13,6 +13,9 @@ from sharding.config import ModelConfig
 from sharding.plan.frozen_sizes import ROUNDED
 from sharding.plan.presets import adapted_matrices
 
+_HUB_LICENSES = re.compile(
+    r"apache-2\.0|mit|bsd-[23]-clause|cc0-1\.0|cc-by(-nc)?(-sa|-nd)?-4\.0|[al]?gpl-3\.0|mpl-2\.0|openrail|odc-by|unlicense"
+)
 BOUNDARIES = (
     "It was trained with the codec `transform`, which replaces channels between pipeline stages. So it needs "
     "`modeling_tessera.py`, and programs that do not run this file cannot load it. A call without a cache rounds "
@@ -32,12 +35,19 @@ def model_card(saved: SavedModel, parameters: int, dtype: str, *, adapter: bool)
     }
     if hub := next((one for one in (model, saved.base) if one is not None and is_from_hub(one)), None):
         metadata["base_model"] = hub.pretrained
+    if saved.license:  # the Hub refuses a card with a name that it does not know
+        known = re.sub(r"\s+", "-", saved.license.strip().lower())
+        metadata["license"] = known if _HUB_LICENSES.fullmatch(known) else "other"
     origin = _code(base_name(model)) if model.is_pretrained else "none: it began with random values"
     facts = [
         f"Base model: {origin}" + (f" at {_code(model.revision)}" if is_from_hub(model) else ""),
         f"Parameters: {count(parameters)}, {dtype}",
         f"Steps: {manifest.id.commit:,}, on sequences of {saved.seq_len:,} tokens",
     ]
+    if saved.license:
+        facts.append(f"Licence: {_code(saved.license)}")
+    if saved.tokenizer.document_start is not None:
+        facts.append(f"A text begins with the ids {saved.tokenizer.opening}, and has never attended to another one")
     if model.lora_rank:
         facts.append(
             f"LoRA: rank {model.lora_rank}, alpha {model.lora_alpha:g}, on {', '.join(adapted_matrices(model))}"

@@ -49,8 +49,11 @@ class SavedModel:
     seq_len: int
     tokenizer: ChatTokenizer
     is_chat: bool
-    """Whether it has a chat template of its own, or was trained on conversations."""
+    """Whether its pretrained model has a chat template, or it was trained on conversations."""
     end_ids: tuple[int, ...]
+    data: DataConfig = dataclasses.field(default_factory=DataConfig)
+    license: str = ""
+    """What the page of an open run has promised."""
 
     def required_base(self) -> ModelConfig:
         """Return `base`. Raises PretrainedError if there is none."""
@@ -136,8 +139,9 @@ def _saved_model(found: Found, given_base: str, keys: KeySource) -> SavedModel:
     base = locate_base(model, found.url, given_base)
     if base is not None and data.tokenizer == model.pretrained:
         data = dataclasses.replace(data, tokenizer=base.pretrained, tokenizer_revision=base.revision)
-    tokenizer = load_tokenizer(found.store, data)
+    tokenizer = load_tokenizer(found.store, data).of_model(model)
     has_own_tokens = base is not None and data.tokenizer in (base.pretrained, model.adapter or base.pretrained)
+    separator = (model.separator_id,) if model.separator_id >= 0 else ()
     return SavedModel(
         found.store,
         found.url,
@@ -148,8 +152,10 @@ def _saved_model(found: Found, given_base: str, keys: KeySource) -> SavedModel:
         model_boundaries(model, codec, layout),
         seq_len,
         tokenizer,
-        tokenizer.has_own_template or had_conversations(found.store, data),
-        end_ids(base if has_own_tokens else None, tokenizer.stop_ids),
+        tokenizer.is_for_chat(model) or had_conversations(found.store, data),
+        end_ids(base if has_own_tokens else None, tokenizer.stop_ids) or separator,
+        data,
+        str(settings.get("public", {}).get("license") or ""),
     )
 
 

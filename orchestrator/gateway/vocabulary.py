@@ -15,7 +15,7 @@ from typing import Any
 from orchestrator.data.errors import DataError
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.prompts import PromptEncoder
-from orchestrator.data.tokens.tokenizer import restore
+from orchestrator.data.tokens.tokenizer import DOCUMENT_START, restore
 from orchestrator.export.text_stream import INCOMPLETE
 from orchestrator.gateway.bodies import Body
 from orchestrator.gateway.chat_formats import ChatFormat
@@ -130,7 +130,8 @@ class Vocabulary:
     def pack(self) -> bytes:
         """Return it for a gateway that does not have the model's files."""
         tokenizer = self.tokenizer.tokenizer
-        values = [tokenizer.dump(), {**tokenizer.settings, _DEFAULTS: dict(self.defaults)}, self.end_ids, self.is_chat]
+        settings = {**tokenizer.settings, **self.tokenizer.document_settings, _DEFAULTS: dict(self.defaults)}
+        values = [tokenizer.dump(), settings, self.end_ids, self.is_chat]
         return zlib.compress(json.dumps(values).encode(), 1)
 
     @classmethod
@@ -142,6 +143,9 @@ class Vocabulary:
             tokenizer = restore(dumped, settings)
             if tokenizer_hash not in ("", tokenizer.fingerprint):
                 raise ValueError("it is not that of the run")
-            return cls(ChatTokenizer(tokenizer), tuple(map(int, end_ids)), bool(is_chat), defaults)
+            chat = ChatTokenizer(tokenizer)
+            if DOCUMENT_START in settings:  # the tokenizer of bytes keeps no settings
+                chat.document_start = int(settings[DOCUMENT_START])
+            return cls(chat, tuple(map(int, end_ids)), bool(is_chat), defaults)
         except (zlib.error, ValueError, TypeError, AttributeError, RecursionError) as error:
             raise DataError(f"the tokenizer that another participant has sent cannot be used: {error}") from None

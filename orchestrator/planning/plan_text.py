@@ -354,7 +354,7 @@ def _changes(plan: RunPlan) -> Table:
     table = _table("other settings", "tokens/s", "training")
     for change in plan.changes:
         speed = f"× {change.speed:.2f}" if change.speed >= 0.005 else "< 0.01"
-        table.add_row(change.settings, speed, change.effect)
+        table.add_row(Text(change.settings), speed, Text(change.effect))
     return table
 
 
@@ -366,7 +366,7 @@ def _participants(plan: RunPlan) -> Table:
     busiest = sorted(figures, key=lambda one: -one.busiest)[:MAX_PARTICIPANTS]
     for one in sorted(busiest, key=figures.index):
         table.add_row(
-            shorten(one.name, 24),
+            Text(shorten(one.name, 24)),
             str(one.stage),
             str(one.layers),
             *(share(part) for part in (one.computes, one.uplink, one.downlink)),

@@ -53,6 +53,8 @@ JUMP = 1.5
 """The factor by which the learning rate may rise at a resume before a new warm-up is advised."""
 OTHER_VALUE = "the model computes with another value than it was trained with"
 POSITIONS = "the model sees positions otherwise than it was trained with, so the loss may rise until it has adapted"
+LONGER_ROWS = "the longer rows are made of the text that this epoch has not read yet"
+OTHER_ROWS = " Other data allow any length, and the same plain text with the same split allows a greater one."
 MEANINGS = {
     ("model", "block_hash"): "the source of model.block has changed, and its parameters go on with the new one",
     ("model", "transformers_version"): "the layers are computed by another version of transformers",
@@ -156,10 +158,14 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
         new = now[section][key]
         if key == "seq_len" and _has_other_tokens(manifest, config):  # no sample of them was trained yet
             continue
+        if key == "seq_len" and config.train.row_lengths[-2:] == (old, new) and new > old:
+            yield SettingChanged("train.seq_len", str(old), str(new), LONGER_ROWS)
+            continue
         if old is not None and old != new and not _means_the_same(config.model, key, old):
             raise ConfigError(
                 f"checkpoint.resume: {section}.{key}={new}, but checkpoint {manifest.id.folder} was written with "
                 f"{section}.{key}={old}. Set it to {old}, or start a new run without checkpoint.resume."
+                + (OTHER_ROWS if key == "seq_len" else "")
             )
     if before.get("model", {}).get("block_sizes", config.model.block_sizes) != config.model.block_sizes:
         raise ConfigError(

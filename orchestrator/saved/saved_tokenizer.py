@@ -14,7 +14,7 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.stored.shards import find_shards
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
-from orchestrator.data.tokens.model_tokenizer import model_tokenizer
+from orchestrator.data.tokens.model_tokenizer import model_tokenizer, sentencepiece_file
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, ByteTokenizer, Tokenizer
 
@@ -48,6 +48,22 @@ def save_tokenizer(store: Store, config: RunConfig) -> None:
         store.delete(found.keys() - wanted.keys())
     for name, content in wanted.items():
         store.put(name, content)
+    if not config.model.is_pretrained and (pieces := sentencepiece_of(config.data, tokenizer)):
+        store.put(_sentencepiece_name(tokenizer), pieces)
+
+
+def sentencepiece_of(data: DataConfig, tokenizer: Tokenizer, store: Store | None = None) -> bytes | None:
+    """Return a run's tokenizer.model: from its store, from `data.tokenizer`, or from its shards."""
+    if store is not None and store.exists(_sentencepiece_name(tokenizer)):
+        return store.read(_sentencepiece_name(tokenizer), 0, MAX_BYTES)
+    if data.tokenizer not in ("bytes", "bpe"):
+        return sentencepiece_file(data.tokenizer, data.tokenizer_revision, tokenizer.dump())
+    places = (f"{one.source.rstrip('/')}/{FILE}" for one, _ in data.sources())
+    return next(filter(None, (sentencepiece_file(place, "", tokenizer.dump()) for place in places)), None)
+
+
+def _sentencepiece_name(tokenizer: Tokenizer) -> str:
+    return f"tokenizer-{tokenizer.fingerprint}.model"
 
 
 def had_conversations(store: Store, data: DataConfig) -> bool:

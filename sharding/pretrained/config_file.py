@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from dataclasses import replace
+from typing import Any, Literal
 
 from sharding.architecture import Architecture
 from sharding.config import ModelConfig
@@ -20,6 +21,7 @@ def config_of(model: ModelConfig, dtype: str, original: Mapping[str, Any]) -> di
     """
     if model.generic:
         return _described_config(model, model.generic, dtype)
+    model = replace(model, family=exported_family(model))
     config: dict[str, Any] = {
         "architectures": [CLASSES[model.family]],
         "model_type": model.family,
@@ -46,11 +48,18 @@ def config_of(model: ModelConfig, dtype: str, original: Mapping[str, Any]) -> di
     return config
 
 
+def exported_family(model: ModelConfig) -> Literal["llama", "mistral", "qwen2", "qwen3"]:
+    """transformers refuses a Llama whose heads do not divide its width. A Mistral without a window is the same."""
+    return "mistral" if model.family == "llama" and model.hidden_size % model.num_heads else model.family
+
+
 def _described_config(model: ModelConfig, architecture: Architecture, dtype: str) -> dict[str, Any]:
     """Return the model's own config.json, with what a training run may have changed."""
     changed: dict[str, Any] = {"tie_word_embeddings": model.tie_embeddings, "dtype": dtype, "torch_dtype": dtype}
     config = architecture.config | changed
     of_text = changed | {"vocab_size": model.vocab_size}
+    if 0 < ((config.get("text_config") or config).get("max_position_embeddings") or 0) < model.max_positions:
+        of_text["max_position_embeddings"] = model.max_positions
     return config | ({"text_config": config["text_config"] | of_text} if config.get("text_config") else of_text)
 
 

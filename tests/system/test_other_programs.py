@@ -1,10 +1,11 @@
-"""The real Codex, Ollama and converter to GGUF, if they are on the path. They need only loopback:
+"""The real Codex, Ollama, llama.cpp and its converter to GGUF, if they are on the path. They need only loopback:
 
 unshare --net sh -c 'ip link set lo up; HF_HUB_OFFLINE=1 scripts/test tests/system/test_other_programs.py'
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shutil
@@ -17,8 +18,10 @@ import pytest
 import transformers
 
 from orchestrator.cli.main import main
+from orchestrator.config.loading import load
+from orchestrator.installation.run_configs import RUN_CONFIGS
 from tests.orchestrator.data.chat.models import smollm
-from tests.orchestrator.export.runs import base_model, greedy, loaded, train
+from tests.orchestrator.export.runs import base_model, greedy, loaded, sentencepiece_tokenizer, train
 from tests.orchestrator.gateway import support
 from tests.orchestrator.gateway.test_agents import turns, vocabulary_of
 from tests.ports import free_ports
@@ -93,14 +96,14 @@ def ollama(tmp_path, monkeypatch):
             server.terminate()
 
 
-def through_gguf(folder):
+def through_gguf(folder, kind="q8_0"):
     """Convert an export as the guide does, and return the folder of the new Modelfile.
 
     The converter must import the transformers that it was written for: with version 5, build 6191 loses `rope_theta`.
     """
     if (converter := shutil.which("convert_hf_to_gguf.py")) is None:
         pytest.skip("needs llama.cpp's converter")
-    command = [sys.executable, converter, folder, "--outfile", "my-model.gguf", "--outtype", "q8_0"]
+    command = [sys.executable, converter, folder, "--outfile", "my-model.gguf", "--outtype", kind]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-2000:]
     subprocess.run(f"sed 's|^FROM .*|FROM ./my-model.gguf|' {folder}/Modelfile > Modelfile", shell=True, check=True)
@@ -168,3 +171,36 @@ def test_the_families_whose_folders_ollama_refuses_answer_through_gguf(ollama, f
     reply = ollama(folder, turns("user"), tokens=2)
     assert reply["prompt_eval_count"] == len(ids)
     assert reply["message"]["content"] == tokenizer.decode(greedy(loaded("out"), ids, 2))
+
+
+@pytest.mark.skipif(not shutil.which("llama-server"), reason="needs llama.cpp")
+@pytest.mark.parametrize("tokenizer", [smollm, sentencepiece_tokenizer])
+def test_llama_cpp_continues_a_new_model_of_the_shipped_recipe_as_transformers_does(tokenizer, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    shipped = load(str(RUN_CONFIGS / "open_3b.yaml")).model
+    recipe = [f"model.{name}={getattr(shipped, name)}" for name in ("family", "mask_documents", "rope_theta")]
+    train(*recipe, "model.hidden_size=64", "model.num_layers=2", f"data.tokenizer={tokenizer()}", steps=12)
+    assert main(["export", "kept", "out"]) == 0
+    through_gguf("out", "f32")
+    (port,) = free_ports(1)
+
+    def ask(route, **body):
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with (
+            contextlib.suppress(OSError),
+            direct.open(f"http://127.0.0.1:{port}/{route}", json.dumps(body).encode()) as reply,
+        ):
+            return json.load(reply)["tokens"]
+
+    text = "The baker hides"
+    ids = transformers.AutoTokenizer.from_pretrained("out")(text).input_ids
+    command = ["llama-server", "-m", "my-model.gguf", "--host", "127.0.0.1", "--port", str(port), "-t", "1"]
+    with subprocess.Popen(command, stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL) as server:
+        try:
+            support.until(lambda: ask("tokenize", content=text))
+            # It adds one token at most, so a separator before a BOS has to be passed.
+            assert ask("tokenize", content=text, add_special=True) == (ids if tokenizer is smollm else ids[1:])
+            found = ask("completion", prompt=ids, n_predict=12, temperature=0, return_tokens=True)
+        finally:
+            server.terminate()
+    assert len(set(found)) > 3 and found[:12] == greedy(loaded("out"), ids, 12)

@@ -25,7 +25,7 @@ class PlannedRoute:
     replicas: Route
     holders: Route = field(default=(), metadata=ADDED)
     """If a lost member's microbatch is repeated on another route: the replica of each stage that has counted it, or is
-    to count it now. Other replicas compute it without counting."""
+    to count it now. Other replicas compute it without counting. They have nothing to do with `layout.holders`."""
 
     @property
     def credited(self) -> Route:

@@ -47,7 +47,8 @@ class _Address:
     files: Any
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return partial(type(self.files), **self.files.storage_options), self.files.storage_args
+        kind: Any = type(self.files)
+        return partial(kind, **self.files.storage_options), self.files.storage_args
 
 
 @dataclass(frozen=True)

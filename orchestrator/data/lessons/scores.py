@@ -48,8 +48,17 @@ class Scores:
         new_before, earlier_before, _ = map(_bounded, before[: len(FIGURES)])
         new, earlier, drift = map(_bounded, after[: len(FIGURES)])
         forgotten = max(0.0, (parent.forgotten if parent else 0.0) + earlier - earlier_before)
-        leaks = [_bounded(losses[-1]) for losses in (before, after) if len(losses) > len(FIGURES)]
-        return Scores(new_before, new, earlier_before, earlier, drift, forgotten, *(leaks if len(leaks) == 2 else ()))
+        has_leak = min(len(before), len(after)) > len(FIGURES)
+        return Scores(
+            new_before=new_before,
+            new=new,
+            earlier_before=earlier_before,
+            earlier=earlier,
+            drift=drift,
+            forgotten=forgotten,
+            leak_before=_bounded(before[-1]) if has_leak else 0.0,
+            leak=_bounded(after[-1]) if has_leak else 0.0,
+        )
 
     @model_serializer(mode="wrap")
     def _serialized(self, handler: SerializerFunctionWrapHandler) -> dict[str, float]:

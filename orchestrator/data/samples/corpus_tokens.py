@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import sys
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from fractions import Fraction
-from functools import cached_property
+from functools import cached_property, partial
 
 import numpy as np
 
@@ -25,8 +26,9 @@ from orchestrator.data.samples.conversations import (
 from orchestrator.data.samples.description import Copies, DataDescription
 from orchestrator.data.samples.kept import Passage, locate, passages
 from orchestrator.data.samples.leaks import Samples, first_tokens, without_leaks
+from orchestrator.data.samples.longer_rows import Epochs, Rows, joined
 from orchestrator.data.samples.microbatches import FirstSample, Microbatches
-from orchestrator.data.samples.mix import turn
+from orchestrator.data.samples.mix import taken, turn
 from orchestrator.data.samples.packing import PackedSamples
 from orchestrator.data.samples.pairs import PairSamples
 from orchestrator.data.samples.permutation import Permutation
@@ -70,6 +72,7 @@ class CorpusTokens(Microbatches):
         self._corpus = corpus
         self._planned = windows
         self._split = split
+        self._longer: dict[tuple[int, ...], Epochs] = {}
         self._packed: PackedSamples | None = None
         self.validated_on: CorpusTokens | None = None
         """The samples of `data.validation`."""
@@ -147,7 +150,7 @@ class CorpusTokens(Microbatches):
             tokenizer=self.tokenizer.fingerprint,
             vocab_size=record.vocab_size,
             tokens=record.tokens,
-            train_windows=windows.train,
+            train_windows=-(-windows.train * self._train.row_lengths[0] // self._train.seq_len),
             packed_rows=self._packed.train if self._packed else 0,
             validation_windows=held,
             documents=record.documents,
@@ -177,10 +180,28 @@ class CorpusTokens(Microbatches):
 
     def train_sample(self, number: int) -> Tokens:
         """Return a sample of the infinite sequence of epochs, shape [T + 1]."""
-        rows = self._packed or self._planned
-        epoch, position = divmod(number, rows.train)
-        order = Permutation(rows.train, f"train {self._train.seed} {epoch}")
-        return rows.train_sample(self._corpus.ids, order(position))
+        return self._sample(number, self._train.lengthened_at)
+
+    def sample_in_mix(self, number: int, lengthened_at: Iterable[int]) -> Tokens:
+        """The same for a source that has had only this many samples at each lengthening of the rows."""
+        return self._sample(number, tuple(lengthened_at)) if self._train.earlier_rows else self.train_sample(number)
+
+    def _sample(self, number: int, lengthened_at: tuple[int, ...]) -> Tokens:
+        planned = self._packed or self._planned
+        rows = Rows(self._planned.seq_len, planned.train, partial(planned.train_sample, self._corpus.ids))
+        epochs = Epochs(rows, rows, f"train {self._train.seed}")
+        if not lengthened_at or isinstance(self._planned, ConversationSamples):
+            return self._padded(epochs.sample(number))
+        if lengthened_at not in self._longer:
+            for first, length in zip(lengthened_at, self._train.row_lengths[1:], strict=True):
+                epochs = epochs.lengthened(first, length, self._corpus.separator)
+            self._longer[lengthened_at] = epochs
+        return self._longer[lengthened_at].sample(number)
+
+    def _padded(self, sample: Tokens) -> Tokens:
+        """Conversations in a mix stay as they are when the rows grow."""
+        lacking = self._train.seq_len - self._train.row_lengths[0]
+        return np.pad(sample, (0, lacking), constant_values=~(self._corpus.separator or 0)) if lacking else sample
 
     def validation_sample(self, number: int) -> Tokens:
         """Return a held-out sample, shape [T + 1].
@@ -189,6 +210,12 @@ class CorpusTokens(Microbatches):
         """
         if self.validated_on is not None:
             return self.validated_on.sample_once(number)
+        if not self._train.earlier_rows or isinstance(self._planned, ConversationSamples):
+            return self._padded(self._held_out_sample(number))
+        rows = Rows(self._planned.seq_len, sys.maxsize, self._held_out_sample)  # no other text is unseen for certain
+        return joined(rows, range(rows.count), number, self._train.seq_len, self._corpus.separator)
+
+    def _held_out_sample(self, number: int) -> Tokens:
         held = self._clean_count or self._planned.validation
         if not held:
             raise DataError("data.holdout is 0, so there is nothing to validate on; set it above 0.")
@@ -203,7 +230,7 @@ class CorpusTokens(Microbatches):
 
     def sample_once(self, number: int) -> Tokens:
         """Return a sample of a source that is only validated on. Repeated conversations do not count."""
-        sample = self.train_sample(number)
+        sample = self.sample_in_mix(number, (0 for _ in self._train.lengthened_at))
         return sample if self.every_token_counts or number < self._planned.train else ~plain_ids(sample)
 
 
@@ -320,7 +347,8 @@ class MixedTokens(Microbatches):
     def train_sample(self, number: int) -> Tokens:
         """Return a sample to train on, shape [T + 1]."""
         source, own = turn(self._shares, number)
-        return self._sources[source].train_sample(own)
+        lengthened_at = (taken(self._shares, first)[source] for first in self._train.lengthened_at)
+        return self._sources[source].sample_in_mix(own, lengthened_at)
 
     def validation_sample(self, number: int) -> Tokens:
         """Return a held-out sample, shape [T + 1]."""

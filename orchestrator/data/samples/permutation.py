@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
 
 _ROUNDS = 8
 _WORD = 2**64 - 1
@@ -34,6 +38,20 @@ class Permutation:
         while element >= self._size:
             element = self._once(element)
         return element
+
+    def positions(self, elements: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
+        """Return where each of many elements stands: the inverse of a call."""
+        found = elements.copy()
+        outside = np.ones(len(found), np.bool_)
+        while outside.any():
+            high: Any = found[outside] >> self._low_bits
+            low: Any = found[outside] & self._low
+            for even, odd in zip(self._keys[-2::-2], self._keys[::-2], strict=True):
+                low ^= _mix(high, odd) & self._low
+                high ^= _mix(low, even) & self._high
+            found[outside] = high << self._low_bits | low
+            outside = found >= self._size
+        return found
 
     def _once(self, value: int) -> int:
         high = value >> self._low_bits

@@ -45,12 +45,13 @@ class ShardSplit:
 
 def split_key(fingerprint: str, holdout: float, train: TrainConfig) -> str:
     """Return a hash of all that decides the split of the shards with this fingerprint."""
-    return digest(fingerprint, repr((float(holdout), train.seq_len, train.seed)))[:_KEY_CHARACTERS]
+    return digest(fingerprint, repr((float(holdout), train.row_lengths[0], train.seed)))[:_KEY_CHARACTERS]
 
 
 def listed_samples(train: TrainConfig) -> int:
     """Return how many held-out samples a split lists, if there are so many."""
-    return min(MAX_SAMPLES, train.validation_microbatches * train.microbatch_size)
+    joined = -(-train.seq_len // train.row_lengths[0])
+    return min(MAX_SAMPLES, joined * train.validation_microbatches * train.microbatch_size)
 
 
 def find_split(entries: Iterable[str], key: str) -> ShardSplit | None:

@@ -265,14 +265,13 @@ class OpenTokens:
         return find_split(data.splits, split_key(corpus.record.fingerprint, data.holdout, self.train))
 
     def _planned(self, corpus: CorpusIds, data: DataConfig) -> Samples:
+        length = self.train.row_lengths[0]
         if corpus.index is None:
-            if not data.holdout and 1 < corpus.record.tokens <= self.train.seq_len:  # a short note beside other data
-                return one_text(corpus.record.tokens, self.train.seq_len, corpus.separator or 0)
-            return plan_windows(corpus.record.tokens, self.train.seq_len, data.holdout, data.source)
+            if not data.holdout and 1 < corpus.record.tokens <= length:  # a short note beside other data
+                return one_text(corpus.record.tokens, length, corpus.separator or 0)
+            return plan_windows(corpus.record.tokens, length, data.holdout, data.source)
         try:
-            return plan_conversations(
-                corpus.index, self.train.seq_len, data.holdout, corpus.separator or 0, data.source
-            )
+            return plan_conversations(corpus.index, length, data.holdout, corpus.separator or 0, data.source)
         except DataError as error:  # the notes say why so few are left
             raise DataError(" ".join([str(error), *islice(row_lines(corpus.notes), 1)])) from None
 

@@ -44,6 +44,10 @@ class _Phase:
     positions: Counter[str]
     """Source -> the number of its samples in all earlier phases."""
 
+    def positions_at(self, number: int) -> Counter[str]:
+        """Return the same up to a sample of this phase."""
+        return self.positions + Counter(dict(zip(self.sources, taken(self.shares, number - self.first), strict=True)))
+
 
 class SteeredTokens(Microbatches):
     """Implements `TokenSource`. Each source keeps its position when the mix changes, also while it is left out.
@@ -88,10 +92,14 @@ class SteeredTokens(Microbatches):
 
     def train_sample(self, number: int) -> Tokens:
         """Return a sample to train on, shape [T + 1]. Raises DataError."""
-        phase = next(one for one in reversed(self._phases) if one.first <= number)
+        phase = self._phase_of(number)
         place, own = turn(phase.shares, number - phase.first)
         source = phase.sources[place]
-        return self._source(source).train_sample(phase.positions[source] + own)
+        lengthened_at = (self._phase_of(first).positions_at(first)[source] for first in self._train.lengthened_at)
+        return self._source(source).sample_in_mix(phase.positions[source] + own, lengthened_at)
+
+    def _phase_of(self, number: int) -> _Phase:
+        return next(phase for phase in reversed(self._phases) if phase.first <= number)
 
     def validation_sample(self, number: int) -> Tokens:
         """Return a held-out sample, shape [T + 1]."""
@@ -114,6 +122,5 @@ class SteeredTokens(Microbatches):
 
 def _next_phase(before: _Phase, first: int, mix: Mix) -> _Phase:
     first = max(first, before.first)
-    used = Counter(dict(zip(before.sources, taken(before.shares, first - before.first), strict=True)))
     ordered = sorted(zip(shares_of([one["weight"] for one in mix]), (one["fingerprint"] for one in mix), strict=True))
-    return _Phase(first, [share for share, _ in ordered], [name for _, name in ordered], before.positions + used)
+    return _Phase(first, [share for share, _ in ordered], [name for _, name in ordered], before.positions_at(first))

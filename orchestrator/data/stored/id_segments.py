@@ -79,7 +79,8 @@ def _documents(span: IdRange) -> tuple[Tokens, Tokens]:
     horizon = min(source.file.tokens, low + span.size + span.size // 2)
     ids = source.stored(low, horizon)
     if source.file.documents:
-        ends = _indexed_ends(source, low or -1, horizon)
+        after = low if low else -1  # empty documents at the file's start end at 0, and belong to the first range
+        ends = _indexed_ends(source, after, horizon)
     elif span.separator is None:
         ends = np.empty(0, np.int64)
     else:

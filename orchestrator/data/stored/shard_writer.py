@@ -65,6 +65,7 @@ from orchestrator.data.stored.work_files import Extent, WorkFiles, receipt_name,
 from orchestrator.data.stored.workers import ThisProcess, Workers
 from orchestrator.data.tokens.id_store import dtype_for
 from orchestrator.data.tokens.id_writing import CONVERSATION_IDS, text_of
+from orchestrator.data.tokens.model_tokenizer import SENTENCEPIECE_FILE, sentencepiece_file
 from orchestrator.data.tokens.templated import begin_written
 from orchestrator.data.tokens.tokenised import TokenizerChoice, cache_folder, documents_of, empty_source
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, Tokenizer
@@ -215,7 +216,7 @@ class _Job:
 
     def _check_folder(self, files: dict[str, int]) -> None:
         is_begun = any(name.endswith(".receipt") and _is_working_file(name) for name in files)
-        own = (DEFINITION_FILE, SETTINGS_FILE, SHARDS_MANIFEST) if is_begun else ()
+        own = (DEFINITION_FILE, SETTINGS_FILE, SENTENCEPIECE_FILE, SHARDS_MANIFEST) if is_begun else ()
         names = (name for name in sorted(files) if not name.startswith("."))
         if other := next((name for name in names if not _is_working_file(name) and name not in own), None):
             raise DataError(f"'{self._work.url}' has other files, such as {other}; name a new or empty folder.")
@@ -411,6 +412,9 @@ class _Job:
             if content := text.encode():
                 self._store.put(name, content)
                 files[name] = (len(content), digest(content))
+        # It decides no id, so it stays out of the manifest, whose hash is the fingerprint.
+        if pieces := sentencepiece_file(self._config.tokenizer, self._config.tokenizer_revision, tokenizer.dump()):
+            self._store.put(SENTENCEPIECE_FILE, pieces)
         return files
 
     def _taken(self, other: str) -> DataError:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -11,12 +12,14 @@ from typing import Any
 from orchestrator.data.tokens.chat_template import ChatTemplate, Message, TemplateError
 from orchestrator.data.tokens.tokenizer import (
     DEFINITION_FILE,
+    DOCUMENT_START,
     FURTHER_TEMPLATES,
     SETTINGS_FILE,
     TOOL_TEMPLATE,
     SubwordTokenizer,
     Tokenizer,
 )
+from sharding.config import ModelConfig
 
 PLAIN_TEMPLATE = (
     "{% for message in messages %}"
@@ -38,6 +41,8 @@ class ChatTokenizer:
         tokenizer: that of the run, for plain documents.
         special_tokens: `eos_token`, `bos_token` and so on, as far as it has them.
         has_own_template: False if it uses `PLAIN_TEMPLATE`.
+        document_start: the separator of a model that was trained with document masks; otherwise None. Each of its
+            documents begins with that token, and sees nothing before it.
     """
 
     def __init__(self, tokenizer: Tokenizer) -> None:
@@ -47,6 +52,30 @@ class ChatTokenizer:
         self._library: Any = self._subwords.with_special_tokens()
         self.special_tokens = self._subwords.special_tokens
         self.has_own_template = bool(self._subwords.settings.get("chat_template"))
+        start = self._subwords.settings.get(DOCUMENT_START)
+        self.document_start = start if isinstance(start, int) and start >= 0 else None
+
+    def of_model(self, model: ModelConfig) -> ChatTokenizer:
+        """Return the tokenizer with which texts begin as they did in this model's training."""
+        if not model.mask_documents or model.separator_id < 0:
+            return self
+        own = copy.copy(self)
+        own.document_start = model.separator_id
+        return own
+
+    def is_for_chat(self, model: ModelConfig) -> bool:
+        """Whether a model knew the template before its run. A new one only borrows the tokenizer."""
+        return self.has_own_template and model.is_pretrained
+
+    @property
+    def opening(self) -> list[int]:
+        """The ids before a document's text."""
+        return [token for token in dict.fromkeys((self.document_start, self._subwords.beginning)) if token is not None]
+
+    @property
+    def document_settings(self) -> dict[str, int]:
+        """What a copy of the tokenizer's settings needs in order to begin texts in the same way."""
+        return {} if self.document_start is None else {DOCUMENT_START: self.document_start}
 
     @cached_property
     def template(self) -> ChatTemplate:
@@ -59,10 +88,11 @@ class ChatTokenizer:
         return str(self._subwords.settings.get("chat_template") or beginning + PLAIN_TEMPLATE)
 
     def encode(self, text: str) -> list[int]:
-        """Return the ids of a text to continue, after the token with which the model's texts begin, if any."""
+        """Return the ids of a text to continue, after those of `opening` that it does not name itself."""
         ids = self.encode_with_offsets(text)[0]
-        beginning = self._subwords.beginning
-        return ids if beginning is None or ids[:1] == [beginning] else [beginning, *ids]
+        for token in self.opening:
+            ids = ids[1:] if ids[:1] == [token] else ids
+        return [*self.opening, *ids]
 
     def encode_with_offsets(self, text: str) -> tuple[list[int], list[tuple[int, int]]]:
         """Return the ids of exactly this text, and the range of characters of each."""
@@ -107,6 +137,10 @@ class ChatTokenizer:
         """Return the text of ids; with `special`, also the names of special tokens."""
         return str(self._library.decode([int(token) for token in ids], skip_special_tokens=not special))
 
+    def token_name(self, token: int) -> str:
+        """Return a token as the vocabulary writes it; empty if it has no such id."""
+        return str(self._library.id_to_token(token) or "")
+
     def first_special(self, text: str) -> tuple[int, int] | None:
         """Return the id of the first special token in a text, and the place behind it; None if there is none."""
         ids, offsets = self.encode_with_offsets(text)
@@ -125,7 +159,13 @@ class ChatTokenizer:
             end_of_turn = self.first_special(self.template.render(_PROBE).rpartition("ANSWER")[2])
         except TemplateError:
             end_of_turn = None
-        found = (self.tokenizer.separator, end_of_turn[0] if end_of_turn else None)
+        # Bare ids have no tokenizer. That of bytes stands in, and its separator means nothing to them.
+        is_bare = self.document_start is not None and not self.tokenizer.dump()
+        found = (
+            self.document_start,
+            None if is_bare else self.tokenizer.separator,
+            end_of_turn[0] if end_of_turn and not is_bare else None,
+        )
         return tuple(dict.fromkeys(token for token in found if token is not None))
 
     def files(self) -> dict[str, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
 import os
@@ -23,6 +24,7 @@ from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.tokens.tokenizer import (
     DEFINITION_FILE,
+    DOCUMENT_START,
     FURTHER_TEMPLATES,
     SETTINGS_FILE,
     TOOL_TEMPLATE,
@@ -35,12 +37,20 @@ from sharding.pretrained.wrong_files import WrongFileError, read_small_file
 ReadFile = Callable[[str], bytes | None]
 """Name of a model's file -> its content, or None if the model lacks it."""
 
+SENTENCEPIECE_FILE = "tokenizer.model"
 MAX_TEMPLATE = 1 << 20
 """The maximum size of a template, in bytes. The longest templates of real models have about 30 kB."""
 _TEMPLATE_FOLDER = "additional_chat_templates"
 _NAMED_TOKENS = tuple(f"{kind}_token" for kind in ("bos", "eos", "unk", "sep", "pad", "cls", "mask"))
 """The named special tokens, in the order in which transformers adds them."""
-_KEPT_SETTINGS = ("model_max_length", "clean_up_tokenization_spaces", "padding_side", TOOL_TEMPLATE, FURTHER_TEMPLATES)
+_KEPT_SETTINGS = (
+    "model_max_length",
+    "clean_up_tokenization_spaces",
+    "padding_side",
+    TOOL_TEMPLATE,
+    FURTHER_TEMPLATES,
+    DOCUMENT_START,
+)
 _HAS_MODEL = re.compile(r'"model"\s*:\s*\{')
 _CONVERT = (
     "name a model that has one, or write it with transformers: "
@@ -104,6 +114,17 @@ def read_tokenizer(source: str, revision: str = "") -> TokenizerFiles:
     return TokenizerFiles(source, _definition(source, content), {})
 
 
+def sentencepiece_file(source: str, revision: str, definition: str) -> bytes | None:
+    """Return the tokenizer.model beside a tokenizer.json that was made of one. llama.cpp's converter needs it."""
+    if source in ("bytes", "bpe") or not ("\u2581" in definition or "\\u2581" in definition):
+        return None
+    with contextlib.suppress(DataError):
+        if is_hub_name(source):
+            return _hub_file(source, revision, SENTENCEPIECE_FILE)
+        return _folder_file(source.removesuffix(DEFINITION_FILE) or ".", SENTENCEPIECE_FILE)
+    return None
+
+
 def _definition(source: str, content: bytes) -> str:
     """Return the text of a tokenizer.json. Raises DataError for the files that are taken for one."""
     check_pointer(content, f"data.tokenizer '{source}'")
@@ -125,7 +146,9 @@ def _no_definition(source: str, what: str) -> DataError:
 
 def _limit(name: str) -> int:
     """Return the bytes that a file of a model may have."""
-    return MAX_WHOLE if name == DEFINITION_FILE else MAX_JSON_BYTES if name.endswith(".json") else MAX_TEMPLATE
+    if name in (DEFINITION_FILE, SENTENCEPIECE_FILE):
+        return MAX_WHOLE
+    return MAX_JSON_BYTES if name.endswith(".json") else MAX_TEMPLATE
 
 
 def _hub_file(source: str, revision: str, name: str) -> bytes | None:

@@ -24,7 +24,9 @@ class PromptEncoder:
     def text_ids(self, text: str) -> list[int]:
         """Return the ids of a text to continue. The name of a special token is that token."""
         separator = self._tokenizer.tokenizer.separator  # documents begin after it
-        return self._tokenizer.encode(_valid(text)) or ([] if separator is None else [separator])
+        ids = self._tokenizer.encode(_valid(text)) or ([] if separator is None else [separator])
+        starts = (place for place, token in enumerate(ids) if token == self._tokenizer.document_start)
+        return ids[max(starts, default=0) :]  # a model with document masks has never seen past the last separator
 
     def chat_ids(
         self,

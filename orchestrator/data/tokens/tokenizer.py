@@ -32,6 +32,8 @@ FURTHER_TEMPLATES = "further_chat_templates"
 """The key of the settings that has a model's other templates by name. They are only kept for an export."""
 TOOL_TEMPLATE = "tool_use_template"
 """The key of a tokenizer's settings with the template for conversations that have tools."""
+DOCUMENT_START = "document_start_id"
+"""The key of an export's settings with the separator, if its model was trained with `model.mask_documents`."""
 
 
 class Tokenizer(Protocol):
@@ -200,7 +202,9 @@ class SubwordTokenizer:
             return None
         token: int | None = self._library.token_to_id(self.settings["bos_token"])
         encoded = self._with_added_tokens()
-        return token if (encoded.ids[:1], encoded.special_tokens_mask[:1]) == ([token], [1]) else None
+        start = self.settings.get(DOCUMENT_START)  # an export puts it first, but a corpus has it between documents
+        first = slice(1, 2) if encoded.ids[:1] == [start] else slice(1)
+        return token if (encoded.ids[first], encoded.special_tokens_mask[first]) == ([token], [1]) else None
 
     @property
     def special_tokens(self) -> dict[str, str]:

@@ -26,7 +26,7 @@ OUTER_STEP_S = 5e-9
 HASH_S = 2e-9
 SWAP_S = 15e-9
 """To compute with the round's first weights after an inner step."""
-WRITE_S = 26e-9
+WRITE_S = 40e-9
 LOAD_S = 21e-9
 
 

@@ -34,10 +34,11 @@ def own_vocabulary(config: RunConfig) -> Vocabulary:
         tokenizer = ChatTokenizer(chosen_tokenizer(data).parse())
     if data.tokenizer_hash not in ("", tokenizer.tokenizer.fingerprint):
         raise DataError(f"data.tokenizer={data.tokenizer} is not the tokenizer of the run.")
+    tokenizer = tokenizer.of_model(config.model)
     base = config.model if config.model.pretrained and data.tokenizer == config.model.pretrained else None
     defaults = sampling_defaults(base_file(base, GENERATION_CONFIG) | {"max_tokens": config.serve.chat_tokens})
     return Vocabulary(
-        tokenizer, end_ids(base, tokenizer.stop_ids), tokenizer.has_own_template or has_conversations, defaults
+        tokenizer, end_ids(base, tokenizer.stop_ids), tokenizer.is_for_chat(config.model) or has_conversations, defaults
     )
 
 

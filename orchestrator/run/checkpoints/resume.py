@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 from collections.abc import Callable
 from functools import partial
+from itertools import pairwise
 
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import (
@@ -26,7 +27,9 @@ from checkpoint.storage.claim_lease import has_run_out
 from checkpoint.storage.run_claims import RunClaim, is_own, read_claims
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import OpenTokens
+from orchestrator.data.samples.steered import sources_of
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import fingerprint_of
 from orchestrator.run.checkpoints.calibration import saved_run, with_calibration
@@ -219,7 +222,11 @@ def earlier_progress(config: RunConfig, fingerprint: str) -> Progress:
         return Progress()
     data = dataclasses.replace(config.data, fingerprint=fingerprint)
     skipped = config.checkpoint.skip_steps * samples_per_step(vars(config.train))
-    return Progress(updates, next_sample(manifest, dataclasses.replace(config, data=data)) + skipped)
+    ends = (0, *config.train.lengthened_at, next_sample(manifest, dataclasses.replace(config, data=data)) + skipped)
+    tokens = sum(
+        length * (end - begin) for length, (begin, end) in zip(config.train.row_lengths, pairwise(ends), strict=True)
+    )
+    return Progress(updates, tokens // config.train.seq_len)
 
 
 def resumed_open_run(config: RunConfig) -> str:
@@ -242,6 +249,33 @@ def with_earlier_tokenizer(config: RunConfig) -> RunConfig:
             if saved == fingerprint_of(earlier):
                 return dataclasses.replace(config, data=dataclasses.replace(data, tokenizer_hash=saved))
     return config
+
+
+def with_earlier_rows(config: RunConfig, fingerprint: str = "") -> RunConfig:
+    """Return the config with `train.earlier_rows` if this resume, or one before it, lengthens the rows.
+
+    With a `fingerprint`, only if that is the checkpoint's. Otherwise the caller asks `continues_rows`.
+    """
+    train = config.train
+    if not (config.checkpoint.resume and config.site.chooses_start) or config.mesh.hosted or train.auto_seq_len:
+        return config
+    with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
+        manifest, _ = _chosen(config, frozenset())
+        saved = saved_settings(manifest)["train"]
+        rows = saved.get("earlier_rows", "")
+        if train.seq_len > saved["seq_len"]:
+            rows = f"{rows} {saved['seq_len']}@{manifest.data_position['samples']}".strip()
+        if rows != train.earlier_rows and fingerprint in ("", manifest.data_position["fingerprint"]):
+            return dataclasses.replace(config, train=dataclasses.replace(train, earlier_rows=rows))
+    return config
+
+
+def continues_rows(config: RunConfig, data: DataConfig, on_build: Callable[[], None]) -> bool:
+    """Whether these data are the checkpoint's plain text. Conversations were cut for their length. Raises DataError."""
+    tokens = OpenTokens(data, config.train).open(on_build)
+    named = dataclasses.replace(config, data=dataclasses.replace(data, fingerprint=tokens.fingerprint))
+    has_text = any(source.every_token_counts for _, source in sources_of(tokens))
+    return has_text and is_same_corpus(_chosen(config, frozenset())[0], named)
 
 
 def earlier_ids_fingerprint(config: RunConfig, on_build: Callable[[], None]) -> str:

@@ -18,14 +18,16 @@ from orchestrator.config.schedule import schedule_warnings
 from orchestrator.config.subspace_cost import subspace_warning
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
 from orchestrator.data.fingerprint import difference
-from orchestrator.data.samples.source import describe
+from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.samples.splitting import shard_splits
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.run.checkpoints.resume import (
+    continues_rows,
     earlier_ids_fingerprint,
     earlier_progress,
     resumed_open_run,
+    with_earlier_rows,
     with_earlier_tokenizer,
 )
 from orchestrator.run.local.ray_job import job_run_id
@@ -45,6 +47,7 @@ from orchestrator.run.preparation.data_sizes import (
     with_possible_objective,
 )
 from orchestrator.run.preparation.data_summary import beginning, data_lines, overlap_lines
+from orchestrator.run.preparation.export_outlook import export_lines, separator_lines
 from orchestrator.run.preparation.new_tokens import with_new_tokens
 from orchestrator.run.preparation.pretrained_start import frozen_lines, pinned, start_lines, switch_lines
 from orchestrator.run.preparation.round_notes import round_notes
@@ -122,6 +125,7 @@ def resolve_data(
     if config.data.source == NO_CORPUS:
         if invited is None:
             raise ConfigError("data.source=none needs mesh.invitation_dir: another site must have the corpus.")
+        config = with_earlier_rows(config, invited.fingerprint)
         return _with_data(_with_separator(config, read_invited_separator(config)), invited)
     config = _with_splits(config)
     data = config.data
@@ -130,7 +134,14 @@ def resolve_data(
     if invited is not None:  # a run that an earlier release has begun keeps its way to split text and to read ids
         fingerprint = data.fingerprint or invited.fingerprint
         data = dataclasses.replace(data, tokenizer_hash=invited.tokenizer_hash, fingerprint=fingerprint)
-    found = describe(data, config.train, on_build)
+    if (longer := with_earlier_rows(config)) is not config:
+        longer = _with_splits(longer)
+        split = dataclasses.replace(data, splits=longer.data.splits)
+        if continues_rows(longer, split, on_build):
+            config = longer
+            data = split
+    tokens = OpenTokens(data, config.train).open(on_build)
+    found = tokens.description
     if found.has_given_ids and data.num_ids != ByteTokenizer.vocab_size:
         config = dataclasses.replace(config, data=data)
     config, token_lines = with_new_tokens(_with_separator(config, found.separator))
@@ -139,6 +150,10 @@ def resolve_data(
     if console is not None and not config.mesh.has_ticket:  # only the run's owner can change these
         lines += overlap_lines(found, dataclasses.replace(config, data=data))
         lines += schedule_warnings(config.optimizer, config.train.steps)
+        lines += separator_lines(config, tokens)
+        if not config.model.is_pretrained:
+            sized = dataclasses.replace(config.model, vocab_size=found.vocab_size)
+            lines += export_lines(dataclasses.replace(config, model=sized), tokens.tokenizer)
     say("\n".join([f"{lines[0]} {beginning(found)}", *lines[1:]]))
     report_event(DataFound(tuple(lines)))
     for expected in (config.data.fingerprint, invited.fingerprint if invited else ""):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import torch
@@ -37,6 +37,19 @@ TEMPLATE = (
 )
 SMALL = ("model.hidden_size=32", "model.num_layers=3", "model.intermediate_size=48")
 IDS = torch.randint(1, 256, (2, 24), generator=torch.Generator().manual_seed(1))
+
+
+def sentencepiece_tokenizer(folder="pieces"):
+    """Write a tokenizer like Llama 2's, with a BOS and a tokenizer.model; return its folder."""
+    import sentencepiece
+
+    Path(folder).mkdir(exist_ok=True)
+    options = {"model_type": "bpe", "byte_fallback": True, "normalization_rule_name": "identity", "minloglevel": 2}
+    sentencepiece.SentencePieceTrainer.train(
+        sentence_iterator=iter(TEXT.splitlines()), model_prefix=f"{folder}/tokenizer", vocab_size=320, **options
+    )
+    transformers.LlamaTokenizer.from_pretrained(folder, add_bos_token=True).save_pretrained(folder)
+    return folder
 
 
 def base_model(family, folder="base", **options):
@@ -78,7 +91,7 @@ def train(*settings, steps=2, url="kept", run="a-run", seal=None) -> Run:
     return Run(config, model)
 
 
-def write_checkpoint(config, model, steps, boundaries=None, url="kept", run="a-run", seal=None) -> None:
+def write_checkpoint(config, model, steps, boundaries=None, url="kept", run="a-run", seal=None, samples=None) -> None:
     """Write a whole model as a mesh would have, with the state of these boundaries of `transform`."""
     stages = partition(config.model, config.layout.stages)
     store, id, receipts = Store.open(url), CheckpointId(0, steps), []
@@ -96,7 +109,10 @@ def write_checkpoint(config, model, steps, boundaries=None, url="kept", run="a-r
         receipts.append(finalize_stage(store, id, spec.index, parts, inventory, seal))
     save_tokenizer(store, config)
     text, version = as_yaml(config, for_sharing=True), 3 if seal else 2
-    commit(store, Manifest(id, run, 0, tuple(receipts), text, protocol={"loss": 2.5}, version=version, seal=seal))
+    manifest = Manifest(id, run, 0, tuple(receipts), text, protocol={"loss": 2.5}, version=version, seal=seal)
+    if samples is not None:
+        manifest = replace(manifest, data_position={"samples": samples, "fingerprint": config.data.fingerprint})
+    commit(store, manifest)
 
 
 def loaded(folder, **options):

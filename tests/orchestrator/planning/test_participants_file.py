@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
+import re
 from pathlib import Path
 
 import pytest
 
+from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.planning.command import make_plan
@@ -142,3 +144,10 @@ def test_a_mistake_in_a_file_with_a_lab_names_its_line(tmp_path: Path, right: st
     with pytest.raises(ConfigError) as caught:
         read(tmp_path, LAB.replace(right, wrong))
     assert message in str(caught.value)
+
+
+def test_a_name_with_brackets_stays_text_in_the_plan(tmp_path, capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "200")
+    (tmp_path / "people.yaml").write_text("- {name: 'home [eu]', gpu: t4}\n- {name: 'b [/x]', gpu: t4}")
+    assert main(["plan", "--participants", str(tmp_path / "people.yaml"), "layout.max_model_share=0.6"]) == 0
+    assert re.search(r"home \[eu\]\s+\d", capsys.readouterr().out)

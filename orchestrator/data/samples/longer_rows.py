@@ -1,0 +1,103 @@
+"""The samples of a run that has lengthened its rows, on the same corpus and without a state.
+
+The shorter rows that an epoch has not read are joined in the order of the corpus, and cut anew. So neighbours give
+unbroken text, and where a row between them is missing, a separator begins a new document. Later epochs join all rows.
+
+Which rows were read follows from the epoch's permutation. A large corpus is divided into regions, so that a sample has
+to ask that only for its own region. Each gives the same number of samples, which leaves a few percent of it unused.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+
+import numpy as np
+import numpy.typing as npt
+
+from orchestrator.data.samples.permutation import Permutation
+from orchestrator.data.tokens.id_store import Tokens
+
+REGION = 1 << 16
+DEVIATIONS = 6.0
+"""A region is taken to have this many standard deviations fewer unread rows than the mean."""
+
+
+@dataclass(frozen=True)
+class Rows:
+    """Rows of `length` + 1 tokens, in the order of the corpus."""
+
+    length: int
+    count: int
+    read: Callable[[int], Tokens]
+
+
+@dataclass(frozen=True)
+class Epochs:
+    """An infinite sequence of samples from number `begin` on: the rows of `first`, then all rows again and again."""
+
+    first: Rows
+    all: Rows
+    key: str
+    begin: int = 0
+
+    def sample(self, number: int) -> Tokens:
+        """Return one of them."""
+        rows, order, position = self._place(number)
+        return rows.read(order(position))
+
+    def _place(self, number: int) -> tuple[Rows, Permutation, int]:
+        position = max(0, number - self.begin)
+        if position < self.first.count:
+            return self.first, Permutation(self.first.count, f"{self.key} 0"), position
+        epoch, position = divmod(position - self.first.count, self.all.count)
+        return self.all, Permutation(self.all.count, f"{self.key} {epoch + 1}"), position
+
+    def lengthened(self, number: int, length: int, separator: int | None) -> Epochs:
+        """Return the sequence that takes over at this sample."""
+        shorter = self.all
+
+        def read(row: int) -> Tokens:
+            return joined(shorter, range(shorter.count), row, length, separator)
+
+        whole = Rows(length, max(1, shorter.count * shorter.length // length), read)
+        return Epochs(_unread(*self._place(number), length, separator), whole, f"{self.key} {length}", number)
+
+
+def _unread(rows: Rows, order: Permutation, taken: int, length: int, separator: int | None) -> Rows:
+    regions = max(1, rows.count // REGION)
+    size = rows.count // regions
+    surely = rows.count - taken
+    if regions > 1:
+        share = taken / rows.count
+        surely = max(0, math.floor(size * (1 - share) - DEVIATIONS * math.sqrt(size * share * (1 - share))))
+    each = surely * rows.length // length
+
+    @lru_cache(maxsize=4)
+    def numbers(region: int) -> npt.NDArray[np.uint64]:
+        inside = np.arange(region * size, (region + 1) * size, dtype=np.uint64)
+        return inside[order.positions(inside) >= taken]
+
+    return Rows(length, regions * each, lambda row: joined(rows, numbers(row // each), row % each, length, separator))
+
+
+def joined(
+    rows: Rows, numbers: Sequence[int] | npt.NDArray[np.uint64], row: int, length: int, separator: int | None
+) -> Tokens:
+    """Return a longer row of the text that these rows give one after the other. After the last, they begin again."""
+    first, offset = divmod(row * length, rows.length)
+    count = -(-(offset + length) // rows.length)
+    text = np.empty(count * rows.length + 1, np.int32)
+    before = -1
+    for place in range(count):
+        number = int(numbers[(first + place) % len(numbers)])
+        piece = rows.read(number)
+        at = place * rows.length
+        is_broken = place and (number != before + 1 or text[at] != piece[0])  # neighbours share a token
+        text[at : at + len(piece)] = piece
+        if is_broken and separator is not None:
+            text[at] = separator
+        before = number
+    return text[offset : offset + length + 1]

@@ -1,0 +1,64 @@
+"""Says before a new model's first step which programs will load its export, since that cannot be changed later.
+
+The rules are those of transformers, which need not be installed. A property test compares them with the library.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+
+import numpy as np
+
+from orchestrator.config.run_config import RunConfig
+from orchestrator.data.samples.corpus_tokens import CorpusTokens, MixedTokens
+from orchestrator.data.tokens.tokenizer import Tokenizer
+from orchestrator.saved.saved_tokenizer import sentencepiece_of
+from sharding.codecs.narrow_boundaries import model_boundaries
+from sharding.pretrained.config_file import exported_family
+from sharding.pretrained.families import CLASSES
+
+SEARCHED = 1 << 20
+"""The tokens at the beginning of a corpus among which a separator is expected."""
+
+
+def export_lines(config: RunConfig, tokenizer: Tokenizer) -> Iterator[str]:
+    """Yield the sentences for a new model whose vocabulary is known."""
+    model = config.model
+    if model.block:
+        yield "Warning: a model with model.block cannot be exported. Only Tessera will run it."
+    elif model.pad_token_id >= model.vocab_size:
+        yield f"Warning: transformers will refuse the export: model.pad_token_id={model.pad_token_id} is no token."
+    elif not model_boundaries(model, config.codec, config.layout):  # those have a note of their own
+        yield f"Its export will be a {CLASSES[exported_family(model)]} for transformers. {_for_gguf(config, tokenizer)}"
+        if model.family == "qwen2":
+            yield (
+                "Warning: for model.family=qwen2, AutoTokenizer splits texts as Qwen does. "
+                "Load any other tokenizer with PreTrainedTokenizerFast."
+            )
+
+
+def _for_gguf(config: RunConfig, tokenizer: Tokenizer) -> str:
+    if sentencepiece_of(config.data, tokenizer):
+        if config.model.mask_documents and tokenizer.beginning not in (None, config.model.separator_id):
+            return "llama.cpp will load it, but puts only BOS before a prompt, without the separator."
+        return "llama.cpp will load it, too."
+    definition = json.loads(tokenizer.dump() or "{}")
+    if "ByteLevel" in str(definition.get("decoder")) and config.data.tokenizer != "bpe":
+        return "llama.cpp will load it if the tokenizer is that of a model that it knows."
+    return "llama.cpp would need a published tokenizer, or one with a tokenizer.model."
+
+
+def separator_lines(config: RunConfig, tokens: CorpusTokens | MixedTokens) -> Iterator[str]:
+    """Warn if `model.mask_documents` would mask nothing. Tessera's own tokenising writes the tokenizer's separator."""
+    separator = config.model.separator_id
+    is_written = not tokens.description.has_given_ids and separator == tokens.tokenizer.separator
+    if not config.model.mask_documents or is_written:
+        return
+    for ids in tokens.corpora:
+        if separator not in (first := np.asarray(ids[:SEARCHED])):
+            yield (
+                f"Warning: the separator, id {separator}, never occurs in the first {len(first):,} tokens of a source, "
+                "so model.mask_documents masks nothing there. Set model.separator_id to the id that ends a document."
+            )
+            return

@@ -1,0 +1,178 @@
+"""What shows only after a pre-training: the meaning of a text, longer rows, and the export of a new model."""
+
+import contextlib
+import io
+import json
+import shutil
+import tempfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import transformers
+from hypothesis import HealthCheck, Phase, example, given, settings
+from hypothesis import strategies as st
+from rich.console import Console
+
+from orchestrator.cli.main import main
+from orchestrator.config.loading import load
+from orchestrator.config.run_config import ConfigError
+from orchestrator.data.samples.source import OpenTokens
+from orchestrator.export.export import export_model
+from orchestrator.export.generation import load_model, load_pretrained
+from orchestrator.export.saved_model import open_saved_model
+from orchestrator.gateway.vocabulary import Vocabulary
+from orchestrator.run.answering.own_vocabulary import own_vocabulary
+from orchestrator.run.checkpoints.resume import resolve_checkpoint
+from orchestrator.run.participants.specs import participant_spec
+from orchestrator.run.preparation.resolve import resolve_data
+from sharding.model.stage import whole_model
+from tests.orchestrator.export.runs import (
+    IDS,
+    SMALL,
+    TEXT,
+    base_model,
+    loaded,
+    sentencepiece_tokenizer,
+    train,
+    write_checkpoint,
+)
+
+pytestmark = pytest.mark.slow
+MASKED = (*SMALL, "model.mask_documents=true", "layout.stages=2", "layout.max_model_share=1")
+TOKENIZERS = {"bytes": lambda: "bytes", "chat": lambda: base_model("mistral"), "pieces": sentencepiece_tokenizer}
+
+
+def exported(folder="out"):
+    export_model(open_saved_model("kept"), Path(folder))
+    return json.loads(Path(folder, "config.json").read_text())
+
+
+def said_at_the_start(config):
+    said = io.StringIO()
+    resolve_data(config, Console(file=said))
+    return said.getvalue()
+
+
+@pytest.mark.parametrize("kind", TOKENIZERS)
+def test_a_text_begins_and_is_scored_everywhere_as_in_training(kind, capsys):
+    Path("held.jsonl").write_text("".join(json.dumps({"text": f"The baker {n}."}) + "\n" for n in range(40)))
+    run = train(*MASKED, f"data.tokenizer={TOKENIZERS[kind]()}", "data.validation=held.jsonl", steps=8)
+    tokens = OpenTokens(run.config.data, run.config.train)()
+    windows = tokens.description.validation_windows
+    rows = np.array([tokens.validation_sample(number) for number in range(windows)], np.int64)
+    ids = torch.from_numpy(rows)
+    validated = run.model(ids[:, :-1], None, ids[:, 1:], run.model.context_of(rows[:, 1:], "cpu")).item()
+    exported()
+    for source in ("kept", "out"):
+        capsys.readouterr()
+        assert main(["eval", source, "--file", "held.jsonl", "--limit", str(windows), "--json"]) == 0
+        assert json.loads(capsys.readouterr().out)[0]["value"] == pytest.approx(validated, abs=1e-4)
+
+    stream = np.asarray(tokens.validated_on.corpus.ids)
+    trained = stream[slice(*np.flatnonzero(stream == run.config.model.separator_id)[:2])].tolist()
+    served = Vocabulary.unpack(own_vocabulary(run.config).pack())
+    theirs = transformers.AutoTokenizer.from_pretrained("out")
+    assert served.text_ids("The baker 1.", 99) == theirs("The baker 1.").input_ids == trained
+    for model in (load_model("kept"), load_pretrained("out")):
+        assert model.encode("The baker 1.", chat=False) == trained
+        assert not (model.is_chat or served.is_chat or theirs.chat_template)
+    assert "TEMPLATE" not in Path("out/Modelfile").read_text()
+
+
+def test_bare_ids_warn_without_their_separator_and_export_it_as_the_end():
+    np.random.default_rng(0).integers(0, 999, 300_000).astype(np.uint16).tofile("ids.bin")
+    run = train(*MASKED, "data.source=ids.bin", "model.vocab_size=1000", "model.separator_id=999")
+    assert "id 999, never occurs" in said_at_the_start(run.config)
+    assert exported()["eos_token_id"] == 999
+
+
+@pytest.mark.parametrize("through_shards", [False, True])
+def test_the_export_has_the_model_of_sentencepiece_and_the_promised_licence(through_shards):
+    pieces = Path(sentencepiece_tokenizer(), "tokenizer.model").read_bytes()
+    data = "data.tokenizer=pieces"
+    if through_shards:
+        Path("text.txt").write_text(TEXT)
+        assert main(["tokenize", "text.txt", "shards", data]) == 0
+        data = "data.source=shards"
+    train(*MASKED, data, "public.license=Apache-2.0", "layout.reserved_stages=[-1]")
+    shutil.rmtree("pieces")
+    shutil.rmtree("shards", ignore_errors=True)
+    exported()
+    assert Path("out/tokenizer.model").read_bytes() == pieces
+    assert "license: apache-2.0" in Path("out/README.md").read_text()
+
+
+def test_a_longer_context_is_exported_and_stretched_from_the_models_own():
+    longer = f"model.pretrained={base_model('smollm2', max_position_embeddings=256)}", "train.seq_len=1024"
+    Path("long.txt").write_text(TEXT * 20)
+    longer += ("data.source=long.txt",)
+    with pytest.raises(ConfigError, match=r"needs model\.rope_scaling"):
+        train(*longer, "model.rope_factor=4")
+    train(*longer, "model.rope_factor=4", "model.rope_scaling=yarn")
+    config = exported()
+    assert (config["max_position_embeddings"], config["rope_scaling"]["original_max_position_embeddings"]) == (
+        1024,
+        256,
+    )
+
+
+@pytest.mark.parametrize("data", ["data.source=a.bin", "data.mix=[{source: a.bin, weight: 2}, {source: b.bin}]"])
+def test_resumes_lengthen_the_rows_without_reading_anything_again(data):
+    np.arange(1, 4000, dtype=np.uint16).tofile("a.bin")
+    np.arange(4000, 8000, dtype=np.uint16).tofile("b.bin")
+    common = [*MASKED, data, "model.vocab_size=8000", "model.separator_id=0", "checkpoint.url=kept"]
+    common += ["checkpoint.resume=kept", "train.num_microbatches=2", "train.microbatch_size=10"]
+    read = []
+    held_out = set()
+    for step, length in enumerate((8, 20, 20, 64)):
+        stretch = ["model.rope_theta=1e6", "model.rope_scaling=yarn", "model.rope_factor=4"] if step else []
+        config = resolve_checkpoint(resolve_data(load(None, [*common, f"train.seq_len={length}", *stretch])))
+        tokens = participant_spec(config, "", 0, 0).tokens()
+        rows = np.concatenate([tokens.microbatch(step, index) for index in range(2)])
+        assert rows.shape == (20, length + 1) and (np.diff(rows) == 1).mean() > 0.9
+        read += filter(None, rows[:, :-1].flat)
+        held_out.update(tokens.validation(0).flat)
+        write_checkpoint(config, whole_model(config.model, 0), step + 1, samples=20 * (step + 1))
+    assert len(read) == len(set(read) - held_out)
+    assert exported()["max_position_embeddings"] == 64 and config.model.rope_original_positions == 8
+    with pytest.raises(ConfigError, match="Other data allow any length"):
+        resolve_checkpoint(resolve_data(load(None, [*common, "train.seq_len=32"])))
+
+
+SHAPES = st.fixed_dictionaries(
+    {
+        "family": st.sampled_from(["llama", "mistral", "qwen2", "qwen3"]),
+        "hidden_size": st.sampled_from([24, 36, 64]),
+        "num_heads": st.sampled_from([2, 6]),
+        "num_kv_heads": st.sampled_from([1, 2]),
+        "head_dim": st.sampled_from([2, 6, 16]),
+        "intermediate_size": st.integers(1, 40),
+        "mask_documents": st.booleans(),
+        "rope_scaling": st.sampled_from(["none", "linear", "llama3", "yarn"]),
+        "rope_factor": st.sampled_from([1, 2.5]),
+        "rope_original_positions": st.sampled_from([8, 8192]),
+        "sliding_window": st.sampled_from([0, 24]),
+        "pad_token_id": st.sampled_from([-1, 3]),
+    }
+)
+
+
+@settings(
+    max_examples=20, phases=[Phase.explicit, Phase.generate], deadline=None, suppress_health_check=list(HealthCheck)
+)
+@given(SHAPES, st.sampled_from(sorted(TOKENIZERS)))
+@example({"family": "llama", "hidden_size": 64, "num_heads": 6, "num_kv_heads": 2, "head_dim": 16}, "bytes")
+def test_transformers_loads_what_the_start_has_promised_with_the_same_logits(shape, kind):
+    with contextlib.chdir(tempfile.mkdtemp(dir=".")):
+        run = train(
+            *SMALL, f"data.tokenizer={TOKENIZERS[kind]()}", *(f"model.{key}={one}" for key, one in shape.items())
+        )
+        exported()
+        theirs = loaded("out")
+        said = said_at_the_start(run.config)
+        assert f"will be a {type(theirs).__name__}" in said
+        torch.testing.assert_close(theirs(IDS).logits, run.logits(), atol=1e-4, rtol=1e-4)
+        ids = transformers.AutoTokenizer.from_pretrained("out")(TEXT[:60]).input_ids
+        assert ids == open_saved_model("kept").tokenizer.encode(TEXT[:60]) or "AutoTokenizer" in said
