@@ -80,6 +80,11 @@ def _add_export(commands: Subcommands) -> None:
     export.add_argument(
         "--shard-gb", type=above_zero(float), default=2.0, metavar="GB", help="size of a file at most (default: 2)"
     )
+    export.add_argument(
+        "--for-gguf",
+        action="store_true",
+        help="for llama.cpp's converter, if the model was trained with document masks",
+    )
     export.add_argument("--overwrite", action="store_true", help="replace the model in a folder that is not empty")
     sealed = export.add_argument_group("sealed checkpoints", "Their trustees consent with `tessera trustee approve`.")
     sealed.add_argument(

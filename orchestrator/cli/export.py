@@ -40,6 +40,7 @@ def export_command(options: argparse.Namespace, console: Console) -> int:
                 adapter=options.adapter,
                 dtype=options.dtype,
                 overwrite=options.overwrite,
+                for_gguf=getattr(options, "for_gguf", False),
                 shard_bytes=round(options.shard_gb * 1e9),
                 progress=lambda done, total: bar.update(task, completed=done, total=total),
             )

@@ -66,6 +66,7 @@ def export_model(
     overwrite: bool = False,
     shard_bytes: int = SHARD_BYTES,
     progress: Callable[[int, int], None] = lambda done, total: None,
+    for_gguf: bool = False,
 ) -> Exported:
     """Write a model. After an error, the folder is as it was.
 
@@ -78,6 +79,7 @@ def export_model(
         overwrite: replace the model in a folder that is not empty.
         shard_bytes: of a file of weights at most, unless one tensor is larger.
         progress: gets the bytes that are written, and those of all weights.
+        for_gguf: let the tokenizer add no separator. llama.cpp's converter knows a BPE by the ids of a fixed text.
 
     Raises ValueError (ExportError, CheckpointError, PretrainedError).
     """
@@ -97,7 +99,8 @@ def export_model(
         weights, is_tied = model_weights(saved, DTYPES[dtype])
         configs = _model_configs(saved, weights[0].dtype, is_tied)
     parameters = sum(math.prod(one.shape) for one in weights)
-    texts = {name: json.dumps(content, indent=2) + "\n" for name, content in configs.items()} | _tokenizer_files(saved)
+    texts = {name: json.dumps(content, indent=2) + "\n" for name, content in configs.items()}
+    texts |= _tokenizer_files(saved, for_gguf=for_gguf)
     texts["README.md"] = model_card(saved, parameters, weights[0].dtype, adapter=adapter)
     texts |= {} if adapter else modelfile(saved, folder)
     if saved.boundaries:
@@ -205,7 +208,7 @@ def _bos(saved: SavedModel) -> int | None:
     return next(filter(tokenizer.token_name, reversed(tokenizer.opening)), None)
 
 
-def _tokenizer_files(saved: SavedModel) -> dict[str, str]:
+def _tokenizer_files(saved: SavedModel, *, for_gguf: bool = False) -> dict[str, str]:
     files = saved.tokenizer.files()
     settings = json.loads(files[SETTINGS_FILE])
     if not saved.is_chat:  # programs take a template as a sign of a chat model
@@ -218,9 +221,10 @@ def _tokenizer_files(saved: SavedModel) -> dict[str, str]:
     if _bos(saved) != saved.tokenizer.tokenizer.beginning:
         settings["bos_token"] = saved.tokenizer.token_name(saved.tokenizer.opening[0])
     files[SETTINGS_FILE] = json.dumps(settings, indent=2) + "\n"
-    files[DEFINITION_FILE] = _as_trained(
-        files[DEFINITION_FILE], list(filter(saved.tokenizer.token_name, saved.tokenizer.opening))
-    )
+    first = list(filter(saved.tokenizer.token_name, saved.tokenizer.opening))
+    if for_gguf:  # llama.cpp follows `add_bos_token`
+        first = [token for token in first if token == saved.tokenizer.tokenizer.beginning]
+    files[DEFINITION_FILE] = _as_trained(files[DEFINITION_FILE], first)
     return files
 
 

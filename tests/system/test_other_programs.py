@@ -181,7 +181,8 @@ def test_llama_cpp_continues_a_new_model_of_the_shipped_recipe_as_transformers_d
     recipe = [f"model.{name}={getattr(shipped, name)}" for name in ("family", "mask_documents", "rope_theta")]
     train(*recipe, "model.hidden_size=64", "model.num_layers=2", f"data.tokenizer={tokenizer()}", steps=12)
     assert main(["export", "kept", "out"]) == 0
-    through_gguf("out", "f32")
+    assert main(["export", "kept", "to-convert", "--for-gguf"]) == 0
+    through_gguf("to-convert", "f32")
     (port,) = free_ports(1)
 
     def ask(route, **body):

@@ -45,7 +45,8 @@ def _for_gguf(config: RunConfig, tokenizer: Tokenizer) -> str:
         return "llama.cpp will load it, too."
     definition = json.loads(tokenizer.dump() or "{}")
     if "ByteLevel" in str(definition.get("decoder")) and config.data.tokenizer != "bpe":
-        return "llama.cpp will load it if the tokenizer is that of a model that it knows."
+        how = ", from `tessera export --for-gguf`," if config.model.mask_documents else ""
+        return f"llama.cpp will load it{how} if the tokenizer is that of a model that it knows."
     return "llama.cpp would need a published tokenizer, or one with a tokenizer.model."
 
 

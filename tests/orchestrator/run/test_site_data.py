@@ -159,7 +159,8 @@ def test_the_start_says_in_one_line_what_was_found(first: Site) -> None:
         resolve_config(first.config("train.steps=7"), Console(file=out, width=40))
         lines = out.getvalue()
         assert lines.startswith(tokenising)
-        found = lines.removeprefix(tokenising)
+        found, outlook = lines.removeprefix(tokenising).splitlines(keepends=True)
+    assert "LlamaForCausalLM" in outlook
     assert found == (
         "Training data: 1 document, 7.69 kB, 7.69k tokens. The run makes 2 passes over them. It begins with: Line 0 of "
         "a small corpus, déjà vu. Line 1 of a small corpus…\n"

@@ -223,8 +223,10 @@ def performed(world, kind, monkeypatch):
 
 
 def test_only_one_holder_writes_a_state_for_a_download_that_outlasts_its_round(timed, monkeypatch):
+    monkeypatch.setattr(rough_homes, "STATE_CHUNKS", 200)  # like a real chunk, one takes less than a timeout
     world = timed([0, 2], [200] * 3, state_bytes=(1.5e10, 1e6), average_bytes=(1e6, 1e6))
-    after(world, 2)
+    world.until(lambda: {"c0", "c1", "c2"} <= world.worked_at.keys(), 2000.0)
+    world.next_round()
     exports = performed(world, effects.ExportState, monkeypatch)
     world.contribute(1)
     world.until(lambda: "c3" in world.worked_at, 2000.0)

@@ -162,7 +162,7 @@ def test_validation_stays_held_out_when_the_corpus_grows(corpus: Path) -> None:
 @pytest.mark.parametrize(
     ("setting", "sentence"),
     [
-        ("train.seq_len=32", r"train\.seq_len=32, but checkpoint t0000-c0000000005 was written with train\.seq_len=16"),
+        ("train.seq_len=8", r"train\.seq_len=8, but checkpoint t0000-c0000000005 was written with train\.seq_len=16"),
         ("model.preset=10m", r"model\.\w+=\d+, but checkpoint t0000-c0000000005 was written with model\.\w+=\d+"),
         ("model.num_layers=4", r"model\.num_layers=4, but checkpoint .* was written with model\.num_layers=8"),
         (
