@@ -59,7 +59,7 @@ train:
   z_loss: 0.0001
   attention_logit_every: 16  # each replica measures one microbatch in this many steps
   validate_every: 1024
-  local_snapshot_interval: 256  # for contributors; founders write one in every round
+  local_snapshot_interval: 256  # for contributors; founders store every round
   on_stage_lost: rollback
   max_spike_rollbacks: 10
 optimizer:  # many replicas lose less with Muon, and with a short memory of its momentum
