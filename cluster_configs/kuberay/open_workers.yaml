@@ -5,9 +5,9 @@
 - {op: add, path: /spec/workerGroupSpecs/0/template/spec/hostNetwork, value: true}
 # With the node's own name server, they would never find the head's service.
 - {op: add, path: /spec/workerGroupSpecs/0/template/spec/dnsPolicy, value: ClusterFirstWithHostNet}
-- {op: add, path: /spec/workerGroupSpecs/0/replicas, value: 7}
-- {op: add, path: /spec/workerGroupSpecs/0/minReplicas, value: 7}
-- {op: add, path: /spec/workerGroupSpecs/0/maxReplicas, value: 7}
+- {op: add, path: /spec/workerGroupSpecs/0/replicas, value: 8}
+- {op: add, path: /spec/workerGroupSpecs/0/minReplicas, value: 8}
+- {op: add, path: /spec/workerGroupSpecs/0/maxReplicas, value: 8}
 # Each has room for one card and two holders.
 - op: add
   path: /spec/workerGroupSpecs/0/template/spec/containers/0/resources

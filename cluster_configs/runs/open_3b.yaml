@@ -14,15 +14,15 @@ model:
   family: qwen3  # Llama's block with QK-norm, which bounds the attention logits
   mask_documents: true  # no attention across documents
 layout:
-  stages: 7  # each boundary costs, so the eighth card gains nothing
-  layers_per_stage: [7, 15, 15, 15, 15, 14, 15]  # the first stage also has the embedding
+  stages: 8  # one for each card of the lab
+  layers_per_stage: [6, 13, 13, 13, 13, 13, 13, 12]  # the first stage also has the embedding
   replicas: 1  # the founders with a GPU. As contributors come, they move to the reserved stage
   holders: 2  # founders without a GPU, which keep the state of each open stage
   reserved_stages: [-1]  # no stranger gets it. Two founding sites need one each, such as [0, -1]
 public:
   min_up_mbps: 100  # a slower home costs more as a further replica than it computes
   min_tflops: 10
-  max_contributors: 48
+  max_contributors: 63
   # The page that people share, and what it says of you:
   # page: s3://public-bucket/open-3b
   # url: https://example.org/open-3b/

@@ -83,7 +83,7 @@ def test_the_stated_memory_is_enough_and_a_smaller_machine_hears_what_it_lacks(n
 
 @pytest.mark.parametrize(
     ("name", "memory", "card", "offload"),
-    [("open_3b.yaml", 13, 11, "none"), ("open_3b.yaml", 30, 6.5, "cpu"), ("open_8b.yaml", 60, 23, "none")],
+    [("open_3b.yaml", 13, 11, "none"), ("open_3b.yaml", 30, 5.5, "cpu"), ("open_8b.yaml", 60, 23, "none")],
 )
 def test_a_pc_chooses_the_settings_with_which_it_fits(name, memory, card, offload):
     pc = Pc(memory, card)
@@ -97,7 +97,7 @@ def test_a_pc_chooses_the_settings_with_which_it_fits(name, memory, card, offloa
 
 def test_a_small_disk_is_refused(monkeypatch):
     monkeypatch.setattr(minimums, "free_bytes", lambda folder: 8e9)
-    with door_of("open_3b.yaml"), pytest.raises(ConfigError, match=r"of disk, which is 9.\d+ GB more"):
+    with door_of("open_3b.yaml"), pytest.raises(ConfigError, match=r"of disk, which is 7.\d+ GB more"):
         Pc(30, 24).join()
 
 
