@@ -24,8 +24,11 @@ from orchestrator.run.participants.specs import participant_spec
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.sections import Sections
+from tests.sharding.support.engines import one_rank
 
-pytestmark = pytest.mark.slow
+__all__ = ["one_rank"]
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
 TINY = "vocab_size=16 separator_id=0 hidden_size=16 intermediate_size=16 num_heads=2 num_kv_heads=1 num_layers=2"
 FIXTURE = Path(__file__).parents[2] / "releases" / "stored_rounds"
 IDS = np.arange(1, 13, dtype=np.int32).reshape(2, 6)

@@ -146,8 +146,10 @@ def test_an_answer_that_claims_more_inner_steps_than_the_round_has_had_is_not_co
 
 @pytest.mark.parametrize(("name", "claimed"), [("s0r0", 1), ("s1r0", 2)])
 def test_a_claim_of_inner_steps_in_the_first_plan_is_dropped_and_reported(name, claimed, monkeypatch) -> None:
+    taken = StageWorker.inner_steps.fget
+
     def inner_steps(worker: StageWorker) -> int:
-        return max(worker._inner_steps.taken, claimed * (worker._context.me.name == name))
+        return max(taken(worker), claimed * (worker._context.me.name == name))
 
     monkeypatch.setattr(StageWorker, "inner_steps", property(inner_steps))
     world = checked((3, 3), 0.01, name, steps=4, averaging=AveragingConfig(2, growth=0.0))
