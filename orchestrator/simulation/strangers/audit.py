@@ -16,7 +16,7 @@ from actors.steps.core import effects
 from actors.steps.core.shard_jobs import Tensors
 from actors.steps.rounds.flowing.own_link import PATIENCE_TIMEOUTS
 from actors.steps.rounds.shared.led_slot import PauseReason
-from actors.steps.state_transfer.messages import ChunkRequest, StateChunk
+from actors.steps.state_transfer.messages import ChunkRequest, StateChunk, TransferKind
 from checkpoint.format.holdings import Holdings
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.strangers.forgeries import FORGED_LOSS, FORGED_REASON
@@ -64,6 +64,8 @@ class OpenAudit:
         if isinstance(effect, effects.Send) and isinstance(effect.payload, tuple):
             self._check_finite(home, effect.message, effect.payload)
         match effect:
+            case effects.Send(_, ChunkRequest(part=TransferKind.ROSTER)):
+                pass  # a signed decision names it by its hash, so anybody may send it
             case effects.Send(to, ChunkRequest()) if home.peer in self._founders and to not in self._founders:
                 if self._world.holders:
                     self._breach("states_from_strangers", f"{home.name} fetches from {context.name(to)}")
