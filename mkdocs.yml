@@ -113,7 +113,13 @@ nav:
       - Glossary: glossary.md
       - Limits: limits.md
       - Performance: performance.md
-      - Studies: project/benchmarks/STUDIES.md
+      - Studies:
+          - Questions and answers: project/benchmarks/STUDIES.md
+          - Open runs: project/benchmarks/studies/open_runs.md
+          - Learning over slow links: project/benchmarks/studies/slow_links.md
+          - Fine-tuning and clubs: project/benchmarks/studies/fine_tuning.md
+          - Faults and scale: project/benchmarks/studies/protocols.md
+          - Speed and memory: project/benchmarks/studies/speed.md
       - Threat model: threat_model.md
       - Ports and secrets: project/SECURITY.md
       - Changelog: project/CHANGELOG.md

@@ -158,12 +158,12 @@ def test_every_cell_can_be_read_in_a_terminal_of_80_columns() -> None:
 
 def test_the_page_shows_the_stored_trainings() -> None:
     trainings = map(Training.read, sorted((ROOT / "benchmarks" / "data" / study.FULL.name).glob("*.json")))
-    _, documented, _ = split_page(ROOT / "benchmarks" / "STUDIES.md", study.FULL.name)
+    _, documented, _ = split_page(ROOT / "benchmarks" / "studies" / "slow_links.md", study.FULL.name)
     results = codec_results(trainings, 256)
     assert len(results) > 1
     for row in rows(results, {}):
         assert f"| {' | '.join(row[:8])} |" in documented, (
-            "run scripts/bench codecs --stored --docs benchmarks/STUDIES.md"
+            "run scripts/bench codecs --stored --docs benchmarks/studies/slow_links.md"
         )
 
 

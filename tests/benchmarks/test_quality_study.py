@@ -39,7 +39,7 @@ def test_an_interrupted_training_ends_with_the_same_losses(arm, tmp_path, monkey
 def test_the_page_shows_the_stored_trainings_with_the_shipped_settings():
     results = Results(SMALL, finished(ResultCache(PUBLISHED / SMALL.name, show_stored=True), SMALL))
     figures = results.figures()
-    sections = (ROOT / "benchmarks/STUDIES.md").read_text().split("\n## ")
+    sections = (ROOT / "benchmarks/studies/slow_links.md").read_text().split("\n## ")
     (page,) = (section.splitlines() for section in sections if "`home_loss_excess`" in section)
     for name in ("home_loss_excess", "alone_loss_excess", "frozen_loss_excess"):
         (row,) = (one for one in page if f"| `{name}`" in one)
