@@ -569,6 +569,7 @@ class LivenessChecks:
         self._now = now
         self.disturbed_at = 0.0
         """When a fault last happened or ended."""
+        self._stages: dict[str, int] = {}
         self._voted_at: dict[str, float] = {}
         """Peer -> when it last had a vote."""
         self._kept_votes_at = -math.inf
@@ -606,7 +607,12 @@ class LivenessChecks:
 
     def _check_vote(self, home: Home, participant: StepProtocol) -> None:
         now = self._now()
-        if participant.is_admitted:
+        stage = participant.context.me.stage
+        # Only members are moved, and one may be admitted and moved between two looks.
+        has_moved = stage >= 0 and self._stages.get(home.peer, stage) != stage
+        if stage >= 0:
+            self._stages[home.peer] = stage
+        if participant.is_admitted or has_moved:
             self._voted_at[home.peer] = now
             return
         if home.peer not in self._voted_at or participant.context.process.leaving:
