@@ -289,7 +289,8 @@ def notes(plan: RunPlan) -> list[str]:
         found.append(
             f"{_number(more, 'more participant')} {verb} by ticket; the run puts each where it is needed most."
         )
-    found += [CUSTODY] if plan.chosen.codec.even_bits else plan.advice
+    tunes_in_halves = plan.chosen.model.lora_rank and layout.stages == 2 < len(plan.participants)
+    found += [CUSTODY] if plan.chosen.codec.even_bits or (tunes_in_halves and not plan.advice) else plan.advice
     found += _short_rounds_note(plan)
     found += _more_machines_note(plan)
     found += _stand_in_notes(plan)

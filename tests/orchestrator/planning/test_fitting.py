@@ -29,7 +29,9 @@ FOR_70B = {
 
 def test_three_homes_fit_70b_without_a_calibration(tmp_path):
     plan = planned(tmp_path, "llama-3.3-70b", 3)
-    assert plan.traffic_settings == FOR_70B and any("model.frozen=nf4" in note for note in notes(plan))
+    # Cards at 75 % of their peak leave the uplinks room, so fewer bits do not pay.
+    assert plan.traffic_settings == {name: value for name, value in FOR_70B.items() if name != "codec.bits"}
+    assert any("model.frozen=nf4" in note for note in notes(plan))
     assert plan.chosen.codec.ratio == 4 and not any("ratio=8" in one.settings for one in plan.changes)
     assert list(without_splitting(plan)) == ["No single one of these machines can hold the model."]
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from actors.shards.memory_fit import participant_memory
+from actors.shards.home_fit import home_memory
 from benchmarks.open.predicted import SHIPPED, mixed_crowd, plan_numbers
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
@@ -114,9 +114,7 @@ def test_a_home_is_told_the_memory_that_it_will_check():
     settings = [*best_settings(found).split(), "layout.replicas=2"]
     config = load(None, [*OPEN, "consensus.check_share=0.02", *settings])
     on_cards = [
-        participant_memory(replace(spec, needs=replace(spec.needs, gpus=1.0)))
-        for spec in initial_specs(config)
-        if not (spec.is_holder or spec.stage.head)
+        home_memory(spec, spec.stage) for spec in initial_specs(config) if not (spec.is_holder or spec.stage.head)
     ]
     needs = contributor_needs(found)
     assert needs.card_memory_gib * 2**30 == max(estimate.gpu.total for estimate in on_cards)

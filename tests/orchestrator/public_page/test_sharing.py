@@ -122,7 +122,7 @@ def test_a_stop_is_written_at_once_and_the_page_has_the_labs_own_release(run, mo
 def test_the_costs_of_the_large_run_are_those_of_its_plan():
     costs = joining_costs(load(str(RUN_CONFIGS / "open_3b.yaml"), ["public.min_up_mbps=250"]))
     assert costs.gb_per_day == pytest.approx(2360, rel=0.25)
-    assert costs.memory_gib * 2**30 == pytest.approx(18e9, rel=0.25)
+    assert costs.memory_gib * 2**30 == pytest.approx(10.3e9, rel=0.25)
     assert costs.card_gib < 12
 
 
