@@ -94,17 +94,27 @@ class ClippedAllReduce(AllReduce):
     Args:
         counted: the parts. A listener may own chunks, but not on a grid.
         probes: whether this replica sends its first window although it only listens.
+        skips_idle: whether owners and rounding are independent of the listeners that add nothing. Those may leave
+            while the attempt goes on, so replicas begin it with different groups.
     """
 
-    def __init__(self, *given: Any, counted: CountedParts, probes: bool = False, **named: Any) -> None:
+    def __init__(
+        self, *given: Any, counted: CountedParts, probes: bool = False, skips_idle: bool = False, **named: Any
+    ) -> None:
         super().__init__(*given, **named)
         self._counted = counted
         self._probes = probes
         self._swaps = False  # the result would be both parts as they were sent
         if self._grid is not None:  # its chunks take more hops, so it needs no smaller window than a single level
             self._window = min(MAX_WINDOW, self._window * self._grid.rows)
-        weights = zip(self._group, self._weights, strict=False)
-        self._listeners_add = any(weight and not counted.counts[peer] for peer, weight in weights)
+        weights = dict(zip(self._group, self._weights, strict=False))
+        self._listeners_add = any(weight and not counted.counts[peer] for peer, weight in weights.items())
+        self._active = self._group
+        if skips_idle and weights and self._grid is None:
+            self._active = tuple(peer for peer, weight in weights.items() if weight or counted.counts[peer])
+            self._weights = tuple(weights[peer] for peer in self._active)
+        if self._me in self._active:
+            self._key = self.key_of(self._me)
         self._roles: dict[str, ChunkRole] = {}
         self._received: defaultdict[str, float] = defaultdict(float)
         """Replica -> the squares of its slices that this one has added as a listener."""
@@ -113,7 +123,11 @@ class ClippedAllReduce(AllReduce):
 
     def owner(self, chunk: int) -> str:
         """A listener that adds can only time the first window if it has chunks all over it."""
-        return owner_of(chunk, self._group, self._weights, self._grid, staggered=self._listeners_add)
+        return owner_of(chunk, self._active, self._weights, self._grid, staggered=self._listeners_add)
+
+    def key_of(self, peer: str) -> tuple[int, int]:
+        """Return the key with which a sender or an owner rounds."""
+        return self._key[0], self._active.index(peer)
 
     def _role(self, chunk: int) -> ChunkRole:
         owner = self.owner(chunk)
@@ -171,6 +185,13 @@ class ClippedAllReduce(AllReduce):
     def is_in_first_window(self, chunk: int) -> bool:
         """Whether replicas send a chunk without waiting for any sum."""
         return chunk < self.resumed_at + self._window
+
+    @property
+    def has_reached_exact_sums(self) -> bool:
+        """Whether the codecs' sums are under way after the first window. They are not rounded, so they take longer."""
+        newest = self.begun - 1
+        is_later = self._format.rounds and not self.is_in_first_window(newest)
+        return is_later and self._format.span(newest).start >= self._counted.parameters
 
     @property
     def adds_in_first_window(self) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 
 from actors.steps.consensus.planned_route import SlowLink
 
@@ -31,10 +31,14 @@ class MeasuredSpeeds:
         """Take newer measurements: peer id -> tokens/s, 0 if there is none."""
         self._speeds.update({peer: speed for peer, speed in speeds.items() if speed > 0})
 
-    def learn_uplinks(self, rates: Mapping[str, float]) -> None:
-        """Take newer rates: peer id -> bytes/s, 0 if nothing has waited for its uplink."""
+    def learn_uplinks(self, rates: Mapping[str, float], idle: Container[str] = ()) -> None:
+        """Take newer rates: peer id -> bytes/s, 0 if nothing has waited for its uplink.
+
+        Of a newcomer among the `idle` peers, which had nothing to send, 0 says nothing.
+        """
         for peer, rate in rates.items():
-            self._uplinks[peer] = min(max(rate or FASTEST_UPLINK, SLOWEST_UPLINK), FASTEST_UPLINK)
+            if rate or peer not in idle or peer in self._uplinks:
+                self._uplinks[peer] = min(max(rate or FASTEST_UPLINK, SLOWEST_UPLINK), FASTEST_UPLINK)
 
     def uplinks(self, peers: Sequence[str]) -> list[float]:
         """Return the bytes/s of some peers' uplinks. One that is not known counts as the slowest of the others."""

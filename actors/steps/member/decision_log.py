@@ -175,7 +175,9 @@ class DecisionLog(Part):
         by_name = {member.name: member.peer_id for member in decision.members} if decision.has_details else {}
         context.speeds.learn({by_name[name]: v for name, v in record.throughput.items() if name in by_name})
         profiles = record.profiles.items()
-        context.speeds.learn_uplinks({by_name[name]: one.up_bytes_per_s for name, one in profiles if name in by_name})
+        rates = {by_name[name]: one.up_bytes_per_s for name, one in profiles if name in by_name}
+        idle = {peer for name, peer in by_name.items() if peer in decision.contributors and not record.work.get(name)}
+        context.speeds.learn_uplinks(rates, idle)
         self._report(decision)
 
     def _report(self, decision: Decision) -> None:

@@ -13,6 +13,8 @@ SMALL_SHARE = 0.25
 """The rate of a peer is not trusted if it has less than this share of the bytes of the peer with the most."""
 MIN_MEASURED_S = 0.1
 """Shorter transfers give no rate: buffers take most of their bytes."""
+CONVINCING_BYTES = 4 << 20
+"""If so much has passed since the last fading, the line has at least that rate, however slow it was before."""
 
 
 class BusyTime:
@@ -49,12 +51,15 @@ class LineTime(BusyTime):
     def __init__(self) -> None:
         super().__init__()
         self._recent_s = 0.0
+        self._faded_at_s = 0.0
+        self._newest_bytes = 0
         self._peers: dict[str, tuple[float, float]] = {}
         """Peer id -> recent bytes, and the seconds that they took."""
 
     def add_transfer(self, peer: str, nbytes: int, began: float, ended: float) -> None:
         """Add an interval in which this many bytes passed to or from a peer."""
         self._recent_s += self.add(began, ended)
+        self._newest_bytes += nbytes
         earlier_bytes, earlier_s = self._peers.get(peer, (0.0, 0.0))
         self._peers[peer] = (earlier_bytes + nbytes, earlier_s + ended - began)
 
@@ -70,11 +75,16 @@ class LineTime(BusyTime):
         """Return the recent rate of this line with fast peers; 0 if it has hardly been waited for."""
         if self._recent_s < MIN_MEASURED_S or not (share := self.own_share()):
             return 0.0
-        return sum(nbytes for nbytes, _ in self._peers.values()) / (self._recent_s * share)
+        rate = sum(nbytes for nbytes, _ in self._peers.values()) / (self._recent_s * share)
+        if self._newest_bytes < CONVINCING_BYTES:
+            return rate
+        return max(rate, self._newest_bytes / max(MIN_MEASURED_S, self.seconds - self._faded_at_s))
 
     def fade(self) -> None:
         """Halve the weight of all transfers so far. Peers that have less than a byte left are forgotten."""
         self._recent_s /= 2
+        self._faded_at_s = self.seconds
+        self._newest_bytes = 0
         self._peers = {peer: (nbytes / 2, seconds / 2) for peer, (nbytes, seconds) in self._peers.items() if nbytes > 1}
 
 

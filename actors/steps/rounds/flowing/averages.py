@@ -316,7 +316,7 @@ class FlowAverages(RoundAverages):
 
     def add(self, sender: str, message: ReadyToCommit) -> bool:
         """Add a report; return whether all members are ready."""
-        self._context.speeds.learn_uplinks({sender: message.profile.up_bytes_per_s})
+        self._learn_uplink(sender, message)
         self.accuse(sender, ())
         return super().add(sender, message)
 

@@ -24,7 +24,7 @@ from actors.steps.rounds.flowing.ledger import RoundLedger
 from actors.steps.rounds.flowing.own_link import OwnLink
 from actors.steps.rounds.flowing.pace import Pace
 from actors.steps.rounds.flowing.route_losses import RouteLosses
-from actors.steps.rounds.flowing.standings import Cause, Standings
+from actors.steps.rounds.flowing.standings import MAX_ROUNDS_OUT, Cause, Standings
 
 
 @dataclass
@@ -192,8 +192,10 @@ class FlowMemory(Part):
         self.led.refused.add((founder.stage, message.attempt))
         if member is None or member.stage != founder.stage or is_repeated:
             return
-        if message.fault is not SumFault.UNPROVEN:
-            self.standings.adding_nothing.add(peer)
+        if message.fault is SumFault.WRONG:
+            self.standings.adding_nothing[peer] = math.inf
+        elif message.fault is SumFault.OVERSIZED:  # that is only a guess at the culprit
+            self.standings.adding_nothing.setdefault(peer, MAX_ROUNDS_OUT)
         if context.leader.peer_id != context.me.peer_id:
             return
         if message.fault is SumFault.OVERSIZED:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 
+from actors.steps.consensus.contributors import MachineName
 from actors.steps.core.step_state import StepContext
 
 FEWEST = 3
-"""Fewer contributors may well vanish together."""
+"""The machines of fewer people may well vanish together."""
 WITNESSES = 1 / 8
 """The link works while more than this share of them is heard. A few may sit in the lab's own network."""
 SILENT_HEARTBEATS = 2.5
@@ -49,6 +50,8 @@ class OwnLink:
         witnesses = 1 + int(WITNESSES * len(contributors))
         heard = sorted(context.peers.heard_at.get(peer, -math.inf) for peer in contributors)
         self._worked_at = max(self._worked_at, heard[-witnesses] if len(heard) >= FEWEST else context.now)
+        if context.now - self._worked_at >= setup.heartbeat_s and self._people(contributors) < FEWEST:
+            self._worked_at = context.now
         silent_s = context.now - self._worked_at
         if silent_s <= SILENT_HEARTBEATS * setup.heartbeat_s:
             self._has_given_up = False
@@ -66,3 +69,7 @@ class OwnLink:
         self._polls += 1
         reachable = [peer for peer in contributors if peer in context.peers.reachable]
         return reachable if is_repeated else context.some_of(reachable, 2 * witnesses, self._polls)
+
+    def _people(self, contributors: list[str]) -> int:
+        names = map(self._context.name, contributors)
+        return len({machine.person if (machine := MachineName.parse(name)) else name for name in names})

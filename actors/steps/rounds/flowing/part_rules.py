@@ -146,6 +146,7 @@ class FlowPartRules(PartRules):
             resumable=True,
             counted=parts,
             probes=me.peer_id in ordered.probing,
+            skips_idle=context.decision.level >= CROWD_LEVEL,
         )
         own = PartSize(counts[me.peer_id], math.sqrt(squares))
         self._watch = _Watch(
@@ -238,7 +239,10 @@ class FlowPartRules(PartRules):
                 return
             watch.first_window_s = context.now - watch.began_at
         lag = LAG if watch.parts.counts[context.me.peer_id] else HOLDER_LAG
-        limit_s = max(context.setup.grace_s, lag * watch.first_window_s, SLOWEST_LAG * watch.slowest_window_s)
+        windows_s = max(lag * watch.first_window_s, SLOWEST_LAG * watch.slowest_window_s)
+        if reduce.has_reached_exact_sums:
+            windows_s *= 32 / context.setup.averaging.bits
+        limit_s = max(context.setup.grace_s, windows_s)
         overdue = (chunk for chunk, at in watch.majority_at.items() if context.now - at > limit_s)
         late = {peer for chunk in overdue for peer in reduce.stragglers(chunk)}
         late_owners = self._late_owners(watch, SUM_LAG * limit_s)

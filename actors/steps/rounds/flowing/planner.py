@@ -147,6 +147,7 @@ class FlowPlanner(RoundPlanner):
         """Take over from another leader."""
         context = self._context
         self.memory.plan_adopted()
+        self.memory.review_uplinks()
         led = self.memory.led
         led.last_plan = context.plan.last_plan
         led.released = flow.released

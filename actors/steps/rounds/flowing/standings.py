@@ -75,8 +75,8 @@ class Standings:
         """The bytes/s with which a contributor helps in this round."""
         self.standing_by: dict[str, float] = {}
         """Contributor that has less -> its bytes/s. That is no fault, so it works again as soon as it helps."""
-        self.adding_nothing: set[str] = set()
-        """Members whose sums were wrong."""
+        self.adding_nothing: dict[str, float] = {}
+        """Member whose sums were refused -> the rounds until it may add chunks again."""
 
     def speeds(self, replicas: Sequence[str]) -> dict[str, float]:
         """Return the tokens/s by which the replicas of one stage get their work."""
@@ -156,6 +156,7 @@ class Standings:
         self._round += 1
         members = self._context.view.peers
         self._silent = {peer: steps for peer, steps in self._silent.items() if peer in members}
+        self.adding_nothing = {peer: rounds - 1 for peer, rounds in self.adding_nothing.items() if rounds}
         lifted = []
         for peer, suspension in list(self._suspensions.items()):
             if self._round < suspension.until:

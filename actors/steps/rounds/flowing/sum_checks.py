@@ -201,7 +201,7 @@ class SumChecks(Part):
                 values = with_bounded_sums(values, counts, parameters)
             total = clipped_sum(values, counts, parameters)
             total[:parameters] *= np.float32(parts.scale)
-            key = (self._context.step, list(parts.counts).index(owner))
+            key = attempt.reduce.key_of(owner)
             right = attempt.format.values(chunk, attempt.format.encode(chunk, total, key)).astype(np.float64)
             error = attempt.reduce.average[span] - right
         halves = (slice(parameters), slice(parameters, None))  # the codecs' sums have a scale of their own

@@ -134,8 +134,12 @@ class RoundAverages(ABC):
         """Add a report; returns whether all members are ready."""
         self.reports[sender] = message
         if self._context.is_large:  # the record has the profiles of only some members
-            self._context.speeds.learn_uplinks({sender: message.profile.up_bytes_per_s})
+            self._learn_uplink(sender, message)
         return len(self.reports) >= len(self.members) and self.members <= self.reports.keys()
+
+    def _learn_uplink(self, sender: str, message: ReadyToCommit) -> None:
+        idle = () if self._order and self._order.work.get(sender) else self._context.decision.contributors
+        self._context.speeds.learn_uplinks({sender: message.profile.up_bytes_per_s}, idle)
 
     def outcome(
         self,

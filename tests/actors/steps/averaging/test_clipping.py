@@ -7,8 +7,10 @@ from collections import deque
 import numpy as np
 import pytest
 
+from actors.steps.averaging import allreduce
 from actors.steps.averaging.clipping import ClippedAllReduce, CountedParts, clipped_sum
 from actors.steps.averaging.codec_sketch import boundaries_agree, sketches_of
+from actors.steps.averaging.formats import RoundedFormat
 from actors.steps.averaging.grid import Grid
 from sharding.codecs.gradient_layout import GradientLayout
 
@@ -71,3 +73,25 @@ def test_codecs_learn_only_from_sums_that_both_sides_have(factor, agrees):
     averages = [np.concatenate([np.full(3, stage, np.float32), values]) for stage, values in enumerate(sums)]
     sketches = [sketches_of(average, layouts, stage, 7) for stage, average in enumerate(averages)]
     assert boundaries_agree(sketches) == agrees
+
+
+def test_replicas_agree_on_owners_and_rounding_although_a_listener_has_left_between_their_beginnings():
+    def begun(counts, weights):
+        settings = {"counted": CountedParts(counts, 4, 44), "weights": weights, "skips_idle": True}
+        reduce = ClippedAllReduce(list(counts), "b", np.ones(44, np.float32), **settings)
+        return [*map(reduce.owner, range(100))], reduce.key_of("a"), reduce.key_of("b")
+
+    counts = {"a": 2, "b": 2, "holder": 0}
+    assert begun({"new": 0} | counts, (0, 3, 5, 16)) == begun(counts, (3, 5, 16))
+
+
+def test_deadlines_know_when_the_larger_chunks_of_the_codecs_sums_begin(monkeypatch):
+    monkeypatch.setattr(allreduce, "MAX_WINDOW", 1)
+    format_ = RoundedFormat(GradientLayout(((8, 256),), 100), 4, 2)
+    parts = CountedParts({"a": 1, "b": 1}, 2, 2048)
+    reduce = ClippedAllReduce(["a", "b"], "a", np.ones(2148, np.float32), format_=format_, counted=parts)
+    reached = []
+    for chunk in range(reduce.chunks):
+        reduce.start(chunk, chunk + 1)
+        reached.append(reduce.has_reached_exact_sums)
+    assert reached == [False, False, True, True]

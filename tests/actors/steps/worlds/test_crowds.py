@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from actors.steps.averaging.messages import AllReducePhase, SumTerm
+from actors.steps.consensus.contributors import MachineName
 from actors.steps.core import effects
 from actors.steps.core.setup import ConsensusConfig, LostStagePolicy
 from actors.steps.core.useful_uplink import MBIT
@@ -262,3 +263,33 @@ def test_a_home_that_was_slow_once_gets_work_also_in_rounds_of_a_single_plan():
     world.fault("slow", world.home, 6.0, 8.0)
     world.run(20.0)
     assert all("c0" in workers(world.next_round()) for _ in range(3))
+
+
+def test_a_new_leader_knows_who_stands_by(timed):
+    world = timed([3, 3], [5])
+    world.run(after(world, 3).work_seconds / 2)
+    world.fault("kill", world.leader)
+    record = world.next_round()
+    assert "c0" in dict(record.standing_by) and not record.work.get("c0")
+
+
+def test_the_leader_does_not_wait_for_the_cards_of_one_person(monkeypatch):
+    monkeypatch.setattr(MachineName, "parse", lambda name: MachineName("door", "Ada", 0, name))
+    world = Homes()
+    for node in world.contributors:
+        world.fault("freeze", node, 1000.0)
+    world.next_round()
+    assert not world.told("paused")
+
+
+def test_a_newcomer_that_has_only_listened_does_not_count_as_fast(timed):
+    world = timed([0, 2], [200] * 3)
+    after(world, 2)
+    world.until(lambda: world.leader.core.context.plan.flow is not None)
+    world.until(lambda: world.leader.core.context.plan.flow.released == 48)
+    world.contribute(1)
+    world.fault("freeze", world.named("s1r1"), 5.0)  # the round waits until the newcomer has its stage
+    record = world.next_round()
+    assert "c3" in record.profiles
+    assert not record.work.get("c3")
+    assert not world.leader.core.context.speeds.has_uplink(world.named("c3").peer)

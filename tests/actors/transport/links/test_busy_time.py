@@ -43,3 +43,12 @@ def test_a_line_that_has_become_slow_is_blamed_after_a_few_steps() -> None:
         line.add_transfer("ben", 100, 10.0 * step, 10.0 * step + 10)
         shares.append(line.own_share())
     assert shares == pytest.approx([1.5 / 10.5, 1.0, 1.0])
+
+
+@pytest.mark.parametrize(("nbytes", "rate"), [(6e6, 25e6), (1e5, 6e6)])
+def test_one_large_probe_shows_that_a_line_has_recovered(nbytes, rate):
+    line = LineTime()
+    line.add_transfer("a", 900e6, 0.0, 150.0)
+    line.fade()
+    line.add_transfer("a", nbytes, 200.0, 200.0 + nbytes / 25e6)
+    assert line.bytes_per_s() == pytest.approx(rate, rel=0.01)
