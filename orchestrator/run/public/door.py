@@ -36,6 +36,7 @@ SPEED_CLASS = 1.25
 CLEARLY_FASTER = 1.5
 TENURE_S = 4 * 3600.0
 """In a full run, a machine that is this much faster gets the seat of one that has had it for this long."""
+LONGEST_LIMIT_S = 86400.0
 LEAVING_S = 1800.0
 """A machine that is asked to leave blocks its seat for this long at most."""
 DISPLACING_S = 300.0
@@ -98,7 +99,9 @@ class Entry:
     """Why it should give up its seat; empty while it may stay."""
     dismissed_at: float = 0.0
     limit_mbps: float = 0.0
-    """The uplink that the run has measured, if that was too thin. It counts for an hour after the dismissal."""
+    """The uplink that the run has measured, if that was too thin."""
+    limited_s: float = 0.0
+    """For so long after the dismissal does that count. It doubles each time, since each try costs a download."""
 
     @property
     def up_mbps(self) -> float:
@@ -230,6 +233,8 @@ class Door:
         if not entry.dismissal:
             entry.dismissal = reason
             entry.dismissed_at = now
+            if entry.limit_mbps:
+                entry.limited_s = min(LONGEST_LIMIT_S, 2 * entry.limited_s or KEEP_PLACE_S)
             self.changed = True
 
     def displace(self, now: float) -> None:
@@ -240,7 +245,7 @@ class Door:
         if first is None or not settled or is_freeing or now - self._displaced_at < DISPLACING_S:
             return
         slowest = min(settled, key=attrgetter("speed"))
-        if _believed_speed(first) > CLEARLY_FASTER * slowest.speed:
+        if _believed_speed(now, first) > CLEARLY_FASTER * slowest.speed:
             self._displaced_at = now
             self.dismiss(now, slowest, "all seats are taken, and a clearly faster machine waits")
 
@@ -289,7 +294,7 @@ class Door:
         entry.applicant = replace(applicant, source=known.source, up_mbps=applicant.up_mbps or known.up_mbps)
         self.changed |= entry.applicant != known
         entry.heard_at = now
-        if now - entry.dismissed_at > KEEP_PLACE_S:
+        if now - entry.dismissed_at > entry.limited_s:
             entry.limit_mbps = 0.0
         if lack := self.lack_of(entry):
             return Refused(lack, final=False)
@@ -382,14 +387,15 @@ class Door:
             entry.place = self.waiting if is_present else 0
 
 
-def _believed_speed(entry: Entry) -> float:
-    return 0.0 if entry.was_admitted and not entry.has_come else entry.speed
+def _believed_speed(now: float, entry: Entry) -> float:
+    has_stayed_away = entry.was_admitted and not entry.has_come and now - entry.seated_at < TENURE_S
+    return 0.0 if has_stayed_away else entry.speed
 
 
 def _rank(now: float, entry: Entry) -> tuple[bool, int]:
     """Return what orders the queue before the numbers do. A machine that restarts within its tenure comes first."""
     has_tenure = entry.has_come and not entry.dismissal and now - entry.seated_at < TENURE_S
-    return not has_tenure, -round(math.log(1 + _believed_speed(entry), SPEED_CLASS))
+    return not has_tenure, -round(math.log(1 + _believed_speed(now, entry), SPEED_CLASS))
 
 
 def _key(applicant: Applicant) -> tuple[str, str]:

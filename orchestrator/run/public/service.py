@@ -302,7 +302,7 @@ class DoorService:
 
     def _note_uplink(self, request: Request, mbps: float) -> None:
         self._uplinks.pop((request.key, request.machine), None)
-        self._uplinks[request.key, request.machine] = min(mbps, request.limit_mbps or mbps)
+        self._uplinks[request.key, request.machine] = mbps
         if len(self._uplinks) > MAX_WAITING:
             del self._uplinks[next(iter(self._uplinks))]
 
@@ -327,6 +327,7 @@ class DoorService:
         if self._door is None or self._terms is None or status is None or not status.level:
             return Answer(refusal="the run is starting")
         up_mbps = self._uplinks.get((request.key, request.machine), 0.0)
+        up_mbps = min(up_mbps, request.limit_mbps or up_mbps)
         applicant = Applicant(account_id(request.key), request.machine, request.name, source, request.tflops, up_mbps)
         if refusal := self._refusal(request, applicant, self._door, status):
             return Answer(refusal=refusal, final=True)

@@ -75,3 +75,24 @@ def test_the_status_says_whether_the_run_beats_the_lab_alone(tokens_per_s, verdi
     assert present_gain(shipped(), LAB) is None
     status = replace(LAB, latest=SimpleNamespace(tokens=tokens_per_s, seconds=1.0))
     assert verdict in gain_sentence(present_gain(shipped(), status))
+
+
+def test_a_line_that_is_fast_only_in_bursts_waits_twice_as_long_each_time(door):
+    seating = Seating(shipped())
+    now = 1
+    for hours in (1, 2, 4):
+        (seat,) = answers(seating, door, now, [home(0, 1000)])
+        for commit in (8, 16):
+            record = SimpleNamespace(commit=commit, standing_by=((seat.name, 2 * MBIT),))
+            seating.review(door, now, with_home(seat.name, latest=record))
+        now += 3600 * hours + 1
+        assert isinstance(answers(seating, door, now - 2, [home(0, 1000)])[0], Refused)
+
+
+@pytest.mark.parametrize(("later_s", "comes_first"), [(1000, False), (TENURE_S + 2, True)])
+def test_a_machine_that_has_missed_its_seat_comes_last_only_for_some_hours(door, later_s, comes_first):
+    seating = Seating(shipped("public.max_contributors=1"))
+    fast = home(0, 1000, 160)
+    answers(seating, door, 1, [fast])
+    seating.review(door, 900, with_home("another"))
+    assert isinstance(answers(seating, door, later_s, [home(1, 1000, 12), fast])[1], Admitted) == comes_first
