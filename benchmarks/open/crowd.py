@@ -110,7 +110,7 @@ class CrowdWorld(RoughHomes):
 
     homes_measure = True
 
-    def __init__(self, crowd: Crowd, seed: int = 1, **changes: Any) -> None:
+    def __init__(self, crowd: Crowd, seed: int = 1, growth: float = 0.0, **changes: Any) -> None:
         config = crowd.config
         self.crowd = crowd
         self.machines: dict[str, PlannedParticipant] = {}
@@ -134,7 +134,7 @@ class CrowdWorld(RoughHomes):
             "part_host_s": self._seating.setup.part_host_s * crowd.sizes.interval / crowd.plan.interval,
             "large_stages": self._seating.setup.large_stages,
             "stage_bytes": self._seating.setup.stage_bytes,
-            "averaging": replace(config.averaging, interval=crowd.sizes.interval, bits=32, growth=0.0),
+            "averaging": replace(config.averaging, interval=crowd.sizes.interval, bits=32, growth=growth),
         }
         super().__init__(crowd.sizes, seed, **settings | changes)
         self.storage.stage_s = 2 * host_time.WRITE_S * max(crowd.parameters)

@@ -17,7 +17,9 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
 from statistics import fmean, median
+from unittest.mock import patch
 
+from actors.steps.checks import witness
 from actors.steps.consensus.commit_record import CommitRecord
 from benchmarks.open.crowd import Crowd, CrowdWorld, few_chunks
 from benchmarks.open.flow_world import Member
@@ -125,12 +127,13 @@ def _dropped(record: CommitRecord) -> float:
 
 
 def _settle(world: CrowdWorld, what: str) -> CommitRecord:
-    """Return the first round in which nobody comes or moves, and whose members have all worked before."""
+    """Return the first whole round in which nobody comes or moves, and whose members have all worked before."""
     for _ in range(MOST_SETTLING_ROUNDS):
         before = world.rounds[-1][1] if world.rounds else None
         record = _next_round(world, what)
         members = world.rounds[-1][1].members
-        if before is not None and before.members == members and len(members) == len(world.up()):
+        is_whole = record.commit - record.step == world.sizes.interval
+        if is_whole and before is not None and before.members == members and len(members) == len(world.up()):
             break
     return record
 
@@ -282,11 +285,21 @@ def rough_day(world: CrowdWorld, rounds: int = 8) -> dict[str, float]:
     }
 
 
+def filled(crowd: Crowd) -> tuple[CrowdWorld, CommitRecord]:
+    """Return a run that has taken the best of the crowd, and its first settled round.
+
+    To save time, its first rounds are short, and these homes do not get the extra checks of newcomers.
+    """
+    world = CrowdWorld(crowd, growth=1.0)
+    world.come(crowd.homes)
+    with patch.object(witness, "WATCHED_STEPS", 0):
+        return world, _settle(world, "filling")
+
+
 def full_run(crowd: Crowd) -> dict[str, float]:
     """Return the figures of a run at whose door the whole crowd stands."""
-    world = CrowdWorld(crowd)
-    world.come(crowd.homes)
-    found = single_faults(world, _settle(world, "filling")) | rough_day(world)
+    world, settled = filled(crowd)
+    found = single_faults(world, settled) | rough_day(world)
     found["plan_error"] = abs(crowd.plan.tokens_per_s_with_churn / found["rough_tokens_per_s"] - 1)
     found["plan_error_clean"] = abs(crowd.plan.tokens_per_s / found["clean_tokens_per_s"] - 1)
     return found
