@@ -74,7 +74,7 @@ class ModelConfig:
     rope_high_freq_factor: Annotated[float, Interval(gt=0, le=1e6)] = 4.0
     """`llama3`: those with more turns are not stretched."""
     max_positions: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 0
-    """From `pretrained`: length of the longest text that it is made for."""
+    """From `pretrained` or a checkpoint: length of the longest text that the model is made for."""
     sliding_window: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 0
     """From `pretrained`: how many tokens its attention sees, 0 for all. `train.seq_len` cannot be larger."""
     tie_embeddings: bool = False

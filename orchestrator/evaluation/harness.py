@@ -65,7 +65,8 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
 
     def _loglikelihood_tokens(self, requests: Sequence[Any], **_: object) -> list[tuple[float, bool]]:
         texts = []
-        for _strings, context, continuation in requests:
+        for strings, given, continuation in requests:
+            context = self._tokenizer.opening if strings and given == [self._tokenizer.document_start] else given
             if len(continuation) > self._window:
                 raise ValueError(
                     f"A choice of the task has more than the {self._window:,} tokens that the model reads."
@@ -77,6 +78,7 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
 
     def loglikelihood_rolling(self, requests: Sequence[Any], disable_tqdm: bool = False) -> list[float]:
         texts = [self.tok_encode(request.args[0]) for request in requests]
+        texts = [ids[1:] if ids[:1] == [self._tokenizer.document_start] else ids for ids in texts]  # it is the prefix
         windows = [list(get_rolling_token_windows(ids, self.prefix_token_id, self._window, 1)) for ids in texts]
         sums = iter(
             self._loglikelihood_tokens([(None, *make_disjoint_window(one)) for some in windows for one in some])

@@ -222,7 +222,7 @@ def _tokenizer_files(saved: SavedModel, *, for_gguf: bool = False) -> dict[str, 
         settings["bos_token"] = saved.tokenizer.token_name(saved.tokenizer.opening[0])
     files[SETTINGS_FILE] = json.dumps(settings, indent=2) + "\n"
     first = list(filter(saved.tokenizer.token_name, saved.tokenizer.opening))
-    if for_gguf:  # llama.cpp follows `add_bos_token`
+    if for_gguf or saved.is_chat:  # llama.cpp follows `add_bos_token`, and no separator precedes a conversation
         first = [token for token in first if token == saved.tokenizer.tokenizer.beginning]
     files[DEFINITION_FILE] = _as_trained(files[DEFINITION_FILE], first)
     return files

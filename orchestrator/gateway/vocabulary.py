@@ -144,7 +144,7 @@ class Vocabulary:
             if tokenizer_hash not in ("", tokenizer.fingerprint):
                 raise ValueError("it is not that of the run")
             chat = ChatTokenizer(tokenizer)
-            if DOCUMENT_START in settings:  # the tokenizer of bytes keeps no settings
+            if settings.get(DOCUMENT_START, -1) >= 0:  # the tokenizer of bytes keeps no settings
                 chat.document_start = int(settings[DOCUMENT_START])
             return cls(chat, tuple(map(int, end_ids)), bool(is_chat), defaults)
         except (zlib.error, ValueError, TypeError, AttributeError, RecursionError) as error:

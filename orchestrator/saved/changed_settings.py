@@ -29,6 +29,7 @@ from sharding.config import ModelConfig, OptimizerConfig
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.presets import adapted_matrices
 from sharding.plan.steering import History, StepSettings
+from sharding.train_config import TrainConfig
 
 Settings = dict[str, dict[str, Any]]
 """Section -> setting -> value."""
@@ -125,6 +126,12 @@ def is_same_corpus(manifest: Manifest, config: RunConfig) -> bool:
     if not before or not now or before == now or (manifest.version > 1 and has_same_samples(str(before), now)):
         return True
     return manifest.version == 1 and format_1.has_fingerprint(config.data, config.train.seq_len, str(before))
+
+
+def with_saved_rows(manifest: Manifest, train: TrainConfig) -> TrainConfig:
+    """Return the settings with the checkpoint's length of rows, and its earlier ones. Raises KeyError."""
+    saved = saved_settings(manifest)["train"]
+    return replace(train, seq_len=int(saved["seq_len"]), earlier_rows=saved.get("earlier_rows", ""))
 
 
 def next_sample(manifest: Manifest, config: RunConfig) -> int:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import itertools
 import json
 from collections.abc import Iterator
+from dataclasses import replace
 
-from checkpoint.format.errors import StoreError
+from checkpoint.format.errors import CheckpointError, StoreError
+from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import NO_CORPUS, DataConfig
@@ -33,7 +35,7 @@ def save_tokenizer(store: Store, config: RunConfig) -> None:
         return
     tokens = OpenTokens(config.data, config.train)()
     tokenizer = tokens.tokenizer
-    if tokens.description.conversations is not None:
+    if tokens.description.conversations is not None or resumes_a_chat_model(config, tokenizer):
         store.put(_template_file(tokens.fingerprint), ChatTokenizer(tokenizer).template.source.encode())
     if isinstance(tokenizer, ByteTokenizer):
         return
@@ -69,6 +71,19 @@ def _sentencepiece_name(tokenizer: Tokenizer) -> str:
 def had_conversations(store: Store, data: DataConfig) -> bool:
     """Whether the run with this section in its checkpoint has trained on conversations. Raises StoreError."""
     return data.fingerprint.isalnum() and store.exists(_template_file(data.fingerprint))
+
+
+def resumes_a_chat_model(config: RunConfig, tokenizer: Tokenizer) -> bool:
+    """Whether a new model has learned its tokenizer's template before this run. Raises StoreError."""
+    resumed = config.checkpoint.resumed
+    if resumed is None or config.model.is_pretrained or not tokenizer.settings.get("chat_template"):
+        return False
+    store = Store.open(config.checkpoint.resume)
+    try:
+        fingerprint = str(load_manifest(store, resumed).data_position.get("fingerprint"))
+    except CheckpointError:  # a long run has deleted it, after it has left its own note
+        fingerprint = config.data.fingerprint
+    return had_conversations(store, replace(config.data, fingerprint=fingerprint))
 
 
 def _template_file(fingerprint: str) -> str:

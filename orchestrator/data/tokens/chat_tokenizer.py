@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from typing import Any
 
+from orchestrator.data.errors import DataError
 from orchestrator.data.tokens.chat_template import ChatTemplate, Message, TemplateError
 from orchestrator.data.tokens.tokenizer import (
     DEFINITION_FILE,
@@ -57,10 +58,11 @@ class ChatTokenizer:
 
     def of_model(self, model: ModelConfig) -> ChatTokenizer:
         """Return the tokenizer with which texts begin as they did in this model's training."""
-        if not model.mask_documents or model.separator_id < 0:
-            return self
         own = copy.copy(self)
-        own.document_start = model.separator_id
+        if model.mask_documents and model.separator_id >= 0:
+            own.document_start = model.separator_id
+        elif not model.is_pretrained:  # it may have borrowed the tokenizer of a model with masks
+            own.document_start = None
         return own
 
     def is_for_chat(self, model: ModelConfig) -> bool:
@@ -75,7 +77,20 @@ class ChatTokenizer:
     @property
     def document_settings(self) -> dict[str, int]:
         """What a copy of the tokenizer's settings needs in order to begin texts in the same way."""
-        return {} if self.document_start is None else {DOCUMENT_START: self.document_start}
+        if self.document_start is None:
+            return {DOCUMENT_START: -1} if DOCUMENT_START in self._subwords.settings else {}
+        return {DOCUMENT_START: self.document_start}
+
+    def is_document(self, text: str) -> bool:
+        """Whether `document_start` begins and divides this text. In a rendered conversation, it may end turns."""
+        return self.document_start is not None and not (self._before_answer.strip() and self._before_answer in text)
+
+    @cached_property
+    def _before_answer(self) -> str:
+        try:
+            return self.template.render(_PROBE[:1], add_generation_prompt=True).partition("QUESTION")[2].rstrip(" ")
+        except DataError:
+            return ""
 
     @cached_property
     def template(self) -> ChatTemplate:
@@ -90,9 +105,10 @@ class ChatTokenizer:
     def encode(self, text: str) -> list[int]:
         """Return the ids of a text to continue, after those of `opening` that it does not name itself."""
         ids = self.encode_with_offsets(text)[0]
-        for token in self.opening:
+        opening = [token for token in self.opening if token == self._subwords.beginning or self.is_document(text)]
+        for token in opening:
             ids = ids[1:] if ids[:1] == [token] else ids
-        return [*self.opening, *ids]
+        return [*opening, *ids]
 
     def encode_with_offsets(self, text: str) -> tuple[list[int], list[tuple[int, int]]]:
         """Return the ids of exactly this text, and the range of characters of each."""

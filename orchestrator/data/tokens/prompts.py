@@ -25,6 +25,8 @@ class PromptEncoder:
         """Return the ids of a text to continue. The name of a special token is that token."""
         separator = self._tokenizer.tokenizer.separator  # documents begin after it
         ids = self._tokenizer.encode(_valid(text)) or ([] if separator is None else [separator])
+        if not self._tokenizer.is_document(text):
+            return ids
         starts = (place for place, token in enumerate(ids) if token == self._tokenizer.document_start)
         return ids[max(starts, default=0) :]  # a model with document masks has never seen past the last separator
 

@@ -13,7 +13,7 @@ from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.export.base_model import GENERATION_CONFIG, base_file, end_ids
 from orchestrator.gateway.vocabulary import Vocabulary, sampling_defaults
-from orchestrator.saved.saved_tokenizer import had_conversations, load_tokenizer
+from orchestrator.saved.saved_tokenizer import had_conversations, load_tokenizer, resumes_a_chat_model
 
 
 def own_vocabulary(config: RunConfig) -> Vocabulary:
@@ -23,7 +23,9 @@ def own_vocabulary(config: RunConfig) -> Vocabulary:
     if not config.serve.only and data.source != NO_CORPUS:
         tokens = OpenTokens(data, config.train)()
         tokenizer = ChatTokenizer(tokens.tokenizer)
-        has_conversations = tokens.description.conversations is not None
+        has_conversations = tokens.description.conversations is not None or resumes_a_chat_model(
+            config, tokens.tokenizer
+        )
     elif config.checkpoint.resumed is not None:
         store = Store.open(config.checkpoint.resume)
         tokenizer = load_tokenizer(store, data)

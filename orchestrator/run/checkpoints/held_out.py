@@ -14,7 +14,7 @@ from orchestrator.data.fingerprint import was_validated_on
 from orchestrator.data.samples.kept import MAX_PASSAGES, Passage
 from orchestrator.data.samples.source import FirstSample, OpenTokens
 from orchestrator.output.shareable import shareable
-from orchestrator.saved.changed_settings import is_same_corpus, saved_settings
+from orchestrator.saved.changed_settings import is_same_corpus, saved_settings, with_saved_rows
 
 MAX_BYTES = 1 << 20
 KEPT = "the held-out text of the checkpoint's run stays held out, and validation uses only that"
@@ -51,7 +51,11 @@ def held_out_after(manifest: Manifest, config: RunConfig) -> str:
         ]
     except (FileNotFoundError, StoreError, ValueError, TypeError, LookupError):  # releases did not write it
         return ""
-    return OpenTokens(config.data, config.train)().locate(wanted)
+    train = config.train
+    if (saved := with_saved_rows(manifest, train)).earlier_rows:  # the hashes are those of the first rows
+        wanted = [one for one in wanted if one.length > train.seq_len or not one.beginning]
+        train = saved
+    return OpenTokens(config.data, train)().locate(wanted)
 
 
 def about_validation(manifest: Manifest, config: RunConfig, held_out: str) -> str:
@@ -66,7 +70,8 @@ def about_validation(manifest: Manifest, config: RunConfig, held_out: str) -> st
         return SAME_VALIDATION if is_same else NOT_CLEAN
     own = OpenTokens(config.data, config.train).corpora(lambda: None)[-1].record.fingerprint
     fingerprint = str(manifest.data_position.get("fingerprint"))
-    return SAME_VALIDATION if was_validated_on(fingerprint, before["train"]["seq_len"], own) else NOT_CLEAN
+    length = with_saved_rows(manifest, config.train).row_lengths[0]
+    return SAME_VALIDATION if was_validated_on(fingerprint, length, own) else NOT_CLEAN
 
 
 def _file(fingerprint: str, held_out: str) -> str:

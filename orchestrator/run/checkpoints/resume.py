@@ -150,6 +150,9 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     """Return the config with the checkpoint to resume from, the first sample after it, and the codec's calibration."""
     settings = config.checkpoint
     manifest, unusable = _chosen(config, skip)
+    if config.train.earlier_rows and is_same_corpus(manifest, config):  # they may be those of a skipped checkpoint
+        config = _with_rows_of(manifest, config)
+    config = _with_trained_length(config, manifest)
     config = with_scoring(with_calibration(config, manifest), manifest, report_event)
     config = _with_saved_tokens(config, manifest, report_event)
     updates = config.codec_steps.updates_before(manifest.id.commit)
@@ -261,13 +264,29 @@ def with_earlier_rows(config: RunConfig, fingerprint: str = "") -> RunConfig:
         return config
     with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
         manifest, _ = _chosen(config, frozenset())
-        saved = saved_settings(manifest)["train"]
-        rows = saved.get("earlier_rows", "")
-        if train.seq_len > saved["seq_len"]:
-            rows = f"{rows} {saved['seq_len']}@{manifest.data_position['samples']}".strip()
-        if rows != train.earlier_rows and fingerprint in ("", manifest.data_position["fingerprint"]):
-            return dataclasses.replace(config, train=dataclasses.replace(train, earlier_rows=rows))
+        if fingerprint in ("", manifest.data_position["fingerprint"]):
+            return _with_rows_of(manifest, config)
     return config
+
+
+def _with_rows_of(manifest: Manifest, config: RunConfig) -> RunConfig:
+    train = config.train
+    saved = saved_settings(manifest)["train"]
+    rows = saved.get("earlier_rows", "")
+    if train.seq_len > saved["seq_len"]:
+        rows = f"{rows} {saved['seq_len']}@{manifest.data_position['samples']}".strip()
+    if rows == train.earlier_rows:
+        return config
+    return dataclasses.replace(config, train=dataclasses.replace(train, earlier_rows=rows))
+
+
+def _with_trained_length(config: RunConfig, manifest: Manifest) -> RunConfig:
+    """Let a model keep its context when it goes on with shorter rows of other data."""
+    saved = saved_settings(manifest)
+    trained = max(saved.get("model", {}).get("max_positions", 0), saved.get("train", {}).get("seq_len", 0))
+    if config.mesh.hosted or trained <= max(config.model.max_positions, config.train.seq_len):
+        return config
+    return dataclasses.replace(config, model=dataclasses.replace(config.model, max_positions=trained))
 
 
 def continues_rows(config: RunConfig, data: DataConfig, on_build: Callable[[], None]) -> bool:

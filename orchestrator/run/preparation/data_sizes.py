@@ -22,8 +22,8 @@ from orchestrator.data.lessons.lesson import LEARNED_LOSS, MIN_PASSES, MIN_STEPS
 from orchestrator.data.lessons.rows import MAX_TOKENS, fits_a_lesson, rows_of
 from orchestrator.data.samples.source import DataDescription, OpenTokens, describe
 from orchestrator.run.checkpoints.progress import Progress
-from orchestrator.run.checkpoints.resume import earlier_progress
-from orchestrator.saved.changed_settings import is_same_corpus, saved_settings
+from orchestrator.run.checkpoints.resume import continues_rows, earlier_progress, with_earlier_rows
+from orchestrator.saved.changed_settings import is_same_corpus, with_saved_rows
 from sharding.train_config import TrainConfig
 
 FEW_HELD_OUT = 30
@@ -55,8 +55,11 @@ def with_data_sizes(config: RunConfig, on_build: Callable[[], None] = lambda: No
             else train
         )
         if train.auto_steps or train.epochs or train.has_pairs:
-            found = describe(config.data, train, on_build)
-            train = _counted(train, found, earlier_progress(replace(config, train=train), found.fingerprint))
+            sized = replace(config, train=replace(train, auto_seq_len=False))
+            if (longer := with_earlier_rows(sized)) is not sized and continues_rows(longer, config.data, on_build):
+                sized = longer
+            found = describe(config.data, sized.train, on_build)
+            train = _counted(train, found, earlier_progress(sized, found.fingerprint))
     if train.auto_steps and train.teaches and train.validate_every and not train.epochs:
         train = replace(train, learned_loss=LEARNED_LOSS)
     optimizer = (
@@ -159,7 +162,7 @@ def _resumed_length(config: RunConfig) -> int:
     with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong with it
         if config.checkpoint.resume:
             manifest, _ = newest_good(Store.open(config.checkpoint.resume))
-            train = replace(config.train, seq_len=int(saved_settings(manifest)["train"]["seq_len"]))
+            train = with_saved_rows(manifest, config.train)
             data = replace(config.data, fingerprint=describe(config.data, train).fingerprint)
             return train.seq_len if is_same_corpus(manifest, replace(config, data=data, train=train)) else 0
     return 0

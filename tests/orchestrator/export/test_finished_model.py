@@ -6,6 +6,7 @@ import json
 import shutil
 import tempfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -15,15 +16,19 @@ from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
 from rich.console import Console
 
+from checkpoint.format.names import CheckpointId
+from checkpoint.storage.store import Store
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.data.samples.source import OpenTokens
+from orchestrator.evaluation.harness import HarnessModel
 from orchestrator.export.export import export_model
 from orchestrator.export.generation import load_model, load_pretrained
 from orchestrator.export.saved_model import open_saved_model
 from orchestrator.gateway.vocabulary import Vocabulary
 from orchestrator.run.answering.own_vocabulary import own_vocabulary
+from orchestrator.run.checkpoints.held_out import save_held_out
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.preparation.resolve import resolve_data
@@ -139,6 +144,75 @@ def test_resumes_lengthen_the_rows_without_reading_anything_again(data):
     assert exported()["max_position_embeddings"] == 64 and config.model.rope_original_positions == 8
     with pytest.raises(ConfigError, match="Other data allow any length"):
         resolve_checkpoint(resolve_data(load(None, [*common, "train.seq_len=32"])))
+
+
+def phase(*settings, until=0, skip=frozenset()):
+    """Return the config of a run that resumes if it can, and write its checkpoint of step `until`."""
+    text = "".join(np.random.default_rng(0).choice(list("abcdefgh "), 130_000))
+    Path("a.txt").write_text(text[:100_000])
+    Path("more.txt").write_text(text)
+    common = [*MASKED, "data.source=a.txt", "checkpoint.url=kept", "checkpoint.resume=kept", "train.microbatch_size=2"]
+    config = resolve_checkpoint(resolve_data(load(None, [*common, "train.num_microbatches=2", *settings])), skip=skip)
+    if until:
+        write_checkpoint(config, whole_model(config.model, 0), until, samples=4 * until)
+        save_held_out(Store.open("kept"), config)
+    return config
+
+
+def test_longer_rows_follow_the_checkpoint_that_is_really_resumed():
+    for step in (5, 10):
+        phase("train.seq_len=16", until=step)
+    assert phase("train.seq_len=32", skip={CheckpointId(0, 10)}).train.earlier_rows == "16@20"
+    phase("train.seq_len=32", until=15)
+    stretched = phase("train.seq_len=64", "model.rope_scaling=yarn", "checkpoint.resume_commit=10")
+    assert stretched.model.rope_original_positions == 16
+
+
+def test_longer_rows_keep_the_end_of_the_epoch_and_the_held_out_text():
+    short = phase("train.seq_len=16", "train.epochs=1", until=1000).train.steps
+    longer = phase("train.seq_len=32", "train.epochs=1", until=1100).train.steps
+    assert longer == pytest.approx(1000 + (short - 1000) / 2, abs=1)
+    again = phase("train.seq_len=auto", "train.epochs=1").train
+    assert (again.seq_len, again.steps) == (32, longer)
+    assert phase("train.seq_len=32", "train.epochs=1", "data.source=more.txt").checkpoint.held_out
+
+
+def test_a_run_that_has_begun_with_an_unused_factor_goes_on():
+    phase("model.rope_factor=4", "model.rope_scaling=none", until=1)
+    assert phase("model.rope_factor=4").checkpoint.resume_commit == 1
+
+
+def test_a_model_keeps_the_context_and_the_template_of_earlier_phases():
+    chats = [[{"role": "user", "content": f"Who {n}?"}, {"role": "assistant", "content": "I."}] * 2 for n in range(60)]
+    Path("chats.jsonl").write_text("".join(json.dumps({"messages": chat}) + "\n" for chat in chats))
+    tokenizer = f"data.tokenizer={base_model('mistral')}"
+    phase(tokenizer, "train.seq_len=128", "data.source=chats.jsonl", until=1)
+    for step in (2, 3):
+        served = own_vocabulary(phase(tokenizer, "train.seq_len=16", until=step))
+    assert exported()["max_position_embeddings"] == 128 and served.is_chat
+    theirs = transformers.AutoTokenizer.from_pretrained("out")
+    rendered = theirs.apply_chat_template(chats[0][:3], tokenize=False, add_generation_prompt=True)
+    assert served.text_ids(rendered, 999) == theirs(rendered).input_ids == served.tokenizer.prompt(chats[0][:3])
+
+
+def test_a_model_without_masks_does_not_inherit_them_with_a_tokenizer():
+    train(*MASKED, f"data.tokenizer={base_model('mistral')}")
+    exported("masked")
+    shutil.rmtree("kept")
+    run = train(*SMALL, "data.tokenizer=masked")
+    exported()
+    for model in (load_model("kept"), load_pretrained("out"), Vocabulary.unpack(own_vocabulary(run.config).pack())):
+        assert model.tokenizer.document_start is None
+
+
+@pytest.mark.parametrize("kind", ["bytes", "pieces"])
+def test_the_harness_scores_a_text_behind_one_opening(kind):
+    tokenizer = own_vocabulary(train(*MASKED, f"data.tokenizer={TOKENIZERS[kind]()}").config).tokenizer
+    subject = Mock(**{"score.return_value": [[]]})
+    model = HarnessModel(subject, tokenizer, 64, Mock())
+    model.loglikelihood_rolling([Mock(args=("The baker",))])
+    model.loglikelihood([Mock(args=("", "The baker"))])
+    assert [call.args[0][0].ids for call in subject.score.mock_calls] == [tokenizer.encode("The baker")] * 2
 
 
 SHAPES = st.fixed_dictionaries(
