@@ -92,10 +92,11 @@ def costs(config: RunConfig, terms: Terms) -> str:
     traffic = f"sends and receives up to about {size(terms.gb_per_day * 1e9)} a day each"
     disk = f", and keeps {size(terms.disk_gb * 1e9)} on its disk" if terms.disk_gb else ""
     writes = f" It writes about {size(terms.disk_gb_per_day * 1e9)} a day to the disk." if terms.disk_gb_per_day else ""
+    limit = "--gb-per-day, --hours and --up limit that."
     if config.limits.gb_per_day:
         limit = f"This one stops at {config.limits.gb_per_day:g} GB a day."
-        return f"A machine in this run {traffic}{disk}. {limit}{writes}"
-    return f"A machine in this run {traffic}{disk}. --gb-per-day, --hours and --up limit that.{writes}"
+    uplink = f" That is with {_mbps(terms.assumed_up_mbps)}. Twice the uplink can mean twice the traffic."
+    return f"A machine in this run {traffic}{disk}. {limit}{writes}{uplink if terms.assumed_up_mbps else ''}"
 
 
 def fitting_settings(config: RunConfig, machine: Machine, settings: Sequence[str] = ()) -> list[str] | None:

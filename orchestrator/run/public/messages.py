@@ -79,6 +79,8 @@ class Terms(BaseModel, frozen=True):
     """The disk space for a stage's snapshots."""
     disk_gb_per_day: float = 0.0
     """What it writes."""
+    assumed_up_mbps: float = 0.0
+    """The uplink for which the traffic is estimated."""
 
 
 class Answer(BaseModel, frozen=True):

@@ -186,6 +186,7 @@ class DoorService:
             card_gib=costs.card_gib,
             disk_gb=costs.disk_gb,
             disk_gb_per_day=costs.disk_gb_per_day,
+            assumed_up_mbps=costs.up_mbps,
         )
         with self._lock:
             state = self._state if self._door is None else self._door.state

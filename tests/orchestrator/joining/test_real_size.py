@@ -186,3 +186,8 @@ def test_a_holder_reserves_its_threads_and_its_memory_and_gets_a_machine_that_ha
     assert holder.needs.bundles() == [{"CPU": holder.local.threads, "memory": participant_memory(holder).machine.total}]
     machines = [Machine("", 64, 0, 64, 0, "small", 4 * GIB), Machine("", 8, 0, 8, 0, "large", 64 * GIB)]
     assert spread_holders([(1, holder.needs)] * 2, machines, []) == ["large"] * 2
+
+
+def test_a_contributor_hears_for_which_uplink_her_traffic_is_estimated():
+    with door_of("open_3b.yaml") as terms:
+        assert "That is with 100 Mbit/s." in minimums.costs(load(None, []), terms)
