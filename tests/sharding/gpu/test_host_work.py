@@ -14,6 +14,7 @@ from sharding.config import AveragingConfig, CodecConfig
 from sharding.engine import host_copies, weight_update
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.local_config import LocalConfig
+from sharding.optimizers import reproducible
 from sharding.plan.partition import partition
 from tests.sharding.gpu.processes import on_gpus
 from tests.sharding.gpu.training import MODEL, Setting
@@ -31,6 +32,7 @@ def commits(gpu, rank, rendezvous, how, kernel="6.8.0", **settings):
         mock.patch("platform.release", lambda: kernel),
         mock.patch.object(host_copies, "BLOCK", 10_000),
         mock.patch.object(weight_update, "BLOCK", 30_000),
+        mock.patch.dict(reproducible.CHUNK, cuda=30_000),
     ):
         averaging = AveragingConfig(interval=2 if how == "round" else 1)
         engine = StageEngine(EngineSpec(DEEP, partition(DEEP, 1)[0], *given, averaging=averaging))
