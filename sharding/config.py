@@ -130,7 +130,7 @@ class ModelConfig:
     """In training and validation, a token of plain text attends only to its own document, which begins at the last
     end-of-text token. For conversations, see `data.packing`."""
     separator_id: Annotated[int, Interval(ge=-1, le=10_000_000)] = -1
-    """`mask_documents`: the id of the token between documents. -1: the launcher sets that of the tokenizer."""
+    """The id of the token between documents, which also ends what the model writes. -1: that of the tokenizer."""
     subspace: Annotated[int, Interval(ge=0, le=1_000_000)] = 0
     """For a new model: all blocks but the last write only into this many channels, a multiple of 8. `transform` sends
     just these, so the export is a plain model at any ratio. 6 times hidden_size over codec.ratio fits. 0: all."""

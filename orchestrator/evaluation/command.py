@@ -70,7 +70,9 @@ def evaluate(target: Target, options: argparse.Namespace, console: Console) -> l
     # The stages need room for a window, the token that it predicts last, and one more that they choose.
     window = max(1, min(options.window or target.context, target.context - 2))
     readable = max(1, target.longest_scored or target.context - 2)
-    usual = min(window, FILE_WINDOW) if target.tokenizer.document_start is None else target.context  # as a validation
+    usual = FILE_WINDOW
+    if target.tokenizer.document_start is not None:  # as its run has validated
+        usual = target.seq_len or target.context
     in_files = min(readable, target.context, options.window or usual)
     whole = min(readable, options.window or readable)
     why = f"--window {whole}" if whole < readable else f"the {readable:,} tokens that the model reads"

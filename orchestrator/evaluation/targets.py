@@ -40,6 +40,8 @@ class Target:
     """The folder of its run's report."""
     longest_scored: int = 0
     """The tokens that it can read for a score, if those are more than the stages would take."""
+    seq_len: int = 0
+    """The length of the rows on which its run has validated, if that is known."""
 
 
 def local_target(source: str, commit: int | None, base: str, **where: Any) -> Target:
@@ -58,7 +60,7 @@ def local_target(source: str, commit: int | None, base: str, **where: Any) -> Ta
         return Target(lambda: LocalSubject(model), other, model.tokenizer, context, longest_scored=longest)
     saved = open_saved_model(source, commit, base)
     run = saved.manifest.run
-    context = max(saved.model.max_positions, saved.seq_len)
+    context = saved.context
     near = (
         Path(source),
         Path(source).parent,
@@ -74,6 +76,7 @@ def local_target(source: str, commit: int | None, base: str, **where: Any) -> Ta
         saved.manifest.id.commit,
         next((folder for folder in near if _reported(folder, "run_id") == run), None),
         _longest_scored(saved.model, context),
+        saved.seq_len,
     )
 
 

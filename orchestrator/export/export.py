@@ -14,11 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import tokenizers
-
 from checkpoint.storage.urls import local_path
 from orchestrator.data.tokens.model_tokenizer import SENTENCEPIECE_FILE
-from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE
 from orchestrator.export.base_model import GENERATION_CONFIG, base_file, is_from_hub
 from orchestrator.export.boundaries import MODULE, boundary_config, boundary_weights, modelling_file
 from orchestrator.export.carried_files import carried_files
@@ -28,6 +25,7 @@ from orchestrator.export.new_folder import ExportError, check_folder, new_folder
 from orchestrator.export.safetensors_files import write_shards, write_weights
 from orchestrator.export.saved_model import SavedModel
 from orchestrator.export.token_rows import with_row_adapters
+from orchestrator.export.tokenizer_files import bos_id, tokenizer_files
 from orchestrator.export.weights import ORIGINAL, adapter_weights, model_weights, modules_with_rows
 from orchestrator.saved.saved_tokenizer import sentencepiece_of
 from sharding.config import ModelConfig
@@ -100,7 +98,7 @@ def export_model(
         configs = _model_configs(saved, weights[0].dtype, is_tied)
     parameters = sum(math.prod(one.shape) for one in weights)
     texts = {name: json.dumps(content, indent=2) + "\n" for name, content in configs.items()}
-    texts |= _tokenizer_files(saved, for_gguf=for_gguf)
+    texts |= tokenizer_files(saved, for_gguf=for_gguf)
     texts["README.md"] = model_card(saved, parameters, weights[0].dtype, adapter=adapter)
     texts |= {} if adapter else modelfile(saved, folder)
     if saved.boundaries:
@@ -141,9 +139,9 @@ def _check_is_no_source(saved: SavedModel, folder: Path) -> None:
 def _model_configs(saved: SavedModel, dtype: str, is_tied: bool) -> dict[str, dict[str, Any]]:
     model = saved.model
     original = base_file(saved.base, CONFIG)
-    model = dataclasses.replace(model, tie_embeddings=is_tied, max_positions=max(model.max_positions, saved.seq_len))
+    model = dataclasses.replace(model, tie_embeddings=is_tied, max_positions=saved.context)
     ends = list(saved.end_ids)
-    beginning = _bos(saved)
+    beginning = bos_id(saved)
     tokens = {
         "bos_token_id": original.get("bos_token_id") if beginning is None else beginning,
         "eos_token_id": ends[0] if len(ends) == 1 else ends or None,
@@ -151,6 +149,8 @@ def _model_configs(saved: SavedModel, dtype: str, is_tied: bool) -> dict[str, di
     recommended = base_file(saved.base, GENERATION_CONFIG)
     unused = ("_from_model_config", *(() if recommended.get("do_sample") else KEPT_SAMPLING))
     generation = {key: value for key, value in recommended.items() if key not in unused}
+    if generation.get("max_length") == original.get("max_position_embeddings", 0):
+        generation["max_length"] = saved.context  # `generate` would stop at the base model's length
     tokens["transformers_version"] = original.get("transformers_version") or TRANSFORMERS_VERSION
     padding = model.pad_token_id if model.pad_token_id >= 0 else next(iter(ends), None)
     return {
@@ -198,43 +198,3 @@ def _target_modules(model: ModelConfig) -> list[str]:
 def _computes_otherwise(saved: SavedModel, original: dict[str, Any]) -> bool:
     theirs = {"rope_scaling": "none"} | settings_of(original)
     return any(getattr(saved.model, name) != theirs[name] for name in theirs if name.startswith(("rope_", "norm_")))
-
-
-def _bos(saved: SavedModel) -> int | None:
-    """Return the one token that programs such as llama.cpp put before each prompt, also before that of a chat."""
-    tokenizer = saved.tokenizer
-    if saved.is_chat:
-        return tokenizer.tokenizer.beginning
-    return next(filter(tokenizer.token_name, reversed(tokenizer.opening)), None)
-
-
-def _tokenizer_files(saved: SavedModel, *, for_gguf: bool = False) -> dict[str, str]:
-    files = saved.tokenizer.files()
-    settings = json.loads(files[SETTINGS_FILE])
-    if not saved.is_chat:  # programs take a template as a sign of a chat model
-        del settings["chat_template"]
-    if "eos_token" in settings:
-        settings.setdefault("pad_token", settings["eos_token"])
-    # Unless it is told, Ollama begins each prompt of Qwen3 with a token that the model has never seen there.
-    settings["add_bos_token"] = _bos(saved) is not None
-    settings |= saved.tokenizer.document_settings
-    if _bos(saved) != saved.tokenizer.tokenizer.beginning:
-        settings["bos_token"] = saved.tokenizer.token_name(saved.tokenizer.opening[0])
-    files[SETTINGS_FILE] = json.dumps(settings, indent=2) + "\n"
-    first = list(filter(saved.tokenizer.token_name, saved.tokenizer.opening))
-    if for_gguf or saved.is_chat:  # llama.cpp follows `add_bos_token`, and no separator precedes a conversation
-        first = [token for token in first if token == saved.tokenizer.tokenizer.beginning]
-    files[DEFINITION_FILE] = _as_trained(files[DEFINITION_FILE], first)
-    return files
-
-
-def _as_trained(definition: str, first: list[int]) -> str:
-    """Return a tokenizer.json that neither truncates nor pads, and adds only these tokens before a text."""
-    library: Any = tokenizers.Tokenizer.from_str(definition)
-    library.no_truncation()
-    library.no_padding()
-    if library.encode("").ids != first:
-        added = [(library.id_to_token(token), token) for token in first]
-        single = [*(name for name, _ in added), "$A"]
-        library.post_processor = tokenizers.processors.TemplateProcessing(single=single, special_tokens=added)
-    return str(library.to_str())

@@ -227,7 +227,6 @@ def load_model(
         frozen: how the weights are held, as `model.frozen` says it. None: as in the training.
     """
     saved = open_saved_model(source) if isinstance(source, str) else source
-    context = max(saved.model.max_positions, saved.seq_len)
     if trained:
         config = saved.required_base() if saved.model.lora_rank else saved.model
         kept = {layer: one.kept for layer, one in saved.boundaries.items() if one.kept < one.width}
@@ -236,7 +235,7 @@ def load_model(
         kept = {}
     config = dataclasses.replace(config, adapter="", adapter_hash="")  # the checkpoint has newer values of it
     module = _build(config, saved if trained else None, device, dtype, frozen)
-    return TextModel(module, config, saved.tokenizer, saved.end_ids, saved.is_chat, context, kept)
+    return TextModel(module, config, saved.tokenizer, saved.end_ids, saved.is_chat, saved.context, kept)
 
 
 def load_pretrained(

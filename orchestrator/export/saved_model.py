@@ -16,7 +16,7 @@ from checkpoint.reader import Reader, open_checkpoint
 from checkpoint.storage.store import Store
 from orchestrator.data.config import DataConfig
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
-from orchestrator.export.base_model import base_name, end_ids, locate_base
+from orchestrator.export.base_model import base_name, end_ids, knew_template, locate_base
 from orchestrator.export.places import Found, find_checkpoint
 from orchestrator.saved.changed_settings import Settings, saved_settings
 from orchestrator.saved.saved_tokenizer import had_conversations, load_tokenizer
@@ -54,6 +54,11 @@ class SavedModel:
     data: DataConfig = dataclasses.field(default_factory=DataConfig)
     license: str = ""
     """What the page of an open run has promised."""
+
+    @property
+    def context(self) -> int:
+        """The length of the longest text that the model is made for."""
+        return max(self.model.max_positions, self.seq_len)
 
     def required_base(self) -> ModelConfig:
         """Return `base`. Raises PretrainedError if there is none."""
@@ -139,9 +144,10 @@ def _saved_model(found: Found, given_base: str, keys: KeySource) -> SavedModel:
     base = locate_base(model, found.url, given_base)
     if base is not None and data.tokenizer == model.pretrained:
         data = dataclasses.replace(data, tokenizer=base.pretrained, tokenizer_revision=base.revision)
-    tokenizer = load_tokenizer(found.store, data).of_model(model)
+    tokenizer = load_tokenizer(found.store, data)
+    is_chat = had_conversations(found.store, data) or knew_template(base or model, data, tokenizer)
+    tokenizer = tokenizer.of_model(model, is_chat=is_chat)
     has_own_tokens = base is not None and data.tokenizer in (base.pretrained, model.adapter or base.pretrained)
-    separator = (model.separator_id,) if model.separator_id >= 0 else ()
     return SavedModel(
         found.store,
         found.url,
@@ -152,8 +158,8 @@ def _saved_model(found: Found, given_base: str, keys: KeySource) -> SavedModel:
         model_boundaries(model, codec, layout),
         seq_len,
         tokenizer,
-        tokenizer.is_for_chat(model) or had_conversations(found.store, data),
-        end_ids(base if has_own_tokens else None, tokenizer.stop_ids) or separator,
+        is_chat,
+        end_ids(base if has_own_tokens else None, tokenizer.stop_ids),
         data,
         str(settings.get("public", {}).get("license") or ""),
     )

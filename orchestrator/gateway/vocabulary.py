@@ -144,6 +144,7 @@ class Vocabulary:
             if tokenizer_hash not in ("", tokenizer.fingerprint):
                 raise ValueError("it is not that of the run")
             chat = ChatTokenizer(tokenizer)
+            chat.is_chat = bool(is_chat)
             if settings.get(DOCUMENT_START, -1) >= 0:  # the tokenizer of bytes keeps no settings
                 chat.document_start = int(settings[DOCUMENT_START])
             return cls(chat, tuple(map(int, end_ids)), bool(is_chat), defaults)

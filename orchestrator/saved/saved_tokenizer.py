@@ -74,9 +74,10 @@ def had_conversations(store: Store, data: DataConfig) -> bool:
 
 
 def resumes_a_chat_model(config: RunConfig, tokenizer: Tokenizer) -> bool:
-    """Whether a new model has learned its tokenizer's template before this run. Raises StoreError."""
+    """Whether the resumed checkpoint has learned its tokenizer's template from conversations. Raises StoreError."""
     resumed = config.checkpoint.resumed
-    if resumed is None or config.model.is_pretrained or not tokenizer.settings.get("chat_template"):
+    has_own_tokenizer = config.model.is_pretrained and config.data.tokenizer == config.model.pretrained
+    if resumed is None or has_own_tokenizer or not tokenizer.settings.get("chat_template"):
         return False
     store = Store.open(config.checkpoint.resume)
     try:

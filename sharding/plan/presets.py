@@ -83,6 +83,8 @@ def check_model(model: ModelConfig) -> None:
         raise ValueError(f"model.dtype = {model.dtype!r} is unknown; use one of {', '.join(DTYPES)}.")
     if model.norm_eps <= 0 or model.rope_theta <= 0:
         raise ValueError("model.norm_eps and model.rope_theta must be above 0; set them to their defaults.")
+    if model.rope_scaling == "yarn" and model.rope_theta == 1:
+        raise ValueError("model.rope_scaling = yarn needs a model.rope_theta above 1, such as 10000.")
     if model.rope_low_freq_factor >= model.rope_high_freq_factor:
         raise ValueError(
             f"model.rope_low_freq_factor = {model.rope_low_freq_factor} must be below model.rope_high_freq_factor = "

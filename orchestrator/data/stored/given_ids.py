@@ -25,6 +25,12 @@ def tokenizer_of_ids(config: DataConfig) -> Tokenizer:
     return SubwordTokenizer(library.to_str(), "numbers")
 
 
+def has_only_numbers(tokenizer: Tokenizer) -> bool:
+    """Whether a tokenizer is the one that stands in for none. It cannot encode any text."""
+    last = tokenizer.vocab_size - 1
+    return tokenizer.decode([0, last]) == f"0 {last}"
+
+
 def check_ids(ids: Tokens, vocab_size: int, place: str) -> Tokens:
     """Return the ids. Raises DataError if one is not in the vocabulary."""
     if len(ids) and not 0 <= ids.min() <= ids.max() < vocab_size:

@@ -16,6 +16,7 @@ from orchestrator.data.tokens.tokenizer import (
     DOCUMENT_START,
     FURTHER_TEMPLATES,
     SETTINGS_FILE,
+    START_IS_BOS,
     TOOL_TEMPLATE,
     SubwordTokenizer,
     Tokenizer,
@@ -42,6 +43,7 @@ class ChatTokenizer:
         tokenizer: that of the run, for plain documents.
         special_tokens: `eos_token`, `bos_token` and so on, as far as it has them.
         has_own_template: False if it uses `PLAIN_TEMPLATE`.
+        is_chat: whether its model has learned the template. Until `of_model` knows better, that is `has_own_template`.
         document_start: the separator of a model that was trained with document masks; otherwise None. Each of its
             documents begins with that token, and sees nothing before it.
     """
@@ -53,21 +55,26 @@ class ChatTokenizer:
         self._library: Any = self._subwords.with_special_tokens()
         self.special_tokens = self._subwords.special_tokens
         self.has_own_template = bool(self._subwords.settings.get("chat_template"))
+        self.is_chat = self.has_own_template
+        self._given_separator: int | None = None
         start = self._subwords.settings.get(DOCUMENT_START)
         self.document_start = start if isinstance(start, int) and start >= 0 else None
 
-    def of_model(self, model: ModelConfig) -> ChatTokenizer:
-        """Return the tokenizer with which texts begin as they did in this model's training."""
+    def of_model(self, model: ModelConfig, *, is_chat: bool) -> ChatTokenizer:
+        """Return the tokenizer with which texts begin and end as they did in this model's training."""
         own = copy.copy(self)
+        own.is_chat = is_chat
+        if model.separator_id >= 0:
+            own._given_separator = model.separator_id
         if model.mask_documents and model.separator_id >= 0:
             own.document_start = model.separator_id
         elif not model.is_pretrained:  # it may have borrowed the tokenizer of a model with masks
             own.document_start = None
+        has_seen_bos = model.is_pretrained or is_chat or self._subwords.beginning is not None
+        if not has_seen_bos and {"bos_token", "eos_token"} <= own.special_tokens.keys():
+            # lm-eval scores a text behind the BOS that a tokenizer names, even if it never adds one.
+            own.special_tokens = own.special_tokens | {"bos_token": own.special_tokens["eos_token"]}
         return own
-
-    def is_for_chat(self, model: ModelConfig) -> bool:
-        """Whether a model knew the template before its run. A new one only borrows the tokenizer."""
-        return self.has_own_template and model.is_pretrained
 
     @property
     def opening(self) -> list[int]:
@@ -75,15 +82,23 @@ class ChatTokenizer:
         return [token for token in dict.fromkeys((self.document_start, self._subwords.beginning)) if token is not None]
 
     @property
-    def document_settings(self) -> dict[str, int]:
+    def document_settings(self) -> dict[str, Any]:
         """What a copy of the tokenizer's settings needs in order to begin texts in the same way."""
+        stored = self._subwords.settings
+        settings: dict[str, Any] = {}
+        if "bos_token" in self.special_tokens:
+            settings["bos_token"] = self.special_tokens["bos_token"]
         if self.document_start is None:
-            return {DOCUMENT_START: -1} if DOCUMENT_START in self._subwords.settings else {}
-        return {DOCUMENT_START: self.document_start}
+            return settings | ({DOCUMENT_START: -1} if DOCUMENT_START in stored else {})
+        if self.document_start == self._subwords.beginning:
+            settings[START_IS_BOS] = True
+        return settings | {DOCUMENT_START: self.document_start}
 
     def is_document(self, text: str) -> bool:
         """Whether `document_start` begins and divides this text. In a rendered conversation, it may end turns."""
-        return self.document_start is not None and not (self._before_answer.strip() and self._before_answer in text)
+        if self.document_start is None:
+            return False
+        return not (self.is_chat and self._before_answer.strip() and self._before_answer in text)
 
     @cached_property
     def _before_answer(self) -> str:
@@ -179,6 +194,7 @@ class ChatTokenizer:
         is_bare = self.document_start is not None and not self.tokenizer.dump()
         found = (
             self.document_start,
+            self._given_separator,
             None if is_bare else self.tokenizer.separator,
             end_of_turn[0] if end_of_turn and not is_bare else None,
         )

@@ -27,6 +27,7 @@ from orchestrator.data.tokens.tokenizer import (
     DOCUMENT_START,
     FURTHER_TEMPLATES,
     SETTINGS_FILE,
+    START_IS_BOS,
     TOOL_TEMPLATE,
     SubwordTokenizer,
     fingerprint_of,
@@ -50,6 +51,7 @@ _KEPT_SETTINGS = (
     TOOL_TEMPLATE,
     FURTHER_TEMPLATES,
     DOCUMENT_START,
+    START_IS_BOS,
 )
 _HAS_MODEL = re.compile(r'"model"\s*:\s*\{')
 _CONVERT = (

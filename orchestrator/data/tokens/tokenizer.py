@@ -34,6 +34,8 @@ TOOL_TEMPLATE = "tool_use_template"
 """The key of a tokenizer's settings with the template for conversations that have tools."""
 DOCUMENT_START = "document_start_id"
 """The key of an export's settings with the separator, if its model was trained with `model.mask_documents`."""
+START_IS_BOS = "document_start_is_bos"
+"""The key that says that this separator was the tokenizer's BOS already. A corpus then has it twice between texts."""
 
 
 class Tokenizer(Protocol):
@@ -203,7 +205,8 @@ class SubwordTokenizer:
         token: int | None = self._library.token_to_id(self.settings["bos_token"])
         encoded = self._with_added_tokens()
         start = self.settings.get(DOCUMENT_START)  # an export puts it first, but a corpus has it between documents
-        first = slice(1, 2) if encoded.ids[:1] == [start] else slice(1)
+        is_second = encoded.ids[:1] == [start] and not self.settings.get(START_IS_BOS)
+        first = slice(1, 2) if is_second else slice(1)
         return token if (encoded.ids[first], encoded.special_tokens_mask[first]) == ([token], [1]) else None
 
     @property

@@ -11,7 +11,7 @@ from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.model_tokenizer import read_tokenizer
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
-from orchestrator.export.base_model import GENERATION_CONFIG, base_file, end_ids
+from orchestrator.export.base_model import GENERATION_CONFIG, base_file, end_ids, knew_template
 from orchestrator.gateway.vocabulary import Vocabulary, sampling_defaults
 from orchestrator.saved.saved_tokenizer import had_conversations, load_tokenizer, resumes_a_chat_model
 
@@ -36,12 +36,14 @@ def own_vocabulary(config: RunConfig) -> Vocabulary:
         tokenizer = ChatTokenizer(chosen_tokenizer(data).parse())
     if data.tokenizer_hash not in ("", tokenizer.tokenizer.fingerprint):
         raise DataError(f"data.tokenizer={data.tokenizer} is not the tokenizer of the run.")
-    tokenizer = tokenizer.of_model(config.model)
+    if config.serve.only and config.checkpoint.resumed is None:  # whoever serves a model chooses its tokenizer
+        is_chat = tokenizer.has_own_template
+    else:
+        is_chat = has_conversations or knew_template(config.model, data, tokenizer)
+    tokenizer = tokenizer.of_model(config.model, is_chat=is_chat)
     base = config.model if config.model.pretrained and data.tokenizer == config.model.pretrained else None
     defaults = sampling_defaults(base_file(base, GENERATION_CONFIG) | {"max_tokens": config.serve.chat_tokens})
-    return Vocabulary(
-        tokenizer, end_ids(base, tokenizer.stop_ids), tokenizer.is_for_chat(config.model) or has_conversations, defaults
-    )
+    return Vocabulary(tokenizer, end_ids(base, tokenizer.stop_ids), is_chat, defaults)
 
 
 def draft_model_problem(source: str, vocabulary: Vocabulary) -> str:

@@ -12,6 +12,7 @@ import numpy as np
 
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.corpus_tokens import CorpusTokens, MixedTokens
+from orchestrator.data.stored.given_ids import has_only_numbers
 from orchestrator.data.tokens.tokenizer import Tokenizer
 from orchestrator.saved.saved_tokenizer import sentencepiece_of
 from sharding.codecs.narrow_boundaries import model_boundaries
@@ -36,18 +37,25 @@ def export_lines(config: RunConfig, tokenizer: Tokenizer) -> Iterator[str]:
                 "Warning: for model.family=qwen2, AutoTokenizer splits texts as Qwen does. "
                 "Load any other tokenizer with PreTrainedTokenizerFast."
             )
+    if has_only_numbers(tokenizer):
+        yield (
+            "Warning: the token ids came without a tokenizer, so the model and its export will read and write only "
+            "numbers. Set data.tokenizer to the one that has made them."
+        )
 
 
 def _for_gguf(config: RunConfig, tokenizer: Tokenizer) -> str:
+    model = config.model
     if sentencepiece_of(config.data, tokenizer):
-        if config.model.mask_documents and tokenizer.beginning not in (None, config.model.separator_id):
-            return "llama.cpp will load it, but puts only BOS before a prompt, without the separator."
-        return "llama.cpp will load it, too."
-    definition = json.loads(tokenizer.dump() or "{}")
-    if "ByteLevel" in str(definition.get("decoder")) and config.data.tokenizer != "bpe":
-        how = ", from `tessera export --for-gguf`," if config.model.mask_documents else ""
-        return f"llama.cpp will load it{how} if the tokenizer is that of a model that it knows."
-    return "llama.cpp would need a published tokenizer, or one with a tokenizer.model."
+        sentence = "llama.cpp will load it, too."
+    elif "ByteLevel" in str(json.loads(tokenizer.dump() or "{}").get("decoder")) and config.data.tokenizer != "bpe":
+        how = ", from `tessera export --for-gguf`," if model.mask_documents else ""
+        sentence = f"llama.cpp will load it{how} if the tokenizer is that of a model that it knows."
+    else:
+        return "llama.cpp would need a published tokenizer, or one with a tokenizer.model."
+    if model.mask_documents and tokenizer.beginning not in (None, model.separator_id):
+        return f"{sentence} It puts only BOS before a prompt, without the separator."
+    return sentence
 
 
 def separator_lines(config: RunConfig, tokens: CorpusTokens | MixedTokens) -> Iterator[str]:

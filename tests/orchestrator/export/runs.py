@@ -6,6 +6,7 @@ import json
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import tokenizers
 import torch
 import transformers
 
@@ -49,6 +50,19 @@ def sentencepiece_tokenizer(folder="pieces"):
         sentence_iterator=iter(TEXT.splitlines()), model_prefix=f"{folder}/tokenizer", vocab_size=320, **options
     )
     transformers.LlamaTokenizer.from_pretrained(folder, add_bos_token=True).save_pretrained(folder)
+    return folder
+
+
+def adding_tokenizer(template, folder="adding", **settings):
+    """Write a BPE that adds special tokens to a text, as in `<s> $A </s>`; return its folder."""
+    library = tokenizers.Tokenizer.from_str(train_bpe([TEXT.encode()], 300).dump())
+    library.add_special_tokens(["<s>", "</s>", "$end: of text"])
+    added = [(name, library.token_to_id(name)) for name in ("<s>", "</s>")]
+    library.post_processor = tokenizers.processors.TemplateProcessing(single=template, special_tokens=added)
+    Path(folder).mkdir(exist_ok=True)
+    library.save(f"{folder}/tokenizer.json")
+    settings = {"bos_token": "<s>", "eos_token": "</s>", "model_max_length": 16} | settings
+    Path(folder, "tokenizer_config.json").write_text(json.dumps(settings))
     return folder
 
 

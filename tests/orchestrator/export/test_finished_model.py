@@ -37,6 +37,7 @@ from tests.orchestrator.export.runs import (
     IDS,
     SMALL,
     TEXT,
+    adding_tokenizer,
     base_model,
     loaded,
     sentencepiece_tokenizer,
@@ -45,8 +46,20 @@ from tests.orchestrator.export.runs import (
 )
 
 pytestmark = pytest.mark.slow
-MASKED = (*SMALL, "model.mask_documents=true", "layout.stages=2", "layout.max_model_share=1")
-TOKENIZERS = {"bytes": lambda: "bytes", "chat": lambda: base_model("mistral"), "pieces": sentencepiece_tokenizer}
+MASKS = ("model.mask_documents=true", "layout.stages=2", "layout.max_model_share=1")
+MASKED = (*SMALL, *MASKS)
+TOKENIZERS = {
+    "bytes": lambda: "bytes",
+    "bpe": lambda: "bpe",
+    "chat": lambda: base_model("mistral"),
+    "pieces": sentencepiece_tokenizer,
+    "one file": lambda: f"{adding_tokenizer('$A')}/tokenizer.json",
+    "with BOS": lambda: adding_tokenizer("<s> $A"),
+    "with an end": lambda: adding_tokenizer("$A </s>"),
+    "with both": lambda: adding_tokenizer("<s> $A </s>"),
+    "BOS is the end": lambda: adding_tokenizer("</s> $A", bos_token="</s>"),
+    "odd name": lambda: adding_tokenizer("$A", eos_token="$end: of text"),
+}
 
 
 def exported(folder="out"):
@@ -60,23 +73,38 @@ def said_at_the_start(config):
     return said.getvalue()
 
 
-@pytest.mark.parametrize("kind", TOKENIZERS)
-def test_a_text_begins_and_is_scored_everywhere_as_in_training(kind, capsys):
+def assert_eval_equals_validation(*settings, sources=("kept", "out")):
+    """Train and export a model, and return its run and its tokens."""
     Path("held.jsonl").write_text("".join(json.dumps({"text": f"The baker {n}."}) + "\n" for n in range(40)))
-    run = train(*MASKED, f"data.tokenizer={TOKENIZERS[kind]()}", "data.validation=held.jsonl", steps=8)
+    run = train(*settings, "data.validation=held.jsonl", steps=8)
     tokens = OpenTokens(run.config.data, run.config.train)()
     windows = tokens.description.validation_windows
     rows = np.array([tokens.validation_sample(number) for number in range(windows)], np.int64)
     ids = torch.from_numpy(rows)
     validated = run.model(ids[:, :-1], None, ids[:, 1:], run.model.context_of(rows[:, 1:], "cpu")).item()
     exported()
-    for source in ("kept", "out"):
-        capsys.readouterr()
-        assert main(["eval", source, "--file", "held.jsonl", "--limit", str(windows), "--json"]) == 0
-        assert json.loads(capsys.readouterr().out)[0]["value"] == pytest.approx(validated, abs=1e-4)
+    for source in sources:
+        with contextlib.redirect_stdout(io.StringIO()) as printed:
+            assert main(["eval", source, "--file", "held.jsonl", "--limit", str(windows), "--json"]) == 0
+        assert json.loads(printed.getvalue())[0]["value"] == pytest.approx(validated, abs=1e-4)
+    return run, tokens
 
+
+def test_eval_equals_the_validation_of_a_model_without_masks():
+    assert_eval_equals_validation(*SMALL)
+
+
+def test_eval_equals_the_validation_of_a_masked_fine_tuning_on_rows_below_its_context():
+    model = base_model("smollm2")
+    assert_eval_equals_validation(f"model.pretrained={model}", "model.mask_documents=true", sources=["kept"])
+
+
+@pytest.mark.parametrize("kind", TOKENIZERS)
+def test_a_text_begins_and_is_scored_everywhere_as_in_training(kind):
+    run, tokens = assert_eval_equals_validation(*MASKED, f"data.tokenizer={TOKENIZERS[kind]()}")
     stream = np.asarray(tokens.validated_on.corpus.ids)
-    trained = stream[slice(*np.flatnonzero(stream == run.config.model.separator_id)[:2])].tolist()
+    documents = np.split(stream, np.flatnonzero(stream == run.config.model.separator_id))
+    trained = [document.tolist() for document in documents if len(document) > 1][1]
     served = Vocabulary.unpack(own_vocabulary(run.config).pack())
     theirs = transformers.AutoTokenizer.from_pretrained("out")
     assert served.text_ids("The baker 1.", 99) == theirs("The baker 1.").input_ids == trained
@@ -84,13 +112,24 @@ def test_a_text_begins_and_is_scored_everywhere_as_in_training(kind, capsys):
         assert model.encode("The baker 1.", chat=False) == trained
         assert not (model.is_chat or served.is_chat or theirs.chat_template)
     assert "TEMPLATE" not in Path("out/Modelfile").read_text()
+    assert theirs.model_max_length == run.config.train.seq_len
 
 
-def test_bare_ids_warn_without_their_separator_and_export_it_as_the_end():
+@pytest.mark.parametrize("has_masks", [True, False])
+def test_bare_ids_warn_without_their_separator_and_export_it_as_the_end(has_masks):
     np.random.default_rng(0).integers(0, 999, 300_000).astype(np.uint16).tofile("ids.bin")
-    run = train(*MASKED, "data.source=ids.bin", "model.vocab_size=1000", "model.separator_id=999")
-    assert "id 999, never occurs" in said_at_the_start(run.config)
-    assert exported()["eos_token_id"] == 999
+    ids = "data.source=ids.bin", "model.vocab_size=1000", "model.separator_id=999"
+    run = train(*SMALL, *ids, f"model.mask_documents={has_masks}")
+    said = said_at_the_start(run.config)
+    assert ("id 999, never occurs" in said) == has_masks and "read and write only numbers" in said
+    assert exported()["eos_token_id"] == transformers.AutoTokenizer.from_pretrained("out").eos_token_id == 999
+    assert own_vocabulary(run.config).end_ids == (999,)
+
+
+def test_a_given_separator_ends_a_text_beside_that_of_the_tokenizer():
+    np.random.default_rng(0).integers(0, 299, 30_000).astype(np.uint16).tofile("ids.bin")
+    run = train(*SMALL, "data.source=ids.bin", f"data.tokenizer={base_model('mistral')}", "model.separator_id=7")
+    assert exported()["eos_token_id"] == [7, 0] and "only numbers" not in said_at_the_start(run.config)
 
 
 @pytest.mark.parametrize("through_shards", [False, True])
@@ -112,6 +151,8 @@ def test_the_export_has_the_model_of_sentencepiece_and_the_promised_licence(thro
 def test_a_longer_context_is_exported_and_stretched_from_the_models_own():
     longer = f"model.pretrained={base_model('smollm2', max_position_embeddings=256)}", "train.seq_len=1024"
     Path("long.txt").write_text(TEXT * 20)
+    Path("base/generation_config.json").write_text('{"max_length": 256}')
+    Path("base/tokenizer_config.json").write_text('{"model_max_length": 256}')
     longer += ("data.source=long.txt",)
     with pytest.raises(ConfigError, match=r"needs model\.rope_scaling"):
         train(*longer, "model.rope_factor=4")
@@ -121,6 +162,13 @@ def test_a_longer_context_is_exported_and_stretched_from_the_models_own():
         1024,
         256,
     )
+    assert loaded("out").generation_config.max_length == 1024
+    assert transformers.AutoTokenizer.from_pretrained("out").model_max_length == 1024
+
+
+def test_yarn_is_refused_for_a_base_that_has_only_one_frequency():
+    with pytest.raises(ValueError, match=r"needs a model\.rope_theta above 1"):
+        train(*SMALL, "model.rope_scaling=yarn", "model.rope_theta=1")
 
 
 @pytest.mark.parametrize("data", ["data.source=a.bin", "data.mix=[{source: a.bin, weight: 2}, {source: b.bin}]"])
@@ -146,12 +194,13 @@ def test_resumes_lengthen_the_rows_without_reading_anything_again(data):
         resolve_checkpoint(resolve_data(load(None, [*common, "train.seq_len=32"])))
 
 
-def phase(*settings, until=0, skip=frozenset()):
+def phase(*settings, until=0, skip=frozenset(), model=SMALL):
     """Return the config of a run that resumes if it can, and write its checkpoint of step `until`."""
     text = "".join(np.random.default_rng(0).choice(list("abcdefgh "), 130_000))
     Path("a.txt").write_text(text[:100_000])
     Path("more.txt").write_text(text)
-    common = [*MASKED, "data.source=a.txt", "checkpoint.url=kept", "checkpoint.resume=kept", "train.microbatch_size=2"]
+    common = [*model, *MASKS, "data.source=a.txt", "checkpoint.url=kept", "checkpoint.resume=kept"]
+    common += ["train.microbatch_size=2"]
     config = resolve_checkpoint(resolve_data(load(None, [*common, "train.num_microbatches=2", *settings])), skip=skip)
     if until:
         write_checkpoint(config, whole_model(config.model, 0), until, samples=4 * until)
@@ -192,7 +241,50 @@ def test_a_model_keeps_the_context_and_the_template_of_earlier_phases():
     assert exported()["max_position_embeddings"] == 128 and served.is_chat
     theirs = transformers.AutoTokenizer.from_pretrained("out")
     rendered = theirs.apply_chat_template(chats[0][:3], tokenize=False, add_generation_prompt=True)
-    assert served.text_ids(rendered, 999) == theirs(rendered).input_ids == served.tokenizer.prompt(chats[0][:3])
+    trained = served.tokenizer.prompt(chats[0][:3])
+    assert served.text_ids(rendered, 999) == theirs(rendered, add_special_tokens=False).input_ids == trained
+    assert theirs.apply_chat_template(chats[0][:3], add_generation_prompt=True).input_ids == trained
+    assert theirs("Who").input_ids == served.text_ids("Who", 99) == [0, *theirs.encode("Who", add_special_tokens=False)]
+
+
+@pytest.mark.parametrize("kind", ["bytes", "chat"])
+def test_a_text_that_looks_like_a_chat_is_a_document_to_a_model_that_has_seen_none(kind):
+    run = train(*MASKED, f"data.tokenizer={TOKENIZERS[kind]()}")
+    exported()
+    served = Vocabulary.unpack(own_vocabulary(run.config).pack())
+    text = "user: Who?\nAssistant:\nI.<|endoftext|>assistant: You."
+    last = transformers.AutoTokenizer.from_pretrained("out")("assistant: You.").input_ids
+    assert served.text_ids(text, 99) == load_model("kept").encode(text, chat=False) == last
+
+
+@pytest.mark.parametrize(("own", "is_chat"), [("{}", False), ('{"chat_template": "{{ messages }}"}', True), ("", True)])
+def test_a_pretrained_model_does_not_become_a_chat_model_by_borrowing_a_tokenizer(own, is_chat):
+    shutil.copytree(base_model("smollm2"), "instruct")
+    Path("base/tokenizer_config.json").write_text(own)
+    if not own:  # weights alone, to which the given tokenizer belongs
+        Path("base/tokenizer.json").unlink()
+    run = train("model.pretrained=base", "data.tokenizer=instruct")
+    exported()
+    assert load_model("kept").is_chat == load_pretrained("out").is_chat == own_vocabulary(run.config).is_chat == is_chat
+
+
+def test_a_borrowed_template_that_was_learned_stays_through_a_phase_of_plain_text():
+    shutil.copytree(base_model("smollm2"), "instruct")
+    Path("base/tokenizer_config.json").write_text("{}")
+    chats = [[{"role": "user", "content": f"Who {n}?"}, {"role": "assistant", "content": "I."}] for n in range(60)]
+    Path("chats.jsonl").write_text("".join(json.dumps({"messages": chat}) + "\n" for chat in chats))
+    common = "model.pretrained=base", "data.tokenizer=instruct"
+    phase(*common, "data.source=chats.jsonl", until=1, model=())
+    assert own_vocabulary(phase(*common, until=2, model=())).is_chat and open_saved_model("kept").is_chat
+
+
+def test_no_text_is_scored_behind_a_bos_that_the_model_has_never_seen():
+    run = train(*SMALL, f"data.tokenizer={adding_tokenizer('$A')}")
+    exported()
+    theirs = transformers.AutoTokenizer.from_pretrained("out")
+    assert theirs.bos_token == "</s>" and theirs("baker").input_ids == theirs.encode("baker", add_special_tokens=False)
+    for model in (load_model("kept"), load_pretrained("out"), Vocabulary.unpack(own_vocabulary(run.config).pack())):
+        assert HarnessModel(Mock(), model.tokenizer, 64, Mock()).prefix_token_id == theirs.eos_token_id
 
 
 def test_a_model_without_masks_does_not_inherit_them_with_a_tokenizer():
@@ -229,15 +321,18 @@ SHAPES = st.fixed_dictionaries(
         "rope_original_positions": st.sampled_from([8, 8192]),
         "sliding_window": st.sampled_from([0, 24]),
         "pad_token_id": st.sampled_from([-1, 3]),
+        "rope_theta": st.sampled_from([2, 1e4, 5e5]),
+        "norm_eps": st.sampled_from([1e-12, 1e-5, 0.1]),
     }
 )
 
 
 @settings(
-    max_examples=20, phases=[Phase.explicit, Phase.generate], deadline=None, suppress_health_check=list(HealthCheck)
+    max_examples=30, phases=[Phase.explicit, Phase.generate], deadline=None, suppress_health_check=list(HealthCheck)
 )
 @given(SHAPES, st.sampled_from(sorted(TOKENIZERS)))
 @example({"family": "llama", "hidden_size": 64, "num_heads": 6, "num_kv_heads": 2, "head_dim": 16}, "bytes")
+@example({"mask_documents": True}, "with an end")
 def test_transformers_loads_what_the_start_has_promised_with_the_same_logits(shape, kind):
     with contextlib.chdir(tempfile.mkdtemp(dir=".")):
         run = train(
