@@ -12,16 +12,28 @@ from orchestrator.output.plain_names import visible
 
 _UNSPACED = "\u0e00-\u0eff\u3040-\u30ff\u3400-\u9fff\uac00-\ud7af"
 _WIDE_MARKS = "\u3001-\u303f\uff01-\uff20"
+_EMOJI = "\u2600-\u27bf\U0001f000-\U0001faff"
+_TYPOGRAPHY = "\u061c\u180e\u200b\u200e\u200f\u2060"
+"""Invisible marks of word breaks and of direction, which ordinary Thai or Arabic has. In a name they could deceive."""
 _BORDERS = re.compile(
-    rf"(?<=[A-Za-z0-9)])(?=[{_UNSPACED}])|(?<=/)(?=[をにへでからのは])|(?=[{_WIDE_MARKS}])"
-    rf"|(?<=[{_UNSPACED}{_WIDE_MARKS}])(?=https?://|[A-Za-z0-9._+-]{{1,64}}@)"
+    "|".join(
+        (
+            rf"(?<=[A-Za-z0-9)])(?=[{_UNSPACED}])",  # a whole part of a path may be in a script without spaces
+            r"(?<=/)(?=[をにへでからのは])|(?=を(?:ご|参照|見て|確認))",  # Japanese particles
+            rf"(?=[{_WIDE_MARKS}{_EMOJI}{_TYPOGRAPHY}`])|(?<=[{_TYPOGRAPHY}`])",
+            rf"(?<=[{_UNSPACED}{_WIDE_MARKS}{_EMOJI}])(?=https?://|[A-Za-z0-9._+-]{{1,64}}@)",
+            r"(?=[,;]https?://)",
+            r"(?<!\*)(?=\*+[.,;:!?]?(?: |$))",  # the end of an emphasis in Markdown
+        )
+    )
 )
-"""Where a reader ends or begins an address in a script without spaces. A whole part of a path may be in one."""
+"""Where a reader ends or begins an address, although no space is there."""
 
 
 def plain(text: str) -> str:
-    """Return a text in one line, without hidden characters."""
-    return visible(" ".join(text.split()))
+    """Return a text in one line, without characters that hide or reverse a part of it."""
+    line = " ".join(text.replace("\ufeff", "").split())
+    return re.sub(f"[^{_TYPOGRAPHY}]+", lambda part: visible(part[0]), line)
 
 
 def paragraphs(text: str) -> list[str]:

@@ -15,6 +15,17 @@ from orchestrator.public_page.lab_texts import plain, summary_of, with_links
         ),
         ("See https://example.org/wiki/Otter_(model).", ["https://example.org/wiki/Otter_(model)"]),
         ("(at https://example.org/a), or ada@lab.example!", ["https://example.org/a", "mailto:ada@lab.example"]),
+        ("https://example.org/wiki/カワウソをご覧ください", ["https://example.org/wiki/カワウソ"]),
+        ("https://example.org/wiki/時をかける少女", ["https://example.org/wiki/時をかける少女"]),
+        (
+            "🦦https://example.org/a🦦 \u200fhttps://example.org/b\u200f",
+            ["https://example.org/a", "https://example.org/b"],
+        ),
+        (
+            "**https://example.org/a**, or `https://example.org/*/b`",
+            ["https://example.org/a", "https://example.org/*/b"],
+        ),
+        ("https://example.org/a,b;https://example.org/c", ["https://example.org/a,b", "https://example.org/c"]),
         ("train.py, javascript:alert(1) and //example.org", []),
     ],
 )
@@ -30,3 +41,4 @@ def test_a_long_description_keeps_its_beginning_with_or_without_spaces():
 
 def test_harmless_characters_stay_and_those_that_turn_the_writing_do_not():
     assert plain("Fisch\xadotter \U0001fa77\u202e") == "Fisch\xadotter \U0001fa77\\u202e"
+    assert plain("\ufeffนาก\u200bทะเล שלום\u200f!") == "นาก\u200bทะเล שלום\u200f!"
