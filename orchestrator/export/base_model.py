@@ -6,10 +6,6 @@ import dataclasses
 import os
 from typing import Any
 
-from orchestrator.data.config import DataConfig
-from orchestrator.data.errors import DataError
-from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
-from orchestrator.data.tokens.model_tokenizer import read_tokenizer
 from orchestrator.export.places import nearby
 from orchestrator.saved.pretrained_folders import remembered_folder
 from sharding.config import ModelConfig
@@ -73,18 +69,3 @@ def end_ids(base: ModelConfig | None, of_tokenizer: tuple[int, ...]) -> tuple[in
     named = base_file(base, GENERATION_CONFIG).get("eos_token_id") or base_file(base, "config.json").get("eos_token_id")
     listed = [one for one in (named if isinstance(named, list) else [named]) if isinstance(one, int)]
     return tuple(dict.fromkeys((*of_tokenizer, *listed)))
-
-
-def knew_template(model: ModelConfig, data: DataConfig, tokenizer: ChatTokenizer) -> bool:
-    """Whether a model knew its tokenizer's chat template before the run. It may only have borrowed the tokenizer.
-
-    `model` names the place where the pretrained model is now, or none if it was not found.
-    """
-    if not (tokenizer.has_own_template and model.is_pretrained):
-        return False
-    if data.chat_template or not model.pretrained or data.tokenizer in (model.pretrained, model.adapter):
-        return True
-    try:
-        return bool(read_tokenizer(model.pretrained, model.revision).templates)
-    except DataError:  # the weights came without a tokenizer, so the given one is theirs
-        return True

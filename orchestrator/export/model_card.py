@@ -48,6 +48,8 @@ def model_card(saved: SavedModel, parameters: int, dtype: str, *, adapter: bool)
         facts.append(f"Licence: {_code(saved.license)}")
     if saved.tokenizer.document_start is not None:
         facts.append(f"A text begins with the ids {saved.tokenizer.opening}, and has never attended to another one")
+        if saved.is_chat:
+            facts.append("A conversation begins as its template says: tokenise it with `add_special_tokens=False`")
     if model.lora_rank:
         facts.append(
             f"LoRA: rank {model.lora_rank}, alpha {model.lora_alpha:g}, on {', '.join(adapted_matrices(model))}"

@@ -16,10 +16,10 @@ from checkpoint.reader import Reader, open_checkpoint
 from checkpoint.storage.store import Store
 from orchestrator.data.config import DataConfig
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
-from orchestrator.export.base_model import base_name, end_ids, knew_template, locate_base
+from orchestrator.export.base_model import base_name, end_ids, locate_base
 from orchestrator.export.places import Found, find_checkpoint
 from orchestrator.saved.changed_settings import Settings, saved_settings
-from orchestrator.saved.saved_tokenizer import had_conversations, load_tokenizer
+from orchestrator.saved.saved_tokenizer import is_chat_model, load_tokenizer
 from orchestrator.trustee.consent import own_keys
 from sharding.codecs.formats import TransformFormat
 from sharding.codecs.narrow_boundaries import model_boundaries
@@ -145,7 +145,7 @@ def _saved_model(found: Found, given_base: str, keys: KeySource) -> SavedModel:
     if base is not None and data.tokenizer == model.pretrained:
         data = dataclasses.replace(data, tokenizer=base.pretrained, tokenizer_revision=base.revision)
     tokenizer = load_tokenizer(found.store, data)
-    is_chat = had_conversations(found.store, data) or knew_template(base or model, data, tokenizer)
+    is_chat = is_chat_model(found.store, model, data, tokenizer)
     tokenizer = tokenizer.of_model(model, is_chat=is_chat)
     has_own_tokens = base is not None and data.tokenizer in (base.pretrained, model.adapter or base.pretrained)
     return SavedModel(

@@ -46,12 +46,11 @@ def _settings(saved: SavedModel, settings: dict[str, Any]) -> dict[str, Any]:
     # Unless it is told, Ollama begins each prompt of Qwen3 with a token that the model has never seen there.
     bos = bos_id(saved)
     settings["add_bos_token"] = bos is not None
-    settings |= tokenizer.document_settings
     if bos is not None and bos != tokenizer.tokenizer.beginning:
         settings["bos_token"] = tokenizer.token_name(bos)
     # transformers truncates at this length, which is that of the model that the tokenizer was made for.
     stated = settings.get("model_max_length")
-    if not saved.model.is_pretrained or (isinstance(stated, int | float) and stated < saved.seq_len):
+    if not saved.model.is_pretrained or (isinstance(stated, int | float) and stated < saved.context):
         settings["model_max_length"] = saved.context
     return settings
 

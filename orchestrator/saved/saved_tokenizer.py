@@ -16,9 +16,10 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.stored.shards import find_shards
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
-from orchestrator.data.tokens.model_tokenizer import model_tokenizer, sentencepiece_file
+from orchestrator.data.tokens.model_tokenizer import model_tokenizer, read_tokenizer, sentencepiece_file
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, ByteTokenizer, Tokenizer
+from sharding.config import ModelConfig
 
 FILE = DEFINITION_FILE
 MAX_BYTES = 1 << 30
@@ -37,6 +38,8 @@ def save_tokenizer(store: Store, config: RunConfig) -> None:
     tokenizer = tokens.tokenizer
     if tokens.description.conversations is not None or resumes_a_chat_model(config, tokenizer):
         store.put(_template_file(tokens.fingerprint), ChatTokenizer(tokenizer).template.source.encode())
+    elif borrows_template(config, tokenizer):
+        store.put(_borrowed_file(tokens.fingerprint), b"The model has never seen its tokenizer's chat template.\n")
     if isinstance(tokenizer, ByteTokenizer):
         return
     wanted = {FILE: tokenizer.dump().encode()}
@@ -73,18 +76,63 @@ def had_conversations(store: Store, data: DataConfig) -> bool:
     return data.fingerprint.isalnum() and store.exists(_template_file(data.fingerprint))
 
 
+def is_chat_model(store: Store, model: ModelConfig, data: DataConfig, tokenizer: ChatTokenizer) -> bool:
+    """Whether the model of a checkpoint with these sections has learned a chat template. Raises StoreError."""
+    if had_conversations(store, data):
+        return True
+    return tokenizer.has_own_template and model.is_pretrained and not _has_borrowed(store, data)
+
+
 def resumes_a_chat_model(config: RunConfig, tokenizer: Tokenizer) -> bool:
-    """Whether the resumed checkpoint has learned its tokenizer's template from conversations. Raises StoreError."""
-    resumed = config.checkpoint.resumed
-    has_own_tokenizer = config.model.is_pretrained and config.data.tokenizer == config.model.pretrained
-    if resumed is None or has_own_tokenizer or not tokenizer.settings.get("chat_template"):
+    """Whether a model has learned the template of another one's tokenizer in an earlier run. Raises StoreError."""
+    if config.checkpoint.resumed is None or not tokenizer.settings.get("chat_template"):
         return False
+    if config.model.is_pretrained and not _has_other_tokenizer(config):
+        return False
+    return had_conversations(*_resumed_data(config))
+
+
+def borrows_template(config: RunConfig, tokenizer: Tokenizer) -> bool:
+    """Whether a pretrained model without a chat template has the tokenizer of one with it. Raises StoreError.
+
+    The first run decides that, and its checkpoints pass it on, so that no later one needs the model's files.
+    """
+    if not _has_other_tokenizer(config) or config.data.chat_template or not tokenizer.settings.get("chat_template"):
+        return False
+    if config.checkpoint.resumed is not None:
+        return _has_borrowed(*_resumed_data(config))
+    try:
+        return not read_tokenizer(config.model.pretrained, config.model.revision).templates
+    except DataError:  # the weights came without a tokenizer, so the given one is theirs
+        return False
+
+
+def _has_other_tokenizer(config: RunConfig) -> bool:
+    """In a club or with a ticket, `data.tokenizer` may only name a copy of the pretrained model's own."""
+    model = config.model
+    if config.mesh.hosted or config.mesh.has_ticket:
+        return False
+    return bool(model.pretrained) and config.data.tokenizer not in (model.pretrained, model.adapter)
+
+
+def _resumed_data(config: RunConfig) -> tuple[Store, DataConfig]:
+    """Return the store that a run resumes from, and its section `data` with the checkpoint's fingerprint."""
+    resumed = config.checkpoint.resumed
+    assert resumed is not None
     store = Store.open(config.checkpoint.resume)
     try:
         fingerprint = str(load_manifest(store, resumed).data_position.get("fingerprint"))
     except CheckpointError:  # a long run has deleted it, after it has left its own note
         fingerprint = config.data.fingerprint
-    return had_conversations(store, replace(config.data, fingerprint=fingerprint))
+    return store, replace(config.data, fingerprint=fingerprint)
+
+
+def _has_borrowed(store: Store, data: DataConfig) -> bool:
+    return data.fingerprint.isalnum() and store.exists(_borrowed_file(data.fingerprint))
+
+
+def _borrowed_file(fingerprint: str) -> str:
+    return f"borrowed-template-{fingerprint}.txt"
 
 
 def _template_file(fingerprint: str) -> str:

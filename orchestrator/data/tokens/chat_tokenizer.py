@@ -16,7 +16,7 @@ from orchestrator.data.tokens.tokenizer import (
     DOCUMENT_START,
     FURTHER_TEMPLATES,
     SETTINGS_FILE,
-    START_IS_BOS,
+    TEXT_BEGINNING,
     TOOL_TEMPLATE,
     SubwordTokenizer,
     Tokenizer,
@@ -85,14 +85,14 @@ class ChatTokenizer:
     def document_settings(self) -> dict[str, Any]:
         """What a copy of the tokenizer's settings needs in order to begin texts in the same way."""
         stored = self._subwords.settings
-        settings: dict[str, Any] = {}
-        if "bos_token" in self.special_tokens:
-            settings["bos_token"] = self.special_tokens["bos_token"]
-        if self.document_start is None:
-            return settings | ({DOCUMENT_START: -1} if DOCUMENT_START in stored else {})
-        if self.document_start == self._subwords.beginning:
-            settings[START_IS_BOS] = True
-        return settings | {DOCUMENT_START: self.document_start}
+        changed: dict[str, Any] = {}
+        if self.special_tokens.get("bos_token") != self._subwords.special_tokens.get("bos_token"):
+            changed["bos_token"] = self.special_tokens["bos_token"]
+        if self.document_start is not None or DOCUMENT_START in stored:
+            changed[DOCUMENT_START] = -1 if self.document_start is None else self.document_start
+        if changed:
+            changed[TEXT_BEGINNING] = -1 if self._subwords.beginning is None else self._subwords.beginning
+        return changed
 
     def is_document(self, text: str) -> bool:
         """Whether `document_start` begins and divides this text. In a rendered conversation, it may end turns."""
@@ -206,6 +206,7 @@ class ChatTokenizer:
             "clean_up_tokenization_spaces": False,
             **self._subwords.settings,
             **self.special_tokens,
+            **self.document_settings,
             # A model's own class may replace parts of tokenizer.json. This one takes it as it is.
             "tokenizer_class": "PreTrainedTokenizerFast",
             "model_input_names": ["input_ids", "attention_mask"],

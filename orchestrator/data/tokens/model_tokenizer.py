@@ -27,7 +27,7 @@ from orchestrator.data.tokens.tokenizer import (
     DOCUMENT_START,
     FURTHER_TEMPLATES,
     SETTINGS_FILE,
-    START_IS_BOS,
+    TEXT_BEGINNING,
     TOOL_TEMPLATE,
     SubwordTokenizer,
     fingerprint_of,
@@ -51,7 +51,7 @@ _KEPT_SETTINGS = (
     TOOL_TEMPLATE,
     FURTHER_TEMPLATES,
     DOCUMENT_START,
-    START_IS_BOS,
+    TEXT_BEGINNING,
 )
 _HAS_MODEL = re.compile(r'"model"\s*:\s*\{')
 _CONVERT = (

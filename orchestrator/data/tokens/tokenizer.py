@@ -34,8 +34,8 @@ TOOL_TEMPLATE = "tool_use_template"
 """The key of a tokenizer's settings with the template for conversations that have tools."""
 DOCUMENT_START = "document_start_id"
 """The key of an export's settings with the separator, if its model was trained with `model.mask_documents`."""
-START_IS_BOS = "document_start_is_bos"
-"""The key that says that this separator was the tokenizer's BOS already. A corpus then has it twice between texts."""
+TEXT_BEGINNING = "text_beginning_id"
+"""The key with `Tokenizer.beginning`, or -1, in settings whose `bos_token` or added tokens no longer tell it."""
 
 
 class Tokenizer(Protocol):
@@ -200,14 +200,13 @@ class SubwordTokenizer:
 
     def _added_beginning(self) -> int | None:
         """Return the model's `bos_token` if transformers puts it before a text. Many models name one and do not."""
+        if isinstance(stated := self.settings.get(TEXT_BEGINNING), int):
+            return stated if stated >= 0 else None
         if "bos_token" not in self.settings:
             return None
         token: int | None = self._library.token_to_id(self.settings["bos_token"])
         encoded = self._with_added_tokens()
-        start = self.settings.get(DOCUMENT_START)  # an export puts it first, but a corpus has it between documents
-        is_second = encoded.ids[:1] == [start] and not self.settings.get(START_IS_BOS)
-        first = slice(1, 2) if is_second else slice(1)
-        return token if (encoded.ids[first], encoded.special_tokens_mask[first]) == ([token], [1]) else None
+        return token if (encoded.ids[:1], encoded.special_tokens_mask[:1]) == ([token], [1]) else None
 
     @property
     def special_tokens(self) -> dict[str, str]:

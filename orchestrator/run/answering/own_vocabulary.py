@@ -11,37 +11,34 @@ from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.model_tokenizer import read_tokenizer
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
-from orchestrator.export.base_model import GENERATION_CONFIG, base_file, end_ids, knew_template
+from orchestrator.export.base_model import GENERATION_CONFIG, base_file, end_ids
 from orchestrator.gateway.vocabulary import Vocabulary, sampling_defaults
-from orchestrator.saved.saved_tokenizer import had_conversations, load_tokenizer, resumes_a_chat_model
+from orchestrator.saved.saved_tokenizer import borrows_template, is_chat_model, load_tokenizer, resumes_a_chat_model
 
 
 def own_vocabulary(config: RunConfig) -> Vocabulary:
     """Return the vocabulary by the corpus, the resumed checkpoint or the model. Raises ValueError."""
     data = config.data
-    has_conversations = False
+    model = config.model
     if not config.serve.only and data.source != NO_CORPUS:
         tokens = OpenTokens(data, config.train)()
         tokenizer = ChatTokenizer(tokens.tokenizer)
-        has_conversations = tokens.description.conversations is not None or resumes_a_chat_model(
-            config, tokens.tokenizer
+        is_chat = (
+            tokens.description.conversations is not None
+            or resumes_a_chat_model(config, tokens.tokenizer)
+            or (tokenizer.has_own_template and model.is_pretrained and not borrows_template(config, tokens.tokenizer))
         )
     elif config.checkpoint.resumed is not None:
         store = Store.open(config.checkpoint.resume)
         tokenizer = load_tokenizer(store, data)
-        has_conversations = had_conversations(store, data)
-    elif data.tokenizer == "bytes":
-        tokenizer = ChatTokenizer(ByteTokenizer())
+        is_chat = is_chat_model(store, model, data, tokenizer)
     else:
-        tokenizer = ChatTokenizer(chosen_tokenizer(data).parse())
+        tokenizer = ChatTokenizer(ByteTokenizer() if data.tokenizer == "bytes" else chosen_tokenizer(data).parse())
+        is_chat = tokenizer.has_own_template and model.is_pretrained
     if data.tokenizer_hash not in ("", tokenizer.tokenizer.fingerprint):
         raise DataError(f"data.tokenizer={data.tokenizer} is not the tokenizer of the run.")
-    if config.serve.only and config.checkpoint.resumed is None:  # whoever serves a model chooses its tokenizer
-        is_chat = tokenizer.has_own_template
-    else:
-        is_chat = has_conversations or knew_template(config.model, data, tokenizer)
-    tokenizer = tokenizer.of_model(config.model, is_chat=is_chat)
-    base = config.model if config.model.pretrained and data.tokenizer == config.model.pretrained else None
+    tokenizer = tokenizer.of_model(model, is_chat=is_chat)
+    base = model if model.pretrained and data.tokenizer == model.pretrained else None
     defaults = sampling_defaults(base_file(base, GENERATION_CONFIG) | {"max_tokens": config.serve.chat_tokens})
     return Vocabulary(tokenizer, end_ids(base, tokenizer.stop_ids), is_chat, defaults)
 

@@ -266,35 +266,41 @@ def test_a_pretrained_model_does_not_become_a_chat_model_by_borrowing_a_tokenize
     run = train("model.pretrained=base", "data.tokenizer=instruct")
     exported()
     assert load_model("kept").is_chat == load_pretrained("out").is_chat == own_vocabulary(run.config).is_chat == is_chat
+    shutil.rmtree("base")
+    assert open_saved_model("kept").is_chat == is_chat
 
 
-def test_a_borrowed_template_that_was_learned_stays_through_a_phase_of_plain_text():
+def test_a_borrowed_template_counts_from_the_first_phase_with_conversations_on():
     shutil.copytree(base_model("smollm2"), "instruct")
     Path("base/tokenizer_config.json").write_text("{}")
     chats = [[{"role": "user", "content": f"Who {n}?"}, {"role": "assistant", "content": "I."}] for n in range(60)]
     Path("chats.jsonl").write_text("".join(json.dumps({"messages": chat}) + "\n" for chat in chats))
     common = "model.pretrained=base", "data.tokenizer=instruct"
-    phase(*common, "data.source=chats.jsonl", until=1, model=())
-    assert own_vocabulary(phase(*common, until=2, model=())).is_chat and open_saved_model("kept").is_chat
+    for step, source in enumerate(("a.txt", "more.txt", "chats.jsonl", "a.txt"), 1):
+        config = phase(*common, f"data.source={source}", until=step, model=())
+        assert own_vocabulary(config).is_chat == open_saved_model("kept").is_chat == (step > 2)
 
 
-def test_no_text_is_scored_behind_a_bos_that_the_model_has_never_seen():
-    run = train(*SMALL, f"data.tokenizer={adding_tokenizer('$A')}")
-    exported()
+@pytest.mark.parametrize("added", ["$A", "</s> $A"])
+def test_no_text_is_scored_behind_a_bos_that_the_model_has_never_seen(added):
+    run, _ = assert_eval_equals_validation(*SMALL, f"data.tokenizer={adding_tokenizer(added)}")
     theirs = transformers.AutoTokenizer.from_pretrained("out")
     assert theirs.bos_token == "</s>" and theirs("baker").input_ids == theirs.encode("baker", add_special_tokens=False)
     for model in (load_model("kept"), load_pretrained("out"), Vocabulary.unpack(own_vocabulary(run.config).pack())):
         assert HarnessModel(Mock(), model.tokenizer, 64, Mock()).prefix_token_id == theirs.eos_token_id
+        assert model.tokenizer.encode("baker") == theirs("baker").input_ids
 
 
-def test_a_model_without_masks_does_not_inherit_them_with_a_tokenizer():
-    train(*MASKED, f"data.tokenizer={base_model('mistral')}")
+@pytest.mark.parametrize(("kind", "opening"), [("chat", []), ("with BOS", [300])])
+def test_a_model_without_masks_does_not_inherit_them_with_a_tokenizer(kind, opening):
+    train(*MASKED, f"data.tokenizer={TOKENIZERS[kind]()}")
     exported("masked")
     shutil.rmtree("kept")
     run = train(*SMALL, "data.tokenizer=masked")
     exported()
     for model in (load_model("kept"), load_pretrained("out"), Vocabulary.unpack(own_vocabulary(run.config).pack())):
-        assert model.tokenizer.document_start is None
+        assert model.tokenizer.document_start is None and model.tokenizer.opening == opening
+    assert transformers.AutoTokenizer.from_pretrained("out")("").input_ids == opening
 
 
 @pytest.mark.parametrize("kind", ["bytes", "pieces"])
