@@ -26,6 +26,7 @@ from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
 from orchestrator.run.control.run_connection import ANSWER_S, RunConnection, connect
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s, wait_for_stop
 from orchestrator.run.local.join_lock import LOCK, RunningJoin, joined_folder, running_join
+from orchestrator.run.local.local_cluster import keep_local_cluster
 from orchestrator.run.local.run_claim import is_under_way
 from orchestrator.run.participants.calls import answers_in_time
 from orchestrator.telemetry.incidents.incident import names as listed
@@ -57,6 +58,7 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
         actors = connection.actors()
         if not actors:
             raise ConfigError(f"Run {run_id} has no participant at {connection.address}. It may have ended.")
+        keep_local_cluster(connection.address)
         texts = answers_in_time([actor.config_text.remote() for actor in actors.values()], ANSWER_S)
         watch = _Watch(connection)
         watch.has_ended()

@@ -53,7 +53,7 @@ from orchestrator.run.features.averaging_advice import expected_slow_averaging
 from orchestrator.run.features.choice import features_of
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.local.active_runs import ActiveRun
-from orchestrator.run.local.local_cluster import LocalCluster, has_this_project, worker_environment
+from orchestrator.run.local.local_cluster import LocalCluster, has_this_project, wait_while_kept, worker_environment
 from orchestrator.run.local.orphans import command_settings, orphaned_run
 from orchestrator.run.local.ray_job import submission_id
 from orchestrator.run.local.run_claim import claim_name, claimed_run
@@ -303,6 +303,8 @@ class Driver:
                     _end_participants(self._started, quick=outcome == "stopped")
                     if note is not None:  # the run id was free on this cluster, so its files are those of this run
                         _delete_files(config, note)
+                    if cluster is not None and outcome == "stopped":  # `tessera stop` may still be asking
+                        wait_while_kept()
                 else:  # the living site goes on as before, and writes the report
                     telemetry.withdraw()
                 ray.shutdown()

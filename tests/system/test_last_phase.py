@@ -32,7 +32,7 @@ def test_a_contributor_returns_for_longer_rows_and_the_export_scores_as_the_run_
         story.open()
         story.come(ada)
         story.await_work(ada)
-        lab.run("stop", RUN)
+        assert lab.spawn([RUN], "stop.txt", module="tests.system.slow_stop").wait(HANGS_S) == 0, lab.said("stop.txt")
         lab.process.wait(HANGS_S)
         lab.command += LONGER
         lab.switch_on()

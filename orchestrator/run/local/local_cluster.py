@@ -22,6 +22,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -41,6 +42,8 @@ _SOURCES = "TESSERA_CLUSTER_SOURCES"
 START_TIMEOUT_S = 600.0
 """`ray.init` waits without end if its first workers have started too late."""
 EXIT_TIMEOUT_S = 20.0
+KEPT_S = 20.0
+"""How long a driver leaves its cluster to a command that still keeps it."""
 MAX_ERROR_BYTES = 100_000
 """The most bytes of one process's errors that are saved after a failure."""
 MAX_TEMP_BYTES = 25
@@ -51,7 +54,7 @@ DRIVER_ENDED = (
     "`tessera stop` stops it.\n"
 )
 ATTACHED_DRIVER = "tessera-attached-driver"
-"""The name of the placement group by which a driver keeps a cluster that another one has started."""
+"""The name of the placement group by which a driver or a command keeps a cluster that another has started."""
 
 
 class LocalCluster:
@@ -180,14 +183,31 @@ def is_local_cluster(address: str) -> bool:
 
 
 def keep_local_cluster(address: str) -> None:
-    """Keep a `LocalCluster` whose own driver has died for as long as this process is connected to it.
+    """Keep a `LocalCluster` for as long as this process is connected to it; for `KEPT_S` if its own driver lives.
 
-    It would end with its last participant, and take this process along before the report is written.
+    It would end with its last participant, and Ray ends any process that calls a cluster which is gone.
     """
     from ray.util import placement_group
 
     if is_local_cluster(address):
         placement_group([{"CPU": 0.001}], name=f"{ATTACHED_DRIVER}-{os.getpid()}")  # Ray removes it with its creator
+
+
+def wait_while_kept() -> None:
+    """Wait, for `KEPT_S` at most, until no process keeps the cluster to which this one is connected."""
+    import ray
+
+    deadline = time.monotonic() + KEPT_S
+    with contextlib.suppress(ray.exceptions.RayError):
+        while _is_kept() and time.monotonic() < deadline:
+            time.sleep(0.1)
+
+
+def _is_kept() -> bool:
+    from ray.util import placement_group_table
+
+    groups = placement_group_table().values()
+    return any(group["name"].startswith(ATTACHED_DRIVER) and group["state"] != "REMOVED" for group in groups)
 
 
 def _sources_at(address: str) -> str | None:
@@ -284,16 +304,15 @@ def _disconnect() -> Any:
 
 
 def _wait_for_participants(terminated: threading.Event) -> None:
-    """Return when neither a participant nor an attached driver is left, or on SIGTERM."""
+    """Return when neither a participant nor a process that keeps the cluster is left, or on SIGTERM."""
     import ray
-    from ray.util import list_named_actors, placement_group_table
+    from ray.util import list_named_actors
 
     while not terminated.wait(1.0):
         with contextlib.suppress(ray.exceptions.RayError):
             if any(actor["namespace"] == "tessera" for actor in list_named_actors(all_namespaces=True)):
                 continue
-            groups = placement_group_table().values()
-            if not any(group["name"].startswith(ATTACHED_DRIVER) and group["state"] != "REMOVED" for group in groups):
+            if not _is_kept():
                 return
 
 
