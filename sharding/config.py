@@ -218,6 +218,12 @@ class OptimizerConfig:
     embedding_lr_ratio: Annotated[float, Interval(gt=0, le=1_000)] = 1.0
     """Learning rate of the token embedding, relative to `lr`. A new embedding starts with values that are larger than
     those of other matrices by the root of the hidden size, and learns as fast as they do with that ratio."""
+    options: dict[str, Any] = field(default_factory=dict, hash=False)
+    """Keyword arguments of a custom optimizer."""
+    source_hash: str = ""
+    """The hash of a custom optimizer's source. No machine runs another."""
+    description: dict[str, Any] = field(default_factory=dict, hash=False)
+    """What a custom optimizer has stated at the start, for the processes that do not import it."""
 
 
 AVERAGING_BITS = (32, 16, 8, 4, 2)
@@ -244,6 +250,14 @@ class AveragingConfig:
     """Rounds never wait for a contributor: inner steps overlap, late work is dropped, and parts of the average are
     clipped. It applies to open runs with an interval above 1 that reserve their last stage, without `consensus.liars`
     or preference pairs. All other runs count each microbatch exactly once."""
+    outer_optimizer: str = "nesterov"
+    """With an interval above 1: the optimizer whose step ends a round. `nesterov`, or the name of a custom one."""
+    outer_options: dict[str, Any] = field(default_factory=dict, hash=False)
+    """Keyword arguments of a custom outer optimizer."""
+    outer_hash: str = ""
+    """The hash of a custom outer optimizer's source. No machine runs another."""
+    outer_description: dict[str, Any] = field(default_factory=dict, hash=False)
+    """What a custom outer optimizer has stated at the start, for the processes that do not import it."""
 
     @property
     def has_local_steps(self) -> bool:
@@ -308,6 +322,12 @@ class CodecConfig:
     predicted_ids: Annotated[int, Interval(ge=0, le=65_536)] | None = None
     """`transform` for a new model, up to 6x or with model.subspace: token ids below this have a prediction of their
     own, which makes their rounding more accurate. Empty: 1,024."""
+    options: dict[str, Any] = field(default_factory=dict, hash=False)
+    """Keyword arguments of a custom codec."""
+    source_hash: str = ""
+    """The hash of a custom codec's source. No machine runs another."""
+    description: dict[str, Any] = field(default_factory=dict, hash=False)
+    """What a custom codec has stated at the start, for the processes that do not import it."""
 
     @property
     def even_bits(self) -> float:

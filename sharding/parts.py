@@ -2,24 +2,34 @@
 
 A part is an entry point of an installed package, or was given to `tessera.register` by the program that has started
 this process. A name is only ever looked up in these two places: it is never a path to import.
+
+A part imports torch, which a MeshActor never does. So the launcher asks each custom part once for its bytes and its
+state, and writes the answer into the config as plain values. MeshActors, the planner and the door read only those.
 """
 
 from __future__ import annotations
 
+import difflib
 import hashlib
 import json
 import os
 import pickle
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import cache
 from importlib.metadata import entry_points
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 REGISTERED = "TESSERA_REGISTERED_PARTS"
 """Variable with the private folder in which a program has left its parts for the processes that it starts."""
+BUILT_IN = {
+    "codec": ("dense", "quantized", "transform"),
+    "optimizer": ("adamw", "sgd", "muon"),
+    "outer_optimizer": ("nesterov",),
+}
+"""The names of Tessera's own methods, by kind. They need neither a hash nor consent, and no custom part takes them."""
 
 
 class PartError(ValueError):
@@ -37,8 +47,21 @@ class Part:
     """Imports it, and returns the class or function."""
 
 
+class UsedPart(NamedTuple):
+    """A custom part as a run's config names it."""
+
+    kind: str
+    name: str
+    source_hash: str
+
+
+def is_custom(kind: str, name: str) -> bool:
+    """Whether a setting with this value names a user's part."""
+    return bool(name) and name not in BUILT_IN.get(kind, ())
+
+
 def find_part(kind: str, name: str, expected_hash: str | None = None) -> Part:
-    """Return the `block` or `source` of this name. Raises PartError, also if its source is not the expected one."""
+    """Return the custom part of this kind and name. Raises PartError, also if its source is not the expected one."""
     part = _registered(kind, name) or _installed(kind, name)
     if expected_hash not in (None, part.source_hash):
         raise PartError(
@@ -54,7 +77,7 @@ def _installed(kind: str, name: str) -> Part:
     if len(found) > 1:
         raise PartError(f"The {kind} {name!r} is installed twice, as {' and '.join(found)}. Remove one of them.")
     if not found:
-        others = f" There are: {', '.join(sorted(installed.names))}." if installed else ""
+        others = _alternatives(name, {*BUILT_IN.get(kind, ()), *installed.names, *_registered_names(kind)})
         raise PartError(
             f"The {kind} {name!r} is not on this machine. Install the package that has it, or register it in the "
             f"program that calls Tessera.{others}"
@@ -62,6 +85,14 @@ def _installed(kind: str, name: str) -> Part:
     (point,) = found.values()
     package = f" of {point.dist.name} {point.dist.version}" if point.dist else ""
     return Part(point.value + package, source_hash(point.module, point.attr or ""), point.load)
+
+
+def _alternatives(name: str, known: Collection[str]) -> str:
+    """Return the sentences that list the known names, and suggest the one that a typo may have meant."""
+    if not known:
+        return ""
+    meant = difflib.get_close_matches(name.lower(), known, n=1, cutoff=0.7)
+    return f" There are: {', '.join(sorted(known))}." + (f" Did you mean {meant[0]}?" if meant else "")
 
 
 @cache
@@ -89,10 +120,21 @@ def source_hash(module: str, attribute: str) -> str:
     return digest.hexdigest()
 
 
-def _registered(kind: str, name: str) -> Part | None:
-    """Return a part that `tessera.registry` has left. Other machines of a cluster have the variable, but no folder."""
+def _registered_folder() -> Path | None:
+    """Return the folder that `tessera.registry` has left. Other machines of a cluster have only the variable."""
     folder = Path(os.environ.get(REGISTERED) or os.devnull)
-    if not folder.is_dir() or folder.stat().st_uid != os.getuid():
+    return folder if folder.is_dir() and folder.stat().st_uid == os.getuid() else None
+
+
+def _registered_names(kind: str) -> list[str]:
+    folder = _registered_folder()
+    keys = json.loads((folder / "parts.json").read_bytes())["parts"] if folder else ()
+    return [key.partition(" ")[2] for key in keys if key.startswith(f"{kind} ")]
+
+
+def _registered(kind: str, name: str) -> Part | None:
+    folder = _registered_folder()
+    if folder is None:
         return None
     listed = json.loads((folder / "parts.json").read_bytes())
     if (entry := listed["parts"].get(f"{kind} {name}")) is None:

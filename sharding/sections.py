@@ -12,6 +12,7 @@ from typing import Any, Generic, TypeVar
 
 from sharding.config import AveragingConfig, CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
+from sharding.parts import UsedPart, is_custom
 from sharding.train_config import TrainConfig
 
 T = TypeVar("T")
@@ -29,6 +30,17 @@ class Sections:
     """The devices of one participant, with its overrides applied."""
     codec: CodecConfig = field(default_factory=CodecConfig)
     averaging: AveragingConfig = field(default_factory=AveragingConfig)
+
+    @property
+    def custom_parts(self) -> list[UsedPart]:
+        """The user's code that a participant of this run runs."""
+        named = (
+            UsedPart("block", self.model.block, self.model.block_hash),
+            UsedPart("codec", self.codec.name, self.codec.source_hash),
+            UsedPart("optimizer", self.optimizer.name, self.optimizer.source_hash),
+            UsedPart("outer_optimizer", self.averaging.outer_optimizer, self.averaging.outer_hash),
+        )
+        return [part for part in named if is_custom(part.kind, part.name)]
 
     @classmethod
     def taken_from(cls, source: object, **changed: Any) -> dict[str, Any]:

@@ -10,12 +10,17 @@ from tessera.sources import PREFIX, written_source
 
 
 def prepared(config: RunConfig) -> RunConfig:
-    """Return the config with its block measured, its source written, and absolute paths. Raises ValueError."""
-    config = with_block(config)
+    """Return the config with its parts measured, its source written, and absolute paths. Raises ValueError."""
+    config = with_parts(config)
     data = config.data.with_sources(
         lambda one: str(written_source(one)) if one.source.startswith(PREFIX) else one.source
     )
     return with_absolute_paths(dataclasses.replace(config, data=data))
+
+
+def with_parts(config: RunConfig) -> RunConfig:
+    """Return the config with the hash and the description of each custom part. Raises ValueError."""
+    return with_block(config)
 
 
 def with_block(config: RunConfig) -> RunConfig:
@@ -30,7 +35,7 @@ def with_block(config: RunConfig) -> RunConfig:
 def for_planning(config: RunConfig) -> RunConfig:
     """Return the config with all that a plan needs. The data are read only if they decide a size. Raises ValueError."""
     if not (config.train.auto_seq_len or config.train.epochs or config.train.auto_steps):
-        return with_block(config)
+        return with_parts(config)
     from orchestrator.run.preparation.data_sizes import with_data_sizes
 
     return with_data_sizes(prepared(config))

@@ -20,11 +20,17 @@ import cloudpickle
 
 from tessera.errors import ConfigError
 
-Kind = Literal["block", "source", "callback"]
+Kind = Literal["block", "source", "callback", "codec", "optimizer", "outer_optimizer"]
 T = TypeVar("T", bound=Callable[..., Any])
 
 VARIABLE = "TESSERA_REGISTERED_PARTS"
 """The environment variable of `sharding.parts`, which this process does not import."""
+BUILT_IN = {
+    "codec": ("dense", "quantized", "transform"),
+    "optimizer": ("adamw", "sgd", "muon"),
+    "outer_optimizer": ("nesterov",),
+}
+"""The names that are taken, as in `sharding.parts`."""
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 
 _parts: dict[tuple[str, str], Callable[..., Any]] = {}
@@ -43,14 +49,19 @@ def register(kind: Kind, name: str, part: T | None = None) -> T | Callable[[T], 
       residual stream [batch, tokens, hidden size] to the same shape. See `tessera.nn`.
     - `source`, for `data.source=part:NAME`: `part()` yields texts, conversations, or sequences of token ids.
     - `callback`, for `telemetry.callbacks=[NAME]`: `part()` returns a callback.
+    - `codec`, for `codec.name=NAME`: `part(width, **codec.options)` returns a torch module with `encode` and `decode`.
+    - `optimizer`, for `optimizer.name=NAME`, and `outer_optimizer`, for `averaging.outer_optimizer=NAME`: see
+      docs/howto/methods.md.
 
-    A package does the same by entry points in the groups `tessera.blocks`, `tessera.sources` and `tessera.callbacks`.
+    A package does the same by entry points in the groups `tessera.blocks`, `tessera.codecs`, and so on for each kind.
     Only those reach the command line and other machines. Raises ConfigError.
     """
     if kind not in get_args(Kind):
         raise ConfigError(f"The kind of a part is one of {', '.join(get_args(Kind))}, but not {kind!r}.")
     if not isinstance(name, str) or not NAME.fullmatch(name):
         raise ConfigError(f"The name of a part has up to 64 letters, digits, dots and hyphens, unlike {name!r}.")
+    if name in BUILT_IN.get(kind, ()):
+        raise ConfigError(f"The {kind} {name!r} is built in. Give yours another name.")
     if part is None:
         return lambda given: register(kind, name, given)
     if not callable(part):
@@ -71,7 +82,7 @@ def named_callback(name: str) -> object:
 
 
 def hand_over(folder: Path) -> dict[str, str]:
-    """Write the blocks and sources into a private folder; return the variables with which other processes find them."""
+    """Write all parts but callbacks into a private folder; return the variables that lead other processes there."""
     listed = {}
     for number, ((kind, name), part) in enumerate(list(_parts.items())):
         if kind != "callback":

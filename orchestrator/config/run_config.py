@@ -22,6 +22,7 @@ from orchestrator.telemetry.config import TelemetryConfig
 from sharding.codecs.preparation import codec_steps
 from sharding.config import AveragingConfig, CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
+from sharding.parts import UsedPart
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.rounds import Rounds
 from sharding.plan.steering import Steering
@@ -81,6 +82,11 @@ class RunConfig:
     """`simulate` only: faults to inject, one sentence each, such as `kill leader at step 5 averaging`."""
     churn: list[str] = field(default_factory=list)
     """`simulate` only: joins and leaves, such as `join x2 at step 5` or `leave stage-0/1 at second 8`."""
+
+    @property
+    def custom_parts(self) -> list[UsedPart]:
+        """The user's code that a participant of this run runs."""
+        return Sections(**Sections.taken_from(self)).custom_parts
 
     @property
     def site(self) -> Site:

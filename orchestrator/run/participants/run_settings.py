@@ -34,13 +34,19 @@ ADAPTER = "model.adapter"
 """The same holds for an adapter, with `model.adapter_hash`."""
 SPLITS_LEVEL = 13
 BLOCK_OPTIONS = "model.block_options"
+MAPPINGS = (
+    BLOCK_OPTIONS,
+    *("codec.options", "codec.description", "optimizer.options", "optimizer.description"),
+    *("averaging.outer_options", "averaging.outer_description"),
+)
+"""The shared settings whose value is a mapping, and not a section."""
 COMMIT = re.compile(r"[0-9a-f]{40}")
 
 
 def flat(nested: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     """Yield (key, value) of each setting in nested sections."""
     for name, value in nested.items():
-        if isinstance(value, Mapping) and f"{prefix}{name}" != BLOCK_OPTIONS:
+        if isinstance(value, Mapping) and f"{prefix}{name}" not in MAPPINGS:
             yield from flat(value, f"{prefix}{name}.")
         else:
             yield f"{prefix}{name}", value
@@ -88,8 +94,8 @@ def _shared(values: dict[str, Any]) -> dict[str, Any]:
 
 def may_share(key: str, value: Any) -> bool:
     """Whether a ticket may have this setting: what the run decides, and places that are not on a single machine."""
-    if key == BLOCK_OPTIONS or "." not in key:  # a text would be read as a file, and a section may hide anything
-        return key == BLOCK_OPTIONS and isinstance(value, dict)
+    if key in MAPPINGS or "." not in key:  # a text would be read as a file, and a section may hide anything
+        return key in MAPPINGS and isinstance(value, dict)
     if key == ADAPTER:
         return is_hub_name(str(value))
     if key in SOURCE:
