@@ -11,11 +11,11 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-import psutil
 import torch
 from torch import Tensor
 
 from sharding.devices import BF16_CAPABILITY, DeviceProperties, may_pin
+from sharding.measurement.limits import available_memory, total_memory
 
 AMD_WITH_BF16 = ("gfx908", "gfx90a", "gfx94", "gfx95", "gfx11", "gfx12")
 """These architectures have matrix instructions for bf16. torch says that all AMD cards support the type."""
@@ -53,12 +53,11 @@ class Accelerator:
 
     def properties(self, index: int | None = None) -> DeviceProperties:
         """Return the name, size and types of a device."""
-        return DeviceProperties("CPU", psutil.virtual_memory().total, has_bf16=False)
+        return DeviceProperties("CPU", total_memory(), has_bf16=False)
 
     def memory(self, index: int | None = None) -> tuple[int, int]:
         """Return the free bytes and all bytes."""
-        found = psutil.virtual_memory()
-        return found.available, found.total
+        return available_memory(), total_memory()
 
     def own_memory(self) -> tuple[int, int]:
         """Return the bytes of this process's tensors on a GPU, and those that its allocator has reserved there."""

@@ -21,6 +21,7 @@ from sharding.generation.batch import cache_bytes_per_token
 from sharding.generation.memory import serving_memory
 from sharding.local_config import LocalConfig
 from sharding.measurement.amd import amd_cards
+from sharding.measurement.limits import available_memory
 from sharding.measurement.nvidia import Card, find_driver
 from sharding.plan.holders import holds_lean, is_large_stage
 from sharding.plan.memory import Duties, MemoryEstimate, Microbatches, estimate_memory
@@ -41,18 +42,15 @@ class FreeMemory:
 
 def free_memory() -> FreeMemory:
     """Ask the operating system, and NVIDIA's driver or torch's ROCm build if there is one."""
-    # It knows the limit of a container, as psutil does not. Planners use this module before Ray may be imported.
-    from ray._private.utils import estimate_available_memory
-
     if amd := amd_cards():
         free = tuple(card.free_bytes for card in amd)
-        return FreeMemory(estimate_available_memory(), free, all(card.has_bf16 for card in amd))
+        return FreeMemory(available_memory(), free, all(card.has_bf16 for card in amd))
     cards: tuple[Card, ...] = ()
     if (driver := find_driver()) is not None:
         # Some versions of Ray hide all GPUs from an actor that has reserved none.
         cards = driver.visible_cards() if os.environ.get("CUDA_VISIBLE_DEVICES") else driver.cards
     gpus = tuple(card.free_bytes for card in cards if card.free_bytes is not None)
-    return FreeMemory(estimate_available_memory(), gpus, all(card.capability >= BF16_CAPABILITY for card in cards))
+    return FreeMemory(available_memory(), gpus, all(card.capability >= BF16_CAPABILITY for card in cards))
 
 
 @dataclasses.dataclass(frozen=True)

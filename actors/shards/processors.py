@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import hashlib
-import os
 import socket
 from pathlib import Path
 
-import psutil
-from ray._private.utils import get_num_cpus  # it knows the limit of a container
-
 from actors.interface.spec import ParticipantSpec
+from sharding.measurement.limits import usable_cores
 from sharding.plan.partition import stage_parameters
 
 PARAMETERS_PER_THREAD = 1 << 21
@@ -24,10 +21,8 @@ def serving_threads(spec: ParticipantSpec) -> int:
     """Return the threads of one shard. Stages on one machine take turns, so each may use all of its cores."""
     if spec.serve.threads or spec.local.threads > 1:
         return spec.serve.threads or spec.local.threads
-    allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    cores = min(allowed, psutil.cpu_count(logical=False) or allowed, int(get_num_cpus()))
     useful = stage_parameters(spec.model, spec.stage) // PARAMETERS_PER_THREAD
-    return max(1, min(cores, useful) // spec.local.world_size)
+    return max(1, min(usable_cores(), useful) // spec.local.world_size)
 
 
 def shared_device(spec: ParticipantSpec) -> str:

@@ -15,7 +15,6 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 
 import numpy as np
-import psutil
 import torch
 from torch import Tensor, nn
 
@@ -37,6 +36,7 @@ from sharding.generation.batch import NOT_FINITE, Score, rule_for
 from sharding.generation.scores import read_score, score_table
 from sharding.generation.token_choice import choose_tokens, penalize
 from sharding.inspection.settings import pretrained_settings, with_installed_transformers
+from sharding.measurement.limits import available_memory
 from sharding.model.interface import StageModule
 from sharding.model.kv_cache import KVCache, growing_attention
 from sharding.model.sampling import Sampling
@@ -301,7 +301,7 @@ def _check_device(config: ModelConfig, device: str) -> None:
     except (RuntimeError, AssertionError, ImportError):
         raise ValueError(f"This machine's torch has no device {device!r}. Use cpu, or cuda with a GPU.") from None
     needed = weight_bytes(config, whole_stage(config), 2 if config.dtype == "bf16" else 4, on_gpu=False).total
-    free = psutil.virtual_memory().available
+    free = available_memory()
     if device == "cpu" and needed > free:
         advice = "use a larger machine" if config.frozen == "nf4" else "--frozen nf4 needs less"
         if (config.dtype, config.frozen) == ("fp32", "model"):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable
 
 from rich.console import Console
@@ -28,6 +27,7 @@ from orchestrator.run.participants.report import (
 )
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.telemetry.telemetry import Telemetry
+from sharding.measurement.limits import allowed_cores
 from sharding.plan.steering import Steering
 
 
@@ -138,4 +138,4 @@ def _threads(config: RunConfig) -> int:
     """Return the number of cores, or 1 for tensors so small that more threads would only wait for each other."""
     if config.train.microbatch_size * config.train.seq_len * config.model.hidden_size < 2**15:
         return 1
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return allowed_cores()

@@ -17,7 +17,6 @@ Legend: B batch, T tokens, D hidden size.
 from __future__ import annotations
 
 import math
-import os
 import warnings
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
@@ -52,6 +51,7 @@ from sharding.engine.stage_pairs import StagePairs
 from sharding.engine.step_work import StepWork
 from sharding.engine.weight_update import WeightUpdate, groups_by_name
 from sharding.measurement.device import peak_flops, peak_memory
+from sharding.measurement.limits import allowed_cores
 from sharding.measurement.stopwatch import Activity, Stopwatch
 from sharding.model.attention_probe import AttentionProbe
 from sharding.model.dropout import AdapterDropout
@@ -203,7 +203,7 @@ class StageEngine(FormerMembers):
             )
         disk = keep_on_disk(self._optimizer, Path(local.offload_dir)) if local.offload == "disk" else None
         free_spare_buffers(self._optimizer, ranks.data_rank, offloads=local.offload != "none")
-        spare_cores = 1 if self.device == "cpu" else min(OFFLOAD_THREADS, (os.cpu_count() or 1) // local.world_size)
+        spare_cores = 1 if self.device == "cpu" else min(OFFLOAD_THREADS, allowed_cores() // local.world_size)
         threads = max(local.threads, spare_cores)
         release = disk.release if disk else lambda: None
         self._updater = WeightUpdate(self._parameters, groups, self._optimizer, self._slices, ranks, threads, release)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable
 from typing import Protocol
 
@@ -14,6 +13,7 @@ from torch import Tensor
 from sharding.accelerators import accelerator
 from sharding.engine.host_copies import host_blocks
 from sharding.engine.process_group import COLLECTIVE_TIMEOUT
+from sharding.measurement.limits import allowed_cores
 
 HASH_BYTES = 16
 MAX_THREADS = 4
@@ -52,7 +52,7 @@ class ParameterHash:
         self._accelerator = accelerator(device)
         self._card = self._accelerator.selected()
         """A new thread does not know it."""
-        self._threads = min(MAX_THREADS, os.cpu_count() or 1) if count >= THREADS_FROM else 1
+        self._threads = min(MAX_THREADS, allowed_cores()) if count >= THREADS_FROM else 1
         self._group = dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT) if weights.is_partitioned else None
         """A process group for the hash alone, because the calls of two threads have no common order on all ranks."""
 

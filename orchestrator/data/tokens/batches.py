@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 
@@ -10,8 +9,9 @@ import numpy as np
 
 from orchestrator.data.tokens.pieces import Piece, pieces
 from orchestrator.data.tokens.tokenizer import Ids, SubwordTokenizer, Tokenizer
+from sharding.measurement.limits import allowed_cores
 
-BATCH_CHARACTERS = 2**17 * min(max(os.cpu_count() or 1, 2), 8)
+BATCH_CHARACTERS = 2**17 * min(max(allowed_cores(), 2), 8)
 """Two batches are in memory, each with 30 to 100 times this size."""
 _PIECE_COST = 64
 """What a piece takes beside its text, in characters."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import os
 import sys
 import time
 from typing import TYPE_CHECKING
 
 from actors.shards.memory_fit import free_memory
 from sharding.config import NO_OWN_BLOCK, ModelConfig
+from sharding.measurement.limits import allowed_cores
 from sharding.plan.flops import BACKWARD_COST, forward_flops
 from sharding.plan.partition import StageSpec
 from sharding.pretrained.published import has_bitsandbytes
@@ -59,8 +59,7 @@ def measured_flops(model: ModelConfig, seq_len: int, participants: int) -> float
             seconds.append(time.process_time() - began)
     finally:
         torch.set_num_threads(threads)
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    return sequences * flops / min(seconds) * min(1.0, cores / participants)
+    return sequences * flops / min(seconds) * min(1.0, allowed_cores() / participants)
 
 
 def main(device: str, threads: int) -> None:
