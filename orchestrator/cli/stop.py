@@ -25,7 +25,7 @@ from orchestrator.hosting.folder.start import FOLLOWING, RESTART_S
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
 from orchestrator.run.control.run_connection import ANSWER_S, RunConnection, connect
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s, wait_for_stop
-from orchestrator.run.local.join_lock import LOCK, RunningJoin, joined_folder, running_join
+from orchestrator.run.local.join_lock import LOCK, RunningJoin, joined_folder, running_join, seat_here
 from orchestrator.run.local.local_cluster import keep_local_cluster
 from orchestrator.run.local.run_claim import is_under_way
 from orchestrator.run.participants.calls import answers_in_time
@@ -215,7 +215,8 @@ def leave_run(run_id: str, names: Sequence[str], address: str, console: Console)
     Raises ConfigError if one of them is not on this cluster.
     """
     for name in list(names):
-        if (join := _settled_command(joined_folder(run_id, public_name(name)))) is not None:
+        folder = joined_folder(run_id, seat_here(run_id, public_name(name)))
+        if (join := _settled_command(folder)) is not None:
             (join.folder / LEAVE).touch()
             is_free = join.why_waiting or (join.folder / NOTICE).exists()
             when = "now" if is_free else "when its work is done and its stage has another replica"

@@ -14,6 +14,7 @@ from actors.transport.security.identity import Identity
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError
+from orchestrator.run.local.shared_home import in_turn
 from orchestrator.run.participants.names import participant_names
 from orchestrator.run.public.door import account_id
 from orchestrator.run.public.messages import name_error
@@ -54,6 +55,13 @@ def stored_account(file: str = "") -> Account | None:
 
 def own_account(name: str = "", file: str = "") -> Account:
     """Return and keep this user's account under this name: a new one, or that of a key file. Raises ConfigError."""
+    folder = state_folder() / "account"
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with in_turn(folder / "turn.lock"):  # the nodes of a job start together, and must not each make a key
+        return _kept_account(name, file)
+
+
+def _kept_account(name: str, file: str) -> Account:
     own = stored_account()
     given = stored_account(file) if file else own
     if own is not None and given is not None and own.id != given.id:
@@ -65,7 +73,8 @@ def own_account(name: str = "", file: str = "") -> Account:
     if wrong := name_error(name):
         raise ConfigError(f"--name: {wrong}.")
     identity = given.identity if given else Identity(state_folder() / "account", Ed25519PrivateKey.generate())
-    identity.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with atomic_write(identity.key_path) as output:
-        output.write(f"{NAME}{name}\n".encode() + identity.private_pem)
+    is_kept = own is not None and own.name == name and not identity.key_path.stat().st_mode & 0o077
+    if not is_kept:  # over NFS, another node cannot finish reading a file that is replaced
+        with atomic_write(identity.key_path) as output:
+            output.write(f"{NAME}{name}\n".encode() + identity.private_pem)
     return Account(name, identity)

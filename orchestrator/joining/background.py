@@ -21,7 +21,7 @@ from actors.participant.storage.state_dir import NOTICE
 from orchestrator.config.run_config import ConfigError
 from orchestrator.joining.ticket_file import without_secret
 from orchestrator.run.ending.interrupts import INTERRUPTED
-from orchestrator.run.local.join_lock import joined_folder, joined_folders, running_join
+from orchestrator.run.local.join_lock import joined_folder, own_folders, running_join
 from orchestrator.run.participants.pasted_ticket import with_clean_ticket
 from orchestrator.telemetry.sinks.wandb_sink import end_service
 
@@ -219,7 +219,7 @@ def pause(run_id: str, console: Console, *, resume: bool) -> int:
 
     Raises ConfigError if there is none.
     """
-    folders = joined_folders(run_id)
+    folders = own_folders(run_id)
     if not folders:
         raise ConfigError(f"This machine has not joined {f'run {run_id}' if run_id else 'any run'}.")
     for folder in folders:

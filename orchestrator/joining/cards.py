@@ -11,7 +11,7 @@ import os
 import re
 import socket
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -25,7 +25,7 @@ from orchestrator.joining.account import Account
 from orchestrator.joining.background import PROGRAM, STARTED_AGAIN
 from orchestrator.joining.minimums import Machine, disk_room, fitting_settings
 from orchestrator.output.files import write_atomic
-from orchestrator.run.local.join_lock import present_joins
+from orchestrator.run.local.join_lock import FURTHER_SEAT, present_joins
 from orchestrator.run.public.messages import Terms
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
@@ -36,6 +36,7 @@ STARTED_CARDS = "TESSERA_STARTED_CARDS"
 """The variable with the ids of the processes that this command has started."""
 CARD_FILE = "card"
 LEAVING_S = 600.0
+MAX_SEATS = 4096
 
 
 @dataclass(frozen=True)
@@ -144,10 +145,10 @@ def note_card(folder: Path) -> None:
 
 
 def own_seat(run_id: str, *, is_restarted: bool) -> str:
-    """Return what sets this command apart from the user's others in a run. Raises ConfigError if one has its card."""
+    """Return what sets this command apart on its machine, or in its job. Raises ConfigError if one has its card."""
     if is_restarted:
         return os.environ.get(SEAT, "")
-    others = [other for other in present_joins(run_id) if (other.folder / CARD_FILE).exists()]
+    others = [other for other in present_joins(run_id) if not other.elsewhere and (other.folder / CARD_FILE).exists()]
     for other in others:
         if (other.folder / CARD_FILE).read_text() == _card_id(0):
             raise ConfigError(
@@ -155,6 +156,12 @@ def own_seat(run_id: str, *, is_restarted: bool) -> str:
                 f"a card of its own, as with {VISIBLE}=1."
             )
     return os.environ.setdefault(SEAT, _seat_of(_card_id(0))) if others else os.environ.get(SEAT, "")
+
+
+def further_seats(seat: str) -> Iterator[str]:
+    """Yield the seats to try if a machine or job with the same home folder has this one."""
+    for number in range(2, MAX_SEATS + 1):
+        yield f"{seat}{FURTHER_SEAT}{number}"
 
 
 def seat_folder(run_id: str, account: Account, seat: str) -> Path:

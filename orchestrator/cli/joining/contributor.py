@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -12,11 +13,12 @@ from checkpoint.compat.moved import moved_name
 from orchestrator.cli.joining.join import How
 from orchestrator.joining.account import own_account, stored_account
 from orchestrator.joining.background import Waiting, service_unit, start_in_background
-from orchestrator.joining.cards import end_cards, note_card, own_seat, seat_folder, seat_key
+from orchestrator.joining.cards import SEAT, end_cards, further_seats, note_card, own_seat, seat_folder, seat_key
 from orchestrator.joining.contributor import ContributorRole, limits_config
 from orchestrator.joining.door_queue import RunFinishedError
 from orchestrator.joining.runner import join_checked
 from orchestrator.joining.system import RunningSystem
+from orchestrator.run.local.join_lock import TakenElsewhereError, present_joins
 from orchestrator.run.public.client import DoorClient, exchange_over_tcp
 from orchestrator.run.public.line import PublicLine
 from orchestrator.telemetry.terminal.contributor import standing_line
@@ -46,9 +48,12 @@ def contribute(
     own = limits_config(settings)
     machine = system or ProcessSystem("tessera join")
     seat = "" if how is How.SERVICE else own_seat(line.run_id, is_restarted=machine.is_restarted)
-    if seat and name and (known := stored_account()) and known.name != name:
-        console.print(f"All cards of this machine contribute as {known.name}.", highlight=False, markup=False)
-    account = own_account("" if seat else name, account_file)
+    known = stored_account() if name else None
+    if known and known.name != name and how is not How.SERVICE and (seat or present_joins(line.run_id)):
+        who = "All cards of this machine" if seat else "All machines with this home folder"
+        console.print(f"{who} contribute as {known.name}.", highlight=False, markup=False)
+        name = ""
+    account = own_account(name, account_file)
     if how is How.SERVICE:
         sys.stdout.write(service_unit(line.run_id, final_code=2))
         return 0
@@ -61,7 +66,16 @@ def contribute(
         return ContributorRole(client, settings, waiting, machine, block)
 
     try:
-        code = join_checked(folder, own, role, console, machine, only_check=how is How.BACKGROUND)
+        seats = further_seats(seat)
+        while True:
+            try:
+                code = join_checked(folder, own, role, console, machine, only_check=how is How.BACKGROUND)
+                break
+            except TakenElsewhereError:
+                if not (seat := next(seats, "")):
+                    raise
+                os.environ[SEAT] = seat  # the command keeps it when it starts again
+                folder = seat_folder(line.run_id, account, seat)
     except RunFinishedError:
         text = f"Run {line.run_id} has finished. Thank you. {standing_line(folder)}".rstrip()
         console.print(text, highlight=False, markup=False, soft_wrap=True)

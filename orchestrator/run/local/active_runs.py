@@ -13,6 +13,7 @@ from actors.transport.connections.address import is_loopback, split_address
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.local.local_cluster import use_loopback, use_token
+from orchestrator.run.local.shared_home import boot_id
 
 
 @dataclass(frozen=True)
@@ -34,6 +35,10 @@ class ActiveRun:
     """The folder of its report."""
     settings: dict[str, str] = field(default_factory=dict)
     """The `command_settings` of its driver; empty if no other driver can take its place."""
+    host: str = field(default_factory=lambda: socket.gethostname(), compare=False)
+    """The name of the driver's machine. Others read the note if they share the home folder."""
+    boot: str = field(default_factory=boot_id, compare=False)
+    """The `boot_id` of that machine, which shows that it is this one even if its name has changed since."""
 
     def write(self, name: str = "") -> Path:
         """Write the note, readable by this user only; return its path.
@@ -60,7 +65,14 @@ class ActiveRun:
 
     def check_reachable(self) -> None:
         """Connect to its Ray cluster. Raises ConnectionRefusedError if that has ended, else OSError or UnicodeError."""
+        if self.is_private_elsewhere and self.boot != boot_id():
+            raise OSError(f"its Ray cluster can only be reached on {self.host}")
         socket.create_connection(split_address(self.address), timeout=3.0).close()
+
+    @property
+    def is_private_elsewhere(self) -> bool:
+        """Whether its Ray cluster is on the loopback of a machine with another name."""
+        return is_loopback(split_address(self.address)[0]) and self.host != socket.gethostname()
 
     def prepare_connection(self) -> None:
         """Give this process the token and the network settings of its Ray cluster. Call this before Ray is imported."""
@@ -87,11 +99,20 @@ def find_run(run_id: str, address: str, *, as_owner: bool = False) -> tuple[str,
     if not runs:
         what = f"Run {run_id} is not active on this machine" if run_id else "No run is active on this machine"
         others = f" Active here: {', '.join(active)}." if (active := sorted({run.run_id for run in known})) else ""
-        raise ConfigError(f"{what}. Use --address to name its Ray cluster.{others}")
+        raise ConfigError(f"{what}. Use --address to name its Ray cluster.{others}{_started_elsewhere(run_id)}")
     if as_owner:
         runs = sorted((run for run in runs if run.run_id == runs[0].run_id), key=lambda run: bool(run.is_guest))
     runs[0].prepare_connection()
     return runs[0].address, runs[0].run_id
+
+
+def _started_elsewhere(run_id: str) -> str:
+    """Return a sentence about the newest such run that only another machine with this home folder can reach."""
+    for path in sorted(runs_folder().glob("*.json"), key=_modified, reverse=True):
+        run = ActiveRun.read(path)
+        if run is not None and run_id in ("", run.run_id) and run.is_private_elsewhere:
+            return f" Run {run.run_id} was started on {run.host}: give this command there."
+    return ""
 
 
 def find_report(run_id: str) -> Path | None:
@@ -120,7 +141,7 @@ def _active_runs() -> list[ActiveRun]:
         try:
             run.check_reachable()
         except ConnectionRefusedError:
-            if is_loopback(split_address(run.address)[0]):
+            if is_loopback(split_address(run.address)[0]) and not run.is_private_elsewhere:
                 with contextlib.suppress(OSError):
                     path.unlink()
         except (OSError, UnicodeError):  # the network may be back later

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -16,11 +17,21 @@ from actors.participant.storage.state_dir import joined_folders as joined_folder
 from checkpoint.storage.file_lock import FileLock
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.local.run_claim import is_locked
+from orchestrator.run.local.shared_home import LEASE_S, Place, in_turn, is_leased_elsewhere, is_on_network, leased
 
 LOCK = "join.lock"
 """The lock file. It contains the id of the process, and after a space why it waits."""
+PLACE = "place.lock"
+"""The note that says where the command runs, for machines and jobs that share a home folder."""
+TURN = "turn.lock"
+FURTHER_SEAT = "-seat"
+"""With a number, it ends the name of a contributor's folder if another machine or job has the one without it."""
 IN_PART = "restored-in-part.lock"
 """Marks a folder from a damaged backup. Until its command has run, another backup may complete it."""
+
+
+class TakenElsewhereError(ConfigError):
+    """A command of another machine or job has a participant's folder, as when two nodes use one ticket."""
 
 
 @dataclass(frozen=True)
@@ -31,20 +42,38 @@ class RunningJoin:
     process: str
     why_waiting: str
     """Why the command waits; empty while it works."""
+    elsewhere: Place | None = None
+    """Where it runs, if that is another machine or job."""
 
     @property
     def sentence(self) -> str:
         """Say what it does."""
-        who = f"This machine is {self.folder.name} in run {self.folder.parent.name} (process {self.process})"
+        machine = "This machine" if self.elsewhere is None else f"The {self.elsewhere}"
+        who = f"{machine} is {self.folder.name} in run {self.folder.parent.name} (process {self.process})"
         return f"{who}, and waits: {self.why_waiting}." if self.why_waiting else f"{who}."
 
 
 def running_join(folder: Path) -> RunningJoin | None:
     """Return the command of a participant's folder, if one runs."""
-    if not is_locked(folder / LOCK):
+    if not is_locked(folder / LOCK) and not is_leased_elsewhere(folder / PLACE):
         return None
     process, _, why_waiting = (folder / LOCK).read_text().partition(" ")
-    return RunningJoin(folder, process, why_waiting)
+    return RunningJoin(folder, process, why_waiting, _other_place(folder))
+
+
+def _other_place(folder: Path) -> Place | None:
+    place = Place.read(folder / PLACE)
+    return None if place == Place.here() else place
+
+
+def own_folders(run_id: str) -> list[Path]:
+    """Return the `joined_folders` without those in use on other machines. A login node, which has none, gets all."""
+    joins = present_joins(run_id)
+    host = Place.here().host
+    foreign = {join.folder for join in joins if join.elsewhere is not None and join.elsewhere.host != host}
+    if len(foreign) == len(joins):
+        return joined_folders(run_id)
+    return [folder for folder in joined_folders(run_id) if folder not in foreign]
 
 
 def waiting_joins(run_id: str) -> list[RunningJoin]:
@@ -63,12 +92,22 @@ def present_joins(run_id: str) -> list[RunningJoin]:
     return found
 
 
+def seat_here(run_id: str, name: str) -> str:
+    """Return the name of the folder that a user means. A contributor's name means the seat that this machine has."""
+    host = Place.here().host
+    for join in present_joins(run_id):
+        is_here = join.elsewhere is None or join.elsewhere.host == host
+        if is_here and re.fullmatch(rf"{re.escape(name)}({FURTHER_SEAT}\d+)*", join.folder.name):
+            return join.folder.name
+    return name
+
+
 def _starting_again(folder: Path) -> RunningJoin | None:
     """Return a command that has left the run for a limit and replaces its process, which has no lock meanwhile."""
     with contextlib.suppress(OSError, ValueError, psutil.Error):
         process = (folder / LOCK).read_text().partition(" ")[0]
         if (folder / LEFT_FOR_LIMIT).exists() and {"join", "host"} & set(psutil.Process(int(process)).cmdline()):
-            return RunningJoin(folder, process, "")
+            return RunningJoin(folder, process, "", _other_place(folder))
     return None
 
 
@@ -77,18 +116,29 @@ def only_join(folder: Path, *, by_user: bool = True) -> Iterator[Callable[[str],
     """Be the command of a participant; yield a function that notes why it waits. Raises ConfigError if another runs."""
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     lock = FileLock(folder / LOCK)
-    while not lock.acquire():  # another command may only be looking at it
-        if (other := running_join(folder)) is not None:
-            raise ConfigError(f"{other.sentence} `tessera leave {folder.parent.name} {folder.name}` ends that command.")
 
     def note(why_waiting: str) -> None:
         with contextlib.suppress(OSError):  # a full disk is reported by the checks before joining
             lock.write(f"{os.getpid()} {why_waiting}")
 
-    try:
-        for name in (LEAVE, LEFT_FOR_LIMIT, DISMISSED, IN_PART) if by_user else (LEFT_FOR_LIMIT, DISMISSED):
-            (folder / name).unlink(missing_ok=True)
-        note("")
+    with contextlib.ExitStack() as held:
+        with in_turn(folder / TURN):  # so that whoever finds the lock taken also finds the note of its place
+            while is_leased_elsewhere(folder / PLACE) or not lock.acquire():
+                if (other := running_join(folder)) is not None:  # else another command was only looking at it
+                    raise _refusal(other)
+            held.callback(lock.release)
+            held.enter_context(leased(folder / PLACE))
+            for name in (LEAVE, LEFT_FOR_LIMIT, DISMISSED, IN_PART) if by_user else (LEFT_FOR_LIMIT, DISMISSED):
+                (folder / name).unlink(missing_ok=True)
+            note("")
         yield note
-    finally:
-        lock.release()
+
+
+def _refusal(other: RunningJoin) -> ConfigError:
+    text = f"{other.sentence} `tessera leave {other.folder.parent.name} {other.folder.name}` ends that command."
+    if other.elsewhere is None:
+        return ConfigError(text)
+    text += " To take part beside it, this one needs a ticket of its own."
+    if is_on_network(other.folder):
+        text += f" If that machine has died, try again in {LEASE_S:.0f} seconds."
+    return TakenElsewhereError(text)

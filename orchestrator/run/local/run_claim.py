@@ -16,6 +16,7 @@ from checkpoint.storage.file_lock import FileLock
 from checkpoint.storage.file_lock import is_locked as is_locked
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.local.active_runs import runs_folder
+from orchestrator.run.local.shared_home import is_on_network
 
 END_S = 3.0
 """Seconds that the processes of an earlier run have to end. Less: a restart right after the end is refused. More: the
@@ -49,7 +50,7 @@ def claimed_run(config: RunConfig, report_folder: Path, *, attaches: bool = Fals
     with (
         _claimed(claim_name(config), f"Run {run_id} is already under way", advice),
         _claimed(
-            f"@{_short_hash(str(report_folder))}",
+            f"@{_short_hash(_full_name(report_folder))}",
             f"Another run writes its report to {report_folder}",
             "Choose another folder with telemetry.output.",
         ),
@@ -57,6 +58,13 @@ def claimed_run(config: RunConfig, report_folder: Path, *, attaches: bool = Fals
         if config.site.starts_all and not attaches and (names := _running_participants(run_id)):
             raise ConfigError(f"Run {run_id} continues without its driver: {', '.join(names)} still run. {advice}")
         yield
+
+
+def _full_name(folder: Path) -> str:
+    """Machines that share their home folder may each have a folder of this name on their own disks."""
+    if is_on_network(runs_folder()) and not is_on_network(folder):
+        return f"{socket.gethostname()}:{folder}"
+    return str(folder)
 
 
 def is_under_way(run_id: str) -> bool:
