@@ -14,8 +14,11 @@ from glob import escape, has_magic
 from itertools import takewhile
 from pathlib import Path
 from typing import Any, BinaryIO, cast
+from urllib.parse import quote
 
 from checkpoint.storage.urls import local_path, open_place
+from orchestrator.data.corpus.hub_requests import fetch_range, with_retries
+from orchestrator.data.corpus.ranged_file import RangedFile
 from orchestrator.data.corpus.selection import Selection
 from orchestrator.data.errors import DataError
 
@@ -64,6 +67,10 @@ class Listing:
     """The remote files by path; None on this machine."""
     revision: str = ""
     """The commit of a repository of the Hub that was listed. Its files are read from there, whatever follows it."""
+    hub_root: str = ""
+    """The beginning of the paths that names that repository, with its last slash."""
+    hub_url: str = ""
+    """The address that takes the place of `hub_root` in a download from that commit."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         """The Hub's file system would take the listing of the whole dataset along, to each task of a cluster."""
@@ -74,6 +81,8 @@ class Listing:
             self.names,
             self.remote,
             self.revision,
+            self.hub_root,
+            self.hub_url,
         )
 
     def open(self, path: str, block_size: int | None = None) -> BinaryIO:
@@ -81,6 +90,9 @@ class Listing:
         files = self.file_system
         options = {"block_size": block_size} if block_size else {}
         if _is_hub(files) and self.remote is not None and path in self.remote:
+            if self.hub_url and path.startswith(self.hub_root):
+                fetch = partial(fetch_range, self.hub_url + quote(path.removeprefix(self.hub_root)), files.token)
+                return cast(BinaryIO, RangedFile(fetch, self.remote[path].size, HUB_BLOCK))
             # Without its size, the file would be looked up in a new listing of its folder.
             options = {"block_size": HUB_BLOCK, "size": self.remote[path].size}
             if self.revision:
@@ -113,7 +125,9 @@ def list_files(source: str, selection: Selection | None = None) -> Listing:
     """
     files, path = open_place(source)
     if (local := local_path(source)) is None:
-        return _list_hub(files, path, selection) if _is_hub(files) else _list_remote(files, path, selection)
+        if _is_hub(files):
+            return with_retries(partial(_list_hub, files, path, selection))
+        return _list_remote(files, path, selection)
     folder, parts = _literal_beginning(str(Path(local).absolute()))
     if not parts and not os.path.isdir(folder):
         if not stat.S_ISREG(os.stat(folder).st_mode):
@@ -241,7 +255,7 @@ def _is_hub(files: Any) -> bool:
 
 def _list_hub(files: Any, path: str, selection: Selection | None) -> Listing:
     """Paths keep the name of their branch, so that a commit which changes no data file leaves caches valid."""
-    from huggingface_hub import HfApi
+    from huggingface_hub import HfApi, hf_hub_url
 
     place = files.resolve_path(path)
     if not hasattr(place, "repo_id"):  # a bucket has no commits
@@ -255,7 +269,10 @@ def _list_hub(files: Any, path: str, selection: Selection | None) -> Listing:
         _listed_commits[path] = commit
         listing = _list_remote(files, path, selection)
         if commit == (about().sha or ""):
-            return replace(listing, revision=commit)
+            root = place.unresolve().removesuffix(f"/{place.path_in_repo}")
+            revision = commit or place.revision
+            url = hf_hub_url(place.repo_id, "", repo_type=place.repo_type, revision=revision, endpoint=files.endpoint)
+            return replace(listing, revision=commit, hub_root=f"{root}/", hub_url=url)
     raise DataError(f"{place.repo_id} keeps changing while its files are listed; name a revision, as in NAME@COMMIT.")
 
 

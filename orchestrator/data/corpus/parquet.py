@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Iterator
+from itertools import chain
 from typing import Any, BinaryIO
 
 from orchestrator.data.corpus.conversations import Document
+from orchestrator.data.corpus.ranged_file import expect
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.rows import has_document, no_field, table_documents
 from orchestrator.data.corpus.streams import seekable
@@ -32,6 +34,7 @@ def read_parquet(
         raise DataError(f"{path} is a Parquet file, which needs the package `pyarrow`: pip install pyarrow.") from error
     notes = (reading or Reading()).notes
     with seekable(stream) as file:
+        expect(file, ())
         table = parquet.ParquetFile(file, pre_buffer=False, buffer_size=_BUFFER_BYTES)
         names = table.schema_arrow.names
         if field == "text" and not has_document(names, field) and _OF_THE_STACK.issubset(names):
@@ -43,8 +46,19 @@ def read_parquet(
         before = sum(table.metadata.row_group(group).num_rows for group in range(groups.start))
 
         def rows(columns: list[str]) -> Iterator[tuple[str, dict[str, Any]]]:
+            chunks = [list(_chunks(table.metadata.row_group(group), columns)) for group in groups]
+            expect(file, chain.from_iterable(chunks), readers=max(map(len, chunks), default=1))
             batches = table.iter_batches(_ROWS_AT_ONCE, list(groups), columns, use_threads=False) if groups else ()
             read = (row for batch in batches for row in batch.to_pylist())
             return ((f"{path}, row {number}", row) for number, row in enumerate(read, start=before + 1))
 
         yield from table_documents(names, rows, field, notes)
+
+
+def _chunks(group: Any, columns: list[str]) -> Iterator[tuple[int, int]]:
+    """Yield where a row group has these columns, with all that is nested in them."""
+    for number in range(group.num_columns):
+        chunk = group.column(number)
+        if any(f"{chunk.path_in_schema}.".startswith(f"{name}.") for name in columns):
+            start = chunk.dictionary_page_offset or chunk.data_page_offset
+            yield start, start + chunk.total_compressed_size

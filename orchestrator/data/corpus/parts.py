@@ -21,6 +21,7 @@ from orchestrator.data.corpus.formats import JSON, PARQUET, divisible_format
 from orchestrator.data.corpus.json_rows import later_documents
 from orchestrator.data.corpus.messenger_files import names_person
 from orchestrator.data.corpus.parquet import read_parquet
+from orchestrator.data.corpus.ranged_file import PROBE_BYTES, expect
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.saved_dataset import SavedDataset
 from orchestrator.data.corpus.streams import BLOCK_BYTES, stream_of
@@ -107,6 +108,7 @@ class _FileRange(TextFiles):
         part = self._part
         path = self._listing.folder + next(self._each_name())
         with readable(path), self._open(path) as file:
+            expect(file, [] if path.lower().endswith(".parquet") else [(0, BLOCK_BYTES)])  # to recognise the format
             found = divisible_format(file, self._field, path, self._reading)
             if found is not None:
                 self._position = 0, file
@@ -136,19 +138,22 @@ class _FileRange(TextFiles):
         part = self._part
         low = part.index * part.size
         high = low + part.size if part.index + 1 < part.count else None
+        expect(file, [(low, high)])
         start = _next_row(file, low, high) if part.index else 0
         if start is None:  # the row of an earlier range goes on through this one
             return
         stop = None if high is None else _next_row(file, high, None)
+        expect(file, [(start, stop)])
         place = f"{path} from byte {start:,}" if start else path
         yield from later_documents(stream_of(_blocks(file, start, stop)), self._field, place, self._with_ratings(path))
 
 
 def _next_row(file: BinaryIO, low: int, high: int | None) -> int | None:
     """Return the beginning of the row after the first one that ends in this range; None if there is none."""
-    for offset in count(low, BLOCK_BYTES) if high is None else range(low, high, BLOCK_BYTES):
+    step = min(BLOCK_BYTES, PROBE_BYTES)
+    for offset in count(low, step) if high is None else range(low, high, step):
         file.seek(offset)
-        if not (block := file.read(BLOCK_BYTES + _LONGEST_GAP)):
+        if not (block := file.read(step + _LONGEST_GAP)):
             break
         if found := _BETWEEN_ROWS.search(block):
             return offset + found.end() - 1 if high is None or offset + found.start() < high else None

@@ -128,8 +128,8 @@ LAYOUTS = {
 
 
 @contextlib.contextmanager
-def hub(files: dict[str, bytes]):
-    """Serve the dataset lab/web on loopback, and yield the address."""
+def hub(files: dict[str, bytes], watch=lambda path, size: None):
+    """Serve the dataset lab/web on loopback, and yield the address. `watch` sees each answer, and may return a 429."""
 
     committed = dict(files)
 
@@ -165,6 +165,9 @@ def hub(files: dict[str, bytes]):
             self.answer(json.dumps([entry(name) for name in paths if f"paths={name}" in asked.split("&")]).encode())
 
         def answer(self, content, status=200):
+            if refusal := watch(self.path, len(content)):
+                status = refusal
+                content = b""
             self.send_response(status)
             self.send_header("Content-Length", str(len(content)))
             if status == 404:

@@ -136,8 +136,8 @@ def test_a_persons_own_files_beside_rows_are_read(tmp_path, files, expected):
 
 
 @contextlib.contextmanager
-def on_the_hub(files, monkeypatch):
-    with hub(files) as address:
+def on_the_hub(files, monkeypatch, **options):
+    with hub(files, **options) as address:
         monkeypatch.setattr(constants, "ENDPOINT", address)
         monkeypatch.setattr(
             constants, "HUGGINGFACE_CO_URL_TEMPLATE", address + "/{repo_id}/resolve/{revision}/{filename}"
