@@ -32,7 +32,7 @@ from actors.shards.storage.chunk_writer import ChunkWriter
 from actors.shards.storage.state_saver import snapshot_folder
 from actors.shards.storage.stored_rounds import store_round
 from actors.shards.token_reader import TokenReader
-from actors.steps.averaging.rounding import kernels, pays_to_compile
+from actors.steps.averaging.rounding import pays_to_compile, why_not_compiled
 from actors.steps.core import effects, events
 from actors.steps.core.shard_jobs import ChunkOf, Job, Payload, TokensOf
 from actors.transport.wire.levels import FIRST_LEVEL
@@ -212,8 +212,9 @@ class ShardSupervisor:
         if self._closed or number != self._number - 1:
             return
         self._saving = set()
-        if pays_to_compile(trained_parameters(self._spec.model, self._spec.stage), self._spec.averaging.bits):
-            await asyncio.to_thread(kernels)
+        is_large = pays_to_compile(trained_parameters(self._spec.model, self._spec.stage), self._spec.averaging.bits)
+        if is_large and (why := await asyncio.to_thread(why_not_compiled)):
+            log.warning("Numba cannot compile the rounding of averages, so NumPy does it, more slowly: %s", why)
         prepared = await self._prepare(required=self._founds and number == 0)
         if prepared is None or number != self._number - 1:
             return

@@ -59,6 +59,16 @@ def kernels() -> ModuleType:
     return rounding_kernels
 
 
+@cache
+def why_not_compiled() -> str:
+    """Load the `kernels`, and return why that fails; empty if it works. NumPy then takes their place."""
+    try:
+        kernels()
+    except Exception as error:  # Numba, LLVM and a NumPy that is too new for them each have their own
+        return f"{type(error).__name__}: {error}"
+    return ""
+
+
 def encoded_size(blocks: int, bits: int) -> int:
     """Return the bytes of this many blocks."""
     return blocks * BLOCK * bits // 8 + (0 if bits == 16 else SEED_BYTES + 2 * blocks)
@@ -72,7 +82,7 @@ def encode(x_BM: Float32, bits: int, key: object, *, compiled: bool = False) -> 
     data[:SEED_BYTES] = np.frombuffer(blake3(repr(key).encode()).digest(length=SEED_BYTES), np.uint8)
     with np.errstate(all="ignore"):  # blocks that are zero or not finite get their scales at the end
         for blocks, signs_MB, scales, codes in _groups(data, len(x_BM), bits):
-            if compiled:
+            if compiled and not why_not_compiled():
                 codes_MB = np.empty(signs_MB.shape, np.uint8)
                 scales_B = np.empty(signs_MB.shape[1], np.float32)
                 kernels().round_group(
@@ -99,7 +109,7 @@ def decode(data: Bytes, bits: int, out_BM: Float32, *, compiled: bool = False) -
         for blocks, signs_MB, scales, codes in _groups(data, len(out_BM), bits):
             scales_B = _from_bfloat16(scales)
             scales_B[np.abs(scales_B) < SMALLEST_SCALE] = 0
-            if compiled:
+            if compiled and not why_not_compiled():
                 codes_MB = _unpacked(codes, bits).reshape(signs_MB.shape)
                 kernels().restore_group(codes_MB, _levels(bits), signs_MB, scales_B, out_BM[blocks])
                 continue

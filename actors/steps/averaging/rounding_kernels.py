@@ -8,6 +8,7 @@ Legend: B blocks of a group, M values of a block, T blocks of a tile.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
@@ -26,10 +27,13 @@ Kernel = TypeVar("Kernel", bound=Callable[..., Any])
 def _compiled(signature: str) -> Callable[[Kernel], Kernel]:
     def compile_(kernel: Kernel) -> Kernel:
         options: dict[str, Any] = {"nogil": True, "error_model": "numpy"}
-        try:
+        # Numba raises whatever unpickling a cut file does, and other errors where no cache can be written.
+        with contextlib.suppress(Exception):
             return cast(Kernel, numba.njit(signature, cache=True, **options)(kernel))
-        except (RuntimeError, OSError):  # no folder for the cache can be written
-            return cast(Kernel, numba.njit(signature, **options)(kernel))
+        with contextlib.suppress(Exception):
+            numba.njit(cache=True, **options)(kernel).recompile()  # this empties its cache, so the next start has one
+            return cast(Kernel, numba.njit(signature, cache=True, **options)(kernel))
+        return cast(Kernel, numba.njit(signature, **options)(kernel))
 
     return compile_
 
