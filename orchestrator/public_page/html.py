@@ -9,6 +9,7 @@ import math
 import time
 from collections.abc import Iterator, Sequence
 from functools import cache
+from importlib.resources import files
 
 import jinja2
 
@@ -38,6 +39,12 @@ WARM_UP = 0.02
 """The part of a long run whose losses may lie above the chart, which they would flatten."""
 POLICY = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; img-src data:; connect-src 'self'"
 UNKNOWN_URL = "https://PAGE"
+_SOURCES = {
+    file.name: file.read_text(encoding="utf-8")
+    for file in (files("orchestrator.public_page") / "templates").iterdir()
+    if file.name.endswith(".html")
+}
+"""The templates are read with the code that fills them. An upgrade replaces their files under a running driver."""
 
 
 def render_public_page(run: Summary) -> str:
@@ -65,7 +72,7 @@ def render_public_page(run: Summary) -> str:
 @cache
 def _templates() -> jinja2.Environment:
     templates = jinja2.Environment(
-        loader=jinja2.PackageLoader("orchestrator.public_page"),
+        loader=jinja2.DictLoader(_SOURCES),
         autoescape=True,
         finalize=lambda value: text(value) if type(value) is str else value,  # also what no HTML may hold
         undefined=jinja2.StrictUndefined,

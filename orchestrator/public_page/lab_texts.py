@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from functools import cache
 
 from linkify_it import LinkifyIt
+from linkify_it.main import Match
 
 from orchestrator.output.plain_names import visible
 
@@ -28,6 +29,8 @@ _BORDERS = re.compile(
     )
 )
 """Where a reader ends or begins an address, although no space is there."""
+_AFTER_LOGIN = re.compile(r":[A-Za-z0-9_~/]|:\.+/")
+_BEFORE_LOGIN = re.compile(r"(?:://(?:[^\s/]*:)?|\b(?:ssh|sftp) (?:-\w+ (?:[^\s-]\S* )?)*)$")
 
 
 def plain(text: str) -> str:
@@ -55,11 +58,18 @@ def with_links(text: str) -> Iterator[tuple[str, str]]:
     for part in _BORDERS.split(plain(text)):
         done = 0
         for link in _finder().match(part) or ():
-            if link.url.lower().startswith(("http://", "https://", "mailto:")):
+            if link.url.lower().startswith(("http://", "https://", "mailto:")) and not _is_login(part, link):
                 yield part[done : link.index], ""
                 yield link.raw, link.url
                 done = link.last_index
         yield part[done:], ""
+
+
+def _is_login(text: str, link: Match) -> bool:
+    """Whether what looks like a mail address is a user at a host, as in git@github.com:lab/repo.git."""
+    if not link.url.lower().startswith("mailto:") or link.raw.lower().startswith("mailto:"):
+        return False
+    return bool(_AFTER_LOGIN.match(text, link.last_index) or _BEFORE_LOGIN.search(text, 0, link.index))
 
 
 @cache
