@@ -13,7 +13,7 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeR
 
 from orchestrator.export.asking import Consent, RequestWritten
 from orchestrator.export.export import export_model
-from orchestrator.export.model_card import loader_of
+from orchestrator.export.model_card import ONLY_CONVERTS, loader_of
 from orchestrator.export.new_folder import check_folder, local_folder
 from orchestrator.export.saved_model import SavedModel, with_saved_model
 from orchestrator.export.text_stream import without_control_codes
@@ -61,7 +61,9 @@ def export_command(options: argparse.Namespace, console: Console) -> int:
             )
         loader = f"{'peft' if options.adapter else 'transformers'}.{loader_of(saved.model, adapter=options.adapter)}"
         trust = ", trust_remote_code=True" if saved.boundaries else ""
-        say(f"Load it with {loader}.from_pretrained({str(folder)!r}{trust})")
+        say(
+            ONLY_CONVERTS if written.only_converts else f"Load it with {loader}.from_pretrained({str(folder)!r}{trust})"
+        )
         consent.finish(("adapter" if options.adapter else "model") if saved.model.lora_rank else "")
 
     request = Path(options.request).expanduser() if options.request else None

@@ -25,7 +25,7 @@ from orchestrator.export.new_folder import ExportError, check_folder, new_folder
 from orchestrator.export.safetensors_files import write_shards, write_weights
 from orchestrator.export.saved_model import SavedModel
 from orchestrator.export.token_rows import with_row_adapters
-from orchestrator.export.tokenizer_files import bos_id, tokenizer_files
+from orchestrator.export.tokenizer_files import bos_id, gguf_changes_tokens, tokenizer_files
 from orchestrator.export.weights import ORIGINAL, adapter_weights, model_weights, modules_with_rows
 from orchestrator.saved.saved_tokenizer import sentencepiece_of
 from sharding.config import ModelConfig
@@ -53,6 +53,8 @@ class Exported:
     nbytes: int
     left_out: tuple[str, ...] = ()
     """The files of the pretrained model that the export does not have."""
+    only_converts: bool = False
+    """Whether it is only for llama.cpp's converter, since transformers would encode texts wrongly with it."""
 
 
 def export_model(
@@ -99,7 +101,8 @@ def export_model(
     parameters = sum(math.prod(one.shape) for one in weights)
     texts = {name: json.dumps(content, indent=2) + "\n" for name, content in configs.items()}
     texts |= tokenizer_files(saved, for_gguf=for_gguf)
-    texts["README.md"] = model_card(saved, parameters, weights[0].dtype, adapter=adapter)
+    only_converts = for_gguf and gguf_changes_tokens(saved)
+    texts["README.md"] = model_card(saved, parameters, weights[0].dtype, adapter=adapter, only_converts=only_converts)
     texts |= {} if adapter else modelfile(saved, folder)
     if saved.boundaries:
         weights += boundary_weights(saved)
@@ -126,7 +129,7 @@ def export_model(
             shutil.copyfile(path, unfinished / name)
         if pieces:
             (unfinished / SENTENCEPIECE_FILE).write_bytes(pieces)
-    return Exported(parameters, weights[0].dtype, total, tuple(carried.left_out))
+    return Exported(parameters, weights[0].dtype, total, tuple(carried.left_out), only_converts)
 
 
 def _check_is_no_source(saved: SavedModel, folder: Path) -> None:

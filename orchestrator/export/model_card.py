@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import re
+from itertools import pairwise
 
 import yaml
 
 from orchestrator.export.base_model import base_name, is_from_hub
 from orchestrator.export.saved_model import SavedModel
+from orchestrator.saved.changed_settings import samples_per_step, saved_settings
 from orchestrator.telemetry.format.text import count, shorten
 from sharding.config import ModelConfig
 from sharding.plan.frozen_sizes import ROUNDED
 from sharding.plan.presets import adapted_matrices
+from sharding.train_config import TrainConfig
 
 _HUB_LICENSES = re.compile(
     r"apache-2\.0|mit|bsd-[23]-clause|cc0-1\.0|cc-by(-nc)?(-sa|-nd)?-4\.0|[al]?gpl-3\.0|mpl-2\.0|openrail|odc-by|unlicense"
@@ -22,10 +25,17 @@ BOUNDARIES = (
     "as the training did, which depends a little on later tokens. `generate` does not round, and neither does any "
     "call after `model.config.boundary_rounding = False`: use that to score texts."
 )
+ONLY_CONVERTS = (
+    "This folder is only for llama.cpp's converter. Its tokenizer leaves out the token with which every text began in "
+    "training. llama.cpp adds that token, but transformers would not: for any other use, export without `--for-gguf`."
+)
 
 
-def model_card(saved: SavedModel, parameters: int, dtype: str, *, adapter: bool) -> str:
-    """Return the card of a model or an adapter with this many parameters of this type."""
+def model_card(saved: SavedModel, parameters: int, dtype: str, *, adapter: bool, only_converts: bool = False) -> str:
+    """Return the card of a model or an adapter with this many parameters of this type.
+
+    only_converts: the export is only right for llama.cpp's converter.
+    """
     model = saved.model
     manifest = saved.manifest
     metadata: dict[str, object] = {
@@ -33,6 +43,8 @@ def model_card(saved: SavedModel, parameters: int, dtype: str, *, adapter: bool)
         "pipeline_tag": "text-generation",
         "tags": ["tessera", *(["lora"] if adapter else [])],
     }
+    if only_converts:  # the Hub would show how to load it with that library
+        del metadata["library_name"]
     if hub := next((one for one in (model, saved.base) if one is not None and is_from_hub(one)), None):
         metadata["base_model"] = hub.pretrained
     if saved.license:  # the Hub refuses a card with a name that it does not know
@@ -42,13 +54,13 @@ def model_card(saved: SavedModel, parameters: int, dtype: str, *, adapter: bool)
     facts = [
         f"Base model: {origin}" + (f" at {_code(model.revision)}" if is_from_hub(model) else ""),
         f"Parameters: {count(parameters)}, {dtype}",
-        f"Steps: {manifest.id.commit:,}, on sequences of {saved.seq_len:,} tokens",
+        *_steps(saved),
     ]
     if saved.license:
         facts.append(f"Licence: {_code(saved.license)}")
     if saved.tokenizer.document_start is not None:
         facts.append(f"A text begins with the ids {saved.tokenizer.opening}, and has never attended to another one")
-        if saved.is_chat:
+        if saved.is_chat and not only_converts:
             facts.append("A conversation begins as its template says: tokenise it with `add_special_tokens=False`")
     if model.lora_rank:
         facts.append(
@@ -67,9 +79,30 @@ def model_card(saved: SavedModel, parameters: int, dtype: str, *, adapter: bool)
         f"A {'LoRA adapter' if adapter else 'language model'} trained with Tessera.",
         "\n".join(f"- {fact}" for fact in facts),
         *([BOUNDARIES] if saved.boundaries else []),
-        f"```python\n{_usage(saved, adapter)}```",
+        ONLY_CONVERTS if only_converts else f"```python\n{_usage(saved, adapter)}```",
     ]
     return "\n\n".join(parts) + "\n"
+
+
+def _steps(saved: SavedModel) -> list[str]:
+    """Return the facts about steps and the lengths of their rows. A checkpoint knows the phases of its corpus only."""
+    manifest = saved.manifest
+    steps = manifest.id.commit
+    train = saved_settings(manifest).get("train", {})
+    rows = TrainConfig(seq_len=saved.seq_len, earlier_rows=train.get("earlier_rows", ""))
+    samples = manifest.data_position.get("samples")
+    is_from_first_step = not isinstance(samples, int) or samples == steps * samples_per_step(train)
+    if is_from_first_step and not rows.earlier_rows:
+        return [f"Steps: {steps:,}, on sequences of {saved.seq_len:,} tokens"]
+    facts = [f"Steps: {steps:,}, the last of them on sequences of {saved.seq_len:,} tokens"]
+    if rows.earlier_rows and isinstance(samples, int):
+        borders = pairwise((0, *rows.lengthened_at, samples))
+        phases = (
+            f"{end - start:,} sequences of {length:,} tokens"
+            for (start, end), length in zip(borders, rows.row_lengths, strict=True)
+        )
+        facts.append(f"Phases on its last corpus: {', then '.join(phases)}")
+    return facts
 
 
 def loader_of(model: ModelConfig, *, adapter: bool) -> str:

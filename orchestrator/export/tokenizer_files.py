@@ -25,14 +25,27 @@ def tokenizer_files(saved: SavedModel, *, for_gguf: bool = False) -> dict[str, s
     Otherwise it adds one for a chat model, too. `apply_chat_template` adds nothing to what the template writes.
     """
     tokenizer = saved.tokenizer
-    beginning = tokenizer.tokenizer.beginning
     files = tokenizer.files()
-    own = [] if beginning is None else [beginning]
-    first = own if for_gguf else list(filter(tokenizer.token_name, tokenizer.opening))
+    own = _own_opening(saved)
+    first = own if for_gguf else _trained_opening(saved)
     return files | {
         SETTINGS_FILE: json.dumps(_settings(saved, json.loads(files[SETTINGS_FILE])), indent=2) + "\n",
         DEFINITION_FILE: _as_trained(files[DEFINITION_FILE], own, first),
     }
+
+
+def gguf_changes_tokens(saved: SavedModel) -> bool:
+    """Whether the tokenizer of an export `for_gguf` begins a text in another way than the training did."""
+    return _own_opening(saved) != _trained_opening(saved)
+
+
+def _own_opening(saved: SavedModel) -> list[int]:
+    beginning = saved.tokenizer.tokenizer.beginning
+    return [] if beginning is None else [beginning]
+
+
+def _trained_opening(saved: SavedModel) -> list[int]:
+    return list(filter(saved.tokenizer.token_name, saved.tokenizer.opening))
 
 
 def _settings(saved: SavedModel, settings: dict[str, Any]) -> dict[str, Any]:
