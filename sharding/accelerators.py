@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from sharding.devices import BF16_CAPABILITY, DeviceProperties, may_pin
-from sharding.measurement.limits import available_memory, total_memory
+from sharding.limits import available_memory, total_memory
 
 AMD_WITH_BF16 = ("gfx908", "gfx90a", "gfx94", "gfx95", "gfx11", "gfx12")
 """These architectures have matrix instructions for bf16. torch says that all AMD cards support the type."""

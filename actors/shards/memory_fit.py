@@ -19,9 +19,9 @@ from sharding.codecs.gradient_layout import codec_sums
 from sharding.devices import BF16_CAPABILITY
 from sharding.generation.batch import cache_bytes_per_token
 from sharding.generation.memory import serving_memory
+from sharding.limits import available_memory
 from sharding.local_config import LocalConfig
 from sharding.measurement.amd import amd_cards
-from sharding.measurement.limits import available_memory
 from sharding.measurement.nvidia import Card, find_driver
 from sharding.plan.holders import holds_lean, is_large_stage
 from sharding.plan.memory import Duties, MemoryEstimate, Microbatches, estimate_memory

@@ -7,7 +7,7 @@ import socket
 from pathlib import Path
 
 from actors.interface.spec import ParticipantSpec
-from sharding.measurement.limits import usable_cores
+from sharding.limits import usable_cores
 from sharding.plan.partition import stage_parameters
 
 PARAMETERS_PER_THREAD = 1 << 21

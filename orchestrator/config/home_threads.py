@@ -6,7 +6,7 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from orchestrator.config.run_config import RunConfig
-from sharding.measurement import limits
+from sharding import limits
 
 USED_CORES = 0.75
 CHANNELS_PER_THREAD = 64

@@ -36,7 +36,7 @@ from sharding.generation.batch import NOT_FINITE, Score, rule_for
 from sharding.generation.scores import read_score, score_table
 from sharding.generation.token_choice import choose_tokens, penalize
 from sharding.inspection.settings import pretrained_settings, with_installed_transformers
-from sharding.measurement.limits import available_memory
+from sharding.limits import available_memory
 from sharding.model.interface import StageModule
 from sharding.model.kv_cache import KVCache, growing_attention
 from sharding.model.sampling import Sampling

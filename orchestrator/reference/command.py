@@ -27,7 +27,7 @@ from orchestrator.run.participants.report import (
 )
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.telemetry.telemetry import Telemetry
-from sharding.measurement.limits import allowed_cores
+from sharding.limits import allowed_cores
 from sharding.plan.steering import Steering
 
 

@@ -50,8 +50,8 @@ from sharding.engine.stage_codecs import Messages, StageCodecs
 from sharding.engine.stage_pairs import StagePairs
 from sharding.engine.step_work import StepWork
 from sharding.engine.weight_update import WeightUpdate, groups_by_name
+from sharding.limits import allowed_cores
 from sharding.measurement.device import peak_flops, peak_memory
-from sharding.measurement.limits import allowed_cores
 from sharding.measurement.stopwatch import Activity, Stopwatch
 from sharding.model.attention_probe import AttentionProbe
 from sharding.model.dropout import AdapterDropout

@@ -13,7 +13,7 @@ from torch import Tensor
 from sharding.accelerators import accelerator
 from sharding.engine.host_copies import host_blocks
 from sharding.engine.process_group import COLLECTIVE_TIMEOUT
-from sharding.measurement.limits import allowed_cores
+from sharding.limits import allowed_cores
 
 HASH_BYTES = 16
 MAX_THREADS = 4

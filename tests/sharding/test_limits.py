@@ -9,8 +9,8 @@ import pytest
 from actors.shards.memory_fit import free_memory
 from orchestrator.config import home_threads
 from orchestrator.doctor.machine import check_memory, check_processor
+from sharding import limits
 from sharding.accelerators import accelerator
-from sharding.measurement import limits
 
 GB = 10**9
 JOB = "system.slice/slurmstepd.scope/job_7"

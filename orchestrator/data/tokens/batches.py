@@ -9,7 +9,7 @@ import numpy as np
 
 from orchestrator.data.tokens.pieces import Piece, pieces
 from orchestrator.data.tokens.tokenizer import Ids, SubwordTokenizer, Tokenizer
-from sharding.measurement.limits import allowed_cores
+from sharding.limits import allowed_cores
 
 BATCH_CHARACTERS = 2**17 * min(max(allowed_cores(), 2), 8)
 """Two batches are in memory, each with 30 to 100 times this size."""

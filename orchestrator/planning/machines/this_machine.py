@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from actors.shards.memory_fit import free_memory
 from sharding.config import NO_OWN_BLOCK, ModelConfig
-from sharding.measurement.limits import allowed_cores
+from sharding.limits import allowed_cores
 from sharding.plan.flops import BACKWARD_COST, forward_flops
 from sharding.plan.partition import StageSpec
 from sharding.pretrained.published import has_bitsandbytes
