@@ -12,6 +12,7 @@ BUCKET_SIZE = 250_000
 """DeepSpeed's `reduce_bucket_size`, in elements. It allocates a bucket, although it reduces no gradients here."""
 PREFETCH_SIZE = 2_000_000
 """Elements that ZeRO 3 gathers ahead in one call, which copies them twice. DeepSpeed's default is 25 times as many."""
+AUTO = "auto"
 OWN_SETTINGS = {
     "train_batch_size": "train.microbatch_size",
     "train_micro_batch_size_per_gpu": "train.microbatch_size",
@@ -49,15 +50,31 @@ BUCKETS = 16
 
 
 def check_conflicts(given: Mapping[str, Any], key: str) -> None:
-    """Raise ValueError for a setting of DeepSpeed that Tessera decides.
+    """Raise ValueError that names all settings of DeepSpeed that Tessera decides, unless they are `auto`.
 
     Args:
         given: what the user wants to add to DeepSpeed's config.
         key: of the setting that has it, `local.deepspeed`.
     """
-    for name in _paths(given):
-        if name in OWN_SETTINGS:
-            raise ValueError(f"{key} has {name}, which conflicts with {OWN_SETTINGS[name]}. Remove it there.")
+    conflicts = [name for name in _paths(_without_auto(given)) if name in OWN_SETTINGS]
+    if conflicts:
+        named = "; ".join(f"{name}, which conflicts with {OWN_SETTINGS[name]}" for name in conflicts)
+        advice = "Remove it there" if len(conflicts) == 1 else "Remove them there, or write auto"
+        raise ValueError(f"{key} has {named}. {advice}.")
+
+
+def _without_auto(given: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Return the settings that have a value of their own. `auto` leaves a setting to Tessera."""
+    found = {}
+    for name, value in given.items():
+        if isinstance(value, Mapping) and value:
+            # The details of a section such as fp16 follow its switch.
+            is_left = f"{prefix}{name}" in OWN_SETTINGS and AUTO in (value.get("enabled"), value.get("type"))
+            if not is_left and (section := _without_auto(value, f"{prefix}{name}.")):
+                found[name] = section
+        elif value != AUTO:
+            found[name] = value
+    return found
 
 
 def _paths(given: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
@@ -98,7 +115,7 @@ def deepspeed_config(local: LocalConfig, dtype: str, parameters: int = 0) -> dic
         "bf16": {"enabled": dtype == "bf16"},
         "data_types": {"grad_accum_dtype": "fp32"},
     }
-    return _merged(config, local.deepspeed)
+    return _merged(config, _without_auto(local.deepspeed))
 
 
 def _merged(ours: Mapping[str, Any], added: Mapping[str, Any]) -> dict[str, Any]:
@@ -146,11 +163,10 @@ def check_values(local: LocalConfig, key: str) -> None:
     try:
         DeepSpeedConfig(config)
     except ValidationError as error:
-        first = error.errors()[0]
-        name = ".".join(map(str, first["loc"]))
-        raise ValueError(f"{key}: DeepSpeed refuses {name}={first['input']}: {first['msg']}.") from None
+        found = [f"{'.'.join(map(str, one['loc']))}={one['input']}: {one['msg']}" for one in error.errors()]
+        raise ValueError(f"{key}: DeepSpeed refuses {'; '.join(found)}.") from None
     except Exception as error:  # DeepSpeed has no common exception; asserts are among them
         raise ValueError(f"{key}: DeepSpeed refuses it: {' '.join(str(error).split())}") from None
-    unknown = [name for name in local.deepspeed if name not in config.known]
+    unknown = [name for name in local.deepspeed if name not in config.known and name not in OWN_SETTINGS]
     if unknown:
-        raise ValueError(f"{key}: DeepSpeed has no setting {unknown[0]}.")
+        raise ValueError(f"{key}: DeepSpeed has no setting {', '.join(unknown)}.")

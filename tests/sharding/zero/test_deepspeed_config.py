@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
@@ -71,3 +72,44 @@ def test_offloaded_parameters_are_not_pinned_under_wsl(monkeypatch):
     monkeypatch.setattr("sharding.zero.deepspeed_config.may_pin", lambda: False)
     zero = deepspeed_config(LocalConfig(zero_stage=3, offload="cpu"), "fp32")["zero_optimization"]
     assert not zero["offload_param"]["pin_memory"] and not zero["offload_optimizer"]["pin_memory"]
+
+
+TRAINER_FILE = {
+    "fp16": {"enabled": "auto", "loss_scale": 0, "initial_scale_power": 16},
+    "bf16": {"enabled": "auto"},
+    "zero_optimization": {
+        "stage": "auto",
+        "overlap_comm": True,
+        "reduce_bucket_size": "auto",
+        "stage3_prefetch_bucket_size": "auto",
+        "stage3_param_persistence_threshold": "auto",
+    },
+    "gradient_accumulation_steps": "auto",
+    "gradient_clipping": "auto",
+    "train_batch_size": "auto",
+    "train_micro_batch_size_per_gpu": "auto",
+    "steps_per_print": "auto",
+}
+
+
+@pytest.mark.parametrize("stage", [0, 3])
+def test_auto_keeps_every_value_of_tessera(stage):
+    local = LocalConfig(zero_stage=stage, deepspeed=TRAINER_FILE)
+    expected = deepspeed_config(LocalConfig(zero_stage=stage), "bf16")
+    expected["zero_optimization"]["overlap_comm"] = True
+    assert deepspeed_config(local, "bf16") == expected
+    assert expected["zero_optimization"]["reduce_bucket_size"] == 250_000
+    check_conflicts(TRAINER_FILE, "local.deepspeed")
+    check_values(local, "local.deepspeed")
+
+
+def test_all_conflicts_are_named_at_once():
+    given = TRAINER_FILE | {
+        "optimizer": {"type": "AdamW", "params": {"lr": "auto"}},
+        "scheduler": {"type": "WarmupLR"},
+        "zero_optimization": {"stage": 3, "offload_param": {"device": "cpu"}},
+    }
+    with pytest.raises(ValueError, match="Remove them there, or write auto") as caught:
+        check_conflicts(given, "local.deepspeed")
+    named = re.findall(r"(\S+), which conflicts", str(caught.value))
+    assert named == ["zero_optimization.stage", "zero_optimization.offload_param.device", "optimizer", "scheduler"]
