@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import json
 import os
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
@@ -195,12 +196,25 @@ def _settings(config: Config, overrides: Overrides) -> dict[str, Any]:
     path = os.fspath(config) if isinstance(config, str | os.PathLike) else None
     if not (config is None or path is not None or isinstance(config, Mapping)):
         raise ConfigError(f"A config is the path of a file or a mapping of settings, but not {config!r}.")
-    layers = [config] if isinstance(config, Mapping) else []
     texts = [overrides] if isinstance(overrides, str) else [] if isinstance(overrides, Mapping) else list(overrides)
     if wrong := [text for text in texts if not isinstance(text, str)]:
         raise ConfigError(f"Overrides are a mapping, or texts such as 'train.steps=20', but not {wrong[0]!r}.")
-    layers += [overrides] if isinstance(overrides, Mapping) else []
+    layers = []
+    if isinstance(config, Mapping):
+        layers.append(_layer(config, overrides if isinstance(overrides, Mapping) else texts))
+    if isinstance(overrides, Mapping):
+        layers.append(_layer(overrides))
     return {"path": path, "layers": json.loads(json.dumps(layers, default=_plain)), "arguments": texts}
+
+
+def _layer(settings: Mapping[str, Any], overrides: Overrides = ()) -> Any:
+    """Return the settings. Those of omegaconf keep `???` and their references, which the overrides may concern."""
+    omegaconf = sys.modules.get("omegaconf")
+    if omegaconf is None or not isinstance(settings, omegaconf.DictConfig):
+        return settings
+    from orchestrator.config.dict_configs import plain_settings
+
+    return plain_settings(settings, overrides)
 
 
 def _plain(value: object) -> object:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -10,6 +11,7 @@ from rich.console import Console
 
 from actors.interface.status import MeshStatus
 from actors.steps.consensus.change_order import ChangeOrder
+from orchestrator.config.given import has_reference
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.output.plain_names import visible
@@ -38,11 +40,14 @@ def set_settings(
     if "=" in run_id:  # the newest run
         arguments = [run_id, *arguments]
         run_id = ""
-    values = given_values(arguments)
+    if not has_reference(list(arguments)):  # a mistake is named without a run, too
+        given_values(arguments)
     with connect(run_id, address, as_owner=True) as connection:
         status = connection.status()
         run_id = connection.run_id
         config = from_yaml(connection.config_text())
+        newest = config.steering.after(status.changes).newest
+        values = given_values(arguments, dataclasses.replace(config, **vars(newest)))
         journal = ChangeJournal(config)
         if not values:
             for line in journal.listing(status):

@@ -17,7 +17,8 @@ A run config is a YAML file with these sections. `tessera config train` explains
 and `tessera simulate --dry-run` prints the values that a run would have. On the command line, settings are written as
 `section.key=value`, and `section.key=` empties one. Relative paths start at the folder in which the command runs,
 also if participants run elsewhere. A value may refer to another setting or to an environment variable:
-`${train.steps}`, `${oc.env:HOME}`.
+`${train.steps}`, `${oc.env:HOME}`. A reference to a value that is only decided at the start, such as an empty `run_id`,
+is refused. `???` marks a value that a later file or the command line must give.
 
 `tessera config --markdown` writes this page.
 """

@@ -9,7 +9,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
 
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
 from orchestrator.compat.setting_names import NEW_NAMES
+from orchestrator.config.dict_configs import plain_settings
+from orchestrator.config.references import check_references
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.settings import Setting, sections, settings
 from orchestrator.config.suggestions import quoted, unknown_setting
@@ -19,6 +24,8 @@ from sharding.pretrained.wrong_files import WrongFileError, read_small_file
 
 Given: TypeAlias = dict[str, Any]
 """Key such as `train.steps` -> its value, mostly still text. Old names are as they were given."""
+MISSING = "???"
+"""omegaconf's mark for a value that another source has to give."""
 
 
 class Verbatim(str):
@@ -36,6 +43,24 @@ def verbatim(value: Any) -> Any:
     return Verbatim(value) if isinstance(value, str) else value
 
 
+def has_reference(value: Any) -> bool:
+    """Whether this machine's user has written `${` anywhere in a value."""
+    if isinstance(value, dict):
+        return any(map(has_reference, value.values()))
+    if isinstance(value, list):
+        return any(map(has_reference, value))
+    return isinstance(value, str) and "${" in value and not isinstance(value, Verbatim)
+
+
+def nested_sections(given: Given) -> dict[str, Any]:
+    """Return settings by key as nested sections."""
+    nested: dict[str, Any] = {}
+    for key, value in given.items():
+        section, _, name = key.rpartition(".")
+        (nested.setdefault(section, {}) if section else nested)[name] = value
+    return nested
+
+
 def from_file(path: str) -> Given:
     """Return the settings in a YAML file. Raises ConfigError."""
     try:
@@ -46,7 +71,7 @@ def from_file(path: str) -> Given:
     if any(
         settings()[NEW_NAMES.get(key, key)].interval and re.search(r"\s\w", str(one))
         for key, one in given.items()
-        if isinstance(one, str)
+        if isinstance(one, str) and one != MISSING
     ):
         _check_slips(path)  # YAML has joined the next line to a number
     return given
@@ -69,7 +94,7 @@ def config_files(path: str | Path | Sequence[str] | None) -> Sequence[str]:
 def from_mapping(nested: Mapping[str, Any], source: str = "The config") -> Given:
     """Return the settings in nested sections. Raises ConfigError."""
     given: Given = {}
-    for key, value in _flat(nested):
+    for key, value in _flat(plain_settings(nested) if isinstance(nested, DictConfig) else nested):
         if key in given:  # as `train.steps` and in the section `train`
             raise ConfigError(f"{source} has {key} twice.")
         given[key] = value
@@ -88,7 +113,7 @@ def from_argument(text: str) -> Given:
     key = key.strip()
     if len(value) > 1 and value[0] == value[-1] and value[0] in "'\"":
         value = value[1:-1]
-    return dict(_flat({key: _parsed(key, value) if key in sections() else value}))
+    return dict(_flat({key: _parsed(key, value) if key in sections() and not value.startswith("${") else value}))
 
 
 def _flat(nested: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
@@ -96,16 +121,52 @@ def _flat(nested: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, An
     for name, value in nested.items():
         key = f"{prefix}{name}"
         if (known := NEW_NAMES.get(key, key)) in settings():
-            yield key, _value(settings()[known], value)
+            yield key, _written_value(settings()[known], value)
         elif key not in sections():
             raise ConfigError(unknown_setting(key))
         elif isinstance(value, dict):
             yield from _flat(value, f"{key}.")
+        elif value == MISSING:
+            yield key, value
+        elif isinstance(value, str) and has_reference(value):
+            yield from _flat({key: _section(key, value)})
         elif value is not None:
             example = next(setting for setting in settings() if setting.startswith(f"{key}."))
             raise ConfigError(
                 f"{key}={quoted(value)} is not possible: {key} is a section with settings such as {example}."
             )
+
+
+def _section(key: str, reference: str) -> Any:
+    """Return the settings of a section that is one reference. They are needed at once, to merge the sources."""
+    check_references({key: reference})
+    try:
+        value = OmegaConf.create({key: reference})[key]
+        value = OmegaConf.to_container(value, resolve=True) if OmegaConf.is_config(value) else value
+    except OmegaConfBaseException as error:
+        reason = str(error).splitlines()[0]
+        raise ConfigError(f"{key}: {reason}. A whole section can only come from ${{oc.env:NAME}}.") from None
+    return _parsed(key, value) if isinstance(value, str) else value
+
+
+def _written_value(setting: Setting, value: Any) -> Any:
+    """Return what can be read of a value before its references are replaced. `read_value` does the rest afterwards."""
+    if value == MISSING:
+        return value
+    if not (isinstance(value, str) and has_reference(value)):
+        return _value(setting, value)
+    if value.lstrip()[:1] in ("[", "{"):
+        with contextlib.suppress(ConfigError):  # YAML stumbles over the braces of a reference without quotes
+            return _value(setting, value)
+    return value
+
+
+def read_value(key: str, value: Any) -> Any:
+    """Return what a reference has yielded for a setting, read as if it were written there. Raises ConfigError."""
+    setting = settings()[key]
+    if setting.value_type is str and isinstance(value, int | float):  # `run_id=${train.steps}`
+        value = json.dumps(value)
+    return _value(setting, value)
 
 
 def _value(setting: Setting, value: Any) -> Any:
@@ -131,7 +192,8 @@ def _entry(key: str, entry: Any) -> Any:
     if not isinstance(entry, dict):
         return entry
     mappings = {name for name in entry if (one := settings().get(f"{key}[].{name}")) and one.value_type is dict}
-    return entry | {name: _mapping(f"{key}[].{name}", entry[name]) for name in mappings}
+    waiting = {name for name in mappings if isinstance(entry[name], str) and has_reference(entry[name])}
+    return entry | {name: _mapping(f"{key}[].{name}", entry[name]) for name in mappings - waiting}
 
 
 def _mapping(key: str, value: Any) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import yaml
@@ -14,20 +14,33 @@ from actors.serving.config import SHARED_SERVE_SETTINGS
 from orchestrator.config.adapter import with_adapter
 from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.checks import check
-from orchestrator.config.given import Given, config_files, from_argument, from_file, from_mapping, verbatim
+from orchestrator.config.given import (
+    Given,
+    config_files,
+    from_argument,
+    from_file,
+    from_mapping,
+    has_reference,
+    verbatim,
+)
 from orchestrator.config.old_settings import OldSettings
 from orchestrator.config.pretrained import check_generic, with_pretrained
+from orchestrator.config.resolution import check_decided, check_filled, is_auto, resolved, resolved_early, values_by_key
 from orchestrator.config.rotary import with_stretched_positions
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.settings import RESULTS, settings
-from orchestrator.config.validation import validated
+from orchestrator.config.sources import displaced, merged
+from orchestrator.config.validation import typed, validated
 from orchestrator.ledger.genesis import settings_hash
 from orchestrator.output.shareable import shareable
+from orchestrator.telemetry.config import wandb_defaults
 from sharding.config import ModelConfig
 from sharding.plan.presets import PRESETS
 
 TRANSFORM_WIDTH = 256
 """The smallest hidden size at which `transform` is a default; see docs/internals/codecs.md."""
+MAX_PASSES = 6
+"""The most times that a config is composed until its references agree with the values that are derived from them."""
 
 
 def load(
@@ -47,21 +60,22 @@ def load(
     `warn`, by default on standard error. A command can have its own `defaults`.
     """
     old = OldSettings()
-    given: Given = {}
-    for file in config_files(path):
-        given = _merged(given, old.renamed(from_file(file), f"The config file {file}"))
-    for layer in layers:
-        given = _merged(given, old.renamed(from_mapping(layer), "The config"))
-    arguments = {key: value for override in overrides for key, value in from_argument(override).items()}
-    given = old.with_new_values(_merged(given, old.renamed(arguments, "The command line")))
-    try:
-        config = _composed({**(defaults or {}), **given})
-        if not any(key.startswith("codec.") for key in given) and (
-            old.is_old or (config.checkpoint.resume and resumes_format_1(config))
-        ):
+    sources = [old.renamed(from_file(file), f"The config file {file}") for file in config_files(path)]
+    sources += [old.renamed(from_mapping(layer), "The config") for layer in layers]
+    arguments = merged([from_argument(override) for override in overrides])
+    sources.append(old.renamed(arguments, "The command line"))
+    names_codec = any(key.startswith("codec.") for source in sources for key in source)
+
+    def compose(given: Given) -> RunConfig:
+        config = _composed(given)
+        if not names_codec and (old.is_old or (config.checkpoint.resume and resumes_format_1(config))):
             config = dataclasses.replace(config, codec=dataclasses.replace(config.codec, name="dense"))
             origin = "such a config" if old.is_old else "a checkpoint of format 1"
             old.imply(f"codec.name=dense, because {origin} is from before codecs")
+        return config
+
+    try:
+        config = _settled(sources, {**verbatim(wandb_defaults()), **(defaults or {})}, old, compose)
     finally:  # an error has the new names, which the warning explains
         (warn or sys.stderr.write)(old.warning())
     check_generic(config.model)
@@ -69,12 +83,66 @@ def load(
     return config
 
 
-def _merged(earlier: Given, later: Given) -> Given:
-    """Return the settings of two sources. A pretrained model takes the place of a preset, and steps of epochs."""
-    replaced = {"model.preset"} if later.get("model.pretrained") else set()
-    if "train.steps" in later and "train.epochs" not in later:
-        replaced |= {"train.epochs", "train.auto_warmup", "train.auto_steps"}
-    return {key: value for key, value in earlier.items() if key not in replaced} | later
+def _settled(
+    sources: Sequence[Given], defaults: Given, old: OldSettings, compose: Callable[[Given], RunConfig]
+) -> RunConfig:
+    """Return the config of the sources. `compose` gets plain values only, as if all were written out.
+
+    A setting that refers to a derived value is left out of the first pass. Later passes give it the value that the pass
+    before has derived, until nothing changes.
+    """
+    own = merged(sources)
+    literal = {key: value for key, value in own.items() if not has_reference(value)}
+    unused = displaced(sources, literal)  # their references need not exist
+    own = {key: value for key, value in own.items() if key not in unused}
+    written = defaults | own
+
+    def kept(values: Given) -> Given:
+        """Return the settings that count, once `values` says whether a reference has named a pretrained model."""
+        dropped = displaced(sources, values)
+        chosen = {key: value for key, value in values.items() if key in own and key not in dropped}
+        return {key: value for key, value in values.items() if key not in own} | old.with_new_values(chosen)
+
+    check_filled(written)
+    given = kept(resolved_early(written))
+    for _ in range(MAX_PASSES):
+        check_filled(given)
+        config = compose(given)
+        if not has_reference(written):
+            return config
+        # A given value may not be the final one: an adapter has its own rank, for example.
+        final = values_by_key(config)
+        asked = values_by_key(typed(given))
+        left_open = {key: value for key, value in given.items() if is_auto(key, value)}
+        current = {
+            key: value
+            for key, value in written.items()
+            if key not in left_open and (has_reference(value) or (key in given and asked[key] == final[key]))
+        }
+        before = given
+        given = kept(written | left_open | resolved(current, final))
+        if given == before:
+            check_decided(current, config)
+            return config
+    unsettled = next(key for key in given if given[key] != before.get(key))
+    raise ConfigError(f"{unsettled} refers to a value that depends on {unsettled} itself. Write the value out.")
+
+
+def plain_values(written: Given, keys: Collection[str]) -> Given:
+    """Return the values of those `keys` that are written, for a command that needs them before `load`.
+
+    References are replaced as `load` does it. Raises ConfigError.
+    """
+    wanted = {key: written[key] for key in keys if key in written}
+    check_filled(wanted)
+    if not has_reference(wanted):
+        return wanted
+    old = OldSettings()
+    written = old.renamed(written, "The config")
+    found = resolved_early(written)
+    if wanted.keys() - found.keys():
+        found = values_by_key(_settled([written], {}, old, _composed))
+    return {key: found[key] for key in wanted}
 
 
 def given_keys(
@@ -89,10 +157,10 @@ def _composed(given: Given) -> RunConfig:
     preset = given.get("model.preset", ModelConfig.preset)
     from_preset = next((values for name, values in PRESETS.items() if name == preset), {})
     sizes = {f"model.{name}": value for name, value in from_preset.items() if name != "vocab_size"}
-    config = validated(sizes | given)  # the tokenizer decides the vocabulary
+    config = typed(sizes | given)  # the tokenizer decides the vocabulary
     if (continued := with_adapter(config, given)) is not given:
         given = continued
-        config = validated(sizes | continued)
+        config = typed(sizes | continued)
     return _with_default_codec(with_stretched_positions(with_pretrained(config, given), given), given)
 
 

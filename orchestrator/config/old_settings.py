@@ -9,7 +9,7 @@ from typing import Any
 from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.run_config import ConfigError
 
-_REFERENCE = re.compile(r"(?<=\$\{)[\w.]+(?=\})")
+_REFERENCE = re.compile(r"(?:(?<=\$\{)|(?<=\$\{oc\.select:))[\w.]+(?=[},])")
 
 
 class OldSettings:
@@ -72,7 +72,8 @@ class OldSettings:
 
     def imply(self, sentence: str) -> None:
         """Note a setting that the config did not need then, with the reason."""
-        self._implied.append(sentence)
+        if sentence not in self._implied:
+            self._implied.append(sentence)
 
     def warning(self) -> str:
         """Return one line with all that was translated; empty if nothing was."""

@@ -6,7 +6,7 @@ from orchestrator.config.given import Given
 from orchestrator.config.rotary import FROM_A_LENGTH
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import invited_model, resumed_model
-from orchestrator.config.validation import validated
+from orchestrator.config.validation import typed
 from sharding.architecture import ALL_LINEAR, parse_architecture
 from sharding.codecs.formats import FEWEST_EVEN_BITS, MAX_PRETRAINED_RATIO, UNCALIBRATED_RATIO
 from sharding.config import ModelConfig
@@ -66,12 +66,12 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
         defaults |= _generic_defaults(described, model)
     elif model.rope_scaling in FROM_A_LENGTH:
         defaults["model.rope_original_positions"] = decided["model.max_positions"]
-    if tokenizer and given.get("data.tokenizer", model.pretrained) == model.pretrained:
+    if tokenizer and ("data.tokenizer" not in given or config.data.tokenizer == model.pretrained):
         given = {"data.tokenizer_revision": revision} | given | {"data.tokenizer": tokenizer}
     chosen = defaults | decided | given | {"model.revision": revision}
     if config.serve.only and chosen.get("model.frozen", "model") != "model" and not model.lora_rank:
         chosen["model.lora_rank"] = 1  # only LoRA has frozen weights, and an untrained adapter adds exactly zero
-    return validated(chosen)
+    return typed(chosen)
 
 
 def warmup_steps(steps: int) -> int:

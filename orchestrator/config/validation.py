@@ -1,28 +1,21 @@
 """Turns the given settings into a run config. All types and ranges are checked in one pass.
 
-omegaconf merges the settings into the defaults and resolves references such as `${train.steps}` and `${oc.env:HOME}`;
 pydantic reads the values by the types of the config's dataclasses.
 """
 
 from __future__ import annotations
 
-import dataclasses
-import re
 from difflib import get_close_matches
-from functools import reduce
-from operator import getitem
 from typing import Any
 
-from omegaconf import OmegaConf
-from omegaconf.errors import OmegaConfBaseException
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from orchestrator.config.given import Given, Verbatim
-from orchestrator.config.references import check_references
+from orchestrator.config.given import Given, Verbatim, nested_sections
+from orchestrator.config.resolution import check_filled, resolved, values_by_key
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.settings import settings
 from orchestrator.config.suggestions import quoted, unknown_setting
-from orchestrator.config.written_values import PATHS, meant_value
+from orchestrator.config.written_values import meant_value
 
 
 class _Validated(BaseModel):
@@ -33,11 +26,14 @@ class _Validated(BaseModel):
 
 
 def validated(given: Given) -> RunConfig:
-    """Return the config with these settings. Raises ConfigError with one line for each mistake."""
-    values = {
-        key: meant_value(key, value, is_own=not isinstance(given[key], Verbatim))
-        for key, value in _resolved(given).items()
-    }
+    """Return the config with only these settings, without what `load` derives from them. Raises ConfigError."""
+    check_filled(given)
+    return typed(resolved(given, values_by_key(RunConfig())))
+
+
+def typed(given: Given) -> RunConfig:
+    """Return the config of settings whose references are replaced. Raises ConfigError with a line for each mistake."""
+    values = {key: meant_value(key, value, is_own=not isinstance(value, Verbatim)) for key, value in given.items()}
     if str(values.get("train.seq_len")).strip().lower() == "auto":
         del values["train.seq_len"]
         values["train.auto_seq_len"] = True
@@ -45,46 +41,10 @@ def validated(given: Given) -> RunConfig:
         del values["train.steps"]
         values["train.auto_steps"] = True
     try:
-        return _Validated.model_validate({"config": _nested(values)}).config
+        return _Validated.model_validate({"config": nested_sections(values)}).config
     except ValidationError as error:
         found = error.errors(include_url=False, include_context=False)
         raise ConfigError("\n".join(_message(mistake["loc"][1:], mistake["input"]) for mistake in found)) from None
-
-
-def _nested(given: Given) -> dict[str, Any]:
-    nested: dict[str, Any] = {}
-    for key, value in given.items():
-        section, _, name = key.rpartition(".")
-        (nested.setdefault(section, {}) if section else nested)[name] = value
-    return nested
-
-
-def _escaped(value: Any) -> Any:
-    """Return a value of which omegaconf replaces only the references of this machine's user."""
-    if isinstance(value, dict):
-        return {str(name): _escaped(one) for name, one in value.items()}
-    if isinstance(value, list):
-        return [_escaped(one) for one in value]
-    return re.sub(r"(\\*)\$\{", r"\1\1\\${", str(value)) if isinstance(value, Verbatim) else value
-
-
-def _resolved(given: Given) -> Given:
-    """Return the settings with all references replaced. Raises ConfigError."""
-    if "${" not in str(given):
-        return given
-    escaped = _escaped(given)
-    for key in PATHS.intersection(given):  # the shell's form of a variable
-        if isinstance(escaped[key], str):
-            escaped[key] = re.sub(r"(?<!\\)\$\{([A-Z][A-Z0-9_]*)\}", r"\\${\1}", escaped[key])
-    check_references(_nested(escaped))
-    try:
-        merged = OmegaConf.merge(dataclasses.asdict(RunConfig()), _nested(escaped))
-        found: Any = OmegaConf.to_container(merged, resolve=True)
-    except OmegaConfBaseException as error:
-        where = f"{error.full_key}: " if error.full_key else ""
-        reason = str(error).splitlines()[0]
-        raise ConfigError(f"{where}{reason}. References are written as ${{section.key}} or ${{oc.env:NAME}}.") from None
-    return {key: reduce(getitem, key.split("."), found) for key in given}
 
 
 def _message(place: tuple[int | str, ...], value: Any) -> str:

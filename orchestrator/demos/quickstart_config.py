@@ -12,7 +12,9 @@ import yaml
 
 from orchestrator.config.given import from_argument
 from orchestrator.config.loading import given_keys, load
+from orchestrator.config.resolution import resolved_early
 from orchestrator.config.run_config import RunConfig
+from orchestrator.config.sources import merged
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.participants.names import run_name
 from orchestrator.saved.choice import MODELS
@@ -57,7 +59,7 @@ def load_quickstart(files: Sequence[str], settings: Sequence[str]) -> Quickstart
 
 def _layers_needed(settings: Sequence[str]) -> int:
     """Return the fewest layers with which the layout on the command line is possible. `load` judges wrong values."""
-    values = {key: value for setting in settings for key, value in from_argument(setting).items()}
+    values = resolved_early(merged([from_argument(setting) for setting in settings]))
     for numbers in (values.get("layout.layers_per_stage"), [values.get("layout.stages")]):
         if isinstance(numbers, list) and numbers and all(str(number).isdecimal() for number in numbers):
             return sum(map(int, numbers))

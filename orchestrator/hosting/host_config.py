@@ -8,8 +8,9 @@ from typing import Any
 
 from actors.participant.storage.state_dir import joined_folders
 from orchestrator.config.given import config_files, from_argument, from_file, from_mapping, verbatim
-from orchestrator.config.loading import given_keys, load
+from orchestrator.config.loading import given_keys, load, plain_values
 from orchestrator.config.run_config import RunConfig
+from orchestrator.config.sources import merged
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import FILE, Training
 from orchestrator.hosting.folder.settings import DEFAULTS
@@ -20,7 +21,7 @@ from orchestrator.run.participants.run_settings import is_decided
 
 def settings_in(path: str | Sequence[str] | None) -> dict[str, Any] | None:
     """Return the settings in a command's config files; None if it has none. Raises ConfigError."""
-    return {key: value for one in config_files(path) for key, value in from_file(one).items()} if path else None
+    return merged([from_file(file) for file in config_files(path)]) if path else None
 
 
 def remembered_for(
@@ -36,7 +37,12 @@ def remembered_for(
     default = str(DEFAULTS["run_id"])
     if not path and not any((one / FILE).exists() for one in joined_folders(default)):
         default = ""  # the only club of another name
-    return RememberedHost.find(str(named.get("run_id") or (settings_in(path) or {}).get("run_id") or default), name)
+    return RememberedHost.find(_run_id([settings_in(path) or {}, named]) or default, name)
+
+
+def _run_id(sources: Sequence[Mapping[str, Any]]) -> str:
+    """Return the id that the sources of a config name; empty if they name none. Raises ConfigError."""
+    return str(plain_values(merged(sources), ["run_id"]).get("run_id") or "")
 
 
 def host_config(
@@ -75,7 +81,7 @@ def host_config(
         *map(from_mapping, layers),
         *map(from_argument, arguments),
     )
-    run_id = next((str(one["run_id"]) for one in reversed(sources) if one.get("run_id")), str(DEFAULTS["run_id"]))
+    run_id = _run_id(sources) or str(DEFAULTS["run_id"])
     club = inherited_club(run_id, name, takes_over=takes_over)
     recipe, fixed = ({}, {}) if club is None else inherited_settings(club)
     given = given_keys(path, arguments, [*earlier, *layers])

@@ -32,7 +32,7 @@ from checkpoint.format.errors import StoreError
 from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.given import from_argument, verbatim
 from orchestrator.config.home_threads import with_most_cores
-from orchestrator.config.loading import load
+from orchestrator.config.loading import load, plain_values
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
@@ -128,6 +128,7 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str], listen
     if foreign := [key for key, value in others.items() if not may_share(NEW_NAMES.get(key, key), value)]:
         raise ConfigError(f"This ticket would change {foreign[0]} on this machine. No honest one does: do not use it.")
     own = {key: value for setting in settings for key, value in from_argument(setting).items()}
+    own |= plain_values(own, [*SOURCE, URL, RESUME, "model.pretrained"])
     placeless = {key: value for key, value in ticket.settings.items() if key not in (URL, RESUME)}
     shared = verbatim(with_own_source(placeless, own, ticket.data.tokenizer_hash))
     given = [f"telemetry.output={REPORTS}/{ticket.name}", f"mesh.advertise={NOWHERE}", *settings]

@@ -12,8 +12,9 @@ from pydantic import TypeAdapter, ValidationError
 from actors.interface.serving_setup import with_codec
 from checkpoint.format.errors import IncompatibleError
 from orchestrator.config.given import Given, config_files, from_argument, from_file, verbatim
-from orchestrator.config.loading import load
+from orchestrator.config.loading import load, plain_values
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.sources import merged
 from orchestrator.data.config import NO_CORPUS, is_hub_name
 from orchestrator.export.base_model import base_name, locate_base
 from orchestrator.export.places import Found, find_checkpoint
@@ -42,6 +43,13 @@ def is_model(source: str) -> bool:
     return has_config or is_other_model or (is_hub_name(source) and not is_mistyped_path)
 
 
+SOURCE_SETTINGS = (
+    *("checkpoint.url", "checkpoint.resume", "checkpoint.resume_commit", "checkpoint.keep_model"),
+    *("model.pretrained", "mesh.invitation_dir"),
+)
+"""They say what is served, so they are read before the config is loaded."""
+
+
 def served_config(
     source: str,
     path: str | Sequence[str] | None = None,
@@ -60,7 +68,9 @@ def served_config(
         base: where the pretrained model of a fine-tuning is now.
     """
     arguments = {key: value for override in overrides for key, value in from_argument(override).items()}
-    given = {key: value for file in config_files(path) for key, value in from_file(file).items()} | arguments
+    given = merged([*map(from_file, config_files(path)), arguments])
+    given |= plain_values(given, SOURCE_SETTINGS)
+    arguments = {key: given[key] for key in arguments.keys() & given.keys()}
     source = hub_name_in(source) or source or str(arguments.get("checkpoint.resume") or _named_source(given))
     is_resumed = source == given.get("checkpoint.resume") != given.get("checkpoint.url")
     if commit is None and isinstance(

@@ -8,6 +8,28 @@ from typing import Annotated, Literal
 
 from annotated_types import Interval
 
+WANDB_MODES = {
+    "online": "online",
+    "run": "online",
+    "shared": "online",
+    "offline": "offline",
+    "dryrun": "offline",
+    "disabled": "disabled",
+}
+"""The values of WANDB_MODE -> the value of `telemetry.wandb` that means the same."""
+
+
+def wandb_defaults() -> dict[str, str]:
+    """Return the settings that wandb's environment variables give. They count unless a setting is given."""
+    found = {}
+    if project := os.environ.get("WANDB_PROJECT"):
+        found["telemetry.wandb_project"] = project
+    if mode := WANDB_MODES.get(os.environ.get("WANDB_MODE", "")):  # wandb itself names any other value
+        found["telemetry.wandb"] = mode
+    if os.environ.get("WANDB_DISABLED", "").lower() in ("true", "1", "yes"):
+        found["telemetry.wandb"] = "disabled"
+    return found
+
 
 def is_task_name(entry: str) -> bool:
     """Whether an entry of `eval_tasks` names one of lm-eval's tasks, and no file."""
@@ -31,9 +53,10 @@ class TelemetryConfig:
     ray_metrics: bool = True
     """Export counters and gauges through ray.util.metrics."""
     wandb: Literal["offline", "online", "disabled"] = "offline"
-    """Log to wandb: `online` to its server, `offline` to files that `wandb sync` uploads later."""
+    """Log to wandb: `online` to its server, `offline` to files that `wandb sync` uploads later. If it is not
+    given, WANDB_MODE counts."""
     wandb_project: str = "tessera"
-    """Project name in wandb."""
+    """Project name in wandb. If it is not given, WANDB_PROJECT counts."""
     callbacks: list[str] = field(default_factory=list, hash=False)
     """Names of custom callbacks, installed or registered, that watch the run."""
     prompts: list[str] = field(default_factory=list, hash=False)

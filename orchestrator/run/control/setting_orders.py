@@ -11,10 +11,11 @@ from typing import Any
 from actors.interface.status import MeshStatus
 from actors.steps.consensus.change_order import MAX_SETTINGS_BYTES
 from orchestrator.config.checks import check_changed_mix, run_shape
-from orchestrator.config.given import from_argument
+from orchestrator.config.given import from_argument, has_reference
 from orchestrator.config.paths import with_absolute_paths
+from orchestrator.config.resolution import check_filled, resolved, values_by_key
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.validation import validated
+from orchestrator.config.validation import typed
 from orchestrator.data.config import NO_CORPUS, MixedSource
 from orchestrator.data.fingerprint import covers_blocks
 from orchestrator.data.samples.source import OpenTokens
@@ -27,13 +28,21 @@ _RELATIVE = re.compile(r"now|\+[0-9](_?[0-9]){0,8}")
 _PLUS_IN_SECTION = re.compile(r":\s*['\"]?\+")
 
 
-def given_values(arguments: Sequence[str]) -> dict[str, Any]:
-    """Return the values in `key=value` arguments, with their types. Raises ConfigError."""
+def given_values(arguments: Sequence[str], current: RunConfig | None = None) -> dict[str, Any]:
+    """Return the values in `key=value` arguments, with their types. Raises ConfigError.
+
+    A reference to another setting gets its value in the `current` config of the run.
+    """
     given: dict[str, Any] = {}
     relative: dict[str, Any] = {}
+    written = {key: value for argument in arguments for key, value in from_argument(argument).items()}
+    check_filled(written)
+    plain = resolved(written, values_by_key(current or RunConfig()))
     for argument in arguments:
         key, _, text = argument.partition("=")
         key = key.strip()
+        if has_reference(text) and isinstance(plain.get(key), str):
+            text = plain[key]
         text = text.strip(" \t'\"")
         if key in COUNTS_UPDATES and _RELATIVE.fullmatch(text):
             relative[key] = "+0" if text == "now" else f"+{int(text)}"
@@ -44,13 +53,13 @@ def given_values(arguments: Sequence[str]) -> dict[str, Any]:
         elif text.startswith("{") and _PLUS_IN_SECTION.search(text):
             raise ConfigError("Give a value with a plus as an argument of its own, such as train.steps=+5000.")
         else:
-            given |= from_argument(argument)
-    typed = validated(given)
-    if typed.train.auto_steps:
+            given |= {name: plain[name] for name in from_argument(argument)}
+    config = typed(given)
+    if config.train.auto_steps:
         raise ConfigError("train.steps needs a number here, or +N for N more steps.")
     if fixed := [key for key in given if key not in STEERABLE]:
         raise ConfigError(f"{fixed[0]} cannot change while a run trains. These can: {', '.join(STEERABLE)}.")
-    values = {key: getattr(getattr(typed, key.partition(".")[0]), key.partition(".")[2]) for key in given}
+    values = {key: getattr(getattr(config, key.partition(".")[0]), key.partition(".")[2]) for key in given}
     return values | relative
 
 

@@ -1,0 +1,38 @@
+"""Merges the sources of a config: a command's defaults, files, layers and arguments."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from orchestrator.config.given import MISSING, Given
+from orchestrator.config.settings import sections
+from orchestrator.config.written_values import NOTHING
+
+
+def merged(sources: Sequence[Mapping[str, Any]]) -> Given:
+    """Return the settings of all sources, of which later ones win. As in omegaconf, `???` replaces no value."""
+    given: Given = {}
+    for source in sources:
+        given |= {key: value for key, value in source.items() if value != MISSING or key not in given}
+    filled = {key.partition(".")[0] for key in given if "." in key}
+    return {key: value for key, value in given.items() if key not in filled or key not in sections()}
+
+
+def displaced(sources: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> set[str]:
+    """Return the keys of earlier sources that later ones take the place of: a preset, or epochs.
+
+    Args:
+        sources: as they are written.
+        values: their merged settings, with references replaced.
+    """
+    has_model = str(values.get("model.pretrained") or "").strip().lower() not in ("", *NOTHING)
+    found: set[str] = set()
+    for source in sources:
+        named = {key for key, value in source.items() if value != MISSING}
+        if has_model and "model.pretrained" in named:
+            found.add("model.preset")
+        if "train.steps" in named and "train.epochs" not in named:
+            found |= {"train.epochs", "train.auto_warmup", "train.auto_steps"}
+        found -= named
+    return found
