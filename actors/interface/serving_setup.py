@@ -9,6 +9,7 @@ from actors.serving.config import ServeConfig
 from actors.serving.context import TIMEOUT_TICKS, ServingSetup
 from actors.serving.draft_models import draft_source
 from actors.serving.grants import ScoreRules
+from sharding.codecs.formats import codec_method
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.config import CodecConfig
 from sharding.generation.batch import cache_bytes_per_token, can_roll_back
@@ -34,9 +35,10 @@ def with_codec(serve: ServeConfig, trained_with: CodecConfig) -> ServeConfig:
     """Return the settings with what `serve.codec=run` stands for. `transform` itself needs whole sequences."""
     if serve.codec != "run":
         return serve
-    if trained_with.name == "quantized":
+    method = codec_method(trained_with.name)
+    if method.has_code_types:
         return replace(serve, codec=trained_with.forward)
-    return replace(serve, codec="dense" if trained_with.name == "dense" else "int8")
+    return replace(serve, codec="dense" if method.sends_all_values else "int8")
 
 
 def row_bits(run: ParticipantSections) -> int:

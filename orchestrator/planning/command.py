@@ -27,6 +27,7 @@ from orchestrator.planning.outlook import lab_outlook
 from orchestrator.planning.plan_text import best_settings, export_note, notes, reason, render_plan
 from orchestrator.planning.run_plan import RunPlan, plan_run
 from orchestrator.planning.worth.reached_loss import priced
+from sharding.codecs.formats import codec_method
 
 
 def show_plan(
@@ -115,7 +116,7 @@ def _layout(planned: PlannedLayout, plan: RunPlan) -> dict[str, Any]:
         "microbatch_size": layout.microbatch_size,
         "averaging_interval": config.averaging.interval,
         "averaging_bits": config.averaging.bits,
-        "codec_ratio": config.codec.ratio if config.codec.name == "transform" else None,
+        "codec_ratio": config.codec.ratio if codec_method(config.codec.name).has_ratio else None,
         "step_s": forecast.seconds,
         "pipeline_s": forecast.pipeline.seconds,
         "averaging_s": forecast.averaging_s,

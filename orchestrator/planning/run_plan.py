@@ -34,7 +34,7 @@ from orchestrator.planning.worth.prices import Prices
 from orchestrator.planning.worth.reached_loss import priced, reached_loss, token_factor, with_tokens
 from orchestrator.planning.worth.reached_loss import step_tokens as step_tokens
 from orchestrator.telemetry.format.architecture import architecture_lines
-from sharding.codecs.formats import Direction, message_format
+from sharding.codecs.formats import Direction, codec_method, message_format
 from sharding.codecs.preparation import SLOW_CALIBRATION_WIDTH
 from sharding.config import CodecConfig
 from sharding.plan.partition import partition
@@ -111,7 +111,7 @@ def setting_changes(
 def _other_codecs(config: RunConfig, layout: RunLayout) -> Iterator[tuple[str, RunConfig, str]]:
     """Yield the settings of each, the config with them, and their effect on training."""
     transforms = [("codec.name=transform", CodecConfig("transform"), "the model learns less from a token")]
-    if config.codec.name == "transform":
+    if codec_method(config.codec.name).has_ratio:
         transforms = []
         for ratio in tried_ratios(config):
             codec = dataclasses.replace(config.codec, ratio=ratio)

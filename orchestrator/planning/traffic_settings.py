@@ -16,7 +16,7 @@ from orchestrator.planning.layouts.search import best_estimates, least_costs
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.worth.prices import PRICED_INTERVAL, extrapolated
 from orchestrator.planning.worth.reached_loss import priced
-from sharding.codecs.formats import FULL_WIDTH_RATIO
+from sharding.codecs.formats import FULL_WIDTH_RATIO, codec_method
 
 TOLERANCE = 0.1
 """For a pretrained model, settings that cost less loss are chosen even if a step takes this much longer."""
@@ -159,7 +159,7 @@ def best_seconds(
 
 def _has_free_ratio(config: RunConfig) -> bool:
     """A pretrained model pays far more for a higher ratio, so its user decides."""
-    return config.codec.name == "transform" and not config.model.is_pretrained
+    return codec_method(config.codec.name).has_ratio and not config.model.is_pretrained
 
 
 def _is_flowing_pretraining(config: RunConfig) -> bool:

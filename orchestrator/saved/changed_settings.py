@@ -25,6 +25,7 @@ from orchestrator.output.shareable import shareable
 from orchestrator.saved import format_1
 from orchestrator.saved.saved_tokenizer import advice
 from sharding.architecture import parse_architecture
+from sharding.codecs.formats import codec_method
 from sharding.config import ModelConfig, OptimizerConfig
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.presets import adapted_matrices
@@ -280,7 +281,8 @@ def _meaning(section: str, key: str, before: Settings, now: Settings) -> str:
 
 def _transforms(settings: Settings) -> bool:
     codec = settings.get("codec", {})
-    return any(one.get("name") == "transform" for one in (codec, *codec.get("overrides", ())))
+    names = (one.get("name") for one in (codec, *codec.get("overrides", ())))
+    return any(codec_method(name).has_ratio for name in names if name)
 
 
 def _changed_corpus(before: dict[str, Any], now: dict[str, Any], first: int) -> SettingChanged:

@@ -15,7 +15,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.sized_model import BYTE_IDS, sized_model
 from orchestrator.trial.scale import Scale, multiple_of_8, small_model
 from sharding.codecs.coefficients.table_size import LISTED
-from sharding.codecs.formats import BF16_BITS, Direction, TransformFormat, message_format, sent_channels
+from sharding.codecs.formats import BF16_BITS, Direction, message_format, sent_channels
 from sharding.config import ModelConfig
 
 RATES = {"muon": 0.15, "adamw": 0.04}
@@ -180,7 +180,7 @@ def ratio_with_same_codes(config: RunConfig, width: int, seq_len: int, subspace:
 
     def code_bits(model: ModelConfig, ratio: float, tokens: int) -> float:
         formats = (message_format(replace(config.codec, ratio=ratio), model, direction) for direction in Direction)
-        return sum(format_.code_bits(tokens) for format_ in formats if isinstance(format_, TransformFormat))
+        return sum(format_.code_bits(tokens) for format_ in formats if format_.basis_channels)
 
     large = config.model
     small = replace(large, hidden_size=width, subspace=subspace)

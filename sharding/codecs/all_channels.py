@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from sharding.accelerators import with_float64
-from sharding.codecs.base import NOTHING, Arrays, Known, check_arrays
+from sharding.codecs.base import NOTHING, Arrays, Codec, Known, check_arrays
 from sharding.codecs.coefficients.calibration import Calibration
 from sharding.codecs.coefficients.quantizers import (
     ONE,
@@ -37,7 +37,7 @@ STEPS = 64
 wrong."""
 
 
-class AllChannelsCodec:
+class AllChannelsCodec(Codec):
     """The codec of one direction. A sequence with a NaN or an infinite value has no finite values after decoding.
 
     Args:
@@ -45,6 +45,8 @@ class AllChannelsCodec:
         dtype: type of the decoded tensors.
         calibration: of the boundary, if the format has one.
     """
+
+    needs_labels = True
 
     def __init__(self, format_: AllChannelsFormat, dtype: torch.dtype, calibration: Calibration | None = None) -> None:
         self.format = format_
@@ -73,6 +75,14 @@ class AllChannelsCodec:
         parts = zip(sizes, planes, scales.view(torch.bfloat16), others[0] if others else sizes[:, 0, :0], strict=True)
         decode = self._decode_activation if self.format.forward else self._decode_gradient
         return torch.stack([decode(*one, _ids(known, number)) for number, one in enumerate(parts)]).to(self._dtype)
+
+    def before_gradient(self, g_BTD: Tensor, activations: Arrays) -> Tensor:
+        """Return the gradient times the `received_sizes`."""
+        return g_BTD * self.received_sizes(activations, str(g_BTD.device))
+
+    def after_gradient(self, g_BTD: Tensor, x_BTD: Tensor, activations: Arrays, known: Known) -> Tensor:
+        """Undo `before_gradient`."""
+        return (g_BTD / self.received_sizes(activations, str(g_BTD.device))).to(g_BTD.dtype)
 
     def received_sizes(self, arrays: Arrays, device: str) -> Tensor:
         """Return the size [B, T, 1] of each token of an activation, relative to the median one.

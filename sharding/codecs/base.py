@@ -47,6 +47,9 @@ class Codec(Protocol):
     tensor always gives the same arrays.
     """
 
+    needs_labels: bool = False
+    """Whether it uses what is `Known`."""
+
     def encode(self, tensor: Tensor, known: Known = NOTHING) -> Arrays:
         """Return C-contiguous arrays. They may share the tensor's memory, so do not write to the tensor afterwards."""
 
@@ -55,6 +58,18 @@ class Codec(Protocol):
 
         Raises ValueError when this codec cannot have made arrays of this number, type or shape.
         """
+
+    def travelled(self, x_BTD: Tensor) -> Tensor:
+        """Return the channels of a decoded tensor that were sent, and not filled in."""
+        return x_BTD
+
+    def before_gradient(self, g_BTD: Tensor, activations: Arrays) -> Tensor:
+        """Return what is encoded of the gradient of these activations, which this codec has decoded."""
+        return g_BTD
+
+    def after_gradient(self, g_BTD: Tensor, x_BTD: Tensor, activations: Arrays, known: Known) -> Tensor:
+        """Return the gradient of `x_BTD`, which this codec has sent as `activations`, from the decoded one."""
+        return g_BTD
 
 
 def check_arrays(format_: Format, arrays: Arrays, shape: tuple[int, ...] = ()) -> None:

@@ -55,18 +55,12 @@ class Boundary:
 
     def encode_gradient(self, g_BTD: Tensor, activations: Arrays, known: Known) -> Arrays:
         """Return the message with the gradient of the activations that came in another message."""
-        if isinstance(self.forward, TransformCodec | AllChannelsCodec):
-            g_BTD = g_BTD * self.forward.received_sizes(activations, str(g_BTD.device))
-        return self.backward.encode(g_BTD, known)
+        return self.backward.encode(self.forward.before_gradient(g_BTD, activations), known)
 
     def decode_gradient(self, gradient: Arrays, x_BTD: Tensor, activations: Arrays, known: Known) -> Tensor:
         """Return the gradient of `x_BTD`, which was sent as `activations`, from the message that has come back."""
         g_BTD = self.backward.decode(gradient, str(x_BTD.device), known)
-        if isinstance(self.forward, TransformCodec | AllChannelsCodec):
-            g_BTD = (g_BTD / self.forward.received_sizes(activations, str(g_BTD.device))).to(g_BTD.dtype)
-        if isinstance(self.forward, TransformCodec):
-            return g_BTD + self.forward.gradient_of_rounding(x_BTD, g_BTD, activations, known)
-        return g_BTD
+        return self.forward.after_gradient(g_BTD, x_BTD, activations, known)
 
     def observe(self, activations: Arrays, gradients: Arrays, known: Known, device: str) -> dict[Direction, Tensor]:
         """Return what both sides learn from the messages of a microbatch; nothing without token ids."""

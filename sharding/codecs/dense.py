@@ -5,13 +5,13 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from sharding.codecs.base import NOTHING, Arrays, Known, check_arrays
+from sharding.codecs.base import NOTHING, Arrays, Codec, Known, check_arrays
 from sharding.codecs.formats import DenseFormat
 from sharding.codecs.shared_memory import share_memory
 from sharding.dtypes import DTYPES
 
 
-class DenseCodec:
+class DenseCodec(Codec):
     """Sends fp32 as float32, and the 16 bits of bf16 as uint16. It is exact where that is the type of the model.
 
     Args:

@@ -6,12 +6,14 @@ Legend: B batch, T tokens, D hidden size.
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
 
 import numpy as np
 
-from sharding.codecs.coefficients.table_size import ROW
+from sharding.codecs.coefficients.table_size import ROW, learned_sums, learning_flops
 from sharding.config import CodecConfig, ModelConfig
 from sharding.dtypes import DTYPES
 
@@ -66,8 +68,56 @@ class ArraySpec:
         return f"{self.dtype}{list(self.shape)}"
 
 
+class Format(ABC):
+    """What a codec states about the messages of one direction. Plan, door and memory check ask only this."""
+
+    @abstractmethod
+    def arrays(self, shape: Shape) -> tuple[ArraySpec, ...]:
+        """Return the arrays of a tensor [..., T, D]."""
+
+    @abstractmethod
+    def tensor_shape(self, first: Shape) -> Shape:
+        """Return the shape of the tensor whose first array has the shape `first`."""
+
+    def is_exact(self, dtype: str) -> bool:
+        """Whether values of this type keep all their bits."""
+        return False
+
+    def sums(self, vocab_size: int) -> int:
+        """Return the number of sums from which both sides learn. They travel with each average."""
+        return 0
+
+    def learning_flops(self, vocab_size: int) -> float:
+        """Return the work of learning from them once."""
+        return 0.0
+
+    @property
+    def needs_calibration(self) -> bool:
+        """Whether the codec learns from the run's data before the first update."""
+        return False
+
+    @property
+    def basis_channels(self) -> int:
+        """The channels that are sent in a basis which keeps learning; 0 without one."""
+        return 0
+
+    @property
+    def row_channels(self) -> int:
+        """The channels that are sent in rows with their own number of bits, token by token; 0 without such rows."""
+        return 0
+
+    def code_bits(self, tokens: int) -> float:
+        """Return the bits of a sent value in a sequence of this length, without side information."""
+        return float(BF16_BITS)
+
+    @property
+    def rounds_by_channel(self) -> bool:
+        """Whether the bits are shared out among channels, without a rotation."""
+        return False
+
+
 @dataclass(frozen=True)
-class DenseFormat:
+class DenseFormat(Format):
     """One array with all values."""
 
     dtype: str
@@ -81,12 +131,16 @@ class DenseFormat:
         """Return the shape of the tensor whose first array has the shape `first`."""
         return first
 
+    def is_exact(self, dtype: str) -> bool:
+        """Whether values of this type keep all their bits."""
+        return self.dtype in ("fp32", dtype)
+
     def __str__(self) -> str:
         return f"one {DTYPES[self.dtype].wire_name} array"
 
 
 @dataclass(frozen=True)
-class QuantizedFormat:
+class QuantizedFormat(Format):
     """Integer codes, and for each block of neighbouring values a range (the bits of a bfloat16) and an offset."""
 
     bits: int
@@ -113,12 +167,16 @@ class QuantizedFormat:
         """Return the shape of the tensor whose first array has the shape `first`."""
         return (*first[:-1], first[-1] * 8 // self.bits)
 
+    def code_bits(self, tokens: int) -> float:
+        """Return the bits of a code."""
+        return self.bits
+
     def __str__(self) -> str:
         return f"int{self.bits} codes with a range and an offset for each block of {self.block_size}"
 
 
 @dataclass(frozen=True)
-class TransformFormat:
+class TransformFormat(Format):
     """A matrix of coefficients for each sequence: sizes of its rows, planes, weights of its columns, and a scale.
 
     A plane has one bit of each value of a row. Each row has a plane at least, and larger rows have more.
@@ -143,6 +201,24 @@ class TransformFormat:
     def forward(self) -> bool:
         """Whether it has activations."""
         return self.by_channel or self.has_gains
+
+    @property
+    def basis_channels(self) -> int:
+        """The channels that are sent."""
+        return self.kept
+
+    @property
+    def rounds_by_channel(self) -> bool:
+        """Whether a row has one coefficient of all tokens."""
+        return self.by_channel
+
+    def sums(self, vocab_size: int) -> int:
+        """Return the number of sums from which prediction and basis learn."""
+        return sum(learned_sums(vocab_size, self.kept, self.listed))
+
+    def learning_flops(self, vocab_size: int) -> float:
+        """Return the work of learning from them once."""
+        return learning_flops(vocab_size, self.kept, self.listed)
 
     def code_bits(self, tokens: int) -> float:
         """Return the bits of a sent value in a sequence of this length, without the sizes, weights and gains."""
@@ -171,7 +247,7 @@ class TransformFormat:
 
 
 @dataclass(frozen=True)
-class AllChannelsFormat:
+class AllChannelsFormat(Format):
     """`transform` for pretrained weights. Each token has rows of `ROW` coefficients, each row 0 to 7 planes."""
 
     width: int
@@ -186,6 +262,16 @@ class AllChannelsFormat:
     def rows(self) -> int:
         """Of a token."""
         return -(-self.width // ROW)
+
+    @property
+    def needs_calibration(self) -> bool:
+        """Whether the codec learns from the run's data before the first update."""
+        return self.calibrated
+
+    @property
+    def row_channels(self) -> int:
+        """All channels."""
+        return self.width
 
     def arrays(self, shape: Shape) -> tuple[ArraySpec, ...]:
         """Return the arrays of a tensor [..., T, D]: sizes of rows, planes, a scale, and bytes of tokens and channels.
@@ -211,36 +297,74 @@ class AllChannelsFormat:
         return f"sizes, planes and a scale with {self.bits:.3g} bits a value"
 
 
-Format = DenseFormat | QuantizedFormat | TransformFormat | AllChannelsFormat
+def _dense_format(codec: CodecConfig, model: ModelConfig, direction: Direction) -> Format:
+    return DenseFormat(model.dtype if codec.dtype == "model" else codec.dtype)
+
+
+def _quantized_format(codec: CodecConfig, model: ModelConfig, direction: Direction) -> Format:
+    codes = codec.forward if direction is Direction.FORWARD else codec.backward
+    return QuantizedFormat(8 if codes == "int8" else 4, codec.block_size)
+
+
+def _transform_format(codec: CodecConfig, model: ModelConfig, direction: Direction) -> Format:
+    forward = direction is Direction.FORWARD
+    width = model.boundary_width
+    if model.is_pretrained and codec.bits:
+        return AllChannelsFormat(width, codec.bits, forward, calibrated=False)
+    bits = 2 * BF16_BITS / codec.ratio
+    if model.is_pretrained:
+        calibrated = codec.ratio > UNCALIBRATED_RATIO
+        share = CALIBRATED_BACKWARD_SHARE if calibrated else UNCALIBRATED_BACKWARD_SHARE
+        return AllChannelsFormat(width, bits * (1 - share if forward else share), forward, calibrated)
+    kept = model.subspace or sent_channels(width, codec.ratio)
+    bits = min(bits, MOST_CHANNEL_BITS * kept / width)
+    if codec.rotate and kept == width and not model.subspace:
+        # With half of the bits, gradients do without a table.
+        listed = codec.predicted_ids if forward else 0
+        return TransformFormat(width, kept, bits / 2, by_channel=False, has_gains=forward, listed=listed)
+    least = (kept + 8) * 9 / 8 / width  # a plane and a size for each token, and weights for each sequence
+    backward = max(BACKWARD_SHARE * bits, min(least, bits / 2))
+    has_signs = forward and model.subspace > 0
+    listed = codec.predicted_ids if model.subspace or kept == width else None  # an export has the usual table
+    return TransformFormat(width, kept, bits - backward if forward else backward, forward, has_signs, listed=listed)
+
+
+@dataclass(frozen=True)
+class CodecMethod:
+    """What a value of `codec.name` stands for, apart from its torch code; `boundary.py` has that."""
+
+    format: Callable[[CodecConfig, ModelConfig, Direction], Format]
+    has_ratio: bool = False
+    """Whether `codec.ratio` or `codec.bits` decide its bytes."""
+    has_code_types: bool = False
+    """Whether `codec.forward` and `codec.backward` do."""
+    sends_all_values: bool = False
+    """Whether it compresses nothing."""
+    learns_sums: bool = False
+    """Whether its formats can have `sums`."""
+
+
+CODECS = {
+    "dense": CodecMethod(_dense_format, sends_all_values=True),
+    "quantized": CodecMethod(_quantized_format, has_code_types=True),
+    "transform": CodecMethod(_transform_format, has_ratio=True, learns_sums=True),
+}
+"""The built-in codecs, by name."""
+
+
+def codec_method(name: str) -> CodecMethod:
+    """Return what a codec states about itself. Callers ask that, and never compare names."""
+    return CODECS[name]
+
+
+def may_learn_sums(codec: CodecConfig) -> bool:
+    """Whether a boundary with these settings can have `Format.sums`, with some model."""
+    return codec_method(codec.name).learns_sums
 
 
 def message_format(codec: CodecConfig, model: ModelConfig, direction: Direction) -> Format:
     """Return the format of activations or gradients."""
-    forward = direction is Direction.FORWARD
-    if codec.name == "quantized":
-        return QuantizedFormat(8 if (codec.forward if forward else codec.backward) == "int8" else 4, codec.block_size)
-    if codec.name == "transform" and model.is_pretrained and codec.bits:
-        return AllChannelsFormat(model.boundary_width, codec.bits, forward, calibrated=False)
-    if codec.name == "transform" and model.is_pretrained:
-        calibrated = codec.ratio > UNCALIBRATED_RATIO
-        share = CALIBRATED_BACKWARD_SHARE if calibrated else UNCALIBRATED_BACKWARD_SHARE
-        bits = 2 * BF16_BITS / codec.ratio * (1 - share if forward else share)
-        return AllChannelsFormat(model.boundary_width, bits, forward, calibrated)
-    if codec.name == "transform":
-        width = model.boundary_width
-        bits = 2 * BF16_BITS / codec.ratio
-        kept = model.subspace or sent_channels(width, codec.ratio)
-        bits = min(bits, MOST_CHANNEL_BITS * kept / width)
-        if codec.rotate and kept == width and not model.subspace:
-            # With half of the bits, gradients do without a table.
-            listed = codec.predicted_ids if forward else 0
-            return TransformFormat(width, kept, bits / 2, by_channel=False, has_gains=forward, listed=listed)
-        least = (kept + 8) * 9 / 8 / width  # a plane and a size for each token, and weights for each sequence
-        backward = max(BACKWARD_SHARE * bits, min(least, bits / 2))
-        has_signs = forward and model.subspace > 0
-        listed = codec.predicted_ids if model.subspace or kept == width else None  # an export has the usual table
-        return TransformFormat(width, kept, bits - backward if forward else backward, forward, has_signs, listed=listed)
-    return DenseFormat(model.dtype if codec.dtype == "model" else codec.dtype)
+    return codec_method(codec.name).format(codec, model, direction)
 
 
 def sent_channels(width: int, ratio: float) -> int:

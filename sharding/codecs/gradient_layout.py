@@ -6,8 +6,7 @@ import math
 from dataclasses import dataclass
 from functools import lru_cache
 
-from sharding.codecs.coefficients.table_size import learned_sums
-from sharding.codecs.formats import Direction, TransformFormat, message_format
+from sharding.codecs.formats import Direction, message_format
 from sharding.config import DENSE, CodecConfig, ModelConfig
 from sharding.plan.partition import StageSpec
 from sharding.plan.presets import adapted_matrices, block_matrices, table_width
@@ -54,8 +53,7 @@ def codec_sums(model: ModelConfig, stage: StageSpec, codec: CodecConfig) -> int:
     """Return the number of sums from which a stage's codecs learn."""
     ends = [stage.index - 1] * (not stage.embedding) + [stage.index] * (not stage.head)
     formats = [message_format(codec.at(end), model, way) for end in ends for way in Direction]
-    learners = [format_ for format_ in formats if isinstance(format_, TransformFormat)]
-    return sum(sum(learned_sums(model.vocab_size, format_.kept, format_.listed)) for format_ in learners)
+    return sum(format_.sums(model.vocab_size) for format_ in formats)
 
 
 @lru_cache(maxsize=1024)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from sharding.codecs.coefficients.table_size import calibration_sums
-from sharding.codecs.formats import AllChannelsFormat, DenseFormat, Direction, message_format
+from sharding.codecs.formats import Direction, codec_method, message_format
 from sharding.config import DENSE, CodecConfig, ModelConfig
 from sharding.plan.codec_steps import CodecSteps, Coding
 from sharding.plan.partition import StageSpec
@@ -44,8 +44,7 @@ def codec_steps(codec: CodecConfig, model: ModelConfig, train: StepSizes, stages
     steps = tuple(codec.calibration_steps)
     if not steps and any(is_calibrated(one, model) for one in boundaries):
         steps = tuple(range(calibration_length(codec, model, train)))
-    exact = (DenseFormat("fp32"), DenseFormat(model.dtype))
-    is_lossy = any(message_format(one, model, Direction.FORWARD) not in exact for one in boundaries)
+    is_lossy = not all(message_format(one, model, Direction.FORWARD).is_exact(model.dtype) for one in boundaries)
     checks = is_lossy and model.is_pretrained
     scoring = _scoring(train, len(steps)) if isinstance(train, TrainConfig) else ()
     if not checks:
@@ -65,9 +64,9 @@ def _advice(codec: CodecConfig, model: ModelConfig, boundaries: list[CodecConfig
     also = ", also in codec.overrides" if codec.overrides else ""
     if any(is_calibrated(one, model) for one in boundaries):
         return f"a lower codec.ratio, such as 4, or more codec.calibration_tokens{also}"
-    if any(one.name == "transform" for one in boundaries):
+    if any(codec_method(one.name).has_ratio for one in boundaries):
         return f"codec.name=quantized{also}"
-    if any(one.name == "quantized" and one.forward == "int4" for one in boundaries):
+    if any(codec_method(one.name).has_code_types and one.forward == "int4" for one in boundaries):
         return f"codec.forward=int8, or codec.name=transform{also}"
     return f"codec.name=dense codec.dtype=model{also}"
 
@@ -80,8 +79,7 @@ def calibration_length(codec: CodecConfig, model: ModelConfig, train: StepSizes)
 
 def is_calibrated(codec: CodecConfig, model: ModelConfig) -> bool:
     """Whether a boundary with these settings has a calibration."""
-    format_ = message_format(codec, model, Direction.FORWARD)
-    return isinstance(format_, AllChannelsFormat) and format_.calibrated
+    return message_format(codec, model, Direction.FORWARD).needs_calibration
 
 
 def codec_for(coding: Coding, codec: CodecConfig) -> CodecConfig:

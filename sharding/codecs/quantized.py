@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from sharding.codecs.base import NOTHING, Array, Arrays, Known, check_arrays
+from sharding.codecs.base import NOTHING, Array, Arrays, Codec, Known, check_arrays
 from sharding.codecs.coefficients.fixed_random import fixed_dither
 from sharding.codecs.formats import QuantizedFormat
 from sharding.codecs.shared_memory import on_device
@@ -23,7 +23,7 @@ OFFSETS = 255
 """An offset is a multiple of 1/255 of the block's range."""
 
 
-class QuantizedCodec:
+class QuantizedCodec(Codec):
     """Asymmetric quantisation: a block's levels lie between its smallest and its largest value, and include zero.
 
     A value is `range * (code / levels - offset / 255)`. With few bits, the error is much smaller than that of levels

@@ -29,7 +29,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from sharding.codecs.base import NOTHING, Arrays, Known, check_arrays
+from sharding.codecs.base import NOTHING, Arrays, Codec, Known, check_arrays
 from sharding.codecs.coefficients.filling import filling
 from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.coefficients.quantizers import (
@@ -50,7 +50,7 @@ SMALLEST_SHARE = 1e-3
 to the others."""
 
 
-class TransformCodec:
+class TransformCodec(Codec):
     """Predictive transform coding. Both sides learn prediction and basis from the messages of each step.
 
     A sequence with a NaN or an infinite value in the sent channels has no finite values there after decoding, so a
@@ -62,6 +62,8 @@ class TransformCodec:
         vocab_size: number of token ids.
         predicts: whether it learns a prediction beside the basis.
     """
+
+    needs_labels = True
 
     def __init__(self, format_: TransformFormat, dtype: torch.dtype, vocab_size: int, predicts: bool = True) -> None:
         self.format = format_
@@ -92,6 +94,19 @@ class TransformCodec:
         if known.ids is None or not self.format.forward:
             return pad(x_BTK, (0, self.format.width - self.format.kept)).to(self._dtype)
         return torch.cat((x_BTK, filling(known.ids, self.format.width - self.format.kept)), -1).to(self._dtype)
+
+    def travelled(self, x_BTD: Tensor) -> Tensor:
+        """Return the channels that were sent."""
+        return x_BTD[..., : self.format.kept]
+
+    def before_gradient(self, g_BTD: Tensor, activations: Arrays) -> Tensor:
+        """Return the gradient times the `received_sizes`."""
+        return g_BTD * self.received_sizes(activations, str(g_BTD.device))
+
+    def after_gradient(self, g_BTD: Tensor, x_BTD: Tensor, activations: Arrays, known: Known) -> Tensor:
+        """Undo `before_gradient`, and add the `gradient_of_rounding`."""
+        g_BTD = (g_BTD / self.received_sizes(activations, str(g_BTD.device))).to(g_BTD.dtype)
+        return g_BTD + self.gradient_of_rounding(x_BTD, g_BTD, activations, known)
 
     def received_sizes(self, arrays: Arrays, device: str) -> Tensor:
         """Return the root mean square [B, T, 1] of each token of an activation, with its filled channels; 1 if it is 0.

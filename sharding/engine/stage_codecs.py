@@ -15,7 +15,6 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from sharding.codecs.all_channels import AllChannelsCodec
 from sharding.codecs.base import Array, Arrays, Codec, Known
 from sharding.codecs.boundary import Boundary, build_boundary
 from sharding.codecs.coefficients.calibration import Calibration
@@ -81,7 +80,7 @@ class StageCodecs:
             **{name: one.prediction for name, one in self._learners.items()},
             **self._calibrations,
         }
-        self._needs_labels = any(isinstance(one.forward, TransformCodec | AllChannelsCodec) for one in ends.values())
+        self._needs_labels = any(one.forward.needs_labels for one in ends.values())
 
     def __contains__(self, name: str) -> bool:
         return name in self._learners
@@ -100,7 +99,7 @@ class StageCodecs:
     @staticmethod
     def sent_channels(codec: Codec, x_BTD: Tensor) -> Tensor:
         """Return the channels of a decoded tensor that have travelled: `transform` fills the others in."""
-        return x_BTD[..., : codec.format.kept] if isinstance(codec, TransformCodec) else x_BTD
+        return codec.travelled(x_BTD)
 
     def count(self, known: Known, before: Messages, after: Messages, add: Callable[[str, Tensor], None]) -> None:
         """Give the sums that follow from the messages of a microbatch to `add`, with their names."""

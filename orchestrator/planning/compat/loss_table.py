@@ -16,7 +16,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.traffic_settings import MANY_REPLICAS_SETTINGS as MANY_REPLICAS_SETTINGS
 from orchestrator.planning.traffic_settings import SHORT_ROUNDS_MOMENTUM as SHORT_ROUNDS_MOMENTUM
 from orchestrator.planning.traffic_settings import many_replicas_settings as many_replicas_settings
-from sharding.codecs.formats import FULL_WIDTH_RATIO
+from sharding.codecs.formats import FULL_WIDTH_RATIO, codec_method
 
 MEASURED_INTERVAL = 32
 EXCESS: Final[dict[str, dict[int, float]]] = {
@@ -133,7 +133,7 @@ def ratio_excess(ratio: float, table: Mapping[float, float]) -> float:
 def codec_excess(config: RunConfig, stages: int) -> float:
     """Return the loss that a config's codec costs. A subspace costs its part with any codec."""
     model = config.model
-    ratio = config.codec.ratio if config.codec.name == "transform" and stages > 1 else 1.0
+    ratio = config.codec.ratio if codec_method(config.codec.name).has_ratio and stages > 1 else 1.0
     if model.subspace:
         ratio = max(ratio, FULL_WIDTH_RATIO * model.hidden_size / model.subspace)
     return ratio_excess(ratio, ratio_table(config))

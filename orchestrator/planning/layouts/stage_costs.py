@@ -17,11 +17,8 @@ from orchestrator.config.sized_model import BYTE_IDS as BYTE_IDS
 from orchestrator.config.sized_model import SUBWORD_IDS as SUBWORD_IDS
 from orchestrator.config.sized_model import sized_model as sized_model
 from orchestrator.planning.layouts.placement import StageCost
-from sharding.codecs.coefficients.table_size import learning_flops
 from sharding.codecs.formats import (
-    AllChannelsFormat,
     Direction,
-    TransformFormat,
     boundary_bytes_per_token,
     message_format,
 )
@@ -188,8 +185,7 @@ class StageCosts:
 
     def _update_s(self, stage: StageSpec, flops_per_s: float) -> float:
         formats = (message_format(codec, self.model, way) for codec, _ in self._codecs(stage) for way in Direction)
-        learners = [format_ for format_ in formats if isinstance(format_, TransformFormat)]
-        learning = sum(learning_flops(self.model.vocab_size, format_.kept, format_.listed) for format_ in learners)
+        learning = sum(format_.learning_flops(self.model.vocab_size) for format_ in formats)
         learning_s = learning / min(LEARNING_SHARE * flops_per_s, LEARNING_FLOPS_PER_S)
         flops = UPDATE_FLOPS * trained_parameters(self.model, stage)
         if self._sections.optimizer.name == "muon":
@@ -210,7 +206,7 @@ class StageCosts:
     def _channels(self, stage: StageSpec) -> list[int]:
         """Return the channels that are sent, for each boundary of a stage that has `transform`."""
         formats = (message_format(codec, self.model, way) for codec, way in self._codecs(stage))
-        return [one.kept for one in formats if isinstance(one, TransformFormat)]
+        return [one.basis_channels for one in formats if one.basis_channels]
 
     def _cost(self, stage: StageSpec) -> StageCost:
         cost = self.without_memory(stage)
@@ -257,6 +253,7 @@ class StageCosts:
         coded = 2 * ((not stage.embedding) + (not stage.head)) * self.model.boundary_width  # values, there and back
         products = sum(TRANSFORM_PRODUCTS * 2.0 * kept**2 for kept in self._channels(stage))
         for codec, way in self._codecs(stage):
-            if isinstance(one := message_format(codec, self.model, way), AllChannelsFormat):
-                products += 2 * one.width * (ALL_CHANNELS_FLOPS + one.calibrated * CALIBRATED_PRODUCTS * one.width)
+            format_ = message_format(codec, self.model, way)
+            width = format_.row_channels
+            products += 2 * width * (ALL_CHANNELS_FLOPS + format_.needs_calibration * CALIBRATED_PRODUCTS * width)
         return passes * forward_flops(self.model, stage, length) / length + coded * CODEC_FLOPS + products

@@ -17,8 +17,6 @@ from sharding.codecs.formats import (
     BF16_BITS,
     FULL_WIDTH_RATIO,
     Direction,
-    QuantizedFormat,
-    TransformFormat,
     message_format,
 )
 
@@ -98,12 +96,12 @@ def thinning_of(config: RunConfig, stages: int) -> Thinning:
     narrowing = 0.0
     for number in range(stages - 1):
         forward, backward = (message_format(config.codec.at(number), model, way) for way in Direction)
-        if isinstance(forward, TransformFormat) and isinstance(backward, TransformFormat):
+        if forward.basis_channels:
             bits = forward.code_bits(config.train.seq_len) + backward.code_bits(config.train.seq_len)
             amount = math.pow(2, HALVINGS_PER_BIT * (FEWEST_BITS - bits))
-            rounding += WITHOUT_ROTATION * amount if forward.by_channel else amount
-            narrowing += math.log2(forward.width / forward.kept)
-        elif any(isinstance(format_, QuantizedFormat) and format_.bits < 8 for format_ in (forward, backward)):
+            rounding += WITHOUT_ROTATION * amount if forward.rounds_by_channel else amount
+            narrowing += math.log2(model.boundary_width / forward.basis_channels)
+        elif any(format_.code_bits(config.train.seq_len) < 8 for format_ in (forward, backward)):
             rounding += 1  # not measured: int4 has more bits than `transform`, but no prediction and no basis
     if model.subspace:
         return Thinning(rounding, 0.0, math.log2(model.hidden_size / model.subspace))

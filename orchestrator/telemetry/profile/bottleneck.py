@@ -9,7 +9,7 @@ from enum import StrEnum
 from typing import Any
 
 from actors.steps.consensus.commit_record import StepProfile
-from sharding.codecs.formats import MAX_PRETRAINED_RATIO
+from sharding.codecs.formats import MAX_PRETRAINED_RATIO, codec_method
 
 MIN_LOAD = 0.6
 """What is in use for less of the time does not limit the run. A higher value calls a stage that waits for the pipeline
@@ -165,13 +165,16 @@ def _fewer_bytes(codec: Mapping[str, Any], averaging: float, *, sends_gradients:
     """Return advice for a slow line."""
     if averaging > 0.5:
         return "; a higher averaging.interval or fewer averaging.bits would send fewer bytes"
-    if codec.get("name") == "dense":
+    method = codec_method(codec.get("name", "quantized"))
+    if method.sends_all_values:
         return "; codec.name=quantized would send fewer bytes"
-    if codec.get("name") == "transform" and codec.get("bits"):
+    if method.has_ratio and codec.get("bits"):
         return "; fewer codec.bits would send fewer bytes"
-    if codec.get("name") == "transform":
+    if method.has_ratio:
         is_highest = codec.get("pretrained") and codec.get("ratio", 0) >= MAX_PRETRAINED_RATIO
         return "" if is_highest else "; a higher codec.ratio would send fewer bytes"
+    if not method.has_code_types:
+        return ""
     if codec.get("pretrained"):  # int4 would harm it
         return "; codec.name=transform would send fewer bytes"
     setting, tensors = ("backward", "gradients") if sends_gradients else ("forward", "activations")

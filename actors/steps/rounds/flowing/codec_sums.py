@@ -22,6 +22,7 @@ from actors.steps.core.shard_jobs import Tensors
 from actors.steps.core.step_state import StepContext
 from actors.steps.rounds.shared.part_rules import CompletedAverage, Replica
 from actors.steps.state_transfer.chunks import Chunking
+from sharding.codecs.formats import may_learn_sums
 
 WINDOW = 8
 """The pieces that one replica has asked for at a time."""
@@ -32,7 +33,7 @@ MAX_ANSWERS = 8
 def hands_on_sums(context: StepContext) -> bool:
     """Whether the run has a codec that learns, and members that can take over its sums."""
     setup = context.setup
-    learns = any(setup.codec.at(boundary).name == "transform" for boundary in range(setup.stages - 1))
+    learns = any(may_learn_sums(setup.codec.at(boundary)) for boundary in range(setup.stages - 1))
     return learns and bool(setup.gradient_layouts) and context.decision.level >= CROWD_LEVEL
 
 
