@@ -8,7 +8,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import invited_model, resumed_model
 from orchestrator.config.validation import typed
 from sharding.architecture import ALL_LINEAR, parse_architecture
-from sharding.codecs.formats import FEWEST_EVEN_BITS, MAX_PRETRAINED_RATIO, UNCALIBRATED_RATIO
+from sharding.codecs.formats import FEWEST_EVEN_BITS, MAX_PRETRAINED_RATIO, UNCALIBRATED_RATIO, codec_method
 from sharding.config import ModelConfig
 from sharding.generic.version import check_transformers
 from sharding.inspection.settings import pretrained_settings
@@ -178,7 +178,7 @@ def _check_bits(config: RunConfig) -> None:
 def _check_ratios(config: RunConfig) -> None:
     for number in range(config.layout.stages - 1):
         codec = config.codec.at(number)
-        if codec.name == "transform" and codec.ratio > MAX_PRETRAINED_RATIO:
+        if codec_method(codec.name).has_ratio and codec.ratio > MAX_PRETRAINED_RATIO:
             key = (
                 "codec.ratio" if codec.ratio == config.codec.ratio else f"codec.overrides: boundary-{number} has ratio"
             )
