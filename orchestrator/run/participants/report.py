@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
-import shlex
 import tempfile
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -30,6 +29,7 @@ from orchestrator.ledger.serving_file import add_tallies
 from orchestrator.output.files import Journal, placed_lines
 from orchestrator.run.ending.errors import AlreadyFinishedError
 from orchestrator.run.participants.invitations import first_participants
+from orchestrator.telemetry.sinks.wandb_sink import sync_pattern
 from orchestrator.telemetry.telemetry import Telemetry
 from orchestrator.telemetry.terminal.contributor import ContributorDisplay
 
@@ -104,8 +104,8 @@ def show_report(telemetry: Telemetry, folder: Path, console: Console, *, has_cur
     else:
         text = f"Report: {escape(str(folder / 'report.html'))}"
     console.print(text, highlight=False, soft_wrap=True)
-    if has_curves and any((folder / "wandb").glob("offline-run-*")):
-        command = f"wandb sync {shlex.quote(str(folder / 'wandb'))}/offline-run-*"
+    if has_curves and (offline_runs := sync_pattern(folder)):
+        command = f"wandb sync {offline_runs}"
         console.print(
             f"To upload the curves to Weights & Biases: {command}", highlight=False, markup=False, soft_wrap=True
         )

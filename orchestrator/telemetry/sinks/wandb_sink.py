@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import logging
 import math
 import os
 import queue
 import re
-import secrets
+import shlex
 import sys
 import threading
 from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +23,11 @@ from orchestrator.output.shareable import shareable
 from orchestrator.telemetry.format.changes import shown_changes
 from orchestrator.telemetry.incidents.evaluations import Evaluated
 from orchestrator.telemetry.incidents.incident import Incident
+from orchestrator.telemetry.sinks.recorder import record_from
+from orchestrator.telemetry.sinks.wandb_curves import IDS as IDS
+from orchestrator.telemetry.sinks.wandb_curves import Curves, curves_path, read_curves, write_curves
+from orchestrator.telemetry.sinks.wandb_files import offline_files
+from orchestrator.telemetry.sinks.wandb_steps import StepLog
 from sharding.plan.steering import Change
 
 log = logging.getLogger("tessera.telemetry")
@@ -37,16 +42,26 @@ ATTEMPTS_PER_ID = 10
 """Of this many attempts in a row, the last one asks for a new run."""
 _DELETED = re.compile(r"\bdeleted\b|\b(409|410)\b", re.IGNORECASE)
 MAX_QUEUED_STEPS = 10_000
-"""Steps beyond this are dropped; their number is logged at the end."""
-IDS = ".wandb-ids"
-"""A folder beside those of runs. It has wandb's id of the last training run in each checkpoint folder."""
+"""Steps beyond this are taken from the journal later."""
+MAX_RESTARTS = 3
+"""How often wandb's own process is started again at once. A scheduler signals it with all others."""
+
+
+@dataclass(frozen=True)
+class _Row:
+    """The figures of one call of wandb's `log`."""
+
+    figures: dict[str, Any]
+    is_step: bool
+    """Otherwise it is a change of settings or an evaluation."""
 
 
 class WandbSink:
     """Logs commits to wandb from a daemon thread behind a bounded queue. Its files go to `<folder>/wandb`.
 
     Online mode takes the key from `wandb login` or WANDB_API_KEY, and never asks for it. A run that resumes in its
-    checkpoint folder, or joins again, continues the curves. After a failure, it connects again.
+    checkpoint folder, or joins again, continues the curves. After a failure, it connects again. Steps that wandb has
+    missed are taken from the journals. wandb reads its environment variables itself, so they are not overridden here.
     """
 
     def __init__(
@@ -57,23 +72,30 @@ class WandbSink:
         os.environ.setdefault("WANDB_ERROR_REPORTING", "false")  # its reports go to its makers, also when it is offline
         os.environ.setdefault("WANDB_DISABLE_WEAVE", "true")  # it advertises that product if openai is imported
         self._folder = folder.absolute()  # a service of wandb that runs already may have another working directory
-        training = str(config.get("checkpoint", {}).get("url") or run_id).rstrip("/")
-        self._id_file = folder.parent / IDS / hashlib.sha256(training.encode()).hexdigest()[:32]
+        self._files = files_folder(self._folder)
+        checkpoint = config.get("checkpoint", {})
+        self._id_file = curves_path(self._folder.parent, str(checkpoint.get("url") or run_id))
+        self._resumed = str(checkpoint.get("resume") or "")
         self._arguments: dict[str, Any] = {
             "mode": mode,
             "project": project,
-            "name": run_id,
+            "name": os.environ.get("WANDB_NAME") or run_id,
             "config": shareable(config),
         }
-        self._queue: queue.Queue[dict[str, Any] | None] = queue.Queue(maxsize=MAX_QUEUED_STEPS)
+        self._queue: queue.Queue[_Row | None] = queue.Queue(maxsize=MAX_QUEUED_STEPS)
+        self._first_step: int | None = None
+        self._has_begun = threading.Event()
+        """Set with the first step, or at the end if there was none."""
         self._closing = threading.Event()
         self._trains = trains
-        self._exit_code = 0
+        self._outcome = ""
         self._dropped = 0
-        self._id = ""
-        """wandb's id of the run that is continued; empty for a new one."""
+        self._curves: Curves | None = None
+        """The run of wandb that is continued; None for a new one."""
+        self._has_connected = False
         self._failures = 0
-        self._unlogged: dict[str, Any] | None = None
+        self._restarts = 0
+        self._unlogged: _Row | None = None
         """The step that was taken from the queue, and that wandb has not accepted yet."""
         self._changes = 0
         """The number of the run's changes that were logged."""
@@ -82,11 +104,16 @@ class WandbSink:
 
     def commit(self, record: CommitRecord) -> None:
         """Queue a step."""
-        self._log(values(record))
+        figures = values(record)
+        with contextlib.suppress(queue.Full):  # the journal has it
+            self._queue.put_nowait(_Row(figures, is_step=True))
+        if self._first_step is None:
+            self._first_step = figures["step"]
+            self._has_begun.set()
 
     def _log(self, figures: dict[str, Any]) -> None:
         try:
-            self._queue.put_nowait(figures)
+            self._queue.put_nowait(_Row(figures, is_step=False))
         except queue.Full:
             self._dropped += 1
 
@@ -110,15 +137,16 @@ class WandbSink:
 
     def close(self, outcome: str = "", failure: str = "") -> None:
         """Let wandb finish, for CLOSE_S seconds at most."""
-        self._exit_code = 0 if outcome in ("", "finished") else 1
+        self._outcome = outcome
         self._closing.set()
+        self._has_begun.set()
         with contextlib.suppress(queue.Full):  # then the thread does not wait for the queue
             self._queue.put_nowait(None)
         self._thread.join(CLOSE_S)
         if self._thread.is_alive():
-            log.warning("wandb did not finish within %.0f s; its last steps may be missing", CLOSE_S)
+            log.warning("wandb did not finish within %.0f s; the next start gives it the last steps", CLOSE_S)
         elif self._dropped:
-            log.warning("wandb was too slow: %d steps were not logged", self._dropped)
+            log.warning("wandb was too slow: %d changes or evaluations were not logged", self._dropped)
 
     def _work(self) -> None:
         """Connect, and do so again after each failure, until the run ends. Steps wait in the queue meanwhile."""
@@ -126,13 +154,12 @@ class WandbSink:
             self._unlogged = self._next()
             if self._unlogged is None:
                 return
-        try:
-            if self._trains and self._id_file.exists():
-                self._unlogged = self._next()
-            id_ = self._id_file.read_text() if self._unlogged is not None and self._unlogged["step"] > 0 else ""
-        except (OSError, ValueError):  # the curves begin anew
-            id_ = ""
-        self._id = id_
+        if self._trains and (earlier := read_curves(self._id_file)) is not None:
+            self._has_begun.wait()
+            if self._first_step is None and not self._outcome:  # another process may be logging to these curves
+                return
+            if self._first_step != 0 and earlier.id == (os.environ.get("WANDB_RUN_ID") or earlier.id):
+                self._curves = earlier
         while True:
             try:
                 self._log_all()
@@ -146,22 +173,66 @@ class WandbSink:
     def _log_all(self) -> None:
         # wandb may answer for a deleted run only by a timeout, as it does in an outage.
         doubts_id = self._failures % ATTEMPTS_PER_ID == ATTEMPTS_PER_ID - 1
-        run = self._start("" if doubts_id else self._id)
+        is_continued = self._curves is not None
+        run, curves = self._start(None if doubts_id else self._curves)
         run.define_metric("*", step_metric="step")  # after a rollback, steps repeat
-        while (figures := self._unlogged or self._next()) is not None:
-            self._unlogged = figures
-            run.log(figures)
+        steps = self._step_log(run, curves)
+        while (row := self._unlogged or self._next()) is not None:
+            self._unlogged = row
+            if not row.is_step:
+                run.log(row.figures)
+            else:
+                if row.figures["step"] < curves.complete_before:  # the steps from here on are trained again
+                    curves.complete_before = row.figures["step"]
+                    write_curves(self._id_file, curves)
+                steps.add(row.figures)
             self._unlogged = None
             self._failures = 0
-        run.finish(exit_code=self._exit_code)
+        has_steps = self._first_step is not None
+        if self._trains and (has_steps or (self._outcome and is_continued)):
+            steps.finish()
+        run.finish(exit_code=int(self._outcome == "failed"))
+        if has_steps:
+            curves.complete_before = steps.next_step
+            curves.complete_files = [path.parent.name for path in self._offline_files(curves)]
+            write_curves(self._id_file, curves)
+
+    def _step_log(self, run: Any, curves: Curves) -> StepLog:
+        """Return the log of a new connection, which knows what wandb has already."""
+        output = self._folder.parent
+        trunk = read_curves(curves_path(output, self._resumed)) if self._resumed else None
+        steps = StepLog(
+            run.log,
+            _line_values,
+            self._folder,
+            reports=[output / name for name in curves.reports],
+            trunk=[output / name for name in trunk.reports] if trunk else [],
+        )
+        complete_before = curves.complete_before
+        if self._arguments["mode"] == "online" and isinstance(uploaded := run.summary.get("step"), int):
+            complete_before = max(complete_before, uploaded + 1)
+        files = [path for path in self._offline_files(curves) if path.parent.name not in curves.complete_files]
+        steps.skip(complete_before, files)
+        return steps
+
+    def _offline_files(self, curves: Curves) -> list[Path]:
+        folders = {self._files, *(self._folder.parent / name for name in curves.reports)}
+        return [path for folder in folders for path in offline_files(folder, curves.id)]
 
     def _tries_again(self, error: BaseException) -> bool:
         """Wait for the next attempt; return False if there is none."""
-        if self._arguments["mode"] != "online" or isinstance(error, ImportError):
+        if isinstance(error, ImportError):
             return False
-        if self._id and _DELETED.search(str(error)):
-            log.warning("The run %s of wandb was deleted, so a new one begins", self._id)
-            self._id = ""
+        is_online = self._arguments["mode"] == "online"
+        may_have_lost_service = isinstance(error, ConnectionError) or (self._has_connected and not is_online)
+        if may_have_lost_service and self._restarts < MAX_RESTARTS:
+            self._restarts += 1
+            return True
+        if not is_online:
+            return False
+        if self._curves is not None and _DELETED.search(str(error)):
+            log.warning("The run %s of wandb was deleted, so a new one begins", self._curves.id)
+            self._curves = None
             return True
         if self._closing.is_set():
             return False
@@ -172,40 +243,62 @@ class WandbSink:
         self._closing.wait(wait_s)  # the end of the run gets a last attempt
         return True
 
-    def _start(self, earlier: str) -> Any:
-        """Return wandb's run with this id, or a new one for an empty id."""
+    def _start(self, earlier: Curves | None) -> tuple[Any, Curves]:
+        """Return wandb's run with these curves, or a new one for None."""
         import wandb
 
+        timeouts = ("init_timeout", "login_timeout")
         settings = wandb.Settings(
             silent=True,
             console="off",
-            init_timeout=INIT_S,
-            login_timeout=INIT_S,
             x_disable_stats=True,
             x_disable_meta=True,  # it would record the arguments of the process, which may have a ticket
             disable_git=True,
             save_code=False,
+            **{name: INIT_S for name in timeouts if f"WANDB_{name.upper()}" not in os.environ},
         )
-        self._folder.mkdir(parents=True, exist_ok=True)
-        id_ = earlier or secrets.token_hex(8)
+        self._files.mkdir(parents=True, exist_ok=True)
+        given_id = os.environ.get("WANDB_RUN_ID")
+        curves = earlier or (Curves(given_id) if given_id else Curves())
         resume: dict[str, Any] = {}
         if earlier or self._arguments["mode"] == "online":
             resume = {"resume": "allow", "allow_val_change": True}
+            if os.environ.get("WANDB_RESUME") and not self._has_connected:
+                del resume["resume"]
         run = wandb.init(
-            **self._arguments, **resume, id=id_, dir=str(self._folder), settings=settings, reinit="create_new"
+            **self._arguments, **resume, id=curves.id, dir=str(self._files), settings=settings, reinit="create_new"
         )
-        self._id = id_
-        with contextlib.suppress(OSError):  # the next run then begins new curves
-            self._id_file.parent.mkdir(exist_ok=True)
-            self._id_file.write_text(id_)
-        return run
+        self._has_connected = True
+        self._curves = curves
+        if self._folder.name not in curves.reports:
+            curves.reports.append(self._folder.name)
+        write_curves(self._id_file, curves)
+        return run, curves
 
-    def _next(self) -> dict[str, Any] | None:
+    def _next(self) -> _Row | None:
         """Return the next step to log; None once the run has ended and the queue is empty."""
         try:
             return self._queue.get(block=not self._closing.is_set())
         except queue.Empty:
             return None
+
+
+def files_folder(folder: Path) -> Path:
+    """Return the folder in which wandb makes its own, for a run with this report folder."""
+    return Path(os.environ.get("WANDB_DIR") or folder).expanduser().absolute()
+
+
+def sync_pattern(folder: Path) -> str:
+    """Return the shell's pattern for the offline runs of a report folder; empty if it has none."""
+    files = files_folder(folder)
+    if files == folder.absolute():
+        return f"{shlex.quote(str(folder / 'wandb'))}/offline-run-*" if any(folder.glob("wandb/offline-run-*")) else ""
+    # WANDB_DIR may have the runs of other programs, too.
+    known = (read_curves(path) for path in (folder.parent / IDS).glob("*") if not path.suffix)
+    ids = [
+        curves.id for curves in known if curves and folder.name in curves.reports and offline_files(files, curves.id)
+    ]
+    return " ".join(f"{shlex.quote(str(files / 'wandb'))}/offline-run-*-{shlex.quote(id_)}*" for id_ in ids)
 
 
 def _remove_exit_hook() -> None:
@@ -230,6 +323,14 @@ def change_values(change: Change) -> dict[str, Any]:
     numbers |= {"settings": len(change.values)} if change.values else {"skipped_samples": change.skipped}
     [shown] = shown_changes([change])
     return {f"change/{key}": value for key, value in numbers.items()} | {"change": shown.sentence, "step": change.step}
+
+
+def _line_values(line: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the figures of a journal's line; None for one of another version."""
+    try:
+        return values(record_from(line))
+    except (LookupError, TypeError, ValueError, AttributeError):
+        return None
 
 
 def values(record: CommitRecord) -> dict[str, Any]:

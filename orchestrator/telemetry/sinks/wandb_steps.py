@@ -1,0 +1,108 @@
+"""Gives one connection to wandb its steps in order: those that arrive, and those that only the journals have."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+from orchestrator.output.ranges import Ranges
+from orchestrator.telemetry.report.journal_steps import JournalReader, Line, TokenCount, earlier_lines
+from orchestrator.telemetry.sinks.wandb_files import logged_rows
+
+Figures = dict[str, Any]
+
+
+class StepLog:
+    """Logs steps with the tokens so far. Before each, it logs the earlier ones that wandb lacks.
+
+    wandb lacks the steps that were trained without a command, and those that it held when it was killed.
+
+    Args:
+        log: gives wandb the figures of one step.
+        figures_of: returns those of a journal's line.
+        folder: of the present start's report.
+        reports: the report folders of all starts with these curves.
+        trunk: those of the training run from which this one has branched. They only count for the tokens.
+    """
+
+    def __init__(
+        self,
+        log: Callable[[Figures], None],
+        figures_of: Callable[[Line], Figures | None],
+        folder: Path,
+        reports: Iterable[Path],
+        trunk: Iterable[Path] = (),
+    ) -> None:
+        self._log = log
+        self._figures_of = figures_of
+        self._folder = folder
+        self._reports = set(reports)
+        self._trunk = set(trunk)
+        self._journal = JournalReader(folder)
+        self._tokens = TokenCount()
+        self._trained = Ranges()
+        """The steps with a loss that this connection has logged."""
+        self._found: set[tuple[int, float | None]] = set()
+        """Step and loss of all else that wandb has from `complete_before` on."""
+        self._has_begun = False
+        self.complete_before = 0
+        """Steps before this one are not taken from the journals."""
+        self.next_step = 0
+        """The step after the last one with a loss that wandb has."""
+
+    def skip(self, complete_before: int, files: Iterable[Path]) -> None:
+        """Leave out what wandb has already: all steps before one, and those in these offline files."""
+        self.complete_before = complete_before
+        self.next_step = complete_before
+        for path in files:
+            with contextlib.suppress(OSError):  # its steps are logged again
+                rows = (row for row in logged_rows(path) if "control_bytes" in row)  # no changes or evaluations
+                self._found.update((row["step"], row.get("loss")) for row in rows)
+
+    def add(self, figures: Figures) -> None:
+        """Log a step that has just been committed."""
+        self._catch_up(figures["step"])
+        self._log_step(figures)
+
+    def finish(self) -> None:
+        """Log the steps that only the journals have."""
+        self._catch_up(math.inf)
+
+    def _catch_up(self, step: float) -> None:
+        if not self._has_begun:
+            self._has_begun = True
+            self.complete_before = int(min(self.complete_before, step))  # the later ones are trained again
+            for folder, line in _readable(earlier_lines(self._reports | self._trunk, self._folder, step)):
+                self._take(line, is_own=folder in self._reports)
+        for line in _readable(self._journal.lines_before(step)):
+            self._take(line, is_own=True)
+
+    def _take(self, line: Line, *, is_own: bool) -> None:
+        step = line["step"]
+        loss = line.get("loss")
+        is_logged = step < self.complete_before or step in self._trained or (step, loss) in self._found
+        if is_own and not is_logged and (figures := self._figures_of(line)):
+            self._log_step(figures)
+        elif line["tokens"]:
+            self._tokens.add(step, line["tokens"])
+            self.next_step = max(self.next_step, step + 1)
+
+    def _log_step(self, figures: Figures) -> None:
+        step = figures["step"]
+        tokens = figures.get("tokens", 0)
+        so_far = self._tokens.add(step, tokens)
+        self._log(figures | {"tokens_so_far": so_far} if so_far else figures)
+        if tokens:
+            self._trained.add(step)
+            self.next_step = step + 1
+        else:  # the closing record, which only validates
+            self._found.add((step, None))
+
+
+def _readable(lines: Iterable[Any]) -> Iterable[Any]:
+    """Yield the lines until one cannot be read. A broken journal must not cost wandb the steps that arrive."""
+    with contextlib.suppress(OSError):
+        yield from lines
