@@ -9,13 +9,14 @@ state, and writes the answer into the config as plain values. MeshActors, the pl
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 import hashlib
 import json
 import os
 import pickle
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache
 from importlib.metadata import entry_points
@@ -53,6 +54,22 @@ class UsedPart(NamedTuple):
     kind: str
     name: str
     source_hash: str
+
+
+_in_process: dict[tuple[str, str], Callable[[], Part]] = {}
+"""(Kind, name) -> returns a part that this process has registered itself, while it trains with them."""
+
+
+@contextlib.contextmanager
+def using_parts(parts: Mapping[tuple[str, str], Callable[[], Part]]) -> Iterator[None]:
+    """Find these parts before all others while the block lasts. They are the caller's own objects, and no copies."""
+    load_part.cache_clear()
+    _in_process.update(parts)
+    try:
+        yield
+    finally:
+        _in_process.clear()
+        load_part.cache_clear()
 
 
 def is_custom(kind: str, name: str) -> bool:
@@ -129,10 +146,13 @@ def _registered_folder() -> Path | None:
 def _registered_names(kind: str) -> list[str]:
     folder = _registered_folder()
     keys = json.loads((folder / "parts.json").read_bytes())["parts"] if folder else ()
-    return [key.partition(" ")[2] for key in keys if key.startswith(f"{kind} ")]
+    handed_over = [key.partition(" ")[2] for key in keys if key.startswith(f"{kind} ")]
+    return handed_over + [name for its_kind, name in _in_process if its_kind == kind]
 
 
 def _registered(kind: str, name: str) -> Part | None:
+    if (kind, name) in _in_process:
+        return _in_process[kind, name]()
     folder = _registered_folder()
     if folder is None:
         return None

@@ -6,8 +6,10 @@
     tessera.export(result.checkpoint, "my-model")
 
 Importing this package imports neither torch nor Ray, and no call does: each one works in a child process.
+Only those of `tessera.testing` work in the calling one.
 """
 
+from tessera import testing
 from tessera.api import backup, export, generate, host, load_config, plan, reference, restore, simulate, train, versions
 from tessera.callbacks import Callback, Event, Result, Step, StopRun
 from tessera.errors import CheckpointError, ConfigError, RunError, TesseraError
@@ -33,6 +35,7 @@ __all__ = [
     "register",
     "restore",
     "simulate",
+    "testing",
     "train",
     "versions",
 ]

@@ -10,7 +10,7 @@ import re
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import cache, partial
 from importlib.metadata import entry_points
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
@@ -94,20 +94,42 @@ def hand_over(folder: Path) -> dict[str, str]:
     return {VARIABLE: str(folder)}
 
 
+def in_this_process() -> contextlib.AbstractContextManager[None]:
+    """Return a block in which this process itself finds the parts, with the hashes that `hand_over` gives them."""
+    from sharding.parts import Part, source_hash, using_parts
+
+    def found(kind: str, part: Callable[..., Any]) -> Part:
+        module, attribute = _origin(part)
+        return Part(f"{module}:{attribute}", _own_hash(kind, part) or source_hash(module, attribute), lambda: part)
+
+    return using_parts({(kind, name): cache(partial(found, kind, part)) for (kind, name), part in _parts.items()})
+
+
+def _origin(part: Callable[..., Any]) -> tuple[str, str]:
+    """Return the module of a part, and its name there."""
+    inner = part.func if isinstance(part, partial) else part
+    return getattr(inner, "__module__", None) or "", getattr(inner, "__qualname__", "<object>")
+
+
+def _own_hash(kind: str, part: Callable[..., Any]) -> str:
+    """Return the hash of a part's definition; empty if it has the hash of its package."""
+    if kind == "source":  # no run compares its hash: the data have a fingerprint
+        return "none"
+    module, attribute = _origin(part)
+    if _can_import(module) and not isinstance(part, partial) and "<" not in attribute:
+        return ""
+    return hashlib.sha256(repr(list(_definition(part, module, set()))).encode()).hexdigest()
+
+
 def _written(kind: str, name: str, part: Callable[..., Any], path: Path) -> dict[str, str]:
     """Pickle a part: by name if others can import it, and else whole. A problem matters only to a run that uses it."""
-    inner = part.func if isinstance(part, partial) else part
-    module = getattr(inner, "__module__", None) or ""
-    attribute = getattr(inner, "__qualname__", "<object>")
+    module, attribute = _origin(part)
     is_shared = _can_import(module)
     copied = None if is_shared or module == "__main__" else sys.modules.get(module)
     entry = {"module": module, "attribute": attribute, "file": path.name, "hash": "", "problem": ""}
     try:
         path.write_bytes(_pickled(part, copied))
-        if kind == "source":  # no run compares its hash: the data have a fingerprint
-            entry["hash"] = "none"
-        elif not is_shared or inner is not part or "<" in attribute:  # else it has the hash of its package
-            entry["hash"] = hashlib.sha256(repr(list(_definition(part, module, set()))).encode()).hexdigest()
+        entry["hash"] = _own_hash(kind, part)
     except Exception as error:  # whatever the objects that it refers to raise
         entry["problem"] = f"The {kind} {name!r} cannot be sent to another process: {error}. Create that inside of it."
     return entry

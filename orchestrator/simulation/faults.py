@@ -87,6 +87,10 @@ class ScheduledFaults:
             if (number, target) not in self._happened
         ]
 
+    def is_pending(self, number: int) -> bool:
+        """Whether a fault has yet to hit one of its targets."""
+        return any((number, target) not in self._happened for target in self.faults[number].hit(self._places()))
+
     def strike(self, number: int, place: Place, now: float, *, leads: bool) -> list[WorldFault]:
         """What a fault of the schedule does to a participant; empty if it has happened, or is not meant for it."""
         fault = self.faults[number]

@@ -133,14 +133,19 @@ def played_trustees(config: RunConfig, *, is_chosen: bool) -> Iterator[None]:
 
     is_chosen: the user has named the checkpoint to resume from.
     """
+    trustees = own_trustees(config, is_chosen=is_chosen)
+    with answering(trustees) if trustees else contextlib.nullcontext():
+        yield
+
+
+def own_trustees(config: RunConfig, *, is_chosen: bool) -> list[Trustee]:
+    """Return the trustees of `played_trustees`, for a caller that lets them answer itself."""
     settings = config.checkpoint
     if not settings.is_sealed or not config.site.chooses_start or not _is_own(settings):
-        yield
-        return
+        return []
     policy = Policy(frozenset({PublicKey.parse(settings.owner)}), 1.0, True, is_chosen, config_hash(config))
     stores = [StoredRuns(Store.open(url)) for url in _stores(settings)]
-    with answering([Trustee(folder, runs, policy, log.info) for folder in played_keys() for runs in stores]):
-        yield
+    return [Trustee(folder, runs, policy, log.info) for folder in played_keys() for runs in stores]
 
 
 def readers(settings: CheckpointConfig) -> str:

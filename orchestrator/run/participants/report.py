@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import json
 import tempfile
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -131,8 +132,9 @@ def open_telemetry(
     participants: Sequence[str] = (),
     resume: bool = False,
     record: bool = True,
+    clock: Callable[[], float] = time.time,
 ) -> Telemetry:
-    """Open the telemetry of a run, or of its reference. See `Telemetry.open` for `resume` and `record`."""
+    """Open the telemetry of a run, or of its reference. See `Telemetry.open` for `resume`, `record` and `clock`."""
     display = None
     if is_contributor(config) and not config.telemetry.verbose:
         is_live = config.telemetry.progress != "lines" and console.is_terminal and not console.is_dumb_terminal
@@ -149,6 +151,7 @@ def open_telemetry(
         console=console,
         resume=resume,
         record=record,
+        clock=clock,
         display=display,
     )
     telemetry.steering = config.steering

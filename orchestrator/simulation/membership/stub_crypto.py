@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import random
 
 CREDENTIAL = 423
 """Bytes of a real certificate, so that the counted bytes are right."""
@@ -19,6 +20,11 @@ class StubCrypto:
     def __init__(self, secrets: dict[str, bytes], me: str) -> None:
         self._secrets = secrets
         self._me = me
+
+    @staticmethod
+    def new_identity(rng: random.Random) -> tuple[str, bytes]:
+        """Return a peer id and its secret."""
+        return rng.randbytes(32).hex(), rng.randbytes(16)
 
     @property
     def credential(self) -> bytes:

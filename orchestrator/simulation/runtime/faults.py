@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
+from actors.faults.lies import Liar
 from actors.faults.trigger import Trigger, phases_of, step_of
-from actors.interface.fault_schedule import Fault, Lie, StepPhase
+from actors.interface.fault_schedule import LEADER, Fault, Lie, StepPhase
+from actors.run_events.faults import FaultInjected
 from actors.steps.core import effects
 from orchestrator.simulation.faults import Place, ScheduledFaults, WorldFault
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.world import RuntimeWorld
+
+RETRY_S = 0.25
+"""A fault at a second waits for a target that is down, and looks for it at this interval."""
 
 
 def begin(world: RuntimeWorld, fault: WorldFault) -> None:
@@ -50,6 +55,9 @@ def begin(world: RuntimeWorld, fault: WorldFault) -> None:
         case "lie" if fault.lie is Lie.NAN:
             if who[0].up and who[0].runtime is not None:
                 who[0].inside(who[0].runtime.shards.execute, effects.Cheat(Lie.NAN))
+        case "lie" if fault.lie is not None:
+            who[0].liar = who[0].liar or Liar()
+            who[0].liar.begin(fault.lie)
         case "leave":
             if who[0].up and who[0].runtime is not None:
                 who[0].inside(who[0].runtime.leave, "enough")
@@ -96,15 +104,22 @@ def _lose_messages(world: RuntimeWorld, fault: WorldFault) -> None:
 
 
 class RuntimeSchedule:
-    """Lets the faults of a user's schedule happen at their phase of a step, as `Injector` does in real runs.
+    """Lets the faults of a user's schedule happen at their phase of a step or their second, as `Injector` does.
 
     Args:
         world: whose `watch` is taken.
         faults: the schedule.
+        report: called with each fault as it happens.
     """
 
-    def __init__(self, world: RuntimeWorld, faults: Sequence[Fault]) -> None:
+    def __init__(
+        self, world: RuntimeWorld, faults: Sequence[Fault], report: Callable[[FaultInjected], None] = lambda event: None
+    ) -> None:
         self._world = world
+        self._report = report
+        self._has_begun = False
+        self.calm_at = 0.0
+        """When the last fault that has happened, or is set for a second, is over."""
         self._faults = ScheduledFaults(faults, lambda: [_place(home) for home in world.homes.values()])
         self.missing = self._faults.missing
         self._triggers: dict[str, Trigger] = {}
@@ -116,12 +131,38 @@ class RuntimeSchedule:
         trigger = self._triggers.setdefault(home.peer, Trigger(self._faults.faults, *_place(home)))
         step = step_of(effect, participant.step)
         phases = (*phases_of(effect), *((StepPhase.BEGIN,) if participant.context.plan.workers else ()))
+        if participant.context.plan.workers and not self._has_begun:
+            self._begin()
         for phase in phases:
             for number, _ in trigger.due(step, phase, leads=participant.is_leader):
-                self._strike(home, number)
+                self._strike(home, number, step, phase)
 
-    def _strike(self, home: Home, number: int) -> None:
-        for fault in self._faults.strike(number, _place(home), self._world.now, leads=True):
+    def _begin(self) -> None:
+        """Training begins, and the seconds of the schedule count from now."""
+        self._has_begun = True
+        for number, fault in enumerate(self._faults.faults):
+            if fault.second is not None:
+                self.calm_at = max(self.calm_at, self._world.now + fault.second)
+                self._world.kernel.after(fault.second, self._strike_timed, number)
+
+    def _strike_timed(self, number: int) -> None:
+        fault = self._faults.faults[number]
+        for home in self._world.up():
+            participant = home.participant
+            if participant is None or participant.finished:
+                continue
+            if fault.means(*_place(home)) or (LEADER in fault.who and participant.is_leader):
+                self._strike(home, number)
+        if self._faults.is_pending(number) and not self._world.closed:
+            self._world.kernel.after(RETRY_S, self._strike_timed, number)
+
+    def _strike(self, home: Home, number: int, step: int | None = None, phase: StepPhase = StepPhase.BEGIN) -> None:
+        struck = self._faults.strike(number, _place(home), self._world.now, leads=True)
+        if struck:
+            moment = "" if phase is StepPhase.BEGIN else str(phase)
+            self._report(FaultInjected(str(self._faults.faults[number]), home.name, step, moment))
+        for fault in struck:
+            self.calm_at = max(self.calm_at, self._world.now + fault.seconds)
             self._world.say(home, fault)
             if fault.kind == "kill":
                 begin(self._world, fault)  # at once: the process dies before this effect

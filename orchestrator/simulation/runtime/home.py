@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from actors.faults.inject import FaultHook, FaultVictim, NoFaults
+from actors.faults.lies import Liar
 from actors.interface.clock import Clock
 from actors.interface.spec import ParticipantSpec
 from actors.messaging.receiver import Receiver
@@ -68,6 +69,8 @@ class Home:
     """Whether an effect is not carried out, such as a message that gets lost."""
     changes: Callable[[effects.Effect], effects.Effect] = lambda effect: effect
     """Returns what is carried out in place of an effect."""
+    liar: Liar | None = None
+    """Tells the scheduled lies of its current process."""
 
     @property
     def name(self) -> str:
@@ -119,6 +122,7 @@ def start(
     home.condition = Condition.UP
     home.since = kernel.now
     home.gone = False
+    home.liar = None
 
     async def live() -> None:
         event_log = EventLog(home.spec.name, clock)
@@ -159,5 +163,9 @@ class SimulatedFaults(NoFaults):
             raise ProcessKilledError(self._home.name)
 
     def instead(self, effect: effects.Effect, context: StepContext) -> Sequence[effects.Effect]:
-        """Return the effect, unless the home skips it."""
-        return () if self._home.skips(effect) else (self._home.changes(effect),)
+        """Return the effect, unless the home skips it or lies."""
+        home = self._home
+        if home.skips(effect):
+            return ()
+        effect = home.changes(effect)
+        return (effect,) if home.liar is None else home.liar.instead(effect, context)

@@ -58,6 +58,7 @@ class NumpyShardGroup:
         holds: called with the engine whenever its parameters have changed.
         exports: called with the engine whenever it has exported.
         engine: makes another engine than the NumPy model's, from the spec and a seed.
+        on_error: called with what the engine raises, before the participant learns of it.
     """
 
     def __init__(
@@ -69,7 +70,9 @@ class NumpyShardGroup:
         holds: Callable[[NumpyEngine], None] = lambda engine: None,
         exports: Callable[[NumpyEngine], None] = lambda engine: None,
         engine: Callable[[ParticipantSpec, int], Any] | None = None,
+        on_error: Callable[[BaseException], None] = lambda error: None,
     ) -> None:
+        self._on_error = on_error
         self._spec = spec
         self._on_lost = on_lost
         self._rng = rng
@@ -83,7 +86,11 @@ class NumpyShardGroup:
         self._speed = 1.0
         self._slow_until = 0.0
         self._times = ShardTimes()
-        self.engine: NumpyEngine = (engine or NumpyEngine)(spec, rng.getrandbits(32))
+        try:
+            self.engine: NumpyEngine = (engine or NumpyEngine)(spec, rng.getrandbits(32))
+        except BaseException as error:
+            on_error(error)
+            raise
         self._shard = Shard(spec, 0, self.engine)
         self._versions: dict[int, Values] = {}
         self._prompts: dict[int, int] = {}
@@ -113,6 +120,7 @@ class NumpyShardGroup:
         try:
             future.set_result(work())
         except Exception as error:
+            self._on_error(error)
             future.set_exception(error)
 
     def _lost(self) -> ShardLostError:
@@ -163,7 +171,7 @@ class NumpyShardGroup:
         engine = self.engine
         count = engine.parameters_count
         state = tuple(map(TensorSlice.of, engine.state_inventory()))
-        length = len(engine.export_gradient())
+        length = engine.gradient_length if hasattr(engine, "gradient_length") else len(engine.export_gradient())
         return await self._do(
             self._rng.uniform(0.1, BUILD_S), lambda: BuiltStage(engine.parameter_hash(), count, length, state)
         )
@@ -186,6 +194,7 @@ class NumpyShardGroup:
                 *self._shard.received,
                 self._shard.tally,
                 self._shard.not_finite,
+                self._shard.take_attention_logit(),
             )
 
         return self._do(seconds, compute)

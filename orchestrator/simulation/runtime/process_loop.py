@@ -43,6 +43,8 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         self._tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
         self.errors: list[str] = []
         """Exceptions that the process did not catch."""
+        self.on_error: Callable[[BaseException], None] = lambda error: None
+        """Called with each of them."""
 
     # --- the process -----------------------------------------------------------------------------------------------
 
@@ -159,6 +161,8 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         error = context.get("exception")
         if not self.dead and not isinstance(error, ProcessKilledError):
             self.errors.append(f"{context.get('message', '')}: {error!r}")
+            if error is not None:
+                self.on_error(error)
 
     def get_debug(self) -> bool:
         """Return False."""

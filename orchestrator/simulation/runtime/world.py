@@ -105,9 +105,12 @@ class RuntimeWorld:
         trace: records what happens.
         training: the reference training of `spec`, if it is already computed.
         engine: makes the engines of another model, from a spec and a seed. Their values are not checked.
+        tokens: opens the corpus of each participant; by default the NumPy model's.
+        crypto: signs for the participants, in place of the class's.
+        checks: whether each effect is checked against the invariants, which a liar breaks.
     """
 
-    crypto = StubCrypto
+    crypto: type[StubCrypto] = StubCrypto
 
     def __init__(
         self,
@@ -119,6 +122,10 @@ class RuntimeWorld:
         trace: Trace | None = None,
         training: Reference | None = None,
         engine: Callable[[ParticipantSpec, int], Any] | None = None,
+        *,
+        tokens: TokenSourceOpener | None = None,
+        crypto: type[StubCrypto] | None = None,
+        checks: bool = True,
     ) -> None:
         replicas = list(layout)
         self.seed = seed
@@ -137,6 +144,11 @@ class RuntimeWorld:
         self.reached: Counter[str] = Counter()
         self.closed = False
         self._engine = engine
+        self._tokens = tokens
+        self._checks = checks
+        self.crypto = crypto or self.crypto
+        self.errors: list[BaseException] = []
+        """What engines have raised, and what processes have not caught."""
         training = Reference([], [], [], []) if engine else training or reference(self.spec, CountingTokens(self.spec))
         self.reference = training
         self.invariants = RunInvariants(self.spec, training, self.problems.append, lambda: self.now)
@@ -147,7 +159,7 @@ class RuntimeWorld:
             SimulatedLinks(lambda: self.now, self.network, self.kernel.rng, lambda peer: self.homes[peer].condition)
         )
         self._secrets: dict[str, bytes] = {"": b"the owner's secret"}
-        if (saved := self.spec.checkpoint).url:  # as the driver does
+        if replicas and (saved := self.spec.checkpoint).url:  # as the driver does
             claim = RunClaim(self.spec.run_id, "simulated", process_table(), os.getpid(), 0, saved.first_timeline, "")
             write_claim(Store.open(saved.url), claim)
         for stage, count in enumerate(replicas):
@@ -156,9 +168,7 @@ class RuntimeWorld:
         for stage, count in enumerate(replicas):
             for number in range(self.spec.layout.holders_of(stage)):
                 self._add(f"s{stage}h{number}", stage, count + number, spare=True)
-        for number, home in enumerate(self.homes.values()):
-            first = tuple(f"memory:{place + 1}" for place in range(min(3, len(self.homes))) if place != number)
-            self._start(home, first)
+        self._start_founders()
 
     def __enter__(self) -> Self:
         return self
@@ -177,21 +187,41 @@ class RuntimeWorld:
     # --- homes -------------------------------------------------------------------------------------------------------
 
     def _add(self, name: str, stage: int, replica: int, **changes: Any) -> Home:
-        peer = self.kernel.rng.randbytes(32).hex()
-        self._secrets[peer] = self.kernel.rng.randbytes(16)
-        folder = self.folder / name
-        folder.mkdir()
         layout = self.spec.layout
         place = (
             partition(self.spec.model, layout.stages, layout.layers_per_stage)[stage] if stage >= 0 else self.spec.stage
         )
-        given = {"name": name, "replica": replica, "stage": place, "folder": str(folder), **changes}
-        spec = dataclasses.replace(self.spec, tokens=self._opener(), **given)
-        home = self.homes[peer] = Home(peer, spec, folder)
+        given = {"name": name, "replica": replica, "stage": place, **changes}
+        return self._add_home(dataclasses.replace(self.spec, tokens=self._opener(), **given))
+
+    def _add_home(self, spec: ParticipantSpec) -> Home:
+        peer, secret = self.crypto.new_identity(self.kernel.rng)
+        self._secrets[peer] = secret
+        folder = self.folder / spec.name
+        folder.mkdir()
+        home = self.homes[peer] = Home(peer, dataclasses.replace(spec, folder=str(folder)), folder)
         return home
 
     def _opener(self) -> TokenSourceOpener:
-        return lambda: CountingTokens(self.spec)
+        return self._tokens or (lambda: CountingTokens(self.spec))
+
+    def _start_founders(self) -> None:
+        for number, home in enumerate(self.homes.values()):
+            first = tuple(f"memory:{place + 1}" for place in range(min(3, len(self.homes))) if place != number)
+            self._start(home, first)
+
+    def found(self, specs: Iterable[ParticipantSpec]) -> None:
+        """Begin the run with participants whose specs a launcher has made. The world's layout must be empty."""
+        assert not self.homes
+        for spec in specs:
+            self._add_home(spec)
+        self._start_founders()
+
+    def admit(self, spec: ParticipantSpec) -> Home:
+        """Let a participant with a spec of its own join through one that runs."""
+        home = self._add_home(spec)
+        self._start(home, self._running_address())
+        return home
 
     def _start(self, home: Home, first: tuple[str, ...]) -> None:
         def shards(spec: ParticipantSpec, on_lost: Callable[[str], None], number: int) -> NumpyShardGroup:
@@ -203,12 +233,15 @@ class RuntimeWorld:
                 lambda engine: self.invariants.holds(home.participant, engine),
                 self.invariants.exports,
                 self._engine,
+                self.errors.append,
             )
             return made
 
         crypto = self.crypto(self._secrets, home.peer)
         watcher = SimulatedFaults(home, self._seen)
         start(home, self.kernel, self.hub, crypto, first, shards, lambda spec, victim: watcher, self._ended)
+        assert home.loop is not None
+        home.loop.on_error = self.errors.append
 
     def named(self, name: str) -> Home:
         """The home of the participant with this name."""
@@ -310,7 +343,8 @@ class RuntimeWorld:
             return
         home.done += 1
         self.watch(home, effect)
-        self.invariants.before(home.peer, effect, participant)
+        if self._checks:
+            self.invariants.before(home.peer, effect, participant)
 
     # --- time --------------------------------------------------------------------------------------------------------
 

@@ -1,0 +1,44 @@
+"""Puts the commits that several participants report into order."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from actors.steps.consensus.commit_record import CommitRecord
+
+COMMIT_GAP_S = 5.0
+"""How long to wait for a commit that only a lost participant may have seen, before it is skipped."""
+
+
+class CommitOrder:
+    """Puts the commits that several participants report into order: holds records until it is their turn.
+
+    Args:
+        first_commit: number of the step that the run begins with.
+    """
+
+    def __init__(self, first_commit: int) -> None:
+        self._records: dict[tuple[int, int], CommitRecord] = {}
+        """(era, step) -> record that was not passed on yet."""
+        # Of the next record to pass on.
+        self.era = 0
+        self.step = first_commit
+        self._gap_since: float | None = None
+
+    def add(self, records: Iterable[CommitRecord]) -> None:
+        """Take records. Those whose turn has passed are dropped: repeats, and commits that a rollback has given up."""
+        for record in records:
+            if (record.era, record.step) >= (self.era, self.step):
+                self._records.setdefault((record.era, record.step), record)
+
+    def due(self, now: float, *, skip_gaps: bool = False) -> Iterator[CommitRecord]:
+        """Yield the next records. A missing one is skipped after COMMIT_GAP_S, or at once with `skip_gaps`."""
+        while self._records:
+            if (self.era, self.step) not in self._records:
+                self._gap_since = self._gap_since or now
+                if now - self._gap_since < COMMIT_GAP_S and not skip_gaps:
+                    return
+                self.era, self.step = min(self._records)
+            self._gap_since = None
+            yield self._records.pop((self.era, self.step))
+            self.step += 1

@@ -1,0 +1,31 @@
+"""The product's engine for the shards of a world, in place of the NumPy model's."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from actors.interface.spec import ParticipantSpec
+from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.sections import Sections
+
+
+def real_engine(spec: ParticipantSpec, seed: int) -> StageEngine:
+    """Return the engine that a `ShardActor` would build for its only device. The seed of the world is not needed."""
+    local = spec.local
+    # `auto` would depend on the machine and on a measurement, so a seed would not repeat the run.
+    local = replace(
+        local,
+        device="cpu" if local.device == "auto" else local.device,
+        dtype="fp32" if local.dtype == "auto" else local.dtype,
+        offload_dir=local.offload_dir or str(Path(spec.folder) / "offload"),
+    )
+    settings = EngineSpec(
+        **Sections.taken_from(spec, local=local),
+        stage=spec.stage,
+        codec_steps=spec.codec_steps,
+        first_step=spec.checkpoint.first_commit,
+        first_sample=spec.checkpoint.first_sample,
+        is_holder=spec.is_holder,
+    )
+    return StageEngine(settings)

@@ -1,0 +1,97 @@
+"""Lets an engine work in the process of a user's test, and then puts back what torch and DeepSpeed have changed."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import logging
+import os
+import random
+import sys
+import threading
+import time
+from collections.abc import Iterator, MutableMapping
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+
+from tessera.errors import ConfigError
+
+ONE_RANK = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "LOCAL_SIZE": "1"}
+THREADS_END_S = 2.0
+"""The time that our threads have to end. One that a user's part has started may stay."""
+DEEPSPEED_GLOBALS = (
+    ("deepspeed.utils.groups", "_WORLD_GROUP"),
+    ("deepspeed.comm.comm", "cdb"),
+    ("deepspeed.runtime.engine", "is_deepcompile_supported"),
+)
+"""What `sharding.engine.process_group` and `deepspeed.initialize` set."""
+
+_in_use = threading.Lock()
+
+
+@contextlib.contextmanager
+def borrowed_process() -> Iterator[None]:
+    """Restore variables, random generators, threads and the process group when the block ends. Raises ConfigError."""
+    if dist.is_initialized() and dist.get_world_size() > 1:
+        raise ConfigError("tessera.testing cannot work in a process that is one of several ranks of torch.distributed.")
+    if not _in_use.acquire(blocking=False):
+        raise ConfigError("tessera.testing runs one training at a time in a process, and another one is under way.")
+    with contextlib.ExitStack() as stack:
+        stack.callback(_in_use.release)
+        stack.callback(_wait_for_threads, set(threading.enumerate()))
+        stack.callback(_restore, os.environ, dict(os.environ))
+        stack.callback(random.setstate, random.getstate())
+        stack.callback(np.random.set_state, np.random.get_state())
+        stack.callback(torch.set_rng_state, torch.get_rng_state())
+        stack.callback(torch.set_num_threads, torch.get_num_threads())
+        stack.callback(torch.set_default_dtype, torch.get_default_dtype())
+        stack.enter_context(_restored_libraries())
+        stack.enter_context(torch.enable_grad())
+        os.environ.update(ONE_RANK)
+        torch.set_default_dtype(torch.float32)
+        # A part that draws random numbers repeats, whatever the test has drawn before.
+        random.seed(0)
+        np.random.seed(0)
+        torch.default_generator.manual_seed(0)
+        yield
+
+
+@contextlib.contextmanager
+def _restored_libraries() -> Iterator[None]:
+    had_group = dist.is_initialized()
+    hook = sys.excepthook  # torch.distributed wraps it
+    logger = logging.getLogger("DeepSpeed")
+    level = logger.level
+    methods = [value.__wrapped__ for value in vars(torch.optim.Optimizer).values() if hasattr(value, "__wrapped__")]
+    attributes = [dict(vars(method)) for method in methods]
+    known = {(module, name): getattr(sys.modules.get(module), name, None) for module, name in DEEPSPEED_GLOBALS}
+    try:
+        yield
+    finally:
+        if dist.is_initialized() and not had_group:
+            dist.destroy_process_group()
+        for (module, name), value in known.items():
+            # A function that has come with our import of DeepSpeed has no earlier value.
+            if module in sys.modules and (value is not None or not callable(getattr(sys.modules[module], name, None))):
+                setattr(sys.modules[module], name, value)
+        for method, before in zip(methods, attributes, strict=True):
+            _restore(vars(method), before)
+        logger.setLevel(level)
+        sys.excepthook = hook
+
+
+def _restore(mapping: MutableMapping[str, Any], before: dict[str, Any]) -> None:
+    for key in mapping.keys() - before.keys():
+        del mapping[key]
+    mapping.update(before)
+
+
+def _wait_for_threads(before: set[threading.Thread]) -> None:
+    gc.collect()  # frees the engines, and ends the pools of threads of their participants
+    deadline = time.monotonic() + THREADS_END_S
+    for thread in set(threading.enumerate()) - before:
+        with contextlib.suppress(RuntimeError):  # a thread of a native library cannot be joined
+            thread.join(max(0.0, deadline - time.monotonic()))

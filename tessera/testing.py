@@ -1,0 +1,171 @@
+"""Train in the calling process, for tests: the real protocols and engine, in virtual time and without Ray.
+
+    result = tessera.testing.simulate(config, faults=["kill stage-1/0 at step 4"])
+    assert result.losses == pytest.approx(tessera.testing.reference(config).losses, rel=1e-4)
+
+Importing this module imports neither torch nor Ray. Its calls import torch.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import os
+import warnings
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from tessera.api import Callbacks, Config, Overrides, Place, _settings
+from tessera.callbacks import CallbackList, Event, Result, Step
+from tessera.errors import ConfigError, RunError
+from tessera.registry import in_this_process, named_callback
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from orchestrator.config.run_config import RunConfig
+    from orchestrator.run.participants.report import Watch
+
+__all__ = ["reference", "simulate"]
+
+CHURN_WORDS = ("join", "leave", "remove")
+RUN_ID = "test"
+"""The default. It is always the same, because the names of the participants follow from it."""
+
+
+def simulate(
+    config: Config = None,
+    overrides: Overrides = (),
+    *,
+    faults: Iterable[str] | str = (),
+    links: Mapping[str, Any] | None = None,
+    seed: int = 0,
+    callbacks: Callbacks = (),
+    progress: bool = False,
+) -> Result:
+    """Train as `tessera.simulate` does, but with all participants in this process and on a simulated network.
+
+    Args:
+        config: of the run. Each participant has one device.
+        overrides: of the config.
+        faults: sentences of the settings `faults` and `churn`, on top of the config's: `kill stage-1/0 at step 4`,
+            `partition leader 20s at step 2`, `join at step 3`, `leave stage-0/1 at second 10`.
+        links: settings of the section `emulate`, such as `{"up_mbps": 20, "delay_ms": 30}`.
+        seed: of timing, routes and keys; the same one repeats a run bit for bit. The weights have `train.seed`.
+        callbacks: called in this thread. Virtual time stands still meanwhile.
+        progress: print what `tessera simulate` prints.
+
+    Raises ConfigError, and whatever a custom part or a callback raises while the run trains. Raises RunError, with the
+    `result`, if the run fails or cannot go on, or if a fault has never happened.
+    """
+    sentences = [faults] if isinstance(faults, str) else list(faults)
+    if wrong := [sentence for sentence in sentences if not isinstance(sentence, str)]:
+        raise ConfigError(f"A fault is a sentence such as 'kill stage-1/0 at step 4', but not {wrong[0]!r}.")
+    if not isinstance(seed, int) or seed < 0:
+        raise ConfigError(f"The seed is an integer from 0 on, but not {seed!r}.")
+    if not isinstance(links, Mapping | None):
+        raise ConfigError(f"Links are settings of `emulate`, such as {{'up_mbps': 20}}, but not {links!r}.")
+    churn = [sentence for sentence in sentences if sentence.strip().startswith(CHURN_WORDS)]
+    others = [sentence for sentence in sentences if sentence not in churn]
+    settings = _settings(config, overrides)
+    if links:
+        settings["layers"] += _settings({"emulate": links}, ())["layers"]
+
+    def train(loaded: RunConfig, console: Console, watch: Watch) -> int:
+        from orchestrator.simulation.testing.driver import run
+
+        loaded = dataclasses.replace(loaded, faults=[*loaded.faults, *others], churn=[*loaded.churn, *churn])
+        return run(_with_free_folder(loaded), f"tessera.testing.simulate(seed={seed})", console, watch, seed)
+
+    return _run(train, settings, callbacks, progress)
+
+
+def reference(
+    config: Config = None,
+    overrides: Overrides = (),
+    *,
+    routes: Result | Place = "",
+    callbacks: Callbacks = (),
+    progress: bool = False,
+) -> Result:
+    """Train as `tessera.reference` does, with plain torch, but in this process.
+
+    With local steps, the losses depend on which replica has computed which microbatch. `routes` is the result, or the
+    folder, of a run whose routes are followed. See `simulate` for the other arguments and the errors.
+    """
+    followed = os.fspath(routes.folder if isinstance(routes, Result) else routes)
+
+    def train(loaded: RunConfig, console: Console, watch: Watch) -> int:
+        from orchestrator.reference.command import run_reference_command
+
+        loaded = _with_free_folder(loaded, "-reference")
+        return run_reference_command(loaded, "tessera.testing.reference()", console, watch, followed)
+
+    return _run(train, _settings(config, overrides), callbacks, progress)
+
+
+def _run(
+    train: Callable[[RunConfig, Console, Watch], int], settings: Mapping[str, Any], callbacks: Callbacks, progress: bool
+) -> Result:
+    """Load the config, call `train`, which returns an exit code, and return the result."""
+    from tessera.calling_process import borrowed_process
+
+    listed = CallbackList(callbacks if isinstance(callbacks, Iterable) else [callbacks])
+    results: list[Result] = []
+
+    def keep_result(news: Step | Event | Result) -> None:
+        if isinstance(news, Result):
+            results.append(news)
+
+    with borrowed_process(), in_this_process():
+        from rich.console import Console
+
+        from tessera.runs import Watcher
+
+        watcher = Watcher(listed, keep_result)
+        try:
+            config = _prepared(**settings)
+            listed.add(map(named_callback, config.telemetry.callbacks))
+            code = train(config, Console(quiet=not progress), watcher.watch)
+        except ValueError as error:
+            if watcher.telemetry is not None or isinstance(error, ConfigError):  # the run has begun
+                raise
+            raise ConfigError(str(error)) from error
+        watcher.end(code)
+    (result,) = results
+    if result.outcome == "failed":
+        raise RunError(watcher.failure, result)
+    if result.outcome == "stopped" and not listed.wants_stop:  # the reference takes Ctrl+C for a stop
+        raise KeyboardInterrupt
+    return result
+
+
+def _prepared(path: str | None, layers: list[Mapping[str, Any]], arguments: list[str]) -> RunConfig:
+    """Return the config with its parts, and without the outputs that need Ray, a port or another process."""
+    from orchestrator.config.loading import load
+    from orchestrator.saved.format_1 import resumes_format_1
+    from tessera.own_parts import prepared
+
+    config = prepared(load(path, arguments, resumes_format_1, layers=layers, warn=_warn))
+    telemetry = dataclasses.replace(
+        config.telemetry, wandb="disabled", ray_metrics=False, live_page=False, progress="lines"
+    )
+    return dataclasses.replace(config, run_id=config.run_id or RUN_ID, telemetry=telemetry)
+
+
+def _warn(text: str) -> None:
+    if text:
+        warnings.warn(text.removeprefix("tessera: warning: ").strip(), stacklevel=2)
+
+
+def _with_free_folder(config: RunConfig, suffix: str = "") -> RunConfig:
+    """Return the config with a report folder that no earlier call has used, so that its result stays whole."""
+    from orchestrator.run.participants.report import report_folder
+
+    for number in itertools.count(2):
+        if not Path(report_folder(config, suffix)).exists():
+            break
+        telemetry = dataclasses.replace(config.telemetry, folder_suffix=f"-{number}")
+        config = dataclasses.replace(config, telemetry=telemetry)
+    return config
