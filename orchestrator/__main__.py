@@ -18,6 +18,9 @@ def main() -> int:
     gc.set_threshold(YOUNG_OBJECTS)
     try:
         check_packages()
+        from orchestrator.run.ending.own_process import prepare_own_process
+
+        prepare_own_process()
         from orchestrator.cli.main import main as run_command
 
         code = run_command()

@@ -21,10 +21,13 @@ from checkpoint.storage.store import Store
 from orchestrator.config.checks import check_not_emulated
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.final_checkpoint import final_commit, has_store, why_not_saved
+from orchestrator.run.ending.errors import AlreadyFinishedError, TerminatedError
+from orchestrator.run.ending.interrupts import sigterm_raises
 from orchestrator.run.local.local_cluster import use_token
 from orchestrator.run.local.orphans import orphaned_run
 from orchestrator.run.local.ray_job import job_exit_code
 from orchestrator.run.local.sleep import kept_awake
+from orchestrator.run.slurm.job import SLURM
 from tessera.callbacks import CallbackList, Event, Result, Step
 from tessera.registry import named_callback
 
@@ -49,8 +52,8 @@ def run(
 
     The handlers of `simulate`, `train`, `reference`, `serve` and `join` call it, as do a club's runner and the API's
     child process. `reference` trains here without Ray. Every other command goes to the driver, which starts a local Ray
-    cluster unless the command is `train` or a Ray address is set. The driver handles signals, so call this from the
-    main thread.
+    cluster unless the command is `train` or a Ray address is set. With the address `slurm`, it starts one on the job's
+    nodes. The driver handles signals, so call this from the main thread.
 
     Raises ValueError for a config that cannot be used, and at the end whatever a callback has raised. A run that fails
     raises nothing: its reason is in the report and in `watcher.failure`.
@@ -70,7 +73,8 @@ def run(
 
         code = run_reference_command(config, command_line, console, watcher.watch, routes)
     else:
-        starts_cluster = command != "train" and not (config.ray.address or os.environ.get("RAY_ADDRESS"))
+        is_local = command != "train" and not (config.ray.address or os.environ.get("RAY_ADDRESS"))
+        starts_cluster = is_local or config.ray.address == SLURM
         # Ray reads its token when it is imported.
         orphan = orphaned_run(config)
         if orphan is not None and (starts_cluster or "RAY_AUTH_TOKEN" not in os.environ):
@@ -79,16 +83,28 @@ def run(
             use_token()
         from orchestrator.run import driver
 
-        with kept_awake(console.print) if starts_cluster else contextlib.nullcontext():
+        with sigterm_raises(), kept_awake(console.print) if is_local else contextlib.nullcontext():
             code = driver.run(config, command_line, local=starts_cluster, console=console, watch=watcher.watch)
     watcher.end(code)
     return code
 
 
-def run_command(command: str, config: RunConfig, command_line: str, console: Console) -> int:
+def run_command(
+    command: str, config: RunConfig, command_line: str, console: Console, watcher: Watcher | None = None
+) -> int:
     """Do what `run` does, and return the exit code of the process. In a Ray job, that is 0 also after a clean stop."""
-    watcher = command_watcher(config, console)
-    code = run(command, config, command_line, console, watcher)
+    watcher = watcher or command_watcher(config, console)
+    try:
+        code = run(command, config, command_line, console, watcher)
+    except TerminatedError:  # unlike Ctrl+C, this may be found in a log much later
+        console.print("stopped by a signal, before the run had begun")
+        raise
+    except AlreadyFinishedError as error:
+        if not (config.checkpoint.resume and config.checkpoint.url):
+            raise
+        # A scheduler repeats the command, and the run may have finished between two attempts.
+        console.print(f"There is nothing left to train. {error}", highlight=False, markup=False, soft_wrap=True)
+        return 0
     return job_exit_code(code, run_continues=watcher.telemetry is not None and watcher.telemetry.run_continues)
 
 

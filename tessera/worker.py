@@ -27,6 +27,7 @@ from actors.interface.errors import problem, reason
 from orchestrator.config.loading import as_settings, given_keys, load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.output.standard_streams import FILE_WIDTH
+from orchestrator.run.ending.own_process import prepare_own_process
 from orchestrator.run.participants.names import run_name
 from orchestrator.saved.format_1 import resumes_format_1
 from sharding.parts import PartError
@@ -260,6 +261,7 @@ def _command_line(command: str, path: str | None, layers: Sequence[Mapping[str, 
 def main() -> None:
     """Do the job of the request, and answer with its value or its error."""
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the caller may ignore it
+    prepare_own_process()
     channel = socket.socket(fileno=int(sys.argv[1]))
     request = json.loads(Path(sys.argv[2]).read_bytes())
     channel.set_inheritable(False)

@@ -10,13 +10,14 @@ from collections.abc import Generator, Iterator
 import pytest
 from hypothesis import settings
 
+from orchestrator.run.ending.own_process import NO_AUTO_CONNECT
 from orchestrator.run.local.local_cluster import use_loopback, use_token
 from tests.budget.recorder import Recorder
 from tests.budget.selection import Selection
 from tests.effort import by_effort
 
 pytest_plugins = ["tests.checkpoint.support.store_urls", "tests.checkpoint.support.seaweed"]
-TOOLS = re.compile("netlab:|chromium|firefox|promtool|seaweed|strace|miniupnpd", re.IGNORECASE)
+TOOLS = re.compile("netlab:|slurm:|chromium|firefox|promtool|seaweed|strace|miniupnpd", re.IGNORECASE)
 
 settings.register_profile(
     "tests",
@@ -25,6 +26,7 @@ settings.register_profile(
 )
 settings.load_profile("tests")
 gc.set_threshold(50_000, 20, 20)  # simulated worlds make many short-lived objects, which reference counts free
+os.environ.update(NO_AUTO_CONNECT)
 use_token()  # Ray reads its token when it is imported, and some test modules import it
 use_loopback()
 

@@ -15,6 +15,10 @@ class StoreUnusableError(CannotStartError):
     """A participant's machine cannot write to the run's checkpoint store, or has another folder of that name."""
 
 
+class DiedAtStartError(CannotStartError):
+    """A participant's process has died before the participant had started. Another launch may succeed."""
+
+
 def innermost_cause(error: BaseException) -> BaseException:
     """Return the error that Ray or a task group has wrapped."""
     while True:

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
+from actors.interface.errors import DiedAtStartError
+from actors.interface.site import OnSignal
 from actors.shards.idle_worker import IdleWorker
 from actors.shards.memory_fit import FreeMemory, free_memory
 from actors.steps.consensus.change_order import ChangeOrder
@@ -34,6 +36,8 @@ MAX_CALLS = 64
 """Ray calls that are answered at the same time; others wait."""
 KEPT_HEAP = 128 << 20
 """Room for the chunks of an average that are under way. Without it, each one costs page faults."""
+SIGTERM_WAIT_S = 2.0
+"""Time between SIGTERM and leaving. A scheduler signals the driver, too, which stops the whole run within it."""
 
 
 @ray.remote(num_cpus=0, max_restarts=-1, max_concurrency=MAX_CALLS)
@@ -60,9 +64,11 @@ class MeshActor:
         self._loop = asyncio.SelectorEventLoop()  # not uvloop, which Ray installs if it is there
         self._process = ParticipantProcess(spec, lambda: ray.kill(me, no_restart=True))
         threading.Thread(target=self._loop.run_forever, name="mesh", daemon=True).start()
+        self._is_restarted = bool(context.was_current_actor_reconstructed)
+        self._is_stopping = False
         self._listen_for_signals()
         self._idle = IdleWorker()
-        begin = self._process.come_back if context.was_current_actor_reconstructed else self._process.end_unless_started
+        begin = self._process.come_back if self._is_restarted else self._process.end_unless_started
         asyncio.run_coroutine_threadsafe(begin(), self._loop)
 
     def _listen_for_signals(self) -> None:
@@ -77,11 +83,21 @@ class MeshActor:
         signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
 
         def listen() -> None:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # a local cluster's processes block it
             while number := os.read(reading, 1):
                 if number[0] == signal.SIGTERM:
-                    self._loop.call_soon_threadsafe(self._process.leave, "its process was asked to end (SIGTERM)")
+                    self._loop.call_soon_threadsafe(self._loop.call_later, SIGTERM_WAIT_S, self._leave_unless_stopping)
 
         threading.Thread(target=listen, name="signals", daemon=True).start()
+
+    def _leave_unless_stopping(self) -> None:
+        if not self._is_stopping:
+            self._process.leave("its process was asked to end (SIGTERM)")
+
+    def _check_not_restarted(self) -> None:
+        """Refuse a call of the launch in a process that has missed the earlier ones, and starts by itself."""
+        if self._is_restarted:
+            raise DiedAtStartError(f"The process of {self._spec.name} died")
 
     def _wait(self, work: Coroutine[Any, Any, Any]) -> Any:
         """Run a coroutine in the event loop; return its result or raise its error."""
@@ -102,12 +118,14 @@ class MeshActor:
         """
         from actors.participant.checkpoints import check_store
 
+        self._check_not_restarted()
         check_store(self._spec)
         opened: tuple[str, bytes, bool] = self._wait(self._process.open(new_run=new_run))
         return opened
 
     def listen(self, cert_pem: bytes, ca_pem: bytes) -> str:
         """Install the certificate (empty: keep the one in the folder) and listen; return host:port."""
+        self._check_not_restarted()
         return str(self._wait(self._process.listen(cert_pem, ca_pem)))
 
     def free_memory(self) -> FreeMemory:
@@ -116,10 +134,12 @@ class MeshActor:
 
     def listening_at(self) -> dict[str, str]:
         """See `ParticipantProcess.listening_at`."""
+        self._check_not_restarted()
         return self._process.listening_at()
 
     def start(self, bootstrap: list[str], site_addresses: dict[str, str] | None = None) -> None:
         """Find the mesh through these addresses, and take part; the shards are built in the background."""
+        self._check_not_restarted()
         self._wait(self._process.start(bootstrap, site_addresses))
 
     def poll(self, era: int, step: int, event: int, slot: int) -> PollAnswer:
@@ -135,7 +155,15 @@ class MeshActor:
 
     def stop(self, reason: str, *, save: bool = True, failed: bool = False) -> bool:
         """Begin to end the whole run; return whether this participant may. See `ParticipantRuntime.stop`."""
-        return bool(self._call(lambda: self._process.stop(reason, save=save, failed=failed)))
+        self._is_stopping = bool(self._call(lambda: self._process.stop(reason, save=save, failed=failed)))
+        return self._is_stopping
+
+    def shut_down(self, reason: str) -> None:
+        """Do what the site's driver would do at SIGTERM: stop the run with a last checkpoint, or leave it."""
+        if self._spec.site.on_signal is OnSignal.STOP_RUN:
+            self.stop(reason)
+        else:
+            self.leave(reason)
 
     def address(self) -> str:
         """Return host:port; empty before it listens."""

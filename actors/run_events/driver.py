@@ -35,6 +35,14 @@ class ParticipantAnswers(RunEvent):
     template = "{participant} answers the driver again"
 
 
+@event("launch", Severity.WARNING)
+class LaunchRepeated(RunEvent):
+    """A participant's process has died during the launch, so the driver launches its site's participants again."""
+
+    reason: str
+    template = "{reason}. The participants are started again"
+
+
 @event("removed")
 class ParticipantKilled(RunEvent):
     """The churn schedule removed a participant without warning."""

@@ -38,7 +38,8 @@ class RayConfig:
     """Which Ray cluster to use, or how to start a local one."""
 
     address: str = ""
-    """Address of a running cluster, or `auto`. If empty, `simulate` starts a local one and `train` uses `auto`."""
+    """Address of a running cluster, or `auto`. If empty, `simulate` starts a local one and `train` uses `auto`.
+    With `slurm`, the run starts one on the nodes of its Slurm job."""
     dashboard: bool = False
     """Start the Ray dashboard with a local cluster. It needs about 300 MB of memory."""
     object_store_mb: Annotated[int, Interval(ge=75, le=10_000_000), Unit("MiB")] = 256

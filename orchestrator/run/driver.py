@@ -5,6 +5,7 @@ The participants train by themselves. The driver only observes, and ends what it
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import dataclasses
 import functools
@@ -16,7 +17,14 @@ import ray
 from rich.console import Console
 
 from actors.faults.log import FaultLog
-from actors.interface.errors import CannotStartError, StoreUnusableError, innermost_cause, is_explained, reason
+from actors.interface.errors import (
+    CannotStartError,
+    DiedAtStartError,
+    StoreUnusableError,
+    innermost_cause,
+    is_explained,
+    reason,
+)
 from actors.interface.site import OnSignal
 from actors.interface.status import MeshStatus
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
@@ -24,7 +32,7 @@ from actors.participant.storage.state_dir import delete_owner, owner_folder_at
 from actors.run_events.attachment import DriverAttached
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import StoreNotShared
-from actors.run_events.driver import CheckpointSkipped, StartedByJob
+from actors.run_events.driver import CheckpointSkipped, LaunchRepeated, StartedByJob
 from actors.steps.consensus.commit_record import CommitRecord
 from checkpoint.catalog import is_far_above
 from checkpoint.compat.moved import moved_name
@@ -39,11 +47,12 @@ from orchestrator.run.checkpoints.old_snapshots import delete_dead_runs, delete_
 from orchestrator.run.checkpoints.resume import resolve_checkpoint, resumed_loss
 from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.checkpoints.store_claim import claimed_store, continued_claim
-from orchestrator.run.cluster.connection import ClusterUnreachableError, connect_to_ray
+from orchestrator.run.cluster.connection import ClusterUnreachableError, connect_to_ray, is_cluster_gone
 from orchestrator.run.cluster.shard_resources import share_cluster
 from orchestrator.run.ending.errors import AlreadyFinishedError, RunFailedError, StopRequestedError
 from orchestrator.run.ending.interrupts import (
     INTERRUPTED,
+    handlers_kept,
     ignored_interrupts,
     install_sigterm_handler,
     sigterm_raises,
@@ -88,11 +97,16 @@ from orchestrator.run.preparation.pretrained_start import check_libraries, fetch
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.run.site_ending import EXIT_CODES as EXIT_CODES
 from orchestrator.run.site_ending import SiteEnding, hand_over_lines, stop_reason
+from orchestrator.run.slurm.cluster import SlurmCluster
+from orchestrator.run.slurm.job import SLURM
 from orchestrator.run.trying_out import show_model_in_use
 from orchestrator.telemetry.report.history import carry_history
 from orchestrator.trustee.members import member_key, member_trustee
 from orchestrator.trustee.sealed_run import owner_key, played_trustees, readers
 from sharding.parts import REGISTERED
+
+MAX_LAUNCHES = 3
+"""If a participant's process dies in so many launches, that is no accident, and the run fails."""
 
 
 def run(config: RunConfig, command_line: str, *, local: bool, console: Console, watch: Watch | None = None) -> int:
@@ -299,15 +313,10 @@ class Driver:
                 for feature in self._features:
                     feature.close()
                 if self._has_taken_over:
-                    self._end_for_guests(outcome, failure)
-                    _end_participants(self._started, quick=outcome == "stopped")
-                    if note is not None:  # the run id was free on this cluster, so its files are those of this run
-                        _delete_files(config, note)
-                    if cluster is not None and outcome == "stopped":  # `tessera stop` may still be asking
-                        wait_while_kept()
+                    self._end_site(outcome, failure, note, owns_cluster=cluster is not None)
                 else:  # the living site goes on as before, and writes the report
                     telemetry.withdraw()
-                ray.shutdown()
+                _disconnect()
                 if cluster is not None:
                     if outcome == "failed":
                         with contextlib.suppress(OSError):
@@ -319,6 +328,17 @@ class Driver:
                     feature.ended()
                 telemetry.finish(outcome, failure)
         return self._show_end(outcome, failure)
+
+    def _end_site(self, outcome: str, failure: str, note: Path | None, *, owns_cluster: bool) -> None:
+        """End the participants, and delete the files of the run that this machine no longer needs."""
+        has_ray = not is_cluster_gone()
+        if has_ray:
+            self._end_for_guests(outcome, failure)
+            _end_participants(self._started, quick=outcome == "stopped")
+        if note is not None:  # the run id was free on this cluster, so its files are those of this run
+            _delete_files(self._config, note)
+        if has_ray and owns_cluster and outcome == "stopped":  # `tessera stop` may still be asking
+            wait_while_kept()
 
     def _context(self, config: RunConfig) -> DriverContext:
         is_named = self._config.checkpoint.resumed is not None
@@ -512,9 +532,26 @@ class Driver:
         """Launch this site's participants, or take over the living ones. Return how the run has begun."""
         living = self._living
         if living is None or config is not living.config:  # the second: a start again, after a damaged checkpoint
-            return launch(config, report, self.telemetry.phase, self._started, self.telemetry.report)
+            return self._launch(config, report)
         self._started.extend(living.participants)
         return living.genesis
+
+    def _launch(self, config: RunConfig, report: ReportOpener) -> Genesis | None:
+        """Launch this site's participants, and all of them again if one dies meanwhile. Raises CannotStartError."""
+        launches = 0
+        while True:
+            launches += 1
+            try:
+                return launch(config, report, self.telemetry.phase, self._started, self.telemetry.report)
+            except DiedAtStartError as error:
+                why = str(error).rstrip(".")
+            if launches == MAX_LAUNCHES:
+                raise CannotStartError(
+                    f"{why}. Each of {launches} starts has lost a process. Check that its machine has enough memory."
+                )
+            self.telemetry.report(LaunchRepeated(why))
+            _end_participants(self._started, quick=False)
+            self._started.clear()
 
     def _end_for_guests(self, outcome: str, failure: str) -> None:
         """Tell members at other sites that the run has ended: they would wait for these participants for ever."""
@@ -549,16 +586,19 @@ def _loss_check(config: RunConfig, expected: float | None) -> Callable[[CommitRe
 
 
 def _start_cluster(config: RunConfig, terminal: int) -> LocalCluster:
-    """Start a local cluster. Raises RunFailedError.
+    """Start a cluster on this machine, or on the nodes of its Slurm job. Raises RunFailedError.
 
     Ray gives its processes 30 s to start, which a busy machine may exceed, so it gets a second attempt.
     """
+    is_job = config.ray.address == SLURM
+    kind = SlurmCluster if is_job else LocalCluster
     with contextlib.suppress(RuntimeError):
-        return LocalCluster(config.ray.dashboard, config.ray.object_store_mb, terminal, config.site.trains)
+        return kind(config.ray.dashboard, config.ray.object_store_mb, terminal, config.site.trains)
     try:
-        return LocalCluster(config.ray.dashboard, config.ray.object_store_mb, terminal)
+        return kind(config.ray.dashboard, config.ray.object_store_mb, terminal)
     except RuntimeError as error:
-        raise RunFailedError(f"Cannot start a local Ray cluster: {error}") from None
+        what = "the job's Ray cluster" if is_job else "a local Ray cluster"
+        raise RunFailedError(f"Cannot start {what}: {error}") from None
 
 
 def _connect(config: RunConfig, cluster: LocalCluster | None) -> None:
@@ -579,6 +619,15 @@ def _connect_at(address: str, source: str, *, is_own: bool = False) -> None:
     runtime_env = None if is_prepared else {"env_vars": worker_environment()}
     with contextlib.chdir(ROOT):  # Ray's workers import from the driver's working directory first
         connect_to_ray(address, source, runtime_env=runtime_env)
+
+
+def _disconnect() -> None:
+    """Leave the Ray cluster. If its head has ended, that would take a minute which a scheduler does not grant."""
+    if is_cluster_gone():
+        atexit.unregister(ray.shutdown)
+        return
+    with handlers_kept():
+        ray.shutdown()
 
 
 def _write_note(config: RunConfig, cluster: LocalCluster | None, settings: dict[str, str]) -> Path:

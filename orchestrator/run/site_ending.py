@@ -14,6 +14,7 @@ from actors.interface.site import OnSignal
 from orchestrator.config.run_config import RunConfig
 from orchestrator.output.standard_streams import can_ask, finish_output
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
+from orchestrator.run.cluster.connection import is_cluster_gone
 from orchestrator.run.ending.errors import StopRequestedError, TerminatedError
 from orchestrator.run.ending.interrupts import ignore_sigterm
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s, wait_for_stop
@@ -91,11 +92,17 @@ class SiteEnding:
         limit_s = last_checkpoint_limit_s(config)
         if self._is_job:
             limit_s = min(limit_s, max(0.0, stop_grace_s() - CLEAN_UP_S))
-        has_stopped = wait_for_stop(config, self._monitor.has_ended, limit_s, self._console)
+        has_stopped = wait_for_stop(config, self._has_ended, limit_s, self._console)
         if not has_stopped and self._is_job and config.checkpoint.url:
             self._telemetry.finish("stopped", "the job was stopped")
             self._notify("The participants go on writing it, and end by themselves.")
             self._exit(EXIT_CODES["stopped"])
+
+    def _has_ended(self) -> bool:
+        if is_cluster_gone():
+            self._notify("The Ray cluster has ended, and the participants with it.")
+            return True
+        return self._monitor.has_ended()
 
     def go_away(self) -> None:
         """Let this site's participants save their state and end, so that they can come back."""

@@ -88,10 +88,12 @@ def show_checkpoint(
         say_model(console, f"The model is in {url} on the run's machines. `tessera checkpoints` lists it there.")
     else:
         say_model(console, f"The model was not kept: {url} has no checkpoint of this run{_because(problem)}.")
-    if last is not None and not (continues or finished) and config.site.manages and last.id.commit < config.total_steps:
-        if last.id.commit < commit:
-            say_model(console, f"Steps {last.id.commit + 1} to {commit} are lost{_because(problem)}.")
-        say_model(console, _how_to_continue(config, url))
+    kept = last.id.commit if last is not None else 0
+    if not (continues or finished) and config.site.manages and kept < config.total_steps:
+        if kept < commit and (last is not None or not is_remote):
+            say_model(console, f"Steps {kept + 1} to {commit} are lost{_because(problem)}.")
+        if last is not None:
+            say_model(console, _how_to_continue(config, url))
     return True
 
 

@@ -65,6 +65,17 @@ def connect_to_ray(address: str, source: str, **options: Any) -> None:
         raise ClusterUnreachableError(f"Cannot connect to Ray at {where}: {reason}.") from None
 
 
+def is_cluster_gone() -> bool:
+    """Whether the head of the connected cluster has ended. Ray would wait for it in any call, and then end us."""
+    if not ray.is_initialized():
+        return False
+    try:
+        socket.create_connection(split_address(ray.get_runtime_context().gcs_address), ANSWER_S).close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False
+
+
 def _latest_address() -> str:
     """Return the address that the last `ray start` has left in its folder, else `auto`: Ray then looks for one.
 

@@ -1,17 +1,26 @@
-"""Signals that end the driver: SIGTERM stops the run, and nothing interrupts its cleanup."""
+"""Signals that end the driver: SIGTERM and SIGUSR1 stop the run, and nothing interrupts its cleanup."""
 
 from __future__ import annotations
 
 import contextlib
+import math
+import os
 import signal
+import sys
 import threading
+import time
 from collections.abc import Iterator
 from types import FrameType
 
 from orchestrator.run.ending.errors import TerminatedError
+from orchestrator.run.ending.own_process import stop_at_warning
 
 INTERRUPTED = threading.Event()
 """An event that is set once a user has asked this process to end."""
+REPEAT_S = 1.0
+"""A SIGTERM that follows another within this time is the same request, which has taken two ways."""
+POSTPONED_S = 2.0
+"""The longest time for which SIGTERM waits for a block, which may be in a user's slow callback."""
 
 
 def end_with_terminal() -> None:
@@ -28,25 +37,84 @@ def end_with_terminal() -> None:
 
 @contextlib.contextmanager
 def sigterm_raises() -> Iterator[None]:
-    """Raise TerminatedError on SIGTERM. Only the main thread gets signals, so in any other this does nothing."""
+    """Raise TerminatedError on SIGTERM and SIGUSR1. Only the main thread gets signals, so others do nothing here."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    previous = signal.getsignal(signal.SIGTERM)
+    previous = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGUSR1)}
     install_sigterm_handler()
+    stop_at_warning()
     try:
         yield
     finally:
-        signal.signal(signal.SIGTERM, previous)
+        for number, handler in previous.items():
+            signal.signal(number, handler)
 
 
 def install_sigterm_handler() -> None:
     """Raise TerminatedError on SIGTERM. `ray.init` replaces the handler, so call this again after it."""
+    raised_at = -math.inf
 
     def terminate(number: int, frame: FrameType | None) -> None:
-        raise TerminatedError
+        nonlocal raised_at
+        if time.monotonic() - raised_at > REPEAT_S:
+            raised_at = time.monotonic()
+            raise TerminatedError
 
     signal.signal(signal.SIGTERM, terminate)
+
+
+@contextlib.contextmanager
+def sigterm_postponed() -> Iterator[None]:
+    """Let a block finish before SIGTERM is handled, unless it takes more than `POSTPONED_S` from then on."""
+    handler = signal.getsignal(signal.SIGTERM)
+    if not callable(handler) or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    reminder = threading.Timer(POSTPONED_S, os.kill, (os.getpid(), signal.SIGTERM))
+    came_at: float | None = None
+
+    def postpone(number: int, frame: FrameType | None) -> None:
+        nonlocal came_at
+        if came_at is None:
+            came_at = time.monotonic()
+            reminder.start()
+        elif time.monotonic() - came_at >= POSTPONED_S:
+            handler(number, frame)
+
+    signal.signal(signal.SIGTERM, postpone)
+    try:
+        yield
+    finally:
+        reminder.cancel()
+        signal.signal(signal.SIGTERM, handler)
+    if came_at is not None:
+        signal.raise_signal(signal.SIGTERM)
+
+
+@contextlib.contextmanager
+def children_shielded() -> Iterator[None]:
+    """Processes that this thread starts inside the block begin with SIGTERM and SIGUSR1 blocked, and so do theirs.
+
+    A scheduler signals all processes of a job at once, but Ray has to live until the last checkpoint is written.
+    Only Linux has this: elsewhere, Ray needs SIGTERM to end its processes when their parent has died.
+    """
+    blocked = {signal.SIGTERM, signal.SIGUSR1} if sys.platform == "linux" else set()
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, blocked)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+@contextlib.contextmanager
+def handlers_kept() -> Iterator[None]:
+    """Install the handler of SIGTERM again after the block. `ray.shutdown` removes it without Python's knowledge."""
+    handler = signal.getsignal(signal.SIGTERM)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, handler)
 
 
 def ignore_sigterm() -> None:

@@ -2,7 +2,8 @@
 
 That process runs in its own session, so Ctrl+C in the terminal reaches only the driver. It starts Ray, prints the
 address, and waits for its standard input to close. The driver writes `end` when it is done. If the driver dies,
-standard input closes without it: the cluster then stays until the last participant has ended.
+standard input closes without it: the cluster then stays until the last participant has ended. Ray's processes do not
+get SIGTERM and SIGUSR1, so that a run can write its last checkpoint when a scheduler signals all processes.
 
     python -m orchestrator.run.local.local_cluster \\
         '{"dashboard": false, "object_store_mb": 99, "temp": "/tmp/x", "terminal": 2}'
@@ -13,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
+import math
 import os
 import secrets
 import select
@@ -32,18 +34,24 @@ import psutil
 from actors.interface.errors import reason
 from actors.shards.priority import NO_MEMORY_MONITOR, NORMAL_PRIORITY, shard_environment
 from orchestrator.installation.import_path import ROOT
+from orchestrator.run.ending.interrupts import children_shielded
+from orchestrator.run.ending.own_process import NO_AUTO_CONNECT
 from orchestrator.run.local.forked_workers import can_fork, start_servers, stop_servers, workers_forked
 from orchestrator.run.local.ray_privacy import private_api_server
 from orchestrator.run.local.ray_without_dashboard import WITHOUT_STATISTICS, driver_settings, only_what_actors_need
+from sharding.limits import allowed_cores, available_memory
 from sharding.measurement.amd import amd_cards
 from sharding.parts import REGISTERED
 
+LOOPBACK = "127.0.0.1"
 _SOURCES = "TESSERA_CLUSTER_SOURCES"
 START_TIMEOUT_S = 600.0
 """`ray.init` waits without end if its first workers have started too late."""
 EXIT_TIMEOUT_S = 20.0
 KEPT_S = 20.0
 """How long a driver leaves its cluster to a command that still keeps it."""
+SHUT_DOWN_S = 600.0
+"""How long a cluster without a driver waits for the last checkpoint after SIGTERM. Its sender kills it sooner."""
 MAX_ERROR_BYTES = 100_000
 """The most bytes of one process's errors that are saved after a failure."""
 MAX_TEMP_BYTES = 25
@@ -58,9 +66,11 @@ ATTACHED_DRIVER = "tessera-attached-driver"
 
 
 class LocalCluster:
-    """A local Ray cluster, from the driver's side. It listens on 127.0.0.1 only."""
+    """A local Ray cluster, from the driver's side. It listens on 127.0.0.1 only, unless it is given a `host`."""
 
-    def __init__(self, dashboard: bool, object_store_mb: int, terminal: int = 2, forks: bool = False) -> None:
+    def __init__(
+        self, dashboard: bool, object_store_mb: int, terminal: int = 2, forks: bool = False, host: str = LOOPBACK
+    ) -> None:
         """Start it. Raises RuntimeError with Ray's message if it does not start.
 
         Args:
@@ -68,21 +78,25 @@ class LocalCluster:
             object_store_mb: size of the object store.
             terminal: file descriptor for what the user must know if the driver dies; by default standard error.
             forks: fork its workers where that is possible, so that a training run starts sooner.
+            host: the address of this machine at which further nodes join.
         """
-        use_loopback()
-        self._temp = _make_private_folder()
+        if host == LOOPBACK:
+            use_loopback()
+        self._temp = make_private_folder()
         self.token = os.environ.get("RAY_AUTH_TOKEN", "")
         options = {"dashboard": dashboard, "object_store_mb": object_store_mb, "temp": self._temp, "terminal": terminal}
         options["forks"] = forks and not dashboard and can_fork()  # the dashboard shows only children of a raylet
-        self._process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "orchestrator.run.local.local_cluster", json.dumps(options)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            start_new_session=True,
-            pass_fds=[terminal],
-            text=True,
-            env=cluster_environment(os.environ),
-        )
+        options["host"] = host
+        with children_shielded():
+            self._process = subprocess.Popen(
+                [sys.executable, "-P", "-m", "orchestrator.run.local.local_cluster", json.dumps(options)],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                start_new_session=True,
+                pass_fds=[terminal],
+                text=True,
+                env=cluster_environment(os.environ),
+            )
         self.pid = self._process.pid
         """Process that all processes of the cluster descend from."""
         assert self._process.stdout is not None
@@ -101,9 +115,7 @@ class LocalCluster:
         """Kill all processes of a cluster that does not start; return the message."""
         with contextlib.suppress(psutil.Error):
             owner = psutil.Process(self.pid)
-            for process in (*owner.children(recursive=True), owner):
-                with contextlib.suppress(psutil.Error):
-                    process.kill()
+            kill_processes([*owner.children(recursive=True), owner])
         return f"it has not started within {START_TIMEOUT_S:.0f} s. The machine may be too busy"
 
     def save_errors(self, path: Path) -> None:
@@ -131,7 +143,7 @@ class LocalCluster:
         shutil.rmtree(self._temp, ignore_errors=True)
 
 
-def _make_private_folder() -> str:
+def make_private_folder() -> str:
     """Create a folder for Ray, in /tmp if TMPDIR is too long for the path of a socket. Raises RuntimeError."""
     reason = "its path is too long for a socket"
     for parent in dict.fromkeys((os.environ.get("TMPDIR") or "/tmp", "/tmp")):
@@ -189,7 +201,7 @@ def keep_local_cluster(address: str) -> None:
     """
     from ray.util import placement_group
 
-    if is_local_cluster(address):
+    if _sources_at(address) is not None:
         placement_group([{"CPU": 0.001}], name=f"{ATTACHED_DRIVER}-{os.getpid()}")  # Ray removes it with its creator
 
 
@@ -197,6 +209,8 @@ def wait_while_kept() -> None:
     """Wait, for `KEPT_S` at most, until no process keeps the cluster to which this one is connected."""
     import ray
 
+    if not ray.is_initialized():  # the connection was interrupted, and a call would start another cluster
+        return
     deadline = time.monotonic() + KEPT_S
     with contextlib.suppress(ray.exceptions.RayError):
         while _is_kept() and time.monotonic() < deadline:
@@ -232,6 +246,7 @@ def cluster_environment(inherited: Mapping[str, str]) -> dict[str, str]:
         **inherited,
         **worker_environment(),
         **shard_environment(),
+        **NO_AUTO_CONNECT,
         _SOURCES: worker_python_path(),
         "RAY_DEDUP_LOGS": "0",
         "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
@@ -243,6 +258,12 @@ def cluster_environment(inherited: Mapping[str, str]) -> dict[str, str]:
 def gpu_count() -> int | None:
     """Return the number of GPUs that shards can reserve, or None where Ray counts them correctly."""
     return 0 if sys.platform == "darwin" else len(amd_cards()) or None
+
+
+def node_resources() -> dict[str, int | None]:
+    """Return what this machine offers to Ray, as arguments of `ray.init`. Ray itself misses a job's limits."""
+    cpus = int(os.environ.get("SLURM_CPUS_ON_NODE") or allowed_cores())  # not every cluster enforces its shares
+    return {"num_cpus": cpus, "num_gpus": gpu_count(), "_memory": available_memory()}
 
 
 def main() -> None:
@@ -263,34 +284,59 @@ def main() -> None:
                 include_dashboard=options["dashboard"],
                 object_store_memory=options["object_store_mb"] << 20,
                 _temp_dir=os.path.join(options["temp"], "r"),  # Ray opens it to all users, but not its parent
-                _node_ip_address="127.0.0.1",
+                _node_ip_address=options.get("host", LOOPBACK),
                 _system_config=None if options["dashboard"] else driver_settings(),
-                num_cpus=os.cpu_count(),
-                num_gpus=gpu_count(),
                 configure_logging=True,
                 logging_level=logging.WARNING,
                 log_to_driver=False,
+                **node_resources(),
             )
     except Exception as error:  # whatever Ray raises is reported to the driver
         sys.stdout.write(f"{reason(error)}\n")
         sys.stdout.flush()
         return
-    signal.signal(signal.SIGTERM, lambda *_: terminated.set())
     address = ray.get_runtime_context().gcs_address
     sys.stdout.write(f"RAY {address}\n")
     sys.stdout.flush()
     node = _disconnect()
+    _note_sigterm(terminated)
     if sys.stdin.readline().strip() != "end":
         with contextlib.suppress(OSError):  # the terminal may be closed
             os.write(options["terminal"], DRIVER_ENDED.encode())
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
         ray.init(address, logging_level=logging.WARNING, log_to_driver=False)
-        signal.signal(signal.SIGTERM, lambda *_: terminated.set())  # Ray has replaced the handler
+        _note_sigterm(terminated)
         _wait_for_participants(terminated)
         shutil.rmtree(options["temp"], ignore_errors=True)
         ray.shutdown()
-    node.kill_all_processes(check_alive=False, allow_graceful=True)
+    started = ray_processes(options["temp"])
+    node.kill_all_processes(check_alive=False, allow_graceful=False)
+    kill_processes(started)
     if servers is not None:
         stop_servers(servers)
+
+
+def ray_processes(temp: str) -> list[psutil.Process]:
+    """Return the processes of the Ray node that this process has started in the folder `temp`, with their workers."""
+    found = []
+    for child in psutil.Process().children():
+        with contextlib.suppress(psutil.Error):
+            if any(temp in word for word in child.cmdline()):
+                found += [child, *child.children(recursive=True)]
+    return found
+
+
+def kill_processes(processes: list[psutil.Process]) -> None:
+    """Kill processes that SIGTERM does not reach."""
+    for process in processes:
+        with contextlib.suppress(psutil.Error):
+            process.kill()
+
+
+def _note_sigterm(terminated: threading.Event) -> None:
+    """Let SIGTERM only set an event. Ray replaces the handler when it connects, and removes it when it disconnects."""
+    signal.signal(signal.SIGTERM, lambda *_: terminated.set())
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
 
 
 def _disconnect() -> Any:
@@ -304,16 +350,24 @@ def _disconnect() -> Any:
 
 
 def _wait_for_participants(terminated: threading.Event) -> None:
-    """Return when neither a participant nor a process that keeps the cluster is left, or on SIGTERM."""
+    """Return when neither a participant nor a process that keeps the cluster is left.
+
+    SIGTERM ends the participants as it would end a driver, and they then have `SHUT_DOWN_S`.
+    """
     import ray
     from ray.util import list_named_actors
 
-    while not terminated.wait(1.0):
-        with contextlib.suppress(ray.exceptions.RayError):
-            if any(actor["namespace"] == "tessera" for actor in list_named_actors(all_namespaces=True)):
-                continue
-            if not _is_kept():
+    deadline = math.inf
+    while time.monotonic() < deadline:
+        time.sleep(0.5)
+        with contextlib.suppress(ray.exceptions.RayError, ValueError):  # an actor has ended since it was listed
+            names = [one["name"] for one in list_named_actors(all_namespaces=True) if one["namespace"] == "tessera"]
+            if not names and (terminated.is_set() or not _is_kept()):
                 return
+            if terminated.is_set() and deadline == math.inf:
+                for name in (name for name in names if "/shard-" not in name):
+                    ray.get_actor(name, "tessera").shut_down.remote("its Ray cluster was asked to end (SIGTERM)")
+                deadline = time.monotonic() + SHUT_DOWN_S
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ from actors.run_events.run_end import RunStopping
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.durability.last_save import LAST_SAVE_TIMEOUTS
 from orchestrator.run.ending.errors import RunFailedError, StopRequestedError
+from orchestrator.run.ending.interrupts import sigterm_postponed
 from orchestrator.run.monitoring.driver_faults import DriverFaults
 from orchestrator.run.monitoring.scheduled_churn import ScheduledChurn
 from orchestrator.run.participants.launcher import LaunchedParticipant
@@ -258,7 +259,8 @@ class RunMonitor:
             if participant.pending is None:
                 continue
             if participant.pending in ready:
-                self._receive(participant)
+                with sigterm_postponed():
+                    self._receive(participant)
             elif now - participant.polled_at > LOST_AFTER_S:
                 participant.pending = None
                 self._mark_lost(participant, f"no answer for {LOST_AFTER_S:.0f} s")
@@ -318,10 +320,11 @@ class RunMonitor:
 
     def _forward_commits(self, *, skip_gaps: bool = False) -> None:
         """Forward commits in order; see `CommitOrder.due`."""
-        for record in self._order.due(time.monotonic(), skip_gaps=skip_gaps):
-            self._step_s = record.seconds
-            self._telemetry.commit(record)
-            self._check_commit(record)
+        with sigterm_postponed():  # or some outputs would lack a step, or have it twice
+            for record in self._order.due(time.monotonic(), skip_gaps=skip_gaps):
+                self._step_s = record.seconds
+                self._telemetry.commit(record)
+                self._check_commit(record)
 
     def _forward_status(self) -> None:
         """Once a second, forward the status that one participant reports."""

@@ -12,11 +12,12 @@ from pathlib import Path
 from typing import Any, cast
 
 import ray
+from ray.exceptions import RayActorError
 from ray.util import list_named_actors
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from actors.faults.log import FaultLog
-from actors.interface.errors import CannotStartError
+from actors.interface.errors import CannotStartError, DiedAtStartError, reason
 from actors.interface.spec import NAMESPACE, ParticipantSpec
 from actors.membership.view import Member
 from actors.participant.mesh_actor import MeshActor
@@ -254,13 +255,18 @@ def answers(
         doing: what they are asked to do, for the user.
         show_phase: displays what is being done.
 
-    Raises the error of a participant, or CannotStartError if one does not answer in time.
+    Raises the error of a participant, DiedAtStartError, or CannotStartError if one does not answer in time.
     """
     show_phase(doing)
     deadline = time.monotonic() + ANSWER_TIMEOUT_S
     while True:
         ready, missing = ray.wait(list(calls), num_returns=len(calls), timeout=LOOK_INTERVAL_S)
-        answered = ray.get(ready)  # raises an error before the others have answered
+        try:
+            answered = ray.get(ready)  # raises an error before the others have answered
+        except (RayActorError, DiedAtStartError):
+            for call in ready:
+                _check_alive(participants[calls.index(call)], call, doing)
+            raise
         if not missing:
             return list(answered)
         awaited = names([name for name, call in zip(participants, calls, strict=True) if call in missing])
@@ -269,6 +275,15 @@ def answers(
                 f"No answer from {awaited} within {ANSWER_TIMEOUT_S:.0f} s while {doing}. The machine may be too busy."
             )
         show_phase(f"{doing}: waiting for {awaited}")
+
+
+def _check_alive(participant: str, call: Any, doing: str) -> None:
+    """Raise DiedAtStartError, which names the participant, if its call has ended with its process."""
+    try:
+        ray.get(call)
+    except (RayActorError, DiedAtStartError) as error:
+        cause = f": {reason(error)}" if isinstance(error, RayActorError) and error.actor_init_failed else ""
+        raise DiedAtStartError(f"The process of {participant} died while {doing}{cause}") from None
 
 
 def own_devices(config: RunConfig) -> list[LocalConfig]:

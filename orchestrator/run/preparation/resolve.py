@@ -51,6 +51,7 @@ from orchestrator.run.preparation.export_outlook import export_lines, separator_
 from orchestrator.run.preparation.new_tokens import with_new_tokens
 from orchestrator.run.preparation.pretrained_start import frozen_lines, pinned, start_lines, switch_lines
 from orchestrator.run.preparation.round_notes import round_notes
+from orchestrator.run.slurm.job import slurm_run_id
 from orchestrator.saved.format_1 import has_fingerprint
 from orchestrator.scenarios.churn import ChurnAction
 from sharding.codecs.narrow_boundaries import model_boundaries
@@ -73,7 +74,8 @@ def resolve_config(
     if not config.site.starts_all:
         run_id, invited = read_invitation(config)
         config = dataclasses.replace(config, run_id=run_id)
-    config = dataclasses.replace(config, run_id=config.run_id or resumed_open_run(config) or job_run_id() or run_name())
+    run_id = config.run_id or resumed_open_run(config) or slurm_run_id(config.ray.address) or job_run_id()
+    config = dataclasses.replace(config, run_id=run_id or run_name())
     sized = with_data_sizes(config) if config.faults or config.churn else config  # those name steps
     fault_schedule(sized)
     joins = sum(event.action is ChurnAction.JOIN for event in churn_schedule(sized))

@@ -300,6 +300,22 @@ def test_a_run_that_is_being_launched_cannot_continue_without_its_driver(
     assert scene.start() == 130 and exits == []
 
 
+@pytest.mark.parametrize(("deaths", "code"), [(2, 0), (3, 1)])
+def test_a_launch_in_which_a_process_dies_is_repeated_and_in_the_end_names_it(scene, monkeypatch, deaths, code):
+    def dying(*arguments):
+        scene._launch(*arguments)
+        if len(scene.launched) <= deaths:
+            launcher.answers(["amber-bear"], ["call"], "starting 1 participant", lambda text: None)
+
+    fake = types.SimpleNamespace(wait=lambda calls, **_: (calls, []), get=raises(ray.exceptions.ActorDiedError()))
+    monkeypatch.setattr(launcher, "ray", fake)
+    monkeypatch.setattr(driver, "launch", dying)
+    scene.results = [lambda: "finished"]
+    found, totals = scene.run()
+    assert (found, len(scene.launched)) == (code, 3)
+    assert ("The process of amber-bear died while starting 1 participant" in totals["failure"]) == bool(code)
+
+
 def test_ctrl_c_while_connecting_to_the_local_cluster_ends_the_cluster(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:

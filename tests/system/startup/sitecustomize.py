@@ -38,7 +38,8 @@ def _hand_over(address: str, arguments: list[str]) -> None:
         except ProcessLookupError:
             pass
 
-    handlers = {number: signal.signal(number, pass_on) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    passed_on = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
+    handlers = {number: signal.signal(number, pass_on) for number in passed_on}
     os.environ["TESSERA_FORK_CLIENT"] = str(os.getpid())
     held = os.environ.pop("TESSERA_PAGE_SOCKET", "").split(" ")
     if held[0] == str(os.getpid()):  # the fork does not inherit the page's socket, so it has to bind the port anew

@@ -18,7 +18,7 @@ import psutil
 import pytest
 
 from orchestrator.run.local import local_cluster
-from orchestrator.run.local.local_cluster import MAX_TEMP_BYTES, LocalCluster, _make_private_folder
+from orchestrator.run.local.local_cluster import MAX_TEMP_BYTES, LocalCluster, make_private_folder
 
 SOCKET = "r/session_2026-12-17_07-34-56_123456_1234567/sockets/plasma_store"
 
@@ -34,14 +34,14 @@ def short() -> Iterator[Path]:
 @pytest.mark.parametrize("temp", ["", "x" * 200, "missing"])
 def test_an_unusable_tmpdir_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, temp: str) -> None:
     monkeypatch.setenv("TMPDIR", temp and (f"/{temp}" if temp == "missing" else str(tmp_path / temp)))
-    folder = Path(_make_private_folder())
+    folder = Path(make_private_folder())
     assert folder.parent == Path("/tmp") and folder.stat().st_mode & 0o077 == 0
     folder.rmdir()
 
 
 def test_a_short_tmpdir_is_used_and_leaves_room_for_sockets(short: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TMPDIR", str(short))
-    folder = Path(_make_private_folder())
+    folder = Path(make_private_folder())
     assert folder.parent == short
     assert len(str(folder / SOCKET)) - len(str(short)) + MAX_TEMP_BYTES <= 103
 
@@ -52,7 +52,7 @@ def test_no_usable_folder_is_one_sentence(monkeypatch: pytest.MonkeyPatch) -> No
 
     monkeypatch.setattr(tempfile, "mkdtemp", refuse)
     with pytest.raises(RuntimeError, match=r"^No folder for its temporary files \(Permission denied\)\. Set TMPDIR"):
-        _make_private_folder()
+        make_private_folder()
 
 
 def test_ctrl_c_while_ray_starts_ends_its_process(short: Path, monkeypatch: pytest.MonkeyPatch) -> None:
