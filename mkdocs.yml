@@ -80,6 +80,7 @@ nav:
       - Try your settings first: howto/trial.md
       - Published corpora: howto/corpora.md
       - A Ray cluster: howto/ray_cluster.md
+      - Slurm: howto/slurm.md
       - Kubernetes: howto/kubernetes.md
       - Buckets: howto/bucket.md
       - Trustees: howto/trustees.md

@@ -15,11 +15,13 @@ from orchestrator.cli import (
     commands_records,
     commands_running,
     commands_setup,
+    commands_slurm,
     commands_training,
     commands_trustee,
     declaring,
 )
-from orchestrator.cli.declaring import FinishParsing, Handler
+from orchestrator.cli.declaring import FinishParsing as FinishParsing
+from orchestrator.cli.declaring import Handler
 from orchestrator.cli.overview import OverviewFormatter, grouped_help
 from orchestrator.installation.versions import version_line
 
@@ -27,6 +29,7 @@ MODULES = (
     commands_demos,
     commands_setup,
     commands_training,
+    commands_slurm,
     commands_members,
     commands_club,
     commands_running,
@@ -77,22 +80,7 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
 
     Unlike argparse, this accepts settings before, between and after options.
     """
-    parser = argument_parser()
-    options, rest = parser.parse_known_args(arguments)
-    finish: FinishParsing | None = getattr(options, "finish_parsing", None)
-    if finish is not None:
-        try:
-            rest = finish(options, rest)
-        except argparse.ArgumentTypeError as error:
-            parser.error(str(error))
-    if "set" in options:
-        options.set = [*options.set, *(argument for argument in rest if not argument.startswith("-"))]
-        rest = [argument for argument in rest if argument.startswith("-")]
-        if any("=" in argument for argument in rest):
-            parser.error(f"{rest[0]} is no option. Write settings without hyphens: {rest[0].lstrip('-')}")
-    if rest:
-        parser.error(f"unrecognized arguments: {' '.join(rest)}")
-    return options
+    return declaring.parse_with(argument_parser(), arguments)
 
 
 __getattr__ = partial(moved_name, __name__)

@@ -29,13 +29,14 @@ def _add_init(commands: Subcommands) -> None:
 
 
 def _init(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.installation.run_configs import next_commands, write_run_configs
+    from orchestrator.installation.run_configs import BATCH_SCRIPT, next_commands, write_run_configs
 
     folder = Path(options.folder)
     write_run_configs(folder)
     lines = [f"{use}:\n  {command}" for use, command in next_commands(folder)]
     first = f"The run configs are in {folder}/. Below, my-texts/ stands for a folder with your texts.\n"
-    console.print("\n".join([first, *lines]), markup=False, highlight=False, soft_wrap=True)
+    last = f"\nOn a cluster with Slurm, submit {folder / BATCH_SCRIPT.name}. Its first lines show how."
+    console.print("\n".join([first, *lines, last]), markup=False, highlight=False, soft_wrap=True)
     return 0
 
 

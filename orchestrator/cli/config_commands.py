@@ -56,6 +56,14 @@ def train_command(config: RunConfig, options: argparse.Namespace, console: Conso
 
 
 @_with_config
+def slurm_train_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
+    """Train on the nodes of a Slurm job."""
+    from orchestrator.cli.slurm import train_in_job
+
+    return train_in_job(config, options.command_line, console)
+
+
+@_with_config
 def reference_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Train in this process."""
     return runs.run("reference", prepared(config), options.command_line, console, routes=getattr(options, "routes", ""))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from rich.console import Console
@@ -41,6 +41,25 @@ def add_command(
     )
     command.set_defaults(handler=handler)
     return command
+
+
+def parse_with(parser: argparse.ArgumentParser, arguments: Sequence[str]) -> argparse.Namespace:
+    """Do what `parse_arguments` does, with the parser of the whole command line or of one command."""
+    options, rest = parser.parse_known_args(arguments)
+    finish: FinishParsing | None = getattr(options, "finish_parsing", None)
+    if finish is not None:
+        try:
+            rest = finish(options, rest)
+        except argparse.ArgumentTypeError as error:
+            parser.error(str(error))
+    if "set" in options:
+        options.set = [*options.set, *(argument for argument in rest if not argument.startswith("-"))]
+        rest = [argument for argument in rest if argument.startswith("-")]
+        if any("=" in argument for argument in rest):
+            parser.error(f"{rest[0]} is no option. Write settings without hyphens: {rest[0].lstrip('-')}")
+    if rest:
+        parser.error(f"unrecognized arguments: {' '.join(rest)}")
+    return options
 
 
 class _OneOrMore(argparse.Action):

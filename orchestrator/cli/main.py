@@ -37,6 +37,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 del given[1:3]
             if given[:1] in (["join"], ["doctor"]):
                 given[1:] = with_clean_ticket(given[1:])
+            elif given[:2] == ["slurm", "join"]:
+                given[2:] = with_clean_ticket(given[2:])
             elif packed_tickets(" ".join(given)):  # any other message would repeat it
                 sys.stderr.write("tessera: A ticket is for `tessera join` or `tessera doctor` only.\n")
                 return 2

@@ -19,7 +19,7 @@ GROUPS = {
         "simulate",
         "reference",
     ),
-    "For the owner, who starts a run": ("host", "ticket", "relay", "stop", "train", "invite"),
+    "For the owner, who starts a run": ("host", "ticket", "relay", "stop", "train", "slurm", "invite"),
     "For everybody who takes part": (
         "join",
         "doctor",

@@ -15,7 +15,15 @@ from pathlib import Path
 from typing import Any
 
 from orchestrator.installation.import_path import PACKAGES, ROOT
-from orchestrator.installation.run_configs import FACTS, MIXED_CROWD, OPEN_PARTICIPANTS, ORDINARY, RUN_CONFIGS, USES
+from orchestrator.installation.run_configs import (
+    BATCH_SCRIPT,
+    FACTS,
+    MIXED_CROWD,
+    OPEN_PARTICIPANTS,
+    ORDINARY,
+    RUN_CONFIGS,
+    USES,
+)
 from orchestrator.installation.versions import VERSION
 from orchestrator.output.shareable import shareable
 
@@ -88,11 +96,12 @@ def _metadata(project: dict[str, Any]) -> str:
 
 def _run_configs(*, is_clone: bool) -> list[Path]:
     """Return the shipped configs and examples, without those that the lab has edited or that have credentials."""
-    configs = [FACTS, MIXED_CROWD, ORDINARY, OPEN_PARTICIPANTS, *(RUN_CONFIGS / name for name in USES)]
+    configs = [FACTS, MIXED_CROWD, ORDINARY, OPEN_PARTICIPANTS, BATCH_SCRIPT, *(RUN_CONFIGS / name for name in USES)]
     if is_clone:
-        command = ["git", "-C", str(RUN_CONFIGS), "diff", "--name-only", "--relative", "HEAD", "--", "."]
+        command = ["git", "-C", str(RUN_CONFIGS.parent), "diff", "--name-only", "--relative", "HEAD", "--", "."]
         try:
-            edited = subprocess.run(command, capture_output=True, text=True, check=True, timeout=30).stdout.split()
+            listed = subprocess.run(command, capture_output=True, text=True, check=True, timeout=30).stdout
+            edited = [Path(line).name for line in listed.splitlines()]
         except (OSError, subprocess.SubprocessError):
             edited = [path.name for path in configs]
         configs = [path for path in configs if path.name not in edited]

@@ -19,6 +19,8 @@ OPEN_PARTICIPANTS = RUN_CONFIGS / "open_8b.participants.yml"
 """The machines of open_8b.yaml."""
 MIXED_CROWD = RUN_CONFIGS / "open_3b.participants.yml"
 """The machines of open_3b.yaml."""
+BATCH_SCRIPT = RUN_CONFIGS.parent / "slurm.sbatch"
+"""The script with which Slurm runs Tessera."""
 USES = {
     "tiny_english.yaml": ("The tiny model of `tessera quickstart`, which writes English words", "simulate --config {}"),
     "quickstart.yaml": ("Eight simulated homes, in about two minutes", "simulate --config {}"),
@@ -52,11 +54,12 @@ def next_commands(folder: Path) -> list[tuple[str, str]]:
 
 
 def write_run_configs(folder: Path) -> list[Path]:
-    """Copy the run configs and their data into a folder, which is created if needed, and return the copies.
+    """Copy the run configs, their data and the batch script into a folder, which may be new. Return the copies.
 
     Raises ValueError, and writes nothing, if the folder has another file of such a name, or cannot be written.
     """
-    sources = [*sorted(RUN_CONFIGS.glob("*.yaml")), FACTS, MIXED_CROWD, OPEN_PARTICIPANTS]
+    sources = [*sorted(RUN_CONFIGS.glob("*.yaml")), FACTS, MIXED_CROWD, OPEN_PARTICIPANTS, BATCH_SCRIPT]
+    sources = [source for source in sources if source.exists()]  # a lab's wheel lacks the files that it has edited
     copies = [folder / source.name for source in sources]
     pairs = list(zip(sources, copies, strict=True))
     try:

@@ -18,6 +18,14 @@ TICKET_FILE = "--ticket-file"
 
 def read_ticket(path: str) -> str:
     """Return the one ticket in a file, which may have other text around it. Raises ConfigError."""
+    found = read_tickets(path)
+    if len(found) != 1:
+        raise ConfigError(f"{path} has {len(found)} complete tickets, and {TICKET_FILE} needs exactly one.")
+    return found[0]
+
+
+def read_tickets(path: str) -> list[str]:
+    """Return the tickets in a file, in their order. Raises ConfigError."""
     try:
         with Path(path).expanduser().open("rb") as file:
             data = file.read(MAX_PASTED)
@@ -25,10 +33,10 @@ def read_ticket(path: str) -> str:
         if PREFIX in path:  # the message must not repeat a secret
             raise ConfigError(f"{TICKET_FILE} takes the path of a file, and not the ticket itself.") from None
         raise ConfigError(f"The ticket in {path} cannot be read: {error.strerror}.") from None
-    found = packed_tickets(data.decode(json.detect_encoding(data), "replace"))  # PowerShell writes UTF-16
-    if len(found) != 1:
-        raise ConfigError(f"{path} has {len(found)} complete tickets, and {TICKET_FILE} needs exactly one.")
-    return wrapped(found[0])
+    text = data.decode(json.detect_encoding(data), "replace")  # PowerShell writes UTF-16
+    # The whole text finds wrapped tickets, but only the first few.
+    found = [packed for part in (text, *text.splitlines()) for packed in packed_tickets(part)]
+    return [wrapped(packed) for packed in dict.fromkeys(found)]
 
 
 def without_secret(argument: str) -> str:

@@ -20,6 +20,7 @@ def test_init_writes_run_configs_and_the_commands_that_use_them(
     assert main(["init", str(folder)]) == 0
     output = capsys.readouterr().out
     assert f"tessera simulate --config '{folder / 'quickstart.yaml'}'\n" in output
+    assert (folder / "slurm.sbatch").exists() and "slurm.sbatch" in output
     assert (folder / "facts.jsonl").exists() and output.count("--config") == len(list(folder.glob("*.yaml")))
     assert load(str(folder / "quickstart.yaml")) == load(str(RUN_CONFIGS / "quickstart.yaml"))
 

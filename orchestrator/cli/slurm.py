@@ -1,0 +1,82 @@
+"""`tessera slurm`: what the batch script runs. It trains or joins on the job's nodes, and requeues the job."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import functools
+from collections.abc import Callable, Sequence
+
+from rich.console import Console
+
+from actors.run_events.checkpoints import CheckpointCompleted
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.joining.slurm_seats import take_seats
+from orchestrator.joining.ticket_file import TICKET_FILE, read_tickets
+from orchestrator.run.ending.errors import TerminatedError
+from orchestrator.run.ending.interrupts import INTERRUPTED, ignored_interrupts, sigterm_raises
+from orchestrator.run.local.ray_job import STOPPED
+from orchestrator.run.participants.tickets import is_ticket
+from orchestrator.run.slurm.job import SLURM, job_id
+from orchestrator.run.slurm.requeue import requeue_if_due
+from tessera import runs
+from tessera.own_parts import prepared
+
+
+def train_in_job(config: RunConfig, command_line: str, console: Console) -> int:
+    """Train on a Ray cluster of the job's nodes, and return the exit code. Raises ValueError."""
+    job_id()
+    if config.ray.address not in ("", SLURM):
+        raise ConfigError("ray.address: the job starts its own Ray cluster, so leave this setting out.")
+    config = dataclasses.replace(config, ray=dataclasses.replace(config.ray, address=SLURM))
+    if not config.checkpoint.url:  # a requeued job would begin at step 0
+        config = dataclasses.replace(config, checkpoint=dataclasses.replace(config.checkpoint, keep_model=True))
+    watcher = runs.command_watcher(config, console)
+
+    def has_saved() -> bool:
+        events = watcher.telemetry.events() if watcher.telemetry is not None and watcher.trains else ()
+        return any(event.name == CheckpointCompleted.__name__ for event in events)
+
+    def train() -> int:
+        return runs.run_command("train", prepared(config), command_line, console, watcher)
+
+    return _with_requeue(train, has_saved, console)
+
+
+def join_in_job(options: argparse.Namespace, arguments: Sequence[str], console: Console) -> int:
+    """Take a seat on each of the job's nodes, and return the exit code. Raises ValueError.
+
+    Args:
+        options: those of `tessera join`.
+        arguments: from which they were parsed.
+        console: for the lines about the job.
+    """
+    job_id()
+    if options.background or options.service:
+        raise ConfigError("A job ends with its command, so it takes neither --background nor --service.")
+    tickets = [word for word in arguments if is_ticket(word)]
+    others = [word for word in arguments if not is_ticket(word)]
+    if options.ticket_file:
+        tickets += read_tickets(options.ticket_file)
+        if not tickets:
+            raise ConfigError(f"{options.ticket_file} has no complete ticket.")
+        parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+        parser.add_argument(TICKET_FILE)
+        _, others = parser.parse_known_args(others)
+    return _with_requeue(lambda: take_seats(others, tickets), lambda: True, console)
+
+
+def _with_requeue(work: Callable[[], int], has_progressed: Callable[[], bool], console: Console) -> int:
+    """Do the job's work, and requeue the job if the scheduler has interrupted it. Return the job's exit code."""
+    with sigterm_raises():
+        try:
+            code = work()
+        except TerminatedError:
+            INTERRUPTED.set()
+            code = STOPPED
+        with ignored_interrupts():
+            if code and INTERRUPTED.is_set():
+                notify = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
+                requeue_if_due(notify, has_progressed=has_progressed())
+                return code
+    return 0 if code == STOPPED else code  # a run that its owner has stopped is no failed job

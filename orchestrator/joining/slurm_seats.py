@@ -1,0 +1,63 @@
+"""Runs `tessera join` once on each node of a job. As a program, it is that task, and takes its node's ticket."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+
+from orchestrator.joining.ticket_file import without_secret
+from orchestrator.run.ending.errors import TerminatedError
+from orchestrator.run.ending.interrupts import INTERRUPTED
+from orchestrator.run.slurm.job import SlurmError, job_fields, node_count, on_each_node
+from orchestrator.run.slurm.requeue import is_preempted
+
+TICKETS = "TESSERA_SEAT_TICKETS"
+"""The variable that carries the tickets to the nodes. Every user of a node could read them in an argument."""
+
+
+def take_seats(arguments: Sequence[str], tickets: Sequence[str]) -> int:
+    """Take part until all seats have ended, and return the highest exit code. SIGTERM lets them leave.
+
+    Args:
+        arguments: of `tessera join`, without a ticket.
+        tickets: one for each node; none with a public line.
+
+    Raises ConfigError.
+    """
+    if tickets and len(tickets) < node_count():
+        raise SlurmError(
+            f"A ticket is one seat, and the job has {node_count()} nodes. Put a ticket for each into one file, and "
+            "name that with --ticket-file."
+        )
+    command = on_each_node(__name__, *arguments)
+    environment = os.environ | {
+        TICKETS: " ".join(tickets),
+        "SLURM_LABELIO": "1",
+    }  # lines begin with their node's number
+    try:
+        step = subprocess.Popen(command, stdin=subprocess.DEVNULL, env=environment)
+    except OSError as error:
+        raise SlurmError(f"Cannot run `srun`: {error.strerror}.") from None
+    while step.returncode is None:
+        try:
+            step.wait()
+        except TerminatedError:
+            step.send_signal(signal.SIGUSR1)  # srun passes it on, but would answer SIGTERM with SIGKILL
+            INTERRUPTED.set()
+    if step.returncode and is_preempted(job_fields()):  # Slurm has then signalled only the tasks
+        INTERRUPTED.set()
+    return step.returncode
+
+
+def main() -> None:
+    """Become this node's `tessera join`."""
+    tickets = os.environ.pop(TICKETS).split()
+    ticket = [without_secret(tickets[int(os.environ["SLURM_NODEID"])])] if tickets else []
+    os.execv(sys.executable, [sys.executable, "-P", "-m", "orchestrator", "join", *ticket, *sys.argv[1:]])
+
+
+if __name__ == "__main__":
+    main()
