@@ -1,0 +1,53 @@
+"""The inner optimizers of all replicas of a stage, whose parameters are stacked along their first dimension."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import nn
+
+from sharding.config import OptimizerConfig
+from sharding.optimizers.builder import build_optimizer, set_learning_rate, uses_muon
+from sharding.optimizers.matrix_updates import ADAMW_SIZE
+from sharding.optimizers.stacked_muon import orthogonalized_stack
+
+
+class StackedOptimizer:
+    """A built-in optimizer for all replicas at once. Its rules treat each element, or each matrix, by itself."""
+
+    def __init__(self, stacks: Mapping[str, nn.Parameter], config: OptimizerConfig) -> None:
+        # Decay and rule depend on a parameter's shape, so the groups are formed for one replica.
+        first = {name: nn.Parameter(stack.detach()[0]) for name, stack in stacks.items()}
+        self._optimizer = build_optimizer(first.items(), config)
+        stack_of = {first[name]: stack for name, stack in stacks.items()}
+        for group in self._optimizer.param_groups:
+            group["params"] = [stack_of[parameter] for parameter in group["params"]]
+        self._stacks = list(stacks.values())
+        self._matrices = [stack for name, stack in stacks.items() if uses_muon(config, name, stack.shape[1:])]
+        self._decay = config.muon_momentum
+
+    @torch.no_grad()
+    def step(self, lr: float) -> None:
+        """Update with the stacks' gradients, and drop those."""
+        for stack in self._matrices:
+            assert stack.grad is not None
+            state = self._optimizer.state[stack]
+            if not state:
+                state["momentum"] = torch.zeros_like(stack)
+            momentum = state["momentum"].lerp_(stack.grad, 1 - self._decay)
+            direction = stack.grad.lerp_(momentum, self._decay)  # Nesterov's
+            torch.mul(orthogonalized_stack(direction), ADAMW_SIZE * math.sqrt(max(stack.shape[1:])), out=stack.grad)
+        set_learning_rate(self._optimizer, lr)
+        self._optimizer.step()
+        self._optimizer.zero_grad()
+
+    def state_dict(self) -> list[Any]:
+        """Return the state between two steps."""
+        return [self._optimizer.state[stack] for stack in self._stacks]
+
+    def load_state_dict(self, saved: list[Any]) -> None:
+        """Continue with what `state_dict` has returned."""
+        self._optimizer.state.update(zip(self._stacks, saved, strict=True))

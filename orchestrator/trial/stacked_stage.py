@@ -1,0 +1,75 @@
+"""All replicas of a stage as one module, whose parameters have a first dimension for the replica.
+
+Small products cost more to start than to compute, so a stack of eight takes little longer than one replica with all
+their rows. The stage stays the run's own: only its layers with parameters are replaced. The rows of a batch are sorted
+by replica, and each replica has equally many.
+
+Legend: R replicas, B rows of all replicas, T tokens, N the tokens of one replica, I inputs, O outputs.
+"""
+
+from __future__ import annotations
+
+import copy
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from sharding.model.blocks import RMSNorm
+from sharding.model.interface import StageModule
+from sharding.model.kernels import rms_norm
+
+
+def stacked_stage(stage: StageModule, replicas: int) -> StageModule:
+    """Return a stage with this many copies of each parameter, under the same names and in the same order."""
+    stacked = copy.deepcopy(stage)
+    for name, module in list(stacked.named_modules()):
+        if isinstance(module, nn.Linear):
+            stacked.set_submodule(name, _StackedLinear(module, replicas))
+        elif isinstance(module, nn.Embedding):
+            stacked.set_submodule(name, _StackedEmbedding(module, replicas))
+        elif isinstance(module, RMSNorm):
+            stacked.set_submodule(name, _StackedNorm(module, replicas))
+    return stacked
+
+
+def _stack(parameter: Tensor, replicas: int) -> nn.Parameter:
+    return nn.Parameter(torch.stack([parameter.detach()] * replicas))
+
+
+class _StackedLinear(nn.Module):
+    def __init__(self, linear: nn.Linear, replicas: int) -> None:
+        super().__init__()
+        self.weight = _stack(linear.weight, replicas)
+        self.bias = None if linear.bias is None else _stack(linear.bias, replicas)
+
+    def forward(self, x_BTI: Tensor, *_: None) -> Tensor:
+        """A head is also given labels and an objective, which are None when it computes logits."""
+        y_RNO = torch.bmm(x_BTI.reshape(len(self.weight), -1, x_BTI.shape[-1]), self.weight.mT)
+        if self.bias is not None:
+            y_RNO = y_RNO + self.bias[:, None]
+        return y_RNO.view(*x_BTI.shape[:-1], -1)
+
+
+class _StackedEmbedding(nn.Module):
+    def __init__(self, embedding: nn.Embedding, replicas: int) -> None:
+        super().__init__()
+        self.weight = _stack(embedding.weight, replicas)
+
+    def forward(self, ids_BT: Tensor) -> Tensor:
+        replicas, vocab_size, _ = self.weight.shape
+        first_R1 = vocab_size * torch.arange(replicas, device=ids_BT.device)[:, None]
+        rows_BT = (ids_BT.reshape(replicas, -1) + first_R1).view(ids_BT.shape)
+        return functional.embedding(rows_BT, self.weight.flatten(0, 1))
+
+
+class _StackedNorm(nn.Module):
+    def __init__(self, norm: RMSNorm, replicas: int) -> None:
+        super().__init__()
+        self.weight = _stack(norm.weight, replicas)
+        self._ones = torch.ones_like(norm.weight)
+        self._eps = norm.eps
+
+    def forward(self, x: Tensor) -> Tensor:
+        normed_RNI = rms_norm(x, self._ones, self._eps).view(len(self.weight), -1, x.shape[-1])
+        return (normed_RNI * self.weight[:, None]).view(x.shape)
