@@ -18,13 +18,21 @@ from benchmarks.result_cache import PUBLISHED, ResultCache, add_stored_option
 from orchestrator.trial.scale import WIDTHS
 
 OUTPUT = Path("outputs/bench-quality")
+RECIPES = "recipes"
+VARIANTS = "variants"
+"""The names of the two parts of the study of rounds, for `--only`."""
 
 
 def options(parser: argparse.ArgumentParser) -> None:
     """Add the options of this benchmark."""
     parser.add_argument("--full", action="store_true", help="width 256 and more tokens, for some hours")
-    parser.add_argument("--open", action="store_true", help="instead, the trial of open_3b.yaml, and other designs")
-    parser.add_argument("--width", type=int, choices=WIDTHS, help=f"with --open: of the trial (default: {WIDTH})")
+    parser.add_argument("--open", action="store_true", help="instead, the rounds of open_3b.yaml, and its boundaries")
+    parser.add_argument(
+        "--width",
+        type=int,
+        choices=WIDTHS,
+        help=f"with --open (default: 32 for the rounds, and {WIDTH} for the boundaries)",
+    )
     parser.add_argument("--only", nargs="+", metavar="NAME", help="train only these, and what they are judged by")
     parser.add_argument("--seed", type=int, choices=SMALL.seeds, help="train only with this seed")
     parser.add_argument("--folder", type=Path, help=f"where the trainings are kept (default: {OUTPUT})")
@@ -44,32 +52,51 @@ def _check_names(only: list[str] | None, known: Collection[str]) -> None:
 
 
 def _open_study(given: argparse.Namespace) -> dict[str, float]:
+    from benchmarks.quality.open_run import recipes
+    from benchmarks.quality.open_run.rounds_report import rounds_figures, show_variants
+    from benchmarks.quality.open_run.study import trainer
+    from sharding.zero.heap import keep_heap
+
+    designs = trial_arms(study_scale()) | other_arms(study_scale())
+    _check_names(given.only, [RECIPES, VARIANTS, *designs])
+    wanted = set(given.only or (RECIPES, VARIANTS, *designs))
+    show_stored = given.stored or given.minutes <= 0
+    cache = ResultCache((given.folder or (PUBLISHED if show_stored else OUTPUT)) / "open", show_stored=show_stored)
+    deadline = time.monotonic() + 60 * given.minutes
+    if not show_stored:
+        keep_heap()
+    scale = recipes.rounds_scale(given.width or recipes.WIDTH)
+    train = trainer(cache, scale, deadline)
+    figures = rounds_figures(scale, train, Console()) if RECIPES in wanted else {}
+    if VARIANTS in wanted:
+        show_variants(scale, train, Console())
+    if wanted & designs.keys():
+        figures |= _designs(given, cache, deadline)
+    return figures | cache.report()
+
+
+def _designs(given: argparse.Namespace, cache: ResultCache, deadline: float) -> dict[str, float]:
     from benchmarks.quality.open_run.figures import figures_of
     from benchmarks.quality.open_run.study import finished, train_missing
     from orchestrator.trial.display import loss_table, plot, sample_table
     from orchestrator.trial.results import Results
-    from sharding.zero.heap import keep_heap
 
     scale = study_scale(given.width or WIDTH)
     own = trial_arms(scale)
     rivals = other_arms(scale)
-    _check_names(given.only, own | rivals)
-    show_stored = given.stored or given.minutes <= 0
-    cache = ResultCache((given.folder or (PUBLISHED if show_stored else OUTPUT)) / "open", show_stored=show_stored)
-    if not show_stored:
-        keep_heap()
+    if not cache.show_stored:
         wanted = {name: arm for name, arm in rivals.items() if not given.only or name in given.only}
-        train_missing(cache, scale, own | wanted, time.monotonic() + 60 * given.minutes)
+        train_missing(cache, scale, own | wanted, deadline)
     trainings = finished(cache, own)
     if missing := own.keys() - trainings.keys():
-        sys.stderr.write(f"The trial still lacks {', '.join(sorted(missing))}, so it has no figures.\n")
-        return cache.report()
+        sys.stderr.write(f"The study of designs still lacks {', '.join(sorted(missing))}, so it has no figures.\n")
+        return {}
     trial = Results(scale, list(trainings.values()))
     others = finished(cache, rivals)
     everything = replace(trial, trainings=[*trial.trainings, *others.values()])
     Console().print(sample_table(everything), "", loss_table(everything), "", trial.sentence, highlight=False)
     _write_plot(given.plot, plot(trial))
-    return figures_of(trial, others) | cache.report()
+    return figures_of(trial, others)
 
 
 def _write_plot(path: Path, svg: str) -> None:

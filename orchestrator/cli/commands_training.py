@@ -111,8 +111,9 @@ def _add_trial(commands: Subcommands) -> None:
         commands,
         "trial",
         _trial,
-        "Train a run's settings at a small size, and say which plain model learns as much.",
+        "Train a run's settings at a small size, and compare what they learn with exact training.",
         "tessera trial --config my-runs/open_3b.yaml data.source=my-texts/ --minutes 60",
+        "tessera trial --config my-runs/open_3b.yaml data.source=my-texts/ --candidate averaging.interval=16",
     )
     add_config_arguments(trial)
     number = above_zero(int)
@@ -135,7 +136,15 @@ def _add_trial(commands: Subcommands) -> None:
         type=number,
         default=0,
         metavar="N",
-        help="the replicas of each stage (default: layout.replicas, at least 2)",
+        help="the replicas of each stage (default: as many as the run has with its contributors)",
+    )
+    trial.add_argument(
+        "--candidate",
+        action="append",
+        nargs="+",
+        default=[],
+        metavar="KEY=VALUE",
+        help="also try these settings of the codec, the optimizer or the averaging; repeat it for each candidate",
     )
     trial.add_argument(
         "--frozen", action="store_true", help="check the trial itself, with a model whose early stages never learn"

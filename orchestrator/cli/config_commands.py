@@ -21,7 +21,7 @@ from orchestrator.config.loading import as_settings, as_yaml, given_keys, load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.participants.tickets import is_ticket
 from tessera import runs
-from tessera.own_parts import for_planning, prepared
+from tessera.own_parts import for_planning, prepared, with_parts
 
 
 def _with_config(work: Callable[[RunConfig, argparse.Namespace, Console], int]) -> Handler:
@@ -79,15 +79,19 @@ def samples_command(config: RunConfig, options: argparse.Namespace, console: Con
 
 @_with_config
 def trial_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
-    """Measure what the config's model is worth."""
+    """Compare the config's settings, and those of each `--candidate`, with exact training."""
+    from orchestrator.trial.candidates import Candidate, candidate_settings
     from orchestrator.trial.command import TrialOptions, run_trial
-    from sharding.zero.heap import keep_heap
 
     chosen = TrialOptions(options.minutes, options.width, options.stages, options.replicas, options.frozen)
-    config = prepared(config)
-    folder = absolute_path(options.out or f"{config.telemetry.output}/{config.run_id or 'run'}-trial", "--out")
-    keep_heap()
-    run_trial(config, chosen, folder, console)
+    out = options.out or f"{config.telemetry.output}/{config.run_id or 'run'}-trial"
+    if local_path(out) is None:
+        raise ConfigError(f"--out must be a folder of this machine, and {out} is a URL.")
+    others = [
+        Candidate(with_parts(load(options.config, [*options.set, *settings])), settings)
+        for settings in map(candidate_settings, getattr(options, "candidate", ()))
+    ]
+    run_trial(prepared(config), chosen, absolute_path(out.removeprefix("file://"), "--out"), console, others)
     return 0
 
 

@@ -10,5 +10,9 @@ class DataError(ValueError):
     """
 
 
+class TooFewTokensError(DataError):
+    """A corpus is too short for its windows."""
+
+
 class BadDocumentError(DataError):
     """A PDF or Word file is damaged, encrypted, a scan or above a limit. Among other files, it is left out."""

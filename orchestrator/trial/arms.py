@@ -13,13 +13,15 @@ from actors.steps.core.setup import StepSections
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.sized_model import BYTE_IDS, sized_model
-from orchestrator.trial.scale import Scale, multiple_of_8, small_model
+from orchestrator.trial.scale import Scale, multiple_of_8, small_model, trained_interval
 from sharding.codecs.coefficients.table_size import LISTED
 from sharding.codecs.formats import BF16_BITS, Direction, message_format, sent_channels
 from sharding.config import ModelConfig
 
 RATES = {"muon": 0.15, "adamw": 0.04}
 """The peak learning rate, times the root of the width. A large model's own rate would hardly train a small one."""
+FIRST_RATE = 0.075
+"""The same for any other optimizer. The search begins there."""
 ROTARY_BASE_PER_TOKEN = 4.0
 """With the base of a long context, most channels of a small head would not turn within a row."""
 MOST_MICROBATCH_TOKENS = 8192
@@ -29,6 +31,7 @@ PRICED = (
     *("model.hidden_size", "model.subspace", "train.seq_len", "averaging.interval", "averaging.flowing"),
     *("codec.name", "codec.ratio", "codec.rotate", "codec.forward", "codec.backward", "averaging.bits"),
     *("optimizer.name", "optimizer.decay_embeddings", "optimizer.weight_decay"),
+    *("averaging.growth", "averaging.outer_lr", "averaging.outer_momentum", "optimizer.muon_momentum"),
 )
 SHAPE = ("hidden_size", "num_layers", "num_heads", "num_kv_heads", "intermediate_size")
 RECIPE = ("family", "norm_eps")
@@ -45,7 +48,7 @@ class Role(StrEnum):
     LAST_STAGE = "last_stage"
     NARROWER = "narrower"
     HALF_TOKENS = "half_tokens"
-    """The plain model with half the steps, by which the cost of rounds is turned into tokens."""
+    """The plain model with half the steps, by which a gap in the loss is turned into tokens."""
     BOUNDARIES = "boundaries"
     """The run's codec and subspace, with exact averages."""
     ROUNDS = "rounds"
@@ -88,6 +91,7 @@ def arms_of(config: RunConfig, scale: Scale, *, with_frozen: bool = False) -> li
     narrower = multiple_of_8(0.7 * scale.width)
     halfway = round(math.sqrt(scale.layers * last_stage))
     boundaries = _boundaries(config, scale)
+    shorter = _plain(config, replace(scale, steps=scale.steps // 2), scale.width, scale.layers)
     arms = [
         arm(Role.PLAIN, "plain"),
         arm(Role.RESEEDED, "plain, another seed", {"train": {"seed": config.train.seed + 1}}),
@@ -95,11 +99,10 @@ def arms_of(config: RunConfig, scale: Scale, *, with_frozen: bool = False) -> li
         arm(Role.LAST_STAGE, "the last stage alone", layers=last_stage),
         arm(Role.SHALLOWER, f"plain, depth {last_stage // 2}", layers=last_stage // 2),
         arm(Role.NARROWER, f"plain, width {narrower}", width=narrower),
+        arm(Role.HALF_TOKENS, "plain, half the tokens", shorter),
         boundaries_arm(config, scale),
     ]
     if config.averaging.has_local_steps:
-        shorter = _plain(config, replace(scale, steps=scale.steps // 2), scale.width, scale.layers)
-        arms.insert(-1, arm(Role.HALF_TOKENS, "plain, half the tokens", shorter))
         arms.append(arm(Role.ROUNDS, "boundaries and rounds", boundaries, _rounds(config, scale)))
     if with_frozen:
         arms.append(arm(Role.FROZEN, "early stages frozen", {"layout": boundaries["layout"]}))
@@ -127,7 +130,7 @@ def _plain(config: RunConfig, scale: Scale, width: int, layers: int) -> dict[str
     model = small_model(config.model, width, layers)
     optimizer = config.optimizer
     schedule = {
-        "lr": RATES[optimizer.name] / math.sqrt(width) if optimizer.name in RATES else optimizer.lr,
+        "lr": RATES.get(optimizer.name, FIRST_RATE) / math.sqrt(width),
         # The ratio stays the same power of the width.
         "embedding_lr_ratio": round(optimizer.embedding_lr_ratio ** math.log(width, config.model.hidden_size), 2),
         "schedule": "wsd",
@@ -148,9 +151,10 @@ def _plain(config: RunConfig, scale: Scale, width: int, layers: int) -> dict[str
 
 
 def _microbatches(scale: Scale, multiple: int) -> dict[str, int]:
-    """Return the fewest microbatches that are small enough, as a multiple of a number."""
-    counts = (count for count in range(multiple, scale.rows + 1, multiple) if scale.rows % count == 0)
-    count = next(count for count in counts if scale.rows // count * scale.seq_len <= MOST_MICROBATCH_TOKENS)
+    """Return the fewest microbatches that are small enough if `multiple` of them are computed at once."""
+    counts = [count for count in range(multiple, scale.rows + 1, multiple) if scale.rows % count == 0]
+    fitting = (count for count in counts if multiple * scale.rows // count * scale.seq_len <= MOST_MICROBATCH_TOKENS)
+    count = next(fitting, counts[-1])
     return {"num_microbatches": count, "microbatch_size": scale.rows // count}
 
 
@@ -204,8 +208,9 @@ def _predicted_ids(config: RunConfig, scale: Scale) -> int:
 
 def _rounds(config: RunConfig, scale: Scale) -> dict[str, Any]:
     flows = StepSections(**StepSections.taken_from(config)).has_flowing_rounds
+    interval = trained_interval(config.averaging, scale.steps)
     return {
         "layout": {"replicas": scale.replicas},
         "train": _microbatches(scale, 2 * scale.replicas),
-        "averaging": asdict(config.averaging) | {"flowing": flows},
+        "averaging": asdict(config.averaging) | {"flowing": flows, "interval": interval},
     }

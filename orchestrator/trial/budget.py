@@ -17,8 +17,8 @@ from orchestrator.trial.training import ExactModel
 from sharding.model.loss import mean_cross_entropy
 from sharding.plan.codec_steps import Coding
 
-SLOWDOWN = {Role.HALF_TOKENS: 0.5, Role.BOUNDARIES: 1.6, Role.ROUNDS: 3.5}
-"""The time of these trainings over that of the plain one, as measured on a processor at the smallest width."""
+SLOWDOWN = {Role.BOUNDARIES: 1.4, Role.ROUNDS: 2.2}
+"""The time of a step of these trainings over that of the plain one, as measured on a processor with `transform`."""
 FIXED_SHARE = 0.2
 """The part of the plain model's time that a smaller one does not save."""
 TIMED_PASSES = 7
@@ -26,11 +26,12 @@ TIMED_PASSES = 7
 
 def relative_costs(arms: Sequence[Arm]) -> list[float]:
     """Return the time of each training over that of the first, which is the plain one."""
-    sizes = [size_of(arm.config.model) for arm in arms]
-    return [
-        SLOWDOWN.get(arm.role, FIXED_SHARE + (1 - FIXED_SHARE) * size / sizes[0])
-        for arm, size in zip(arms, sizes, strict=True)
-    ]
+    plain = arms[0].config
+    costs = []
+    for arm in arms:
+        by_size = FIXED_SHARE + (1 - FIXED_SHARE) * size_of(arm.config.model) / size_of(plain.model)
+        costs.append(SLOWDOWN.get(arm.role, by_size) * arm.config.train.steps / plain.train.steps)
+    return costs
 
 
 def estimated_minutes(arms: Sequence[Arm], scale: Scale, device: str) -> float:

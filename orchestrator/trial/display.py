@@ -1,4 +1,4 @@
-"""A trial's results as tables and as a plot."""
+"""The worths of a trial as tables and as a plot."""
 
 from __future__ import annotations
 
@@ -54,12 +54,13 @@ def loss_table(results: Results) -> Table:
     table = Table("training", "size", "loss", "worth", box=None, pad_edge=False)
     for trained in results.trainings:
         loss = "diverged" if trained.loss is None else f"{trained.loss:.3f}"
-        worth = _worth_with_range(results, trained) if trained in results.judged else ""
+        worth = worth_with_range(results, trained) if trained in results.judged else ""
         table.add_row(trained.label, f"{results.size(trained):.2f}", loss, worth)
     return table
 
 
-def _worth_with_range(results: Results, trained: Trained) -> str:
+def worth_with_range(results: Results, trained: Trained) -> str:
+    """Return a worth, and how far chance could move it; nothing if it cannot be judged."""
     worth = results.worth(trained)
     if worth is None:
         return ""
@@ -72,8 +73,13 @@ def sample_table(results: Results) -> Table:
     """Return what the plain model and the judged ones write."""
     table = Table("training", "writes", box=None, pad_edge=False)
     for trained in (results.of(Role.PLAIN), *results.judged):
-        table.add_row(trained.label, Text("".join(filter(str.isprintable, " ".join(trained.sample.split())))))
+        table.add_row(trained.label, Text(printable_sample(trained)))
     return table
+
+
+def printable_sample(trained: Trained) -> str:
+    """Return what a model writes as one line, without control characters."""
+    return "".join(filter(str.isprintable, " ".join(trained.sample.split())))
 
 
 def plot(results: Results) -> str:
@@ -91,7 +97,7 @@ def plot(results: Results) -> str:
     ]
     template = jinja2.Environment(autoescape=True, trim_blocks=True).from_string(_PLOT)
     return template.render(
-        title=textwrap.wrap(results.sentence, 92),
+        title=textwrap.wrap(results.worth_sentence, 92),
         ticks=ticks,
         levels=sorted(levels, key=lambda level: -level[2]),
         curves=[

@@ -1,5 +1,6 @@
-"""Reads what a model is worth from the losses of plain ones. Does not import torch.
+"""Reads what a model is worth, and the tokens that it needs, from the losses of plain ones. Does not import torch.
 
+A training's *token factor* is the tokens that it needs, over those that the control needs for the same loss.
 A model's *worth* is the size of the smallest plain model that reaches its loss on the same tokens, over its own size.
 """
 
@@ -7,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -38,6 +39,49 @@ class Trained:
     sample: str
 
 
+@dataclass(frozen=True)
+class Searched:
+    """One training of a search, with half the tokens."""
+
+    optimizer: Mapping[str, float]
+    """The rate and the momenta that it has tried."""
+    loss: float | None
+
+
+@dataclass(frozen=True)
+class Compared:
+    """The control or a candidate."""
+
+    label: str
+    bytes_per_token: float
+    """What the run would send at its real size, with the replicas and rounds that were trained."""
+    settings: Mapping[str, str]
+    """See `tried_settings`. The control has none."""
+    optimizer: Mapping[str, float]
+    """The best of the settings that were searched."""
+    searched: Sequence[Searched]
+    is_at_edge: bool
+    """Whether the best rate is the highest or the lowest that was tried."""
+    trainings: Sequence[Trained]
+    """A candidate with rounds has a training of its boundaries alone first."""
+
+    @property
+    def whole(self) -> Trained:
+        """The training with all its settings."""
+        return self.trainings[-1]
+
+
+class TokenFactor(NamedTuple):
+    """A token factor, and how far chance could move it."""
+
+    value: float
+    low: float
+    high: float
+
+    def __str__(self) -> str:
+        return f"{self.value:.2f} ({self.low:.2f} to {self.high:.2f})"
+
+
 class Point(NamedTuple):
     """A plain model."""
 
@@ -65,6 +109,13 @@ class Results:
     trainings: Sequence[Trained]
     settings: Mapping[str, str] = field(default_factory=dict)
     """See `tried_settings`."""
+    compared: Sequence[Compared] = ()
+    """The control, the run's settings, and the further candidates. Trials up to version 0.9 have none."""
+
+    def of_candidate(self, candidate: Compared) -> Results:
+        """Return the results as if a candidate were the run."""
+        controls = [trained for trained in self.trainings if trained.role not in JUDGED]
+        return replace(self, trainings=[*controls, *candidate.trainings], settings=candidate.settings)
 
     def of(self, role: Role) -> Trained:
         """Return the first training with a role that every trial has."""
@@ -118,20 +169,50 @@ class Results:
         least = min(_smallest_reaching(trained.loss + shift, self.curve(roles)) for roles in (BY_DEPTH, BY_WIDTH))
         return least._replace(share=least.share / self.size(trained))
 
+    def token_factor(self, trained: Trained) -> TokenFactor | None:
+        """Return a training's token factor; None if it has diverged, or if tokens gain too little to tell."""
+        if trained.loss is None:
+            return None
+        return self._factor_of(trained.loss - self._loss(Role.PLAIN))
+
+    def _factor_of(self, gap: float) -> TokenFactor | None:
+        """The loss is taken to be linear in the logarithm of the tokens."""
+        if not any(trained.role is Role.HALF_TOKENS for trained in self.trainings):
+            return None
+        doubling = self._loss(Role.HALF_TOKENS) - self._loss(Role.PLAIN)
+        if not self.noise < doubling < math.inf:
+            return None
+        doublings = ((gap + shift) / doubling for shift in (0.0, -self.noise, self.noise))
+        return TokenFactor(*(math.pow(2, min(MOST_DOUBLINGS, count)) for count in doublings))
+
     @property
     def rounds_factor(self) -> float | None:
         """How many times the tokens would make up for the rounds; None without them, or if tokens gain too little."""
-        if not {Role.ROUNDS, Role.HALF_TOKENS} <= {trained.role for trained in self.trainings}:
+        if not any(trained.role is Role.ROUNDS for trained in self.trainings):
             return None
-        doubling = self._loss(Role.HALF_TOKENS) - self._loss(Role.PLAIN)
-        gap = max(0.0, self._loss(Role.ROUNDS) - self._loss(Role.BOUNDARIES))
-        return math.pow(2, min(MOST_DOUBLINGS, gap / doubling)) if doubling > self.noise else None
+        factor = self._factor_of(max(0.0, self._loss(Role.ROUNDS) - self._loss(Role.BOUNDARIES)))
+        return None if factor is None else factor.value
+
+    @property
+    def _whole(self) -> Trained:
+        return [trained for trained in self.judged if trained.role is not Role.FROZEN][-1]
 
     @property
     def sentence(self) -> str:
-        """The answer, for all of the run's settings together."""
-        whole = [trained for trained in self.judged if trained.role is not Role.FROZEN][-1]
-        worth = self.worth(whole)
+        """The answer, for all of the run's settings together: rounds cost tokens, and boundaries parameters."""
+        factor = self.token_factor(self._whole)
+        if not self.compared or factor is None:
+            return self.worth_sentence
+        tokens = f"need {factor} times the tokens of the control, which averages exactly."
+        if self._whole.role is not Role.ROUNDS:
+            return f"{self.worth_sentence} They {tokens}" if not self.doubt else f"These settings {tokens}"
+        replicas = "one replica" if self.scale.replicas == 1 else f"{self.scale.replicas} replicas"
+        return f"With {replicas} and rounds of {self.settings['averaging.interval']} steps, these settings {tokens}"
+
+    @property
+    def worth_sentence(self) -> str:
+        """What the model is worth with all of the run's settings."""
+        worth = self.worth(self._whole)
         if worth is None:
             return self.doubt or "The training with these settings has diverged, and the plain models have not."
         return f"These settings learn like a plain model of {worth} times the size."
@@ -139,7 +220,7 @@ class Results:
     def as_json(self) -> dict[str, Any]:
         """Return the content of trial.json."""
         worths = {str(trained.role): self.worth(trained) for trained in self.judged}
-        return {
+        content = {
             "schema": FORMAT,
             "sentence": self.sentence,
             "worth": {role: None if worth is None else worth._asdict() for role, worth in worths.items()},
@@ -147,6 +228,14 @@ class Results:
             "settings": dict(self.settings),
             "trainings": [asdict(trained) for trained in self.trainings],
         }
+        if not self.compared:
+            return content
+        factors = (self.token_factor(row.whole) for row in self.compared)
+        compared = [
+            asdict(row) | {"token_factor": None if factor is None else factor._asdict()}
+            for row, factor in zip(self.compared, factors, strict=True)
+        ]
+        return content | {"token_factor": compared[1]["token_factor"], "compared": compared}
 
 
 def _smallest_reaching(loss: float, curve: Sequence[Point]) -> Worth:

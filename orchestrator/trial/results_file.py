@@ -15,6 +15,7 @@ from orchestrator.trial.scale import MOST_REPLICAS, MOST_STAGES
 NAME = "trial.json"
 MOST_BYTES = 1 << 20
 MOST_LOSS = 1e6
+MOST_STEPS = 1_000_000
 NEEDED = {Role.PLAIN, Role.RESEEDED, Role.LAST_STAGE, Role.BOUNDARIES}
 
 
@@ -38,9 +39,16 @@ def read_results(place: str) -> Results:
 
 def _is_whole(results: Results) -> bool:
     return (
-        bool(results.settings)
-        and 2 <= results.scale.stages <= MOST_STAGES
+        2 <= results.scale.stages <= MOST_STAGES
         and 1 <= results.scale.replicas <= MOST_REPLICAS
+        and 1 <= results.scale.steps <= MOST_STEPS
+        and all(map(_has_trainings, (results, *map(results.of_candidate, results.compared[1:]))))
+    )
+
+
+def _has_trainings(results: Results) -> bool:
+    return (
+        bool(results.settings)
         and {trained.role for trained in results.trainings} >= NEEDED
         and all(trained.parameters > 0 and 0 <= (trained.loss or 0) < MOST_LOSS for trained in results.trainings)
     )

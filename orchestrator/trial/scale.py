@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
+from statistics import median_high
 
 from orchestrator.config.run_config import RunConfig
-from sharding.config import ModelConfig
+from sharding.config import AveragingConfig, ModelConfig
 from sharding.plan.presets import block_parameters
+from sharding.plan.rounds import Rounds
 
 WIDTHS = (32, 48, 64, 96, 128, 192, 256, 384, 512, 768)
 TOKENS_PER_PARAMETER = 15
@@ -19,6 +21,8 @@ IDS_PER_CHANNEL = 8
 FEWEST_IDS = 512
 MOST_STAGES = 32
 MOST_REPLICAS = 64
+OPEN_REPLICAS = 8
+"""The replicas of an open run that sets no limit to its contributors."""
 STEPS = 1024
 """The batch is chosen for about this many steps, which are enough for many rounds."""
 MOST_STEP_TOKENS = 1 << 18
@@ -47,7 +51,7 @@ class Scale:
 def scale_of(config: RunConfig, width: int, stages: int = 0, replicas: int = 0) -> Scale:
     """Return the trial of a config at a width. With 0, the stages and the replicas follow from the config."""
     stages = stages or max(2, min(config.layout.stages, width // CHANNELS_PER_STAGE))
-    replicas = replicas or max(2, config.layout.replicas)
+    replicas = replicas or min(MOST_REPLICAS, run_replicas(config))
     useful_layers = min(config.model.num_layers, BLOCKS_PER_STAGE * width // CHANNELS_PER_STAGE)
     layers = stages * max(BLOCKS_PER_STAGE, useful_layers // stages)
     seq_len = min(config.train.seq_len, max(64, 2 * width // 64 * 64))
@@ -56,6 +60,24 @@ def scale_of(config: RunConfig, width: int, stages: int = 0, replicas: int = 0) 
     rows = in_flight * math.ceil(min(tokens / STEPS, MOST_STEP_TOKENS) / seq_len / in_flight)
     vocab_size = max(FEWEST_IDS, IDS_PER_CHANNEL * width)
     return Scale(width, layers, stages, replicas, vocab_size, seq_len, rows, math.ceil(tokens / rows / seq_len))
+
+
+def run_replicas(config: RunConfig) -> int:
+    """Return the replicas of a stage. In an open run, they are the contributors that it takes."""
+    layout = config.layout
+    open_stages = layout.stages - len(layout.reserved)
+    if not layout.reserved or not open_stages:
+        return layout.replicas
+    return max(layout.replicas, math.ceil(config.public.max_contributors / open_stages) or OPEN_REPLICAS)
+
+
+def trained_interval(averaging: AveragingConfig, steps: int) -> int:
+    """Return the longest interval, up to the configured one, whose full rounds have half of these steps or more.
+
+    Rounds grow with the steps before them, so a short training never reaches a long interval.
+    """
+    lengths = [len(round_) for round_ in Rounds(averaging, steps).starting_at(0) for _ in round_]
+    return min(averaging.interval, max(2, median_high(lengths)))
 
 
 def small_model(model: ModelConfig, width: int, layers: int) -> ModelConfig:

@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from actors.interface.counted_tokens import plain_ids
+from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.data.digest import digest
@@ -47,11 +48,9 @@ class TrialText:
         share = min(1.0, CHARACTERS_PER_TOKEN * scale.tokens / self._characters)
         passages = min(self._passages, max(64, round(share * self._passages)))
         path = folder / f"text-{digest(f'{self._tokens.fingerprint} {passages}')[:12]}.jsonl"
-        if not path.exists():
-            unfinished = path.with_suffix(".writing")
-            with unfinished.open("w") as file:
-                file.writelines(json.dumps({"text": document}) + "\n" for document in self._documents(passages))
-            unfinished.replace(path)
+        if not path.exists() or not path.stat().st_size:
+            with atomic_write(path) as file:
+                file.writelines(f"{json.dumps({'text': text})}\n".encode() for text in self._documents(passages))
         return DataConfig(source=str(path), tokenizer="bpe", vocab_size=scale.vocab_size, cache=self._cache)
 
     def _documents(self, passages: int) -> Iterator[str]:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 import time
+import zipfile
+import zlib
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -14,12 +16,13 @@ from typing import Any
 import numpy as np
 import torch
 
+from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import CorpusTokens, MixedTokens, OpenTokens
-from orchestrator.reference.local_steps import ReplicatedModel
 from orchestrator.reference.routes import flowing_routes, regular_routes
 from orchestrator.reference.training import Learner, ReferenceStep, WholeModel, train_steps
 from orchestrator.trial.arms import Arm, Role
+from orchestrator.trial.replicas import StackedReplicas
 from orchestrator.trial.results import Trained
 from orchestrator.trial.scale import size_of
 from sharding.codecs.boundary import build_boundaries
@@ -107,7 +110,7 @@ def train_arm(
     learner = model or _learner(arm, device)
     first_step = 0
     saved_at = time.monotonic()
-    if state_file.exists():
+    if _is_intact(state_file):
         first_step, state = torch.load(state_file, weights_only=True)
         learner.load_state_dict(state)
     round_ends = {steps.stop for steps in config.rounds.starting_at(0)}
@@ -120,9 +123,8 @@ def train_arm(
             raise _DivergedError
         done = step.step + 1
         if done in round_ends and time.monotonic() - saved_at >= SAVE_S:
-            unfinished = state_file.with_suffix(".writing")
-            torch.save((done, learner.state_dict()), unfinished)
-            unfinished.replace(state_file)
+            with atomic_write(state_file) as file:
+                torch.save((done, learner.state_dict()), file)
             saved_at = time.monotonic()
         on_progress(done)
 
@@ -138,12 +140,21 @@ def train_arm(
     return Trained(arm.role, arm.label, size_of(config.model), None, "")
 
 
-def _learner(arm: Arm, device: str) -> ExactModel | ReplicatedModel:
+def _is_intact(state_file: Path) -> bool:
+    """Whether a saved state exists, with the right checksums. Otherwise its training begins again."""
+    try:
+        with zipfile.ZipFile(state_file) as archive:
+            return archive.testzip() is None
+    except (OSError, EOFError, ValueError, RuntimeError, zipfile.BadZipFile, zlib.error):
+        return False
+
+
+def _learner(arm: Arm, device: str) -> ExactModel | StackedReplicas:
     config = arm.config
     if arm.role is not Role.ROUNDS:
         return ExactModel(config, device, is_frozen=arm.role is Role.FROZEN)
     routes = flowing_routes(config) if config.averaging.flowing else regular_routes(config)
-    return ReplicatedModel(config, routes, device=device, reproducible=False)
+    return StackedReplicas(config, routes, device)
 
 
 @torch.no_grad()

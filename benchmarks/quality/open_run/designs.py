@@ -13,6 +13,11 @@ from orchestrator.trial.scale import Scale, scale_of
 
 WIDTH = 48
 """The smallest width whose controls are far enough apart."""
+RELEASED_RECIPE = (
+    *("averaging.interval=8", "averaging.outer_lr=1.0", "averaging.outer_momentum=0.5"),
+    "optimizer.muon_momentum=0.8",
+)
+"""The rounds of version 0.9. The designs keep them, so that another recipe does not outdate their trainings."""
 PROJECTED = "projected"
 DESIGNS = {
     "ratio-4": ("codec.ratio=4",),
@@ -32,7 +37,7 @@ def shipped(*settings: str) -> RunConfig:
 def trial_arms(scale: Scale) -> dict[str, Arm]:
     """Return the trainings of `tessera trial --frozen` by name."""
     found = {}
-    for arm in arms_of(shipped(), scale, with_frozen=True):
+    for arm in arms_of(shipped(*RELEASED_RECIPE), scale, with_frozen=True):
         name = f"depth-{arm.config.model.num_layers}" if arm.role is Role.SHALLOWER else arm.role.replace("_", "-")
         found[name] = arm
     return found
@@ -54,10 +59,12 @@ def other_arms(scale: Scale) -> dict[str, Arm]:
     variants["slow-embedding"] = (scale.stages, ("codec.name=dense", "optimizer.embedding_lr_ratio=1"))
     found = {}
     for name, (stages, settings) in variants.items():
-        found[name] = replace(boundaries_arm(shipped(*settings), replace(scale, stages=stages)), label=name)
+        found[name] = replace(
+            boundaries_arm(shipped(*RELEASED_RECIPE, *settings), replace(scale, stages=stages)), label=name
+        )
     return found
 
 
 def study_scale(width: int = WIDTH) -> Scale:
-    """Return the scale that `tessera trial --width` has."""
-    return scale_of(shipped(), width)
+    """Return the scale that `tessera trial --width WIDTH --replicas 2` has."""
+    return scale_of(shipped(), width, replicas=2)

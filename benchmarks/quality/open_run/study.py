@@ -26,6 +26,7 @@ from orchestrator.trial.results import Trained
 from orchestrator.trial.scale import Scale
 from orchestrator.trial.text import TrialText
 from orchestrator.trial.training import train_arm
+from orchestrator.trial.tuning import Train
 
 
 def _key(arm: Arm) -> tuple[str, list[str]]:
@@ -55,6 +56,24 @@ def train_missing(cache: ResultCache, scale: Scale, arms: Mapping[str, Arm], dea
                 _train(cache, replace(arm, config=resolve_data(replace(arm.config, data=data))), path)
             finally:
                 lock.release()
+
+
+class MissingError(Exception):
+    """A training is not stored, and may not be trained now."""
+
+
+def trainer(cache: ResultCache, scale: Scale, deadline: float) -> Train:
+    """Return what trains an arm unless the cache has it. It raises MissingError."""
+
+    def train(arm: Arm) -> Trained:
+        arms = {arm.label: arm}
+        if not cache.show_stored and not finished(cache, arms):
+            train_missing(cache, scale, arms, deadline)
+        if found := finished(cache, arms):
+            return found[arm.label]
+        raise MissingError(arm.label)
+
+    return train
 
 
 def _train(cache: ResultCache, arm: Arm, path: Path) -> None:

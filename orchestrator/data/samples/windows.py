@@ -20,7 +20,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from orchestrator.data.errors import DataError
+from orchestrator.data.errors import DataError, TooFewTokensError
 from orchestrator.data.samples.permutation import Permutation
 from orchestrator.data.tokens.id_store import Tokens, TokenSequence
 
@@ -133,7 +133,7 @@ def plan_windows(tokens: int, seq_len: int, holdout: float, source: str) -> Wind
     train = total - blocks * block
     if train < 1:
         needed = (3 if holdout else 1) * seq_len + 1
-        raise DataError(
+        raise TooFewTokensError(
             f"data.source '{source}' has {max(tokens, 0)} tokens, too few for a window of train.seq_len + 1 = "
             f"{seq_len + 1} tokens to train on{' and one to hold out' if holdout else ''}: use a corpus of at least "
             f"{needed} tokens or a smaller train.seq_len."

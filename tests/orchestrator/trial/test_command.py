@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import io
 import json
+from contextlib import contextmanager
 from dataclasses import replace
-from pathlib import Path
 from unittest.mock import patch
+from xml.etree import ElementTree
 
 import pytest
 import torch
@@ -14,32 +15,39 @@ from rich.console import Console
 
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
-from orchestrator.installation.run_configs import RUN_CONFIGS
-from orchestrator.trial import command, training
-from orchestrator.trial.arms import Role
+from orchestrator.trial import command, training, tuning
+from orchestrator.trial.arms import Arm, Role
+from orchestrator.trial.candidates import Candidate
 from orchestrator.trial.scale import scale_of
 from sharding.config import OptimizerConfig
 from sharding.optimizers.builder import build_whole_optimizer
+from tessera.own_parts import with_parts
+from tests.orchestrator.trial.configs import CONFIG, DATA, rounds_config
 from tests.sharding.gpu.processes import on_gpus
 
 pytestmark = pytest.mark.slow
-CONFIG = str(RUN_CONFIGS / "open_3b.yaml")
-TEXT = Path(__file__).parents[2] / "releases" / "54b2d36e" / "corpus.txt"
-DATA = [f"data.source={TEXT}"]
 
 
-def trial(folder, *settings):
-    config = load(
-        CONFIG, [*DATA, "averaging.interval=2", "averaging.growth=0", f"data.cache={folder}/cache", *settings]
-    )
+def trial(folder, *settings, others=()):
+    common = [*DATA, "averaging.interval=2", "averaging.growth=0", f"data.cache={folder}/cache", *settings]
+    candidates = [Candidate(with_parts(load(CONFIG, [*common, *own])), own) for own in others]
+    options = command.TrialOptions(1e9, replicas=2, with_frozen=True)
+    with few_steps():
+        return command.run_trial(
+            with_parts(load(CONFIG, common)), options, folder, Console(file=io.StringIO()), candidates
+        )
+
+
+@contextmanager
+def few_steps(rates=1):
     with (
-        patch.object(command, "scale_of", lambda *given: replace(scale_of(*given), steps=6, rows=4)),
+        patch.object(command, "scale_of", lambda *given: replace(scale_of(*given), steps=6, rows=4, seq_len=16)),
         patch.object(command, "WIDTHS", (32,)),
         patch.object(training, "WRITTEN_TOKENS", 2),
+        patch.object(training, "HELD_OUT_ROWS", 16),
+        patch.object(tuning, "MOST_RATES", rates),
     ):
-        return command.run_trial(
-            config, command.TrialOptions(1e9, with_frozen=True), folder, Console(file=io.StringIO())
-        )
+        yield
 
 
 def test_an_interrupted_trial_repeats_no_step_and_gives_the_same_results(tmp_path, monkeypatch):
@@ -60,9 +68,25 @@ def test_an_interrupted_trial_repeats_no_step_and_gives_the_same_results(tmp_pat
         with pytest.raises(KeyboardInterrupt):
             trial(tmp_path)
     assert trial(tmp_path) == expected
-    assert len(steps) == len(set(steps)) == 6 * len(expected.trainings) - 3, "one has half the steps"
+    searches = sum(len(row.searched) for row in expected.compared)
+    assert len(steps) == len(set(steps)) == 6 * (len(expected.trainings) - 1) + 3 * searches
     assert json.loads((tmp_path / "trial.json").read_text())["sentence"] == expected.sentence
     assert not list(tmp_path.glob("work/*.pt"))
+
+
+def test_a_damaged_state_repeats_its_training(tmp_path, monkeypatch):
+    arm = Arm(Role.ROUNDS, "rounds", rounds_config(tmp_path, "averaging.interval=1000", "averaging.growth=1"))
+    monkeypatch.setattr(training, "SAVE_S", 0)
+    state_file = tmp_path / "state.pt"
+    with few_steps():
+        expected = training.train_arm(arm, "cpu", state_file, lambda done: None)
+        whole = state_file.read_bytes()
+        middle = len(whole) // 2
+        for damaged in (b"", whole[:middle], whole[:middle] + bytes(4096) + whole[middle + 4096 :]):
+            state_file.write_bytes(damaged)
+            steps = []
+            assert training.train_arm(arm, "cpu", state_file, steps.append) == expected
+            assert steps == [1, 2, 3, 4, 5, 6]
 
 
 def test_dense_boundaries_cost_nothing_and_another_codec_reuses_the_plain_models(tmp_path):
@@ -72,8 +96,26 @@ def test_dense_boundaries_cost_nothing_and_another_codec_reuses_the_plain_models
     next(tmp_path.glob("work/narrower-*.json")).write_text("{")
     with patch.object(command, "train_arm", wraps=training.train_arm) as trained:
         narrow = trial(tmp_path, "codec.ratio=16", "averaging.flowing=false")
-    assert [call.args[0].role for call in trained.call_args_list] == [Role.NARROWER, Role.BOUNDARIES, Role.ROUNDS]
+    roles = [call.args[0].role for call in trained.call_args_list]
+    assert roles == [Role.NARROWER, Role.BOUNDARIES, Role.ROUNDS, Role.ROUNDS]
     assert narrow.of(Role.BOUNDARIES).loss != dense.of(Role.BOUNDARIES).loss
+
+
+def test_the_command_compares_candidates_and_one_exact_replica_learns_like_the_control(tmp_path, capsys):
+    run = ["codec.name=dense", "averaging.interval=1", "averaging.bits=32", f"data.cache={tmp_path}/cache"]
+    plain_mean = "averaging.interval=500 averaging.flowing=false averaging.outer_momentum=0"
+    options = ["--replicas", "1", "--width", "32", "--out", str(tmp_path), "--candidate", plain_mean]
+    with few_steps(rates=2):
+        assert main(["trial", "--config", CONFIG, *DATA, *run, *options, "optimizer.max_grad_norm=1.0"]) == 0
+    printed = capsys.readouterr().out
+    _, exact, rounds = json.loads((tmp_path / "trial.json").read_text())["compared"]
+    assert exact["token_factor"]["value"] == pytest.approx(1, abs=0.001)
+    assert rounds["token_factor"]["value"] == pytest.approx(1, abs=0.05)
+    assert rounds["settings"]["averaging.interval"] == "2"
+    assert "rounds of 2 steps were trained in place of 500" in printed
+    assert "one replica in place of 9" in printed
+    assert "edge of the search" in printed
+    assert "averaging.interval=500" in "".join(ElementTree.parse(tmp_path / "trial.svg").getroot().itertext())
 
 
 def on_card(gpu, rank, rendezvous, folder):
@@ -94,12 +136,24 @@ def test_the_mock_gpu_gives_the_losses_of_the_processor(tmp_path):
         (["--replicas", "1000"], "at most 64"),
         (["codec.overrides=[{who: boundary-0, ratio: 8}]"], "one codec at a time"),
         ([], "MB of text"),
+        (["--out", "s3://bucket/trial"], "is a URL"),
+        (["--candidate", "optimizer.lr=0.1"], "searches for the rate"),
+        (["--candidate", "codec.ratio=6", "train.seq_len=8"], "before the first --candidate"),
     ],
 )
 def test_what_cannot_be_tried_is_refused_with_a_sentence(tmp_path, capsys, arguments, words):
     assert main(["trial", "--config", CONFIG, "--out", str(tmp_path), *DATA, *arguments]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert words in line
+
+
+def test_a_tiny_text_is_told_how_much_a_trial_needs(tmp_path, capsys):
+    (tmp_path / "text.txt").write_text("A few words. " * 80)
+    settings = [f"data.source={tmp_path}/text.txt", f"data.cache={tmp_path}/cache"]
+    assert main(["trial", "--config", CONFIG, "--out", str(tmp_path), *settings]) == 2
+    printed = capsys.readouterr()
+    assert "needs 1.61 MB of text" in printed.err and "seq_len" not in printed.err
+    assert "all of it is tokenised and cached, which --minutes does not count" in printed.out
 
 
 def test_the_trials_muon_takes_the_steps_of_a_runs():

@@ -1,0 +1,86 @@
+"""The study of rounds: the tokens that eight replicas need with a recipe, by the search and the control of a trial.
+
+Everything is chosen with one seed and half the tokens. The figures come from two other seeds. The boundaries are exact,
+since the study of designs has their cost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from statistics import fmean
+
+from benchmarks.quality.open_run.designs import RELEASED_RECIPE, shipped
+from orchestrator.trial.arms import Arm, Role, arms_of
+from orchestrator.trial.candidates import Candidate
+from orchestrator.trial.procedure import tune_candidate
+from orchestrator.trial.results import Results, TokenFactor, Trained
+from orchestrator.trial.scale import Scale, scale_of
+from orchestrator.trial.tuning import MOMENTA, Train, Tuning, halved, tune
+
+WIDTH = 32
+REPLICAS = 8
+SEEDS = (1, 2)
+RECIPES = {"token_factor_released": RELEASED_RECIPE, "token_factor": ()}
+"""Figure -> the settings that differ from the shipped ones."""
+VARIANTS: dict[str, tuple[str, ...]] = {}
+"""Name -> the settings that differ from the released recipe."""
+
+
+@dataclass(frozen=True)
+class Measured:
+    """The control or a recipe, at its best rate."""
+
+    tuning: Tuning
+    by_seed: Sequence[Trained]
+
+    @property
+    def mean(self) -> Trained:
+        """A training with the mean loss of the seeds."""
+        losses = [trained.loss for trained in self.by_seed if trained.loss is not None]
+        return replace(self.by_seed[0], loss=fmean(losses) if len(losses) == len(self.by_seed) else None)
+
+
+def rounds_scale(width: int = WIDTH) -> Scale:
+    """Return the scale of `tessera trial --width WIDTH --replicas 8`."""
+    return scale_of(shipped(), width, replicas=REPLICAS)
+
+
+def arm_of(role: Role, label: str, scale: Scale, *settings: str) -> Arm:
+    """Return a training of the shipped config's trial, with other settings and without a codec."""
+    arms = arms_of(shipped("codec.name=dense", *settings), scale)
+    return replace(next(arm for arm in arms if arm.role is role), label=label)
+
+
+def tuned_control(scale: Scale, train: Train) -> tuple[Arm, Tuning]:
+    """Return the control, which is the same for all recipes, and its search."""
+    arm = arm_of(Role.PLAIN, "control", scale, *RELEASED_RECIPE)
+    return arm, tune(arm, train, MOMENTA)
+
+
+def tuned_recipe(label: str, settings: Sequence[str], scale: Scale, train: Train) -> tuple[Arm, Tuning]:
+    """Return the rounds of a recipe, and their search."""
+    arm = arm_of(Role.ROUNDS, label, scale, *settings)
+    return arm, tune_candidate(Candidate(arm.config, settings), arm, train)
+
+
+def measured(arm: Arm, tuning: Tuning, train: Train) -> Measured:
+    """Train an arm at its best rate with each seed."""
+    config = tuning.applied(arm).config
+    seeded = {seed: replace(config, train=replace(config.train, seed=seed)) for seed in SEEDS}
+    return Measured(tuning, [train(Arm(arm.role, f"{arm.label}, seed {seed}", seeded[seed])) for seed in SEEDS])
+
+
+def token_factor(scale: Scale, control: Measured, recipe: Measured) -> TokenFactor | None:
+    """Return the factor of the seeds' mean losses. The range of chance is a trial's, from the control's seeds."""
+    first, second = control.by_seed
+    if first.loss is None or second.loss is None or control.mean.loss is None:
+        return None
+    reseeded = replace(second, role=Role.RESEEDED, loss=control.mean.loss + second.loss - first.loss)
+    return Results(scale, [control.mean, reseeded, control.tuning.best]).token_factor(recipe.mean)
+
+
+def variant_arms(scale: Scale, released: Tuning) -> Iterator[Arm]:
+    """Yield the short trainings by which the recipe was chosen. They have the released recipe's best rate."""
+    for name, settings in VARIANTS.items():
+        yield halved(released.applied(arm_of(Role.ROUNDS, name, scale, *RELEASED_RECIPE, *settings)))

@@ -1,0 +1,63 @@
+"""Runs the study of rounds as far as its trainings exist or may be trained, and shows it."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+
+from rich.console import Console
+from rich.table import Table
+
+from benchmarks.quality.open_run.recipes import (
+    RECIPES,
+    Measured,
+    measured,
+    token_factor,
+    tuned_control,
+    tuned_recipe,
+    variant_arms,
+)
+from benchmarks.quality.open_run.study import MissingError
+from orchestrator.trial.results import Trained
+from orchestrator.trial.scale import Scale
+from orchestrator.trial.tuning import Train
+
+
+def rounds_figures(scale: Scale, train: Train, console: Console) -> dict[str, float]:
+    """Print the table of the recipes, and return their token factors."""
+    table = Table("eight replicas", "rate", "losses", "token factor", box=None, pad_edge=False)
+    figures = {}
+    try:
+        control = measured(*tuned_control(scale, train), train)
+        table.add_row("control", *_cells(control), "")
+        for name, settings in RECIPES.items():
+            recipe = measured(*tuned_recipe(name, settings, scale, train), train)
+            factor = token_factor(scale, control, recipe)
+            table.add_row(name, *_cells(recipe), str(factor or "not judged"))
+            if factor is not None:
+                figures |= {name: factor.value, f"{name}_low": factor.low, f"{name}_high": factor.high}
+    except MissingError as error:
+        sys.stderr.write(f"The study of rounds still lacks the training '{error}'.\n")
+    console.print(table, "", highlight=False)
+    return figures
+
+
+def show_variants(scale: Scale, train: Train, console: Console) -> None:
+    """Print the losses by which the recipe was chosen."""
+    table = Table("with half the tokens", "loss", box=None, pad_edge=False)
+    with suppress(MissingError):
+        _, released = tuned_recipe("released", RECIPES["token_factor_released"], scale, train)
+        table.add_row("released", _loss(released.best))
+        for arm in variant_arms(scale, released):
+            with suppress(MissingError):
+                table.add_row(arm.label, _loss(train(arm)))
+    console.print(table, "", highlight=False)
+
+
+def _cells(found: Measured) -> tuple[str, str]:
+    edge = ", at the edge of its search" if found.tuning.is_at_edge else ""
+    return f"{found.tuning.changes['lr']:.2g}{edge}", ", ".join(map(_loss, found.by_seed))
+
+
+def _loss(trained: Trained) -> str:
+    return "diverged" if trained.loss is None else f"{trained.loss:.3f}"
