@@ -136,7 +136,9 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str], listen
     site = {"has_ticket": True, "participants": [ticket.name], "contacts": [one for _, one in ticket.addresses]}
     install_needed(ticket.settings)
     ticket.s3.adopt()
-    defaults = {"local.dtype": "auto"} if ticket.adapts else None
+    defaults = {"run_id": verbatim(ticket.run_id)}  # this machine's settings may refer to it
+    if ticket.adapts:
+        defaults["local.dtype"] = "auto"
     config = load(None, given, layers=[shared, verbatim({"mesh": site})], defaults=defaults)
     if ticket.adapts or ticket.is_hosted:
         config = with_most_cores(config, {NEW_NAMES.get(key, key) for key in own})

@@ -68,3 +68,10 @@ def test_a_codec_that_costs_more_than_a_hundredth_of_the_loss_gets_a_warning_wit
 def test_only_a_lossy_codec_of_a_pretrained_model_is_checked(settings):
     runs = (settings, [*settings, "codec.name=dense"], [*settings, "layout.stages=1"], ["codec.name=transform"])
     assert [load(None, one).codec_steps.checks(0) for one in runs] == [True, False, False, False]
+
+
+def test_a_model_from_a_variable_displaces_a_preset_and_decides_references(settings, monkeypatch):
+    monkeypatch.setenv("MODEL", settings[0].partition("=")[2])
+    literal = load(None, [*settings, "run_id=4-2e-05"])
+    referring = ["model.pretrained=${oc.env:MODEL}", *settings[1:], "run_id=${model.num_layers}-${optimizer.lr}"]
+    assert load(None, referring, layers=[{"model": {"preset": "125m"}}]) == literal
