@@ -11,8 +11,10 @@ from typing import Annotated, Any, Literal
 from annotated_types import Interval
 
 from sharding.architecture import Architecture, LayerCosts, parse_architecture
+from sharding.codec_ends import CodecEnds, parse_codec_ends
 from sharding.length_switch import LengthSwitch, length_switch
 from sharding.overrides import apply_overrides
+from sharding.parts import is_custom
 
 FrozenType = Literal["model", "bf16", "int8", "int6", "nf4", "published"]
 PresetName = Literal["tiny-1.5m", "small-6m", "10m", "50m", "125m", "350m", "1b", "3b", "8b"]
@@ -134,6 +136,18 @@ class ModelConfig:
     subspace: Annotated[int, Interval(ge=0, le=1_000_000)] = 0
     """For a new model: all blocks but the last write only into this many channels, a multiple of 8. `transform` sends
     just these, so the export is a plain model at any ratio. 6 times hidden_size over codec.ratio fits. 0: all."""
+    codec_ends: str = ""
+    """The sender and the receiver of a custom codec, which are layers of the model, as JSON."""
+
+    @property
+    def ends(self) -> CodecEnds | None:
+        """What `codec_ends` describes, if anything. Raises ValueError if it is damaged."""
+        return parse_codec_ends(str(self.codec_ends)) if self.codec_ends else None
+
+    @property
+    def has_custom_layers(self) -> bool:
+        """Whether only a user's code computes the model, which can then be neither exported nor served."""
+        return bool(self.block or self.codec_ends)
 
     @property
     def generic(self) -> Architecture | None:
@@ -143,6 +157,8 @@ class ModelConfig:
     @property
     def boundary_width(self) -> int:
         """The values of a token that travel between stages. A few architectures have several residual streams."""
+        if self.ends is not None:
+            return self.ends.width
         return self.generic.width if self.generic else self.hidden_size
 
     @property
@@ -271,7 +287,7 @@ class CodecOverride:
 
     who: str = ""
     """The boundary: `boundary-2` is that between stage 2 and stage 3."""
-    name: Literal["dense", "quantized", "transform"] | None = None
+    name: str | None = None
     """Codec."""
     forward: Literal["int8", "int4"] | None = None
     """Type of activations."""
@@ -289,10 +305,11 @@ class CodecOverride:
 class CodecConfig:
     """How activations and their gradients travel between stages."""
 
-    name: Literal["dense", "quantized", "transform"] = "quantized"
+    name: str = "quantized"
     """`quantized`: as integers of 8 or 4 bits. `transform`: far fewer bytes; above 6x, the boundaries become a part of
     a new model without model.subspace. `dense`: all values. For a new model with mesh.profile=wan and a hidden size of
-    256 or more, the default is `transform`, unless this section has another setting than `ratio`."""
+    256 or more, the default is `transform`, unless this section has another setting than `ratio`. Any other name is
+    that of a custom codec."""
     forward: Literal["int8", "int4"] = "int8"
     """`quantized`: type of activations. int4 needs half the bytes, but the model learns less from each token."""
     backward: Literal["int8", "int4"] = "int8"
@@ -328,6 +345,12 @@ class CodecConfig:
     """The hash of a custom codec's source. No machine runs another."""
     description: dict[str, Any] = field(default_factory=dict, hash=False)
     """What a custom codec has stated at the start, for the processes that do not import it."""
+
+    @property
+    def custom_name(self) -> str:
+        """The name of the run's custom codec, which may be that of single boundaries; empty without one."""
+        names = (self.name, *(override.name or "" for override in self.overrides))
+        return next((name for name in names if is_custom("codec", name)), "")
 
     @property
     def even_bits(self) -> float:

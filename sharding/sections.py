@@ -34,13 +34,15 @@ class Sections:
     @property
     def custom_parts(self) -> list[UsedPart]:
         """The user's code that a participant of this run runs."""
+        ends = self.model.ends
         named = (
             UsedPart("block", self.model.block, self.model.block_hash),
-            UsedPart("codec", self.codec.name, self.codec.source_hash),
+            UsedPart("codec", self.codec.custom_name, self.codec.source_hash),
+            *([UsedPart("codec", ends.codec, ends.source_hash)] if ends else []),
             UsedPart("optimizer", self.optimizer.name, self.optimizer.source_hash),
             UsedPart("outer_optimizer", self.averaging.outer_optimizer, self.averaging.outer_hash),
         )
-        return [part for part in named if is_custom(part.kind, part.name)]
+        return [part for part in dict.fromkeys(named) if is_custom(part.kind, part.name)]
 
     @classmethod
     def taken_from(cls, source: object, **changed: Any) -> dict[str, Any]:

@@ -1,8 +1,9 @@
-"""A ticket may name a custom block. It runs only if this machine has the same source, and its owner agrees."""
+"""A ticket may name custom parts. They run only if this machine has the same source, and its owner agrees."""
 
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
 from pathlib import Path
 
 from rich.console import Console
@@ -10,26 +11,46 @@ from rich.console import Console
 from orchestrator.config.run_config import ConfigError
 from orchestrator.output.standard_streams import can_ask
 from sharding.config import ModelConfig
-from sharding.parts import find_part
+from sharding.parts import UsedPart, find_part
+from sharding.sections import Sections
 
 CONSENT = "allowed-block"
-"""The file that records the consent in the participant's folder, so that a command that starts itself again does not
-ask."""
+"""The file that records the consent in the participant's folder, a line for each part, so that a command that starts
+itself again does not ask."""
+
+
+def check_parts(parts: Sequence[UsedPart], folder: Path, allowed: str, console: Console) -> None:
+    """Raise ValueError unless all these parts may run here. Nothing is imported.
+
+    allowed: the names on the flag, separated by commas.
+    """
+    origins = {part: find_part(*part).origin for part in parts}
+    path = folder / CONSENT
+    agreed = path.read_text().splitlines() if path.exists() else []
+    new = [part for part in parts if _line(part) not in agreed]
+    if not new:
+        return
+    asked = [part for part in new if part.name not in map(str.strip, allowed.split(","))]
+    what = " ".join(
+        f"This run trains with the {part.kind.replace('_', ' ')} {part.name!r}: {origins[part]}, with the hash "
+        f"{part.source_hash[:12]}."
+        for part in asked
+    )
+    if asked and not _agrees(what, console):
+        flag = "--allow-block" if all(part.kind == "block" for part in asked) else "--allow-part"
+        names = ",".join(dict.fromkeys(part.name for part in asked))
+        raise ConfigError(f"{what} To let that code run on this machine, add {flag} {names}.")
+    path.write_text("\n".join(map(_line, parts)))
 
 
 def check_consent(model: ModelConfig, folder: Path, allowed: str, console: Console) -> None:
-    """Raise ValueError unless the run's block may run here. Nothing is imported. `allowed`: the name on the flag."""
-    if not model.block:
-        return
-    part = find_part("block", model.block, model.block_hash)
-    agreed = f"{model.block} {model.block_hash}"
-    path = folder / CONSENT
-    if path.exists() and path.read_text() == agreed:
-        return
-    what = f"This run trains with the block {model.block!r}: {part.origin}, with the hash {part.source_hash[:12]}."
-    if allowed != model.block and not _agrees(what, console):
-        raise ConfigError(f"{what} To let that code run on this machine, add --allow-block {model.block}.")
-    path.write_text(agreed)
+    """Do the same for only those parts that are layers of a model."""
+    check_parts(Sections(model=model).custom_parts, folder, allowed, console)
+
+
+def _line(part: UsedPart) -> str:
+    """Earlier releases wrote a block without its kind."""
+    return " ".join(part[1:] if part.kind == "block" else part)
 
 
 def _agrees(what: str, console: Console) -> bool:

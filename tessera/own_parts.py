@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 
+from orchestrator.config.custom_codec import with_custom_codec
 from orchestrator.config.paths import with_absolute_paths
-from orchestrator.config.run_config import RunConfig
+from orchestrator.config.run_config import ConfigError, RunConfig
 from tessera.sources import PREFIX, written_source
 
 
@@ -20,7 +21,14 @@ def prepared(config: RunConfig) -> RunConfig:
 
 def with_parts(config: RunConfig) -> RunConfig:
     """Return the config with the hash and the description of each custom part. Raises ValueError."""
-    return with_block(config)
+    return with_codec(with_block(config))
+
+
+def with_codec(config: RunConfig) -> RunConfig:
+    """Return the config with the hash and the description of its custom codec, if it has one. Raises ValueError."""
+    if config.codec.options and not config.codec.custom_name:
+        raise ConfigError(f"codec.options is for a custom codec, and {config.codec.name} is built in. Leave it out.")
+    return with_custom_codec(config)
 
 
 def with_block(config: RunConfig) -> RunConfig:

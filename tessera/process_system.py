@@ -16,7 +16,7 @@ from orchestrator.output.standard_streams import finish_output
 from orchestrator.run.ending.interrupts import INTERRUPTED, end_with_terminal, sigterm_raises
 from orchestrator.run.local.sleep import WorkClock
 from tessera import runs
-from tessera.consent import check_consent
+from tessera.consent import check_parts
 
 _EXIT_CODES: dict[str, int] = {outcome: code for code, outcome in runs.OUTCOMES.items()}
 
@@ -80,5 +80,5 @@ class ProcessSystem(RunningSystem):
         return _EXIT_CODES[end.outcome]
 
     def check_block(self, config: RunConfig, folder: Path, allowed: str, console: Console) -> None:
-        """Ask the person once whether the run may use its custom block."""
-        check_consent(config.model, folder, allowed, console)
+        """Ask the person once whether the run may use its custom parts."""
+        check_parts(config.custom_parts, folder, allowed, console)

@@ -49,7 +49,8 @@ def register(kind: Kind, name: str, part: T | None = None) -> T | Callable[[T], 
       residual stream [batch, tokens, hidden size] to the same shape. See `tessera.nn`.
     - `source`, for `data.source=part:NAME`: `part()` yields texts, conversations, or sequences of token ids.
     - `callback`, for `telemetry.callbacks=[NAME]`: `part()` returns a callback.
-    - `codec`, for `codec.name=NAME`: `part(width, **codec.options)` returns a torch module with `encode` and `decode`.
+    - `codec`, for `codec.name=NAME`: `part(model, **codec.options)` returns an object with `encode` and `decode`,
+      or with modules `sender` and `receiver` that learn.
     - `optimizer`, for `optimizer.name=NAME`, and `outer_optimizer`, for `averaging.outer_optimizer=NAME`: see
       docs/howto/methods.md.
 

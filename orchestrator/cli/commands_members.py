@@ -20,6 +20,14 @@ from orchestrator.cli.declaring import (
 )
 
 
+class _JoinedByCommas(argparse.Action):
+    """Collects the values of a repeated option in one text."""
+
+    def __call__(self, parser: object, namespace: argparse.Namespace, values: object, option: object = None) -> None:
+        earlier = getattr(namespace, self.dest)
+        setattr(namespace, self.dest, f"{earlier},{values}" if earlier else values)
+
+
 def add_commands(commands: Subcommands) -> None:
     """Declare the commands of this module."""
     _add_host(commands)
@@ -181,7 +189,15 @@ def _add_join(commands: Subcommands) -> None:
     join.add_argument("--gb-per-day", metavar="GB", help="pause until midnight after sending this much")
     join.add_argument("--hours", metavar="22-7", help="work only in these hours of the day")
     join.add_argument("--gpu-share", metavar="0.5", help="part of the time in which the GPU or processor is used")
-    join.add_argument("--allow-block", default="", metavar="NAME", help="run this installed block without a question")
+    join.add_argument(
+        "--allow-part",
+        "--allow-block",
+        dest="allow_block",
+        action=_JoinedByCommas,
+        default="",
+        metavar="NAME",
+        help="run this installed block, codec or optimizer without a question; it can be repeated",
+    )
     join.add_argument("--lan", action="store_true", help=LAN_HELP)
     join.add_argument("--verbose", action="store_true", help="print every event as each participant reports it")
     join.add_argument("--background", action="store_true", help="go on without this terminal")

@@ -20,6 +20,7 @@ from checkpoint.config import CheckpointConfig
 from checkpoint.format.seal import KEY_NAME, MAX_TRUSTEES
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.user_folders import checked_name
+from orchestrator.config.custom_codec import check_codec
 from orchestrator.config.local_checks import check_local, variants
 from orchestrator.config.pretrained import check_pretrained
 from orchestrator.config.public import PublicConfig
@@ -45,6 +46,7 @@ def check(config: RunConfig) -> None:
         check_model(dataclasses.replace(model, vocab_size=model.vocab_size or 256))
     except ValueError as error:
         raise ConfigError(str(error)) from None
+    check_codec(config)
     check_pretrained(config)
     _check_mix(config.data)
     if config.data.chat_template and config.data.tokenizer in ("bytes", "bpe") and config.data.source != NO_CORPUS:

@@ -87,6 +87,8 @@ class RunConfig:
     @property
     def custom_parts(self) -> list[UsedPart]:
         """The user's code that a participant of this run runs."""
+        if self.serve.only:  # it has no use for the methods of the training
+            return Sections(model=self.model).custom_parts
         return Sections(**Sections.taken_from(self)).custom_parts
 
     @property

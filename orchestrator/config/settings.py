@@ -27,7 +27,8 @@ _RESULTS = {
     "averaging": "outer_hash outer_description",
     "train": "held_out_pairs scoring_steps auto_seq_len auto_warmup auto_steps learned_loss earlier_rows",
     "model": "pretrained_hash added_tokens adapter_hash architecture layer_costs transformers_version "
-    "published_4bit published_format published_bytes block_hash block_sizes block_flops block_activations",
+    "published_4bit published_format published_bytes block_hash block_sizes block_flops block_activations "
+    "codec_ends",
     "serve": "kept_channels published versions",
     "telemetry": "folder_suffix",
     "mesh": "joins trusted_decision hosted has_ticket contacts",

@@ -88,6 +88,11 @@ def export_model(
             f"This model has the custom block {saved.model.block!r}, which transformers does not know. "
             "`tessera generate` runs it."
         )
+    if saved.model.ends is not None:
+        raise ExportError(
+            f"This model has layers of the codec {saved.model.ends.codec!r}, which transformers does not know. "
+            "`tessera generate` runs it."
+        )
     _check_is_no_source(saved, folder)
     check_folder(folder, overwrite=overwrite)
     if adapter:

@@ -272,6 +272,8 @@ def _build(
 ) -> StageModule:
     """Build the whole model from a checkpoint, and what that lacks from the pretrained model."""
     config = dataclasses.replace(config, dtype="bf16" if dtype == "bf16" else "fp32", block_hash="")  # as it is now
+    if config.ends is not None:
+        config = dataclasses.replace(config, codec_ends=dataclasses.replace(config.ends, source_hash="").as_text())
     if frozen and not config.published_4bit:
         config = dataclasses.replace(config, frozen=frozen)
     _check_device(config, device)

@@ -86,7 +86,7 @@ class ContributorRole:
         settings: this machine's own, as `key=value`.
         waiting: has the locked folder and the terminal.
         system: this machine.
-        block: the custom model block whose code the user allows to run here.
+        block: the custom parts whose code the user allows to run here, separated by commas.
     """
 
     def __init__(

@@ -144,4 +144,4 @@ class RunningSystem(JoiningSystem, ABC):
 
     @abstractmethod
     def check_block(self, config: RunConfig, folder: Path, allowed: str, console: Console) -> None:
-        """Raise ConfigError unless a guest lets the run use the custom block that its model names, if any."""
+        """Raise ConfigError unless a guest lets the run use the custom parts that it names, if any."""

@@ -27,6 +27,7 @@ from orchestrator.planning.outlook import lab_outlook
 from orchestrator.planning.plan_text import best_settings, export_note, notes, reason, render_plan
 from orchestrator.planning.run_plan import RunPlan, plan_run
 from orchestrator.planning.worth.reached_loss import priced
+from orchestrator.planning.worth.unpriced import unpriced_codecs, unpriced_settings
 from sharding.codecs.formats import codec_method
 
 
@@ -107,6 +108,7 @@ def _layout(planned: PlannedLayout, plan: RunPlan) -> dict[str, Any]:
     layout = planned.layout
     forecast = planned.forecast
     config = plan.config_of(planned)
+    has_worth = not config.model.is_pretrained and not unpriced_codecs(config, layout.stages)
     return {
         "stages": layout.stages,
         "replicas": layout.replicas,
@@ -124,7 +126,8 @@ def _layout(planned: PlannedLayout, plan: RunPlan) -> dict[str, Any]:
         "tokens_per_s": planned.tokens_per_s,
         "days": plan.seconds(planned) / 86_400,
         "goodput": planned.goodput,
-        "worth": None if config.model.is_pretrained else priced(config).prices.worth(config, layout.stages),
+        "worth": priced(config).prices.worth(config, layout.stages) if has_worth else None,
+        "not_priced": unpriced_settings(config, layout.stages),
         "token_factor": planned.token_factor,
         "days_to_loss": plan.seconds_to_loss(planned) / 86_400,
         "limit": dataclasses.asdict(speed_limit(planned)),

@@ -73,7 +73,7 @@ def _deeper_models(plan: RunPlan) -> Iterator[tuple[str, RunConfig]]:
     """A deeper model needs fewer tokens for a loss. Where uplinks limit the run, its further layers cost little."""
     config = plan.chosen
     model = config.model
-    if model.is_pretrained or model.generic or model.block:
+    if model.is_pretrained or model.generic or model.has_custom_layers:
         return
     for layers in sorted({round(depth * model.num_layers) for depth in DEPTHS} - {model.num_layers}):
         uncut = replace(config.layout, layers_per_stage=[])

@@ -85,7 +85,7 @@ def days_alone(plan: RunPlan, alone: LabAlone, loss: float) -> float:
 def _models(plan: RunPlan) -> list[ModelConfig]:
     """Return the plain models that are worth planning."""
     model = replace(plan.costs.model, subspace=0)
-    if model.is_pretrained or model.generic or model.block:
+    if model.is_pretrained or model.generic or model.has_custom_layers:
         return [model]
     loss = plan.loss()
     best = scaling_law.cheapest_size(loss, parameter_count(model))
@@ -152,6 +152,7 @@ def _among_friends(config: RunConfig) -> RunConfig:
     closed = without_contributors(config)
     return replace(
         closed,
+        model=replace(closed.model, codec_ends=""),
         layout=replace(closed.layout, max_model_share=1.0),
         codec=replace(closed.codec, name="quantized", forward="int8", backward="int8", overrides=[], bits=0.0),
         averaging=replace(closed.averaging, interval=1, flowing=False),

@@ -14,6 +14,7 @@ from orchestrator.planning.lab_needs import GIB, ContributorNeeds, LabNeeds
 from orchestrator.planning.outlook import LabOutlook
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.worth.reached_loss import priced
+from orchestrator.planning.worth.unpriced import not_priced_sentence, unpriced_settings
 from orchestrator.telemetry.format.text import count, duration, share, size
 
 WORTH_NAMING = 1.05
@@ -60,7 +61,9 @@ def _time_rows(plan: RunPlan, outlook: LabOutlook) -> Iterator[tuple[str, str]]:
         f"Churn leaves {share(best.goodput)} of {count(best.tokens_per_s)} tokens/s"
     )
     yield "Open run", f"{_days(outlook.days.measured)} for {work}."
-    if not plan.chosen.model.is_pretrained:
+    if unpriced := unpriced_settings(plan.chosen, best.layout.stages):
+        yield "Worth", not_priced_sentence(unpriced)
+    elif not plan.chosen.model.is_pretrained:
         yield "Worth", _worth(plan)
     yield "Lab alone", _alone(outlook)
     if outlook.gain_low != outlook.gain_high:

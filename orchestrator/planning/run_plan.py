@@ -129,7 +129,8 @@ def _other_codecs(config: RunConfig, layout: RunLayout) -> Iterator[tuple[str, R
         *transforms,
     ):
         if layout.stages > 1 and not _is_used(codec, config):
-            yield settings, dataclasses.replace(config, codec=codec), effect
+            model = dataclasses.replace(config.model, codec_ends="")
+            yield settings, dataclasses.replace(config, model=model, codec=codec), effect
 
 
 def _other_averages(config: RunConfig, layout: RunLayout) -> Iterator[tuple[str, RunConfig, str]]:
@@ -159,6 +160,8 @@ def _larger_steps(layout: RunLayout) -> Iterator[tuple[str, RunLayout]]:
 
 def _is_used(codec: CodecConfig, config: RunConfig) -> bool:
     used = config.codec
+    if config.model.codec_ends:
+        return False
     return all(message_format(codec, config.model, way) == message_format(used, config.model, way) for way in Direction)
 
 

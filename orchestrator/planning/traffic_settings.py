@@ -16,6 +16,7 @@ from orchestrator.planning.layouts.search import best_estimates, least_costs
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.worth.prices import PRICED_INTERVAL, extrapolated
 from orchestrator.planning.worth.reached_loss import priced
+from orchestrator.planning.worth.unpriced import not_priced_sentence, unpriced_codecs, unpriced_settings
 from sharding.codecs.formats import FULL_WIDTH_RATIO, codec_method
 
 TOLERANCE = 0.1
@@ -225,7 +226,8 @@ def loss_costs(config: RunConfig, stages: int, replicas: int) -> list[str]:
     """Return a sentence for each of these settings that costs loss."""
     averaging = config.averaging
     prices = priced(config).prices
-    found = []
+    unpriced = unpriced_settings(config, stages)
+    found = [not_priced_sentence(unpriced)] if unpriced else []
     if averaging.has_local_steps and replicas > 1 and config.model.is_pretrained:
         found.append(
             f"Local steps learn less at the same rate: {TUNED_REPLICAS} replicas kept {SAME_RATE_GAIN_KEPT:.0%} of a "
@@ -247,7 +249,8 @@ def loss_costs(config: RunConfig, stages: int, replicas: int) -> list[str]:
             )
     elif averaging.bits < 32 and replicas > 1:
         found.append(f"averaging.bits={averaging.bits} rounds the gradients, so runs differ slightly from exact ones.")
-    if not config.model.is_pretrained and (worth := prices.worth(config, stages)) < 1:
+    has_worth = not config.model.is_pretrained and not unpriced_codecs(config, stages)
+    if has_worth and (worth := prices.worth(config, stages)) < 1:
         source = "your trial" if prices.is_from_trial else "trials of tiny models; `tessera trial` measures your own"
         found.append(
             f"With these boundaries, the model learns like a plain one of {worth:.2f} times its size. "

@@ -25,6 +25,7 @@ from orchestrator.output.shareable import shareable
 from orchestrator.saved import format_1
 from orchestrator.saved.saved_tokenizer import advice
 from sharding.architecture import parse_architecture
+from sharding.codec_ends import parse_codec_ends
 from sharding.codecs.formats import codec_method
 from sharding.config import ModelConfig, OptimizerConfig
 from sharding.plan.lr_schedule import learning_rate
@@ -59,6 +60,13 @@ LONGER_ROWS = "the longer rows are made of the text that this epoch has not read
 OTHER_ROWS = " Other data allow any length, and the same plain text with the same split allows a greater one."
 MEANINGS = {
     ("model", "block_hash"): "the source of model.block has changed, and its parameters go on with the new one",
+    ("codec", "source_hash"): "the source of the custom codec has changed, and the run goes on with the new one",
+    ("codec", "options"): "the custom codec uses them from now on",
+    (
+        "optimizer",
+        "source_hash",
+    ): "the source of the optimizer has changed, and the run goes on with the new one",
+    ("averaging", "outer_hash"): "the source of the outer optimizer has changed, and the run goes on with the new one",
     ("model", "transformers_version"): "the layers are computed by another version of transformers",
     ("model", "block_options"): OTHER_VALUE,
     ("model", "rope_theta"): OTHER_VALUE,
@@ -161,6 +169,7 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
     _check_architecture(manifest, before.get("model", {}), config.model)
     _check_subspace(manifest, before.get("model", {}).get("subspace", 0), config.model)
     _check_tokenizer(manifest, before, config)
+    _check_codec_ends(manifest, before, config.model)
     for section, key in EQUAL:
         old = before.get(section, {}).get(key)
         new = now[section][key]
@@ -182,7 +191,7 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
         )
     if manifest.version == 1 and config.data.fingerprint:
         format_1.check_trained_tokenizer(config, before.get("data", {}))
-    for section in ("model", "optimizer", "train", "layout", "codec"):
+    for section in ("model", "optimizer", "train", "layout", "codec", "averaging"):
         for key, old in before.get(section, {}).items():
             new = now[section].get(key, old)
             if new != old and (meaning := _meaning(section, key, before, now)):
@@ -241,6 +250,23 @@ def _check_architecture(manifest: Manifest, before: dict[str, Any], model: Model
         )
 
 
+def _check_codec_ends(manifest: Manifest, before: Settings, model: ModelConfig) -> None:
+    """The sender and the receiver of a custom codec are layers of the model, at the boundaries that it had."""
+    text = before.get("model", {}).get("codec_ends")
+    old = parse_codec_ends(text) if text else None
+    new = model.ends
+    if old is None and new is not None:
+        raise ConfigError(
+            f"checkpoint.resume: the codec {new.codec!r} has a sender or a receiver, for which checkpoint "
+            f"{manifest.id.folder} has no parameters. Use another codec, or start a new run without checkpoint.resume."
+        )
+    if old is not None and (new is None or old != replace(new, source_hash=old.source_hash, options=old.options)):
+        raise ConfigError(
+            f"checkpoint.resume: checkpoint {manifest.id.folder} has parameters of the codec {old.codec!r} with "
+            f"codec.options={old.options}, after the layers {list(old.layers)}. Use that codec with the same stages."
+        )
+
+
 def _check_subspace(manifest: Manifest, old: int, model: ModelConfig) -> None:
     """A subspace can be widened or given up. A narrower one would lose what the other channels have learned."""
     if model.subspace and model.subspace < (old or model.hidden_size):
@@ -276,6 +302,8 @@ def _meaning(section: str, key: str, before: Settings, now: Settings) -> str:
         return "with `transform` above 4x, new boundaries are calibrated first" if _transforms(now) else ""
     if (section, key) in BOUNDARIES and not now["model"].get("subspace") and (_transforms(before) or _transforms(now)):
         return "with `transform` above 6x, a model depends on its boundaries, so the loss may rise until it has adapted"
+    if key == "description":  # it follows from the other settings
+        return ""
     return MEANINGS.get((section, key), OPTIMIZER_MEANING if section == "optimizer" else "")
 
 

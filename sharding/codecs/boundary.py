@@ -11,9 +11,11 @@ from torch import Tensor
 from sharding.codecs.all_channels import AllChannelsCodec
 from sharding.codecs.base import Arrays, Codec, Known
 from sharding.codecs.coefficients.calibration import Calibration
+from sharding.codecs.custom import CustomCodec
 from sharding.codecs.dense import DenseCodec
 from sharding.codecs.formats import (
     AllChannelsFormat,
+    CustomFormat,
     DenseFormat,
     Direction,
     QuantizedFormat,
@@ -129,6 +131,10 @@ def _codec(
             return TransformCodec(format_, dtype, model.vocab_size, predicts)
         case AllChannelsFormat():
             return AllChannelsCodec(format_, dtype, calibration)
+        case CustomFormat():
+            return CustomCodec(format_, dtype, codec, model, direction)
+        case _:
+            raise AssertionError(f"no codec sends {format_}")
 
 
 def build_boundaries(

@@ -5,13 +5,18 @@ Legend: B batch, T tokens, D hidden size.
 
 from __future__ import annotations
 
+import json
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
+from functools import lru_cache
+from typing import Annotated, Any
 
 import numpy as np
+from annotated_types import Interval
+from pydantic import TypeAdapter, ValidationError
 
 from sharding.codecs.coefficients.table_size import ROW, learned_sums, learning_flops
 from sharding.config import CodecConfig, ModelConfig
@@ -40,6 +45,15 @@ CALIBRATED_BACKWARD_SHARE = 0.17
 SHORTEST_CENTERED = 64
 """The shortest sequence that is centered, in tokens. In shorter sequences, the mean and the size of each channel would
 take more bits than they save."""
+
+
+TYPE_BYTES = {
+    **dict.fromkeys(("bool", "uint8", "int8", "float8_e4m3fn", "float8_e5m2"), 1),
+    **dict.fromkeys(("uint16", "int16", "float16", "bfloat16"), 2),
+    **dict.fromkeys(("uint32", "int32", "float32"), 4),
+    **dict.fromkeys(("uint64", "int64", "float64"), 8),
+}
+"""The types that a custom codec may return, by torch's names."""
 
 
 class Direction(StrEnum):
@@ -78,6 +92,10 @@ class Format(ABC):
     @abstractmethod
     def tensor_shape(self, first: Shape) -> Shape:
         """Return the shape of the tensor whose first array has the shape `first`."""
+
+    def bytes_per_token(self, tokens: int, width: int) -> float:
+        """Return the bytes of a sequence of this length, for each of its tokens."""
+        return sum(array.nbytes for array in self.arrays((tokens, width))) / tokens
 
     def is_exact(self, dtype: str) -> bool:
         """Whether values of this type keep all their bits."""
@@ -297,6 +315,113 @@ class AllChannelsFormat(Format):
         return f"sizes, planes and a scale with {self.bits:.3g} bits a value"
 
 
+@dataclass(frozen=True)
+class StatedTensor:
+    """One of the tensors that a custom codec returns."""
+
+    dtype: str
+    """A key of `TYPE_BYTES`."""
+    shape: tuple[Annotated[int, Interval(ge=1, le=1 << 32)], ...]
+    """The shape of what it has for one token, or else for one sequence."""
+    per_token: bool
+
+    def __post_init__(self) -> None:
+        if self.dtype not in TYPE_BYTES:
+            raise ValueError(f"{self.dtype!r} is no type.")
+
+    @property
+    def nbytes(self) -> int:
+        """The bytes of `shape`."""
+        return TYPE_BYTES[self.dtype] * math.prod(self.shape)
+
+    def full_shape(self, batch: int, tokens: int) -> Shape:
+        """Return the shape that it has for a microbatch."""
+        return (batch, tokens, *self.shape) if self.per_token else (batch, *self.shape)
+
+
+@dataclass(frozen=True)
+class StatedMessage:
+    """What a custom codec returns in one direction."""
+
+    tensors: tuple[StatedTensor, ...]
+    padded_to: Annotated[int, Interval(ge=0, le=1 << 32)] = 0
+    """The length to which shorter rows are filled with zeros, if the tensors grow with it in another way; else 0."""
+
+
+@dataclass(frozen=True)
+class CodecDescription:
+    """`codec.description`: what the launcher has found out about a custom codec, for processes without torch."""
+
+    forward: StatedMessage | None = None
+    backward: StatedMessage | None = None
+    rounding: str = ""
+    """The built-in codec that sends its sender's output, if it has no `encode`."""
+
+    def __post_init__(self) -> None:
+        if self.rounding and self.rounding not in CODECS:
+            raise ValueError(f"{self.rounding!r} is no built-in codec.")
+
+    def as_values(self) -> dict[str, Any]:
+        """Return plain values, which come back from YAML as they are."""
+        values: dict[str, Any] = json.loads(json.dumps(asdict(self)))
+        return {key: value for key, value in values.items() if value}
+
+
+def read_description(values: Mapping[str, Any]) -> CodecDescription:
+    """Return the description in a config. Raises ValueError if it is damaged."""
+    return _read_description(json.dumps(values, default=str)) if values else CodecDescription()
+
+
+@lru_cache(maxsize=16)
+def _read_description(text: str) -> CodecDescription:
+    try:
+        return TypeAdapter(CodecDescription).validate_json(text)
+    except ValidationError:
+        raise ValueError("codec.description is malformed. Leave it out: the launcher sets it.") from None
+
+
+@dataclass(frozen=True)
+class CustomFormat(Format):
+    """The bytes of a custom codec's tensors: one array with those of each token, and one with all others.
+
+    The first one has a byte a token at least, since receivers read the length of the rows from its shape.
+    """
+
+    width: int
+    tensors: tuple[StatedTensor, ...]
+    padded_to: int = 0
+    """See `StatedMessage`."""
+
+    def arrays(self, shape: Shape) -> tuple[ArraySpec, ...]:
+        """Return the arrays of a tensor [..., T, D]."""
+        *batch, tokens, _ = shape
+        of_token = sum(tensor.nbytes for tensor in self.tensors if tensor.per_token)
+        of_sequence = sum(tensor.nbytes for tensor in self.tensors if not tensor.per_token)
+        first = ArraySpec("uint8", (*batch, tokens, max(1, of_token)))
+        return (first, ArraySpec("uint8", (*batch, of_sequence))) if of_sequence else (first,)
+
+    def bytes_per_token(self, tokens: int, width: int) -> float:
+        """Return the bytes for each token of a sequence. One that is padded has the length of the run's rows."""
+        return super().bytes_per_token(self.padded_to or tokens, width)
+
+    def tensor_shape(self, first: Shape) -> Shape:
+        """Return the shape of the tensor whose first array has the shape `first`."""
+        return (*first[:-1], self.width)
+
+    def __str__(self) -> str:
+        return f"the bytes of {len(self.tensors)} tensors"
+
+
+def _custom_format(codec: CodecConfig, model: ModelConfig, direction: Direction) -> Format:
+    description = read_description(codec.description)
+    if description.rounding:
+        return message_format(replace(codec, name=description.rounding), model, direction)
+    stated = description.forward if direction is Direction.FORWARD else description.backward
+    if stated is None:  # it has not been tried yet, so it saves nothing
+        stated = StatedMessage((StatedTensor("bfloat16", (model.boundary_width,), per_token=True),))
+    return CustomFormat(model.boundary_width, stated.tensors, stated.padded_to)
+
+
 def _dense_format(codec: CodecConfig, model: ModelConfig, direction: Direction) -> Format:
     return DenseFormat(model.dtype if codec.dtype == "model" else codec.dtype)
 
@@ -342,6 +467,8 @@ class CodecMethod:
     """Whether it compresses nothing."""
     learns_sums: bool = False
     """Whether its formats can have `sums`."""
+    is_priced: bool = True
+    """Whether anybody has measured what it costs a model."""
 
 
 CODECS = {
@@ -350,16 +477,19 @@ CODECS = {
     "transform": CodecMethod(_transform_format, has_ratio=True, learns_sums=True),
 }
 """The built-in codecs, by name."""
+CUSTOM = CodecMethod(_custom_format, is_priced=False)
 
 
 def codec_method(name: str) -> CodecMethod:
     """Return what a codec states about itself. Callers ask that, and never compare names."""
-    return CODECS[name]
+    return CODECS.get(name, CUSTOM)
 
 
 def may_learn_sums(codec: CodecConfig) -> bool:
     """Whether a boundary with these settings can have `Format.sums`, with some model."""
-    return codec_method(codec.name).learns_sums
+    if codec.name in CODECS:
+        return CODECS[codec.name].learns_sums
+    return codec_method(read_description(codec.description).rounding).learns_sums
 
 
 def message_format(codec: CodecConfig, model: ModelConfig, direction: Direction) -> Format:
@@ -379,8 +509,7 @@ def boundary_bytes_per_token(
 
     Message headers come on top. The length matters only to `transform`, and little.
     """
-    arrays = message_format(codec, model, direction).arrays((seq_len, model.boundary_width))
-    return sum(array.nbytes for array in arrays) / seq_len
+    return message_format(codec, model, direction).bytes_per_token(seq_len, model.boundary_width)
 
 
 def token_dtype(vocab_size: int) -> str:

@@ -46,6 +46,8 @@ def gradient_layout(model: ModelConfig, stage: StageSpec, codec: CodecConfig = D
     if model.lora_rank and model.trained_tokens:
         rows = (len(model.trained_tokens), table_width(model))
         tensors = [rows] * stage.embedding + tensors + [rows] * stage.head
+    if model.ends is not None:
+        tensors = tensors + [(1, size) for size in model.ends.sizes(is_first=stage.embedding, is_last=stage.head)]
     return GradientLayout(tuple(tensors), codec_sums(model, stage, codec))
 
 

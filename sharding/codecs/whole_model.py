@@ -85,8 +85,8 @@ class Crossings:
         assert whole.embedding is not None
         self._hooks = [whole.embedding.register_forward_pre_hook(self._remember)]
         for stage, crossing in zip(stages[:-1], self._crossings, strict=True):
-            hook = whole.layers[str(stage.last_layer - 1)].register_forward_hook(partial(self._cross, crossing))
-            self._hooks.append(hook)
+            sender = whole.last_before_boundary(stage.last_layer - 1)
+            self._hooks.append(sender.register_forward_hook(partial(self._cross, crossing)))
 
     def remove(self) -> None:
         """Leave the model without boundaries."""

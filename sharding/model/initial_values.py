@@ -13,6 +13,7 @@ from torch import Tensor
 
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
+from sharding.model.learned_ends import both_ends
 from sharding.model.own_block import seeded_block
 from sharding.model.subspace import confined_start
 from sharding.pretrained.adapters import Adapter
@@ -38,12 +39,14 @@ class InitialValues:
         self._pretrained = PretrainedWeights(model) if model.pretrained else None
         self._frozen: dict[str, bytes] = {}
         self._own: tuple[str, dict[str, Tensor]] = "", {}
-        """The custom block that was built last: the number of its layer, and its parameters."""
+        """The custom block or codec that was built last: its place, and its parameters."""
 
     def __call__(self, name: str, shape: Sequence[int]) -> Tensor:
         """Return a whole parameter. It is fp32, but rounded to the model's type."""
         if self._model.block and name.startswith("layers."):
             return self._of_own_block(name, shape)
+        if name.startswith("boundaries."):
+            return self._of_codec_end(name, shape)
         if (
             self._model.adapter
             and is_adapter(name)
@@ -83,7 +86,19 @@ class InitialValues:
         if self._own[0] != layer:
             block = seeded_block(self._model, _named_seed(self._seed, f"layers.{layer}"))
             self._own = layer, dict(block.named_parameters())
-        value = self._own[1][inner].detach().float()
+        return self._completed(self._own[1][inner], name, shape)
+
+    def _of_codec_end(self, name: str, shape: Sequence[int]) -> Tensor:
+        """Both sides of a boundary call the codec's class with the same seed, so they can begin alike."""
+        _, layer, inner = name.split(".", 2)
+        boundary = f"boundaries.{layer}"
+        if self._own[0] != boundary:
+            ends = torch.nn.ModuleDict(both_ends(self._model, _named_seed(self._seed, boundary)))
+            self._own = boundary, dict(ends.named_parameters())
+        return self._completed(self._own[1][inner], name, shape)
+
+    def _completed(self, given: Tensor, name: str, shape: Sequence[int]) -> Tensor:
+        value = given.detach().float()
         if value.isnan().any():
             value = value.where(~value.isnan(), initial_value(self._model, self._seed, name, shape))
         return _rounded(value, self._model)

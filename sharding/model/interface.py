@@ -58,8 +58,8 @@ class StageModule(nn.Module, ABC):
     """A contiguous range of a model's layers, with the embedding on the first stage and the head on the last.
 
     A parameter has the same name in every partition, so checkpoints and hashes do not depend on the layout. The name
-    begins with `embedding.`, `layers.N.`, `norm.` or `head.`, which tells the stage that holds it. Only the parameters
-    that are trained require gradients.
+    begins with `embedding.`, `layers.N.`, `norm.`, `head.` or `boundaries.N.`, which tells the stage that holds it.
+    Only the parameters that are trained require gradients.
     """
 
     embedding: VocabParallelEmbedding | None
@@ -113,6 +113,10 @@ class StageModule(nn.Module, ABC):
     @abstractmethod
     def mean_loss(self, logits_BTV: Tensor, labels_BT: Tensor) -> Tensor:
         """Return the mean cross-entropy of the last stage's output in nats; with tensor parallelism, of all ranks."""
+
+    def last_before_boundary(self, layer: int) -> nn.Module:
+        """Return the module whose output travels, if a boundary follows this layer."""
+        return self.layers[str(layer)]
 
     def compile_blocks(self) -> None:
         """Let torch compile each block when it first computes."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -24,20 +26,32 @@ def new_block(model: ModelConfig) -> nn.Module:
         raise PartError(f"The block {model.block!r} must be a torch.nn.Module, but is a {type(block).__name__}.")
     if model.block_sizes and model.block_sizes != [one.numel() for one in block.parameters()]:
         raise PartError(f"The block {model.block!r} has other parameters here than in its run.")
-    for layer in block.modules():
+    return without_recording(block)
+
+
+def without_recording(module: nn.Module) -> nn.Module:
+    """Let torch compute all gradients of a user's module, also those of Tessera's layers in it."""
+    for layer in module.modules():
         if isinstance(layer, RecordingLinear):
             layer.may_record = False
-    return block
+    return module
 
 
 def seeded_block(model: ModelConfig, seed: int) -> nn.Module:
     """Build the block on the CPU with this seed. What it leaves without values (`torch.empty`) is NaN."""
+    with seeded(seed):
+        return new_block(model)
+
+
+@contextlib.contextmanager
+def seeded(seed: int) -> Iterator[None]:
+    """Build modules on the CPU with this seed meanwhile, and leave the process's generator as it was."""
     was_deterministic = torch.are_deterministic_algorithms_enabled()
     with torch.random.fork_rng(devices=[]), torch.device("cpu"):
         torch.default_generator.manual_seed(seed)
         torch._C._set_deterministic_algorithms(True)  # the public function imports torch's compiler
         try:
-            return new_block(model)
+            yield
         finally:
             torch._C._set_deterministic_algorithms(was_deterministic)
 
@@ -51,8 +65,14 @@ def own_forward(block: nn.Module, x_BTD: Tensor, cache: LayerCache | None = None
         all_B1SD, _ = cache.extend(x_BTD[:, None], x_BTD[:, None])
         y_BTD: Tensor = block(all_B1SD[:, 0].contiguous())[:, -x_BTD.shape[1] :]
     else:
-        y_BTD = _ZeroGradients.apply(block(x_BTD), *block.parameters())  # type: ignore[no-untyped-call]
+        y_BTD = with_zero_gradients(block(x_BTD), block)
     return y_BTD.to(x_BTD.dtype)
+
+
+def with_zero_gradients(y: Tensor, module: nn.Module) -> Tensor:
+    """Return a module's output, whose backward pass gives each of its parameters a gradient."""
+    same: Tensor = _ZeroGradients.apply(y, *module.parameters())  # type: ignore[no-untyped-call]
+    return same
 
 
 class _ZeroGradients(torch.autograd.Function):

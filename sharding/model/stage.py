@@ -6,8 +6,11 @@ Legend: B batch, T tokens, D hidden size, V vocabulary.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
+from typing import Any, cast
 
+import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
@@ -21,10 +24,12 @@ from sharding.model.initial_values import InitialValues
 from sharding.model.initial_values import initial_value as initial_value
 from sharding.model.interface import NO_CONTEXT, PassContext, StageModule
 from sharding.model.kv_cache import KVCache
+from sharding.model.learned_ends import known_ids, stage_ends
 from sharding.model.loading import fill_stage
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.own_block import new_block, own_forward, seeded_block
 from sharding.model.subspace import written_channels
+from sharding.packed_rows import ID_BITS
 from sharding.parallel.cross_entropy import parallel_cross_entropy
 from sharding.parallel.group import ALONE, TensorParallelGroup
 from sharding.parallel.layers import VocabParallelEmbedding
@@ -59,8 +64,32 @@ class Stage(StageModule):
         self.layers = nn.ModuleDict(blocks)
         self.norm = RMSNorm(model.hidden_size, model.norm_eps) if spec.head else None
         self.head = Head(model, group) if spec.head else None
+        self._first_layer = spec.first_layer
+        self.boundaries = stage_ends(model, spec).to("meta")
+        """The senders and receivers of a custom codec."""
         for name, parameter in self.named_parameters():
             parameter.requires_grad_(is_adapter(name) or not model.lora_rank)
+
+    def context_of(self, labels_BT: npt.NDArray[Any] | None, device: str = "cpu") -> PassContext:
+        """Return the context of a microbatch with these labels, with its ids if a codec may read them."""
+        context = super().context_of(labels_BT, device)
+        if labels_BT is None or not self.boundaries:
+            return context
+        labels = torch.from_numpy(labels_BT.astype("int64")).to(device)
+        return replace(context, ids=known_ids(labels.where(labels >= 0, ~labels & ID_BITS).roll(1, 1)))
+
+    def last_before_boundary(self, layer: int) -> nn.Module:
+        """Return the module whose output travels, if a boundary follows this layer."""
+        return self._ends(layer).get("sender") or self.layers[str(layer)]
+
+    def _ends(self, layer: int) -> dict[str, nn.Module]:
+        """Return what this stage holds of the boundary after a layer, the sender first."""
+        return dict(cast(nn.ModuleDict, self.boundaries[str(layer)]).items()) if str(layer) in self.boundaries else {}
+
+    def _through_ends(self, layer: int, x_BTD: Tensor, ids_BT: Tensor | None) -> Tensor:
+        for end in self._ends(layer).values():
+            x_BTD = end(x_BTD, ids_BT)
+        return x_BTD
 
     def hidden(self, x: Tensor, cache: KVCache | None = None, context: PassContext = NO_CONTEXT) -> Tensor:
         """Compute all but the head: return x_BTD for the next stage, or the head's input on the last stage."""
@@ -68,7 +97,11 @@ class Stage(StageModule):
         x_BTD = x if self.embedding is None else self.embedding(x)
         if self.embedding is not None and self._subspace:
             x_BTD = torch.cat((x_BTD[..., : self._subspace], x_BTD[..., self._subspace :].detach()), -1)
-        x_BTD = own_tokens(x_BTD, self._group)
+        ids_BT = context.ids
+        if self.boundaries and self.embedding is not None and ids_BT is None:
+            is_continued = cache is not None and cache.layers[str(self._first_layer)].tokens
+            ids_BT = x if is_continued else known_ids(x)
+        x_BTD = own_tokens(self._through_ends(self._first_layer - 1, x_BTD, ids_BT), self._group)
         for layer, module in self.layers.items():
             block = partial(own_forward, module) if self._has_own_blocks else partial(module, context=context)
             if cache is not None:
@@ -77,6 +110,7 @@ class Stage(StageModule):
                 x_BTD = checkpoint(block, x_BTD, use_reentrant=False, preserve_rng_state=False)
             else:
                 x_BTD = block(x_BTD)
+            x_BTD = self._through_ends(int(layer), x_BTD, ids_BT)
         if self.norm is None:
             return all_tokens(x_BTD, self._group, tokens)
         return enter_layer(self.norm(x_BTD), self._group)[:, :tokens]
@@ -122,6 +156,8 @@ def build_stage(
         return stage
     for layer in spec.layers if model.block else ():  # for their buffers, which no checkpoint has, and tied weights
         stage.layers[str(layer)] = seeded_block(model, layer).to("cpu" if offloaded else device, dtype)
+    if model.ends is not None:
+        stage.boundaries = stage_ends(model, spec).to(device, dtype)
     fill_stage(stage, model, device, values or InitialValues(model, seed), offloaded=offloaded)
     return stage
 

@@ -216,7 +216,9 @@ def _candidates(layers: int, stages: int) -> Iterator[list[int]]:
 def stage_parameters(model: ModelConfig, spec: StageSpec) -> int:
     """Return the number of parameters of one stage. Raises ValueError when `check_model` refuses the model."""
     check_model(model)
-    return _parameters(model, spec)
+    if model.ends is None or not spec.assigned:
+        return _parameters(model, spec)
+    return _parameters(model, spec) + sum(model.ends.sizes(is_first=spec.embedding, is_last=spec.head))
 
 
 def trained_parameters(model: ModelConfig, spec: StageSpec) -> int:
@@ -236,8 +238,9 @@ def is_within(held: float, limit: float) -> bool:
 
 
 def share(model: ModelConfig, spec: StageSpec) -> float:
-    """Return the stage's share of the model's parameters, between 0 and 1."""
-    return stage_parameters(model, spec) / parameter_count(model)
+    """Return the stage's share of the model's parameters, between 0 and 1. Those of a codec do not count."""
+    check_model(model)
+    return _parameters(model, spec) / parameter_count(model)
 
 
 def _parameters(model: ModelConfig, spec: StageSpec) -> int:

@@ -22,7 +22,7 @@ def examine_ticket(
     ticket = Ticket.decode(text, is_renewed)
     folder = prepare(ticket)
     config = joining_config(ticket, folder, settings)
-    if config.model.block:
-        find_part("block", config.model.block, config.model.block_hash)
+    for part in config.custom_parts:
+        find_part(*part)
     known = [*known_addresses(ticket, folder, config.mesh), *addresses]
     return show_findings(config, known, greeter(ticket, folder), as_json=as_json, console=console)

@@ -22,7 +22,7 @@ from orchestrator.joining.ticket_config import prepare
 from orchestrator.run.local.join_lock import only_join
 from orchestrator.run.participants.tickets import Ticket
 from tessera.club_system import ThisMachine
-from tessera.consent import check_consent
+from tessera.consent import check_parts
 
 
 def join_hosted(
@@ -60,7 +60,7 @@ class HostedJoin(GuestCommand):
             settings,
             waiting,
             console,
-            check_block=lambda one: check_consent(one.model, waiting.folder, block, console),
+            check_block=lambda one: check_parts(one.custom_parts, waiting.folder, block, console),
         )
 
     def take_part(self, command_line: str) -> int:

@@ -54,7 +54,7 @@ def join_run(text: str, settings: Sequence[str], how: How, command_line: str, co
         how: in this terminal; in the background (returns once started); or only print a systemd unit.
         command_line: recorded in the run's report.
         console: for progress.
-        block: from `--allow-block`: the custom model block whose code the user allows to run on this machine.
+        block: from `--allow-part`: the custom parts whose code the user allows to run on this machine.
     """
     ticket = Ticket.decode(text, is_renewed)
     folder = joined_folder(ticket.run_id, ticket.name)

@@ -173,7 +173,11 @@ class Gathering:
         announce(config, genesis_of(config, founders, owner.ca_pem, signature))  # guests look for it in a bucket
         sealed = invitation_entries(config, owner.ca_pem)
         notice = replace(self._notice(config), charters=charters)
-        lists = signed_lists(config.run_id, owner, founders) if config.site.trains and not config.model.block else {}
+        lists = (
+            signed_lists(config.run_id, owner, founders)
+            if config.site.trains and not config.model.has_custom_layers
+            else {}
+        )
         if lists:
             notice = replace(notice, fallback=Fallback(self._notice(serving_after(config)).settings, lists))
         return founded(notice, founders, signature, sealed, config.total_steps)

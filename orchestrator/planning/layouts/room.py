@@ -38,7 +38,7 @@ class Room:
         self._model = sized_model(config)
         run = ParticipantSections(**ParticipantSections.taken_from(config, model=self._model))
         self._runs = [run]
-        if is_club and not config.model.block:  # such a model cannot be served
+        if is_club and not config.model.has_custom_layers:  # such a model cannot be served
             self._runs.append(replace(run, serve=replace(run.serve, only=True, while_training=False)))
         self._settings = cache(self._own_settings)
         self._kinds = [(one.on_gpu, one.has_bf16, is_club and number > 0) for number, one in enumerate(machines)]

@@ -37,6 +37,7 @@ def measured_flops(model: ModelConfig, seq_len: int, participants: int) -> float
 
     threads = torch.get_num_threads()
     model = dataclasses.replace(model, pretrained="", lora_rank=0, trained_tokens=[], **NO_OWN_BLOCK)  # as many FLOP/s
+    model = dataclasses.replace(model, codec_ends="")
     if model.generic:
         heads = max(1, model.hidden_size // 64)
         model = ModelConfig(

@@ -68,6 +68,8 @@ class Prices:
     counts_shape: bool = False
     """Whether a narrow model is charged its `narrowness_loss`."""
     is_from_trial: bool = False
+    tried: tuple[str, ...] = ()
+    """The custom methods that the trial has measured, as settings such as `codec.name=topk`."""
 
     def worth(self, config: RunConfig, stages: int) -> float:
         """Return the worth of a config's model in this many stages."""

@@ -12,6 +12,7 @@ from actors.membership.view import Member
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import DataFound
 from orchestrator.config.checks import check_model_share
+from orchestrator.config.custom_codec import with_custom_codec
 from orchestrator.config.local_checks import check_deepspeed
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.schedule import schedule_warnings
@@ -58,7 +59,7 @@ from sharding.codecs.narrow_boundaries import model_boundaries
 
 NO_PLAIN_LLAMA = (
     "With `transform` above 6x, this model will be no plain Llama: its export has a modelling file, which transformers "
-    "loads with trust_remote_code=True. model.subspace or codec.name=quantized gives a plain one."
+    "loads with trust_remote_code=True. codec.ratio=6 or lower gives a plain one."
 )
 
 
@@ -233,4 +234,4 @@ def _with_data(config: RunConfig, data: RunData) -> RunConfig:
         data=dataclasses.replace(config.data, fingerprint=data.fingerprint, tokenizer_hash=data.tokenizer_hash),
     )
     check_model_share(config)
-    return config
+    return with_custom_codec(config)  # its parameters may depend on the vocabulary

@@ -1,0 +1,87 @@
+"""Checks the settings of a custom codec, and completes them with what it sends and what it learns."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.sized_model import sized_model
+from sharding.codecs.formats import Direction, message_format, read_description
+from sharding.parts import PartError, find_part, is_custom
+from sharding.plan.partition import partition
+
+
+def with_custom_codec(config: RunConfig) -> RunConfig:
+    """Return the config with the hash and the description of its custom codec, which this imports and tries.
+
+    Call it again after a change of the model, the stages, the length of rows or the codec. It leaves the config of a
+    ticket as it is, and clears the results of a codec that is no longer used. Raises ValueError.
+    """
+    codec = config.codec
+    if config.mesh.has_ticket or not config.site.trains:
+        return config
+    if not (codec.custom_name or codec.source_hash or codec.description or config.model.codec_ends):
+        return config
+    model = replace(config.model, codec_ends="")
+    if not codec.custom_name:
+        return replace(config, model=model, codec=replace(codec, options={}, source_hash="", description={}))
+    from sharding.codecs.probing import described  # it imports torch
+
+    sized = sized_model(replace(config, model=model))
+    stages = partition(sized, config.layout.stages, config.layout.layers_per_stage)
+    layers = [stage.last_layer - 1 for stage in stages[:-1]]
+    is_open = bool(config.layout.reserved_stages)
+    codec, ends = described(codec, sized, config.train.seq_len, layers, is_open=is_open)
+    if ends is not None and layers:
+        model = replace(model, codec_ends=ends.as_text())
+    config = replace(config, model=model, codec=codec)
+    check_codec(config)
+    return config
+
+
+def check_codec(config: RunConfig) -> None:
+    """Raise ConfigError for an unknown codec, or one that cannot work with the other settings. Nothing is imported."""
+    codec = config.codec
+    keys = {"codec.name": codec.name}
+    keys |= {
+        f"codec.overrides[{number}].name": entry.name for number, entry in enumerate(codec.overrides) if entry.name
+    }
+    if not codec.name:
+        raise ConfigError("codec.name is empty. Leave it out, or name a codec.")
+    for key, name in keys.items():
+        if not is_custom("codec", name):
+            continue
+        if not codec.source_hash:  # else the run has begun, and only who takes part in it needs the code
+            try:
+                find_part("codec", name)
+            except PartError as error:
+                raise ConfigError(f"{key}={name}: {error}") from None
+        if name != codec.custom_name:
+            raise ConfigError(f"{key}={name}: a run can have one custom codec, and this one has {codec.custom_name}.")
+    try:
+        read_description(codec.description)
+        ends = config.model.ends
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+    if ends is not None:
+        _check_ends(config, f"The codec {ends.codec!r} has a sender or a receiver")
+
+
+def _check_ends(config: RunConfig, has_ends: str) -> None:
+    model = config.model
+    codec = config.codec
+    if model.is_pretrained or model.lora_rank or model.generic or model.subspace:
+        raise ConfigError(f"{has_ends}, which need a new model without model.subspace. Use another codec.")
+    if codec.custom_name not in ("", codec.name):
+        raise ConfigError(f"{has_ends}, which all boundaries get: name it in codec.name, not in codec.overrides.")
+    if config.serve.answers:
+        raise ConfigError(f"{has_ends}, so this model cannot be served. `tessera generate` runs it.")
+    for local in (config.local, *config.local.overrides):
+        if local.zero_stage == 3 or (local.tensor_parallel or 1) > 1:
+            raise ConfigError(f"{has_ends}, which work neither with local.zero_stage=3 nor with tensor parallelism.")
+    for boundary in range(config.layout.stages - 1):
+        format_ = message_format(codec.at(boundary), sized_model(config), Direction.FORWARD)
+        if 0 < format_.basis_channels < model.boundary_width:
+            raise ConfigError(f"{has_ends}, whose channels must all be sent. Set codec.ratio to 6 or less.")
+        if model.boundary_width % 2 and not format_.basis_channels and format_.code_bits(config.train.seq_len) < 8:
+            raise ConfigError(f"{has_ends} with {model.boundary_width} channels, but int4 needs an even number.")

@@ -1,0 +1,225 @@
+"""Tries a user's codec at the start of a run: finds out what it sends, and refuses one that a run cannot use.
+
+Legend: B batch, T tokens, D hidden size, K channels between the sender and the receiver.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from sharding.codec_ends import CodecEnds
+from sharding.codecs.custom import Decode, Encode, as_bytes, as_tuple, functions_of, type_name
+from sharding.codecs.formats import CODECS, TYPE_BYTES, CodecDescription, Direction, StatedMessage, StatedTensor
+from sharding.config import CodecConfig, ModelConfig
+from sharding.model.learned_ends import SIDES, LearnedEnd, new_codec
+from sharding.parts import PartError, find_part
+
+BATCH = 3
+SHORT_ROWS = (8, 24)
+"""The lengths at which a codec shows how its tensors grow with the tokens. Trimmed rows have a multiple of 8."""
+REPEATED = "but a microbatch that is computed again must give the same: keep no state, and seed a generator of its own"
+
+
+def described(
+    codec: CodecConfig, model: ModelConfig, seq_len: int, layers: Sequence[int], *, is_open: bool = False
+) -> tuple[CodecConfig, CodecEnds | None]:
+    """Return the settings with the hash and the description of their custom codec, and its ends. Raises PartError.
+
+    Args:
+        codec: settings of the run.
+        model: with a vocabulary size.
+        seq_len: tokens of a full row.
+        layers: the layer before each boundary.
+        is_open: whether strangers send messages.
+    """
+    name = codec.custom_name
+    source_hash = find_part("codec", name, codec.source_hash or None).source_hash
+    part = new_codec(name, source_hash, codec.options, model)
+    with _refusing(name), torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(0)
+        _check_members(part)
+        ends = None
+        width = replace(model, codec_ends="").boundary_width
+        if any(getattr(part, side, None) is not None for side in SIDES):
+            sender, receiver = (LearnedEnd(part, side) for side in SIDES)
+            width = _tried_ends(sender, receiver, model, min(seq_len, SHORT_ROWS[0]))
+            ends = CodecEnds(name, source_hash, codec.options, width, tuple(layers), _sizes(sender), _sizes(receiver))
+        if hasattr(part, "encode"):
+            with torch.no_grad():
+                messages = [_tried(*functions_of(part, way), width, seq_len, is_open) for way in Direction]
+            description = CodecDescription(forward=messages[0], backward=messages[1])
+        else:
+            description = CodecDescription(rounding=getattr(part, "rounding", CodecConfig.name))
+    return replace(codec, source_hash=source_hash, description=description.as_values()), ends
+
+
+class _RefusedError(Exception):
+    """Its message continues a sentence that begins with the codec's name."""
+
+
+@contextlib.contextmanager
+def _refusing(name: str) -> Iterator[None]:
+    try:
+        yield
+    except _RefusedError as error:
+        raise PartError(f"The codec {name!r} {error}.") from None
+    except Exception as error:  # whatever the user's code raises
+        raise PartError(f"The codec {name!r} fails on a test input: {type(error).__name__}: {error}") from error
+
+
+def _check_members(part: Any) -> None:
+    for pair in (("encode", "decode"), ("encode_gradient", "decode_gradient")):
+        if hasattr(part, pair[0]) != hasattr(part, pair[1]):
+            raise _RefusedError(f"needs both {pair[0]} and {pair[1]}")
+    ends = [end for side in SIDES if (end := getattr(part, side, None)) is not None]
+    if not hasattr(part, "encode") and (not ends or hasattr(part, "encode_gradient")):
+        raise _RefusedError("needs the methods encode and decode, or modules called sender and receiver")
+    if not all(isinstance(end, nn.Module) for end in ends):
+        raise _RefusedError("must have torch modules as its sender and its receiver")
+    if hasattr(part, "rounding") and (hasattr(part, "encode") or part.rounding not in CODECS):
+        raise _RefusedError(f"may have one of {', '.join(CODECS)} as its rounding, in the place of encode and decode")
+    held = [id(parameter) for end in ends for parameter in end.parameters()]
+    if len(set(held)) < len(held):
+        raise _RefusedError("shares a parameter between its sender and its receiver, which are on different machines")
+    if any(id(parameter) not in held and parameter.requires_grad for parameter in _parameters(part)):
+        raise _RefusedError("has parameters that would never learn: put them into its sender or its receiver")
+    if not all(parameter.requires_grad and parameter.numel() for end in ends for parameter in end.parameters()):
+        raise _RefusedError("has frozen or empty parameters, but all of them are trained: make those buffers")
+
+
+def _parameters(part: object) -> Iterator[nn.Parameter]:
+    for member in (part, *getattr(part, "__dict__", {}).values()):
+        if isinstance(member, nn.Module):
+            yield from member.parameters()
+        elif isinstance(member, nn.Parameter):
+            yield member
+
+
+def _sizes(end: LearnedEnd) -> tuple[int, ...]:
+    return tuple(parameter.numel() for parameter in end.parameters())
+
+
+def _tried_ends(sender: LearnedEnd, receiver: LearnedEnd, model: ModelConfig, tokens: int) -> int:
+    """Return the channels between the two."""
+    x_BTD = torch.randn(BATCH, tokens, model.hidden_size, requires_grad=True)
+    ids_BT = torch.randint(model.vocab_size, (BATCH, tokens))
+    ids_BT[0, -1] = model.vocab_size - 1
+    buffers = [buffer.clone() for end in (sender, receiver) for buffer in end.buffers()]
+    z_BTK = sender(x_BTD, ids_BT)
+    if z_BTK.ndim != 3 or z_BTK.shape[:2] != x_BTD.shape[:2] or not z_BTK.numel():
+        raise _RefusedError(f"has a sender that makes {list(z_BTK.shape)} of {list(x_BTD.shape)}: change only channels")
+    y_BTD = receiver(z_BTK, ids_BT)
+    if y_BTD.shape != x_BTD.shape:
+        raise _RefusedError(f"has a receiver that returns {list(y_BTD.shape)}, and not {list(x_BTD.shape)}")
+    if not y_BTD.isfinite().all():
+        raise _RefusedError("has a sender or a receiver that returns values which are not finite")
+    again_BTD = receiver(sender(x_BTD, ids_BT), ids_BT)
+    if not _is_same([y_BTD, *buffers], [again_BTD, *sender.buffers(), *receiver.buffers()]):
+        raise _RefusedError(f"has a sender or a receiver that is random or changes a buffer, {REPEATED}")
+    if torch.autograd.grad(y_BTD.sum(), x_BTD, allow_unused=True)[0] is None:
+        raise _RefusedError("has a sender or a receiver that passes no gradient: round in encode, not there")
+    return int(z_BTK.shape[-1])
+
+
+def _tried(encode: Encode, decode: Decode, width: int, seq_len: int, is_open: bool) -> StatedMessage:
+    """Return what one direction sends."""
+    x_BTD = torch.randn(BATCH, seq_len, width)
+    first = [values.clone() for values in _encoded(encode, x_BTD)]
+    decoded_BTD = _decoded(decode, first, x_BTD)
+    # Padding is all zeros, gradients are tiny, and a few channels of activations are huge.
+    for other_BTD in (torch.zeros_like(x_BTD), 1e-6 * x_BTD.flip(1), x_BTD.roll(1, 0).pow(5)):
+        encoded = _encoded(encode, other_BTD)
+        if _listed(encoded) != _listed(first):
+            raise _RefusedError(
+                f"returns {_listed(first)} for one input and {_listed(encoded)} for another, but receivers must know "
+                "the types and shapes before a message comes"
+            )
+        _decoded(decode, encoded, other_BTD)
+    if not _is_same([*first, decoded_BTD], [*_encoded(encode, x_BTD), _decoded(decode, first, x_BTD)]):
+        raise _RefusedError(f"gives other values for the same input, {REPEATED}")
+    single = _encoded(encode, x_BTD[:1])
+    if [values.shape[1:] for values in single] != [values.shape[1:] for values in first]:
+        raise _RefusedError("must encode each sequence by itself, but its shapes depend on their number")
+    if is_open:
+        _check_any_values(decode, first)
+    return _stated(encode, decode, first, x_BTD)
+
+
+def _encoded(encode: Encode, x_BTD: Tensor) -> tuple[Tensor, ...]:
+    given_BTD = x_BTD.clone()
+    encoded = as_tuple(encode(given_BTD))
+    if not torch.equal(given_BTD, x_BTD):
+        raise _RefusedError("writes to the tensor that it encodes, which the backward pass still needs")
+    if not encoded or not all(isinstance(values, Tensor) and type_name(values) in TYPE_BYTES for values in encoded):
+        raise _RefusedError("must return tensors of real numbers or truth values from encode, and nothing else")
+    if not all(values.ndim and len(values) == len(x_BTD) and values.numel() for values in encoded):
+        raise _RefusedError(
+            f"returns {_listed(encoded)} for {list(x_BTD.shape)}, but each tensor needs the batch as its first "
+            "dimension, and some values"
+        )
+    return encoded
+
+
+def _decoded(decode: Decode, encoded: Sequence[Tensor], x_BTD: Tensor) -> Tensor:
+    y_BTD = decode(*(values.clone() for values in encoded))
+    if not isinstance(y_BTD, Tensor) or y_BTD.shape != x_BTD.shape:
+        found = list(y_BTD.shape) if isinstance(y_BTD, Tensor) else f"a {type(y_BTD).__name__}"
+        raise _RefusedError(f"must decode to one tensor of the input's shape {list(x_BTD.shape)}, but returns {found}")
+    if not y_BTD.isfinite().all():
+        kind = "a finite input" if x_BTD.any() else "zeros"
+        raise _RefusedError(f"makes values that are not finite of {kind}")
+    return y_BTD.clone()
+
+
+def _check_any_values(decode: Decode, encoded: Sequence[Tensor]) -> None:
+    """An index that is out of range ends all work on a GPU, so no handler could save the receiver."""
+    noise = []
+    for values in encoded:
+        most = 2 if values.dtype == torch.bool else 256
+        random_bytes = torch.randint(most, as_bytes(values).shape, dtype=torch.uint8)
+        noise.append(random_bytes.view(values.dtype).view(values.shape))
+    try:
+        decode(*noise)
+    except Exception as error:
+        raise _RefusedError(
+            f"cannot decode arbitrary values ({type(error).__name__}), which strangers can send in an open run: "
+            "clamp its indices"
+        ) from error
+
+
+def _stated(encode: Encode, decode: Decode, full: Sequence[Tensor], x_BTD: Tensor) -> StatedMessage:
+    """Each tensor either has values for each token, or the same shape for all lengths. Else rows are padded."""
+    seq_len = x_BTD.shape[1]
+    padded = tuple(StatedTensor(type_name(values), tuple(values.shape[1:]), per_token=False) for values in full)
+    shorter = {}
+    for tokens in (tokens for tokens in SHORT_ROWS if tokens < seq_len):
+        try:
+            shorter[tokens] = _encoded(encode, x_BTD[:, :tokens].contiguous())
+            _decoded(decode, shorter[tokens], x_BTD[:, :tokens])
+        except Exception:  # it is made for full rows
+            return StatedMessage(padded, padded_to=seq_len)
+    tensors = []
+    for number, values in enumerate(full):
+        per_token = values.shape[1:2] == (seq_len,)
+        if shorter and all(len(others) == len(full) for others in shorter.values()):
+            per_token &= all(others[number].shape != values.shape for others in shorter.values())
+        tensors.append(StatedTensor(type_name(values), tuple(values.shape[1 + per_token :]), per_token))
+    for tokens, encoded in shorter.items():
+        expected = [(stated.dtype, stated.full_shape(BATCH, tokens)) for stated in tensors]
+        if [(type_name(values), tuple(values.shape)) for values in encoded] != expected:
+            return StatedMessage(padded, padded_to=seq_len)
+    return StatedMessage(tuple(tensors))
+
+
+def _listed(encoded: Sequence[Tensor]) -> str:
+    return ", ".join(f"{type_name(values)}{list(values.shape)}" for values in encoded)
+
+
+def _is_same(first: Sequence[Tensor], second: Sequence[Tensor]) -> bool:
+    return len(first) == len(second) and all(map(torch.equal, map(as_bytes, first), map(as_bytes, second)))
