@@ -144,7 +144,7 @@ class RuntimeWorld:
         self.reached: Counter[str] = Counter()
         self.closed = False
         self._engine = engine
-        self._tokens = tokens
+        self._corpus_opener = tokens
         self._checks = checks
         self.crypto = crypto or self.crypto
         self.errors: list[BaseException] = []
@@ -203,7 +203,7 @@ class RuntimeWorld:
         return home
 
     def _opener(self) -> TokenSourceOpener:
-        return self._tokens or (lambda: CountingTokens(self.spec))
+        return self._corpus_opener or (lambda: CountingTokens(self.spec))
 
     def _start_founders(self) -> None:
         for number, home in enumerate(self.homes.values()):
