@@ -281,6 +281,7 @@ def main() -> None:
         workers = workers_forked(options["temp"]) if servers else contextlib.nullcontext()
         with private_api_server(Path(options["temp"], "home")), parts, workers:
             ray.init(
+                address="local",  # a job may have inherited RAY_ADDRESS
                 include_dashboard=options["dashboard"],
                 object_store_memory=options["object_store_mb"] << 20,
                 _temp_dir=os.path.join(options["temp"], "r"),  # Ray opens it to all users, but not its parent
