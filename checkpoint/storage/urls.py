@@ -13,6 +13,7 @@ _WITHOUT_CREDENTIALS: dict[str, dict[str, Any]] = {
     **{scheme: {"token": "anon"} for scheme in ("gs", "gcs")},
     "hf": {"token": False},
 }
+_SAME_SCHEMES = {"s3a": "s3", "gcs": "gs", "az": "abfs"}
 
 
 def local_path(text: str) -> str | None:
@@ -61,3 +62,27 @@ def open_public_place(text: str) -> tuple[Any, str]:
     options = _WITHOUT_CREDENTIALS[scheme] | (client_options() if text.startswith(SCHEMES) else {})
     place: tuple[Any, str] = fsspec.core.url_to_fs(text, **options)
     return place
+
+
+def canonical_url(text: str) -> str:
+    """Return one spelling for all paths and URLs of a folder. It needs no network."""
+    if not text:
+        return text
+    if (path := local_path(text)) is not None:
+        return os.path.realpath(path)
+    scheme, separator, path = text.partition("://")
+    if not separator or "::" in text:
+        return text.rstrip("/")
+    if scheme == "local":
+        return os.path.realpath(path)
+    return f"{_SAME_SCHEMES.get(scheme, scheme)}://{path.strip('/')}"
+
+
+def is_same_folder(one: str, other: str) -> bool:
+    """Whether two paths or URLs name the same folder, which need not exist."""
+    if canonical_url(one) == canonical_url(other):
+        return True
+    try:  # a file system may be mounted twice
+        return os.path.samefile(canonical_url(one), canonical_url(other))
+    except OSError:
+        return False

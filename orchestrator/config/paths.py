@@ -6,7 +6,7 @@ import dataclasses
 import os
 from pathlib import Path
 
-from checkpoint.storage.urls import local_path
+from checkpoint.storage.urls import is_same_folder, local_path
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NAMED_SOURCES, is_hub_name
@@ -74,7 +74,15 @@ def with_absolute_paths(config: RunConfig) -> RunConfig:
     check_outside_job("checkpoint.url", checkpoint.url, absolute.checkpoint.url, "Ray deletes after the job")
     check_outside_job("public.page", config.public.page, absolute.public.page, "Ray deletes after the job")
     check_outside_job("mesh.invitation_dir", mesh.invitation_dir, absolute.mesh.invitation_dir, "others can read")
-    return absolute
+    return with_one_spelling(absolute)
+
+
+def with_one_spelling(config: RunConfig) -> RunConfig:
+    """Return the config with `checkpoint.resume` spelled as `checkpoint.url`, if both name the same folder."""
+    settings = config.checkpoint
+    if settings.resume == settings.url or not is_same_folder(settings.resume, settings.url):
+        return config
+    return dataclasses.replace(config, checkpoint=dataclasses.replace(settings, resume=settings.url))
 
 
 def _absolute_list(accounts: str) -> str:

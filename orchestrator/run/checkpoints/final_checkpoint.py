@@ -172,7 +172,8 @@ def _not_kept(config: RunConfig, events: Sequence[Event], tense: str) -> str:
 def _how_to_continue(config: RunConfig, url: str) -> str:
     settings = config.checkpoint
     takes_newest = settings.resume == settings.url and settings.resume_commit is None and not settings.skip_steps
-    if config.site.starts_all and (settings.keep_model or not settings.resume or takes_newest):
+    has_moved_on = url == settings.url != settings.resume  # from the store that it has resumed from to its own
+    if config.site.starts_all and (settings.keep_model or not settings.resume or takes_newest or has_moved_on):
         return "The same command continues the training."
     if config.site.starts_all and settings.resume == settings.url:  # a participant's config always names a commit
         return "The same command continues the training, if it has no checkpoint.resume_commit or skip_steps."

@@ -16,6 +16,7 @@ from actors.run_events.driver import (
     RowsStayFrozen,
     SamplesSkipped,
 )
+from actors.run_events.resuming import StepsNotSaved
 from actors.run_events.steering import SettingsSteered
 from checkpoint.catalog import CatalogEntry, CheckpointState, checkpoint_ids, inspect, next_timeline
 from checkpoint.config import CheckpointConfig
@@ -26,6 +27,7 @@ from checkpoint.load import load_manifest
 from checkpoint.storage.claim_lease import has_run_out
 from checkpoint.storage.run_claims import RunClaim, is_own, read_claims
 from checkpoint.storage.store import Store
+from orchestrator.config.paths import with_one_spelling
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import OpenTokens
@@ -33,7 +35,10 @@ from orchestrator.data.samples.steered import sources_of
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import fingerprint_of
 from orchestrator.run.checkpoints.calibration import saved_run, with_calibration
+from orchestrator.run.checkpoints.founder_disks import stored_steps
+from orchestrator.run.checkpoints.given_up import given_up, repeated_skip
 from orchestrator.run.checkpoints.held_out import about_validation, held_out_after
+from orchestrator.run.checkpoints.own_training import differences, is_same_training
 from orchestrator.run.checkpoints.progress import Progress
 from orchestrator.run.checkpoints.resumed_changes import resumed_changes
 from orchestrator.run.checkpoints.scoring import with_scoring
@@ -68,12 +73,14 @@ def resolve_checkpoint(
 
     Raises ConfigError if no checkpoint can be used, if it does not fit the settings, or if a store cannot be read.
     """
-    settings = config.checkpoint
     if not config.site.chooses_start:
         return config
+    config = with_one_spelling(config)
+    settings = config.checkpoint
+    asked = settings
     _check_choice(settings)
     is_resumed = bool(settings.resume) and not _begins_here(settings)
-    if is_resumed and not skip and (claim := _other_sites(config, say)) is not None:
+    if is_resumed and not skip and (claim := _run_to_rejoin(config, report_event, say)) is not None:
         start = CheckpointId.parse(claim.resumed)
         timeline, commit = (start.timeline, start.commit) if start else (None, None)
         settings = dataclasses.replace(settings, resume_timeline=timeline, resume_commit=commit)
@@ -91,13 +98,21 @@ def resolve_checkpoint(
     if settings.url:
         settings = _with_first_timeline(config, settings)
     config = dataclasses.replace(config, checkpoint=settings)
-    return config if is_resumed else with_trustees(config, None)
+    if not is_resumed:
+        return with_trustees(config, None)
+    if not skip:
+        for event in given_up(config, asked):
+            report_event(event)
+    return config
 
 
-def _other_sites(config: RunConfig, say: Callable[[str], None]) -> RunClaim | None:
-    """Return the claim of an invited run that goes on at other sites, and has begun with another checkpoint.
+def _run_to_rejoin(
+    config: RunConfig, report_event: Callable[[RunEvent], None], say: Callable[[str], None]
+) -> RunClaim | None:
+    """Return the claim of an invited run that can go on, and has begun with another checkpoint.
 
-    This site has to rejoin it as it began. With a newer checkpoint it would take the store from the others.
+    This site has to rejoin it as it began. With a newer checkpoint it would take the store from the other sites, or
+    give up the later steps that its own founders have stored.
     """
     if not (config.site.is_invited and config.checkpoint.url):
         return None
@@ -106,11 +121,27 @@ def _other_sites(config: RunConfig, say: Callable[[str], None]) -> RunClaim | No
         if (claim := read_claims(store).get(config.run_id)) is None:
             return None
         chosen = _resume(config, lambda event: None, frozenset()).checkpoint.resumed
-        if chosen == CheckpointId.parse(claim.resumed) or has_run_out(store, claim, say):
+        if chosen == CheckpointId.parse(claim.resumed):
+            return None
+        if has_run_out(store, claim, say) and not _goes_on_from_disks(config, claim, report_event):
             return None
         return read_claims(store).get(config.run_id)  # another site may have resumed meanwhile
     except StoreError as error:
         raise ConfigError(f"checkpoint.url={config.checkpoint.url}: {error}") from None
+
+
+def _goes_on_from_disks(config: RunConfig, claim: RunClaim, report_event: Callable[[RunEvent], None]) -> bool:
+    """Whether the founders here can continue a dead run beyond its checkpoint. If not, report the lost steps."""
+    settings = config.checkpoint
+    stored = stored_steps(config, claim)
+    manifest, _ = _chosen(config, frozenset())
+    if stored.commit <= manifest.id.commit or settings.resume_commit is not None:
+        return False
+    is_same_command = settings.resume == settings.url and not settings.skip_steps and not differences(manifest, config)
+    if stored.is_whole and is_same_command:
+        return True
+    report_event(StepsNotSaved(manifest.id.commit + 1, stored.commit))
+    return False
 
 
 def _check_choice(settings: CheckpointConfig) -> None:
@@ -157,13 +188,8 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     config = _with_saved_tokens(config, manifest, report_event)
     updates = config.codec_steps.updates_before(manifest.id.commit)
     history = resumed_changes(manifest, config)
-    last_step = history.values.get(LAST_STEP, config.train.steps)
-    if config.site.trains and updates >= last_step:
-        is_own_end = updates == last_step and settings.resume == settings.url
-        raise (AlreadyFinishedError if is_own_end else ConfigError)(
-            f"checkpoint.resume: commit {manifest.id.commit} is not before the end of the run. "
-            f"Set train.steps to more than {updates}."
-        )
+    if config.site.trains:
+        _check_not_ended(config, manifest, updates, int(history.values.get(LAST_STEP, config.train.steps)))
     changes = list(changed_settings(manifest, config))
     held_out = held_out_after(manifest, config)
     if not is_same_corpus(manifest, config):  # that is the last change
@@ -184,6 +210,8 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     left_out = settings.skip_steps * samples_per_step(vars(steered))
     if left_out:
         report_event(SamplesSkipped(first, left_out))
+        if (warning := repeated_skip(manifest, settings)) is not None:
+            report_event(warning)
     settings = dataclasses.replace(
         settings,
         resume_timeline=manifest.id.timeline,
@@ -194,6 +222,26 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
         resumed_best=resumed_best(manifest, config),
     )
     return with_trustees(dataclasses.replace(config, checkpoint=settings), manifest)
+
+
+def _check_not_ended(config: RunConfig, manifest: Manifest, updates: int, last_step: int) -> None:
+    """Raise ConfigError if no step is left; AlreadyFinishedError if the run's own store has its result."""
+    settings = config.checkpoint
+    is_own = settings.resume == settings.url
+    commit = manifest.id.commit
+    if updates >= last_step:
+        # With other settings, the model that is there is not the one that the command asks for.
+        is_own_end = is_own and updates == last_step and is_same_training(manifest, config, but=("train.steps",))
+        raise (AlreadyFinishedError if is_own_end else ConfigError)(
+            f"checkpoint.resume: commit {commit} is not before the end of the run. "
+            f"Set train.steps to more than {updates}."
+        )
+    takes_newest = is_own and settings.resume_commit is None and not config.mesh.hosted
+    if manifest.ends_early and takes_newest and is_same_training(manifest, config):
+        raise AlreadyFinishedError(
+            f"checkpoint.resume: the training has stopped early, at commit {commit}. "
+            f"To go on anyway, set checkpoint.resume_commit={commit}."
+        )
 
 
 def _chosen(config: RunConfig, skip: frozenset[CheckpointId]) -> tuple[Manifest, list[CatalogEntry]]:

@@ -2,46 +2,54 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import itertools
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from actors.serving.config import ServeConfig
-from checkpoint.catalog import CheckpointState, catalog
+from checkpoint.catalog import CheckpointState, catalog, newest_good
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import CheckpointError
-from checkpoint.format.manifest import Manifest
+from checkpoint.format.manifest import CHANGES, Manifest
 from checkpoint.storage.store import Store
+from checkpoint.storage.urls import canonical_url, is_same_folder
 from orchestrator.config.added_settings import without_added_defaults
-from orchestrator.config.loading import as_dict, from_yaml, shared_values
+from orchestrator.config.loading import as_dict, shared_values
+from orchestrator.config.paths import with_one_spelling
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.ledger.genesis import settings_hash
 from orchestrator.ledger.shares_config import SharesConfig
-from orchestrator.output.shareable import shareable
 from orchestrator.run.checkpoints.calibration import saved_run
-from orchestrator.run.checkpoints.resumed_changes import resumed_changes
-from orchestrator.run.checkpoints.store_claim import why_in_use
+from orchestrator.run.checkpoints.given_up import arguments, without_choice
+from orchestrator.run.checkpoints.own_training import differences, has_same_shape, is_same_training, own_checkpoint
+from orchestrator.run.checkpoints.store_claim import is_used_here, wait_for_other_machines, why_in_use
+from orchestrator.saved.changed_settings import saved_settings
 from orchestrator.saved.choice import MODELS
-from sharding.plan.steering import LAST_STEP
+from sharding.plan.steering import LAST_STEP, History
 
 HASH_DIGITS = 8
+MAX_NAMED = 3
+"""A message names this many unfinished trainings, and this many settings of each."""
 
 
 def with_store(config: RunConfig, say: Callable[[str], None]) -> RunConfig:
     """Return the config with its store, and with `checkpoint.resume` if it continues the training in there.
 
     `checkpoint.keep_model` stays set only if the folder is chosen here. The config has its data fingerprint.
-    Raises ConfigError if the folder for models cannot be read.
+    Raises ConfigError if the folder for models cannot be read, or if a run on another machine saves to the store.
     """
+    config = with_one_spelling(config)
     settings = config.checkpoint
-    if settings.url or not config.site.starts_all:  # sites share no folder, and all begin with one checkpoint
+    if not config.site.starts_all:  # sites share no folder, and all begin with one checkpoint
         if settings.keep_model and not settings.url and config.site.manages:
             say("This run does not keep its model: sites share no folder. Set checkpoint.url to a bucket at all sites.")
-        config = _with(config, keep_model=False)
-        may_continue = not settings.resume and not settings.skip_steps and config.site.starts_all
-        return _with(config, resume=settings.url) if may_continue and _is_unfinished(settings.url, config) else config
+        return _with(config, keep_model=False)
+    if settings.url:
+        return _with_named_store(_with(config, keep_model=False), say)
     if not settings.keep_model:
         return config
     try:
@@ -50,22 +58,81 @@ def with_store(config: RunConfig, say: Callable[[str], None]) -> RunConfig:
         raise ConfigError(f"Cannot keep the model: {error} Choose another folder with telemetry.output.") from None
 
 
+def _with_named_store(config: RunConfig, say: Callable[[str], None]) -> RunConfig:
+    """Continue from `checkpoint.url` if an earlier start of this command has saved there."""
+    settings = config.checkpoint
+    wait_for_other_machines(config, say)
+    if not settings.resume:
+        may_continue = not settings.skip_steps and _is_unfinished(settings.url, config)
+        return _with(config, resume=settings.url) if may_continue else config
+    if settings.resume == settings.url or not config.site.trains or (own := own_checkpoint(config)) is None:
+        return config
+    say(
+        f"{settings.url} has this training up to step {own.id.commit}, so it continues from there. "
+        f"To begin again from {settings.resume}, choose another checkpoint.url."
+    )
+    return _continuing(config, settings.url)
+
+
 def _with_own_folder(config: RunConfig, say: Callable[[str], None]) -> RunConfig:
     """Take the first folder of these settings that has their unfinished training; else the first free one."""
-    first = Path(config.telemetry.output) / MODELS / _folder_name(config)
+    models = Path(config.telemetry.output) / MODELS
+    name = _folder_name(_with(config, resume=canonical_url(config.checkpoint.resume)))
     free = ""
-    for number in itertools.count(1):
-        url = str(first) if number == 1 else f"{first}-{number}"
-        if not Path(url).exists():
-            break
+    # Earlier releases have named the folder by `checkpoint.resume` as it was spelled.
+    for url in dict.fromkeys([*_numbered(models, name), *_numbered(models, _folder_name(config))]):
         store = Store.open(url)
         if why := why_in_use(store, config, say):
             say(f"{url} is not free: {why}. This run takes another folder.")
         elif _is_unfinished(url, config):
-            return _with(config, url=url, resume=url, resume_commit=None, resume_timeline=None, skip_steps=0)
-        elif all(one.state is CheckpointState.UNFINISHED for one in catalog(store)):
+            return _continuing(config, url)
+        elif not (saved := [one for one in catalog(store) if one.state is not CheckpointState.UNFINISHED]):
             free = free or url
-    return _with(config, url=free or url)
+        elif all(one.state is not CheckpointState.GOOD for one in saved):
+            say(f"The training in {url} cannot be continued, so this run begins again: {saved[0].problems[0]}")
+    if config.site.trains:
+        for line in _other_trainings(models, config):
+            say(line)
+    unused = (models / (name if number == 1 else f"{name}-{number}") for number in itertools.count(1))
+    return _with(config, url=free or str(next(path for path in unused if not path.exists())))
+
+
+def _numbered(models: Path, name: str) -> list[str]:
+    """Return the folders of one training in the order of their numbers. Users may have deleted some."""
+    paths = [path for path in models.glob(f"{name}*") if re.fullmatch(rf"{name}(-\d+)?", path.name)]
+    return [str(path) for path in sorted(paths, key=lambda path: (len(path.name), path.name))]
+
+
+def _other_trainings(models: Path, config: RunConfig) -> list[str]:
+    """Return a line for each of the newest unfinished trainings that this run could continue, but does not."""
+    found = []
+    for folder in models.glob("*/"):
+        with contextlib.suppress(ValueError, LookupError, TypeError):  # what cannot be read cannot be continued
+            manifest, _ = newest_good(store := Store.open(str(folder)))
+            steps = saved_settings(manifest)["train"]["steps"]
+            if _has_ended(manifest, steps) or is_same_folder(str(folder), config.checkpoint.resume):
+                continue
+            if has_same_shape(manifest, config) and not is_used_here(store):
+                found.append((manifest, str(folder)))
+    found.sort(key=lambda entry: entry[0].created, reverse=True)
+    lines = [_about_other_training(manifest, url, config) for manifest, url in found[:MAX_NAMED]]
+    if len(found) > MAX_NAMED:
+        lines.append(f"{models} has {len(found) - MAX_NAMED} more of them.")
+    return lines
+
+
+def _about_other_training(manifest: Manifest, url: str, config: RunConfig) -> str:
+    changed = ", ".join(differences(manifest, config)[:MAX_NAMED]) or "other settings"
+    settings = {"url": url, "resume": url} | without_choice(config.checkpoint)
+    return (
+        f"This run begins in a new folder, although {url} has an unfinished training at step {manifest.id.commit}, "
+        f"with {changed}. To continue that one instead, add {arguments(settings)}"
+    )
+
+
+def _continuing(config: RunConfig, url: str) -> RunConfig:
+    """The first start has gone back and skipped samples already."""
+    return _with(config, url=url, resume=url, resume_commit=None, resume_timeline=None, skip_steps=0)
 
 
 def _with(config: RunConfig, **changes: Any) -> RunConfig:
@@ -94,16 +161,16 @@ def _folder_name(config: RunConfig) -> str:
 def _is_unfinished(url: str, config: RunConfig) -> bool:
     """Whether the newest good checkpoint in a folder is of these settings, and not of their last step."""
     try:
-        good = (one.manifest for one in catalog(Store.open(url)) if one.state is CheckpointState.GOOD)
-        newest = next(good, None)
-        if newest is None or newest.ends_early:
+        newest, _ = newest_good(Store.open(url))
+        if not saved_settings(newest) or not is_same_training(newest, config):
             return False
-        if saved_run(newest).codec_steps.updates_before(newest.id.commit) >= _last_step(newest, config):
-            return False
-        return bool(shareable(_training(from_yaml(newest.config))) == shareable(_training(config)))
+        return not _has_ended(newest, config.train.steps)
     except ValueError:  # claiming the store says what is wrong with it
         return False
 
 
-def _last_step(manifest: Manifest, config: RunConfig) -> int:
-    return int(resumed_changes(manifest, config).values.get(LAST_STEP, config.train.steps))
+def _has_ended(manifest: Manifest, steps: int) -> bool:
+    """Whether a checkpoint is the last one of a training that was configured with this many steps."""
+    steered = History.from_text(str(manifest.data_position.get(CHANGES, ""))).values
+    updates = saved_run(manifest).codec_steps.updates_before(manifest.id.commit)
+    return manifest.ends_early or updates >= int(steered.get(LAST_STEP, steps))

@@ -155,6 +155,24 @@ def why_in_use(
     return ""
 
 
+def wait_for_other_machines(config: RunConfig, say: Callable[[str], None]) -> None:
+    """Return when no run on another machine saves to the store any more. Raises ConfigError if one goes on.
+
+    Call it before a checkpoint is chosen: a job that was preempted may still be writing its last one.
+    """
+    with contextlib.suppress(StoreError):  # claiming the store says what is wrong with it
+        store = Store.open(config.checkpoint.url)
+        claims = [claim for claim in read_claims(store).values() if claim.process_table != process_table()]
+        if why := why_in_use(store, config, say, claims):
+            raise _refusal(config, why)
+
+
+def is_used_here(store: Store) -> bool:
+    """Whether a run on this machine saves to a store. Unlike `why_in_use`, it never waits. Raises StoreError."""
+    claims = read_claims(store).values()
+    return any(claim.process_table == process_table() and _lives_here(claim, same=False) for claim in claims)
+
+
 def _lives_here(claim: RunClaim, *, same: bool) -> bool:
     """Whether a run that was started on this machine is under way, with or without its driver.
 

@@ -105,6 +105,8 @@ def test_a_stopped_run_says_what_is_lost_and_how_to_continue(
     ]
     resumed = ["run_id=next", f"checkpoint.url={tmp_path / 'new'}", f"checkpoint.resume={tmp_path}"]
     assert last_lines(capsys, *resumed) == [model, f"To continue the training, set checkpoint.resume={tmp_path}."]
+    moved_on = [f"checkpoint.url={tmp_path}", f"checkpoint.resume={tmp_path / 'source'}"]
+    assert last_lines(capsys, *moved_on)[-1] == "The same command continues the training."
     pinned = [f"checkpoint.url={tmp_path}", f"checkpoint.resume={tmp_path}", "checkpoint.resume_commit=10"]
     assert last_lines(capsys, *pinned)[-1].startswith("The same command continues the training, if it has no ")
 

@@ -1,0 +1,48 @@
+"""Warnings of a run that resumes, and gives up work of an earlier start."""
+
+from __future__ import annotations
+
+from actors.run_events.base import RunEvent, Severity, event
+
+
+@event("checkpoint", Severity.WARNING)
+class StepsGivenUp(RunEvent):
+    """The run goes back, although its store has a later checkpoint."""
+
+    commit: int
+    """The commit that the run resumes from."""
+    checkpoint: str
+    """The folder of the later checkpoint."""
+    steps: str
+    """The steps that are given up, in words."""
+    settings: str
+    """The arguments that resume from the later checkpoint."""
+    template = (
+        "going back to step {commit} gives up {steps} ({checkpoint}). To keep them, stop now, start once with "
+        "`{settings}`, and from then on without checkpoint.resume_timeline and checkpoint.resume_commit"
+    )
+
+
+@event("checkpoint", Severity.WARNING)
+class SamplesSkippedAgain(RunEvent):
+    """The run leaves out samples, as the run that wrote its checkpoint has done."""
+
+    commit: int
+    steps: int
+    template = (
+        "an earlier start has skipped samples already, and this one gives up those of {steps} more steps after step "
+        "{commit}. To keep them, stop now and start with `checkpoint.resume_commit={commit} checkpoint.skip_steps=0` "
+        "once, and from then on without both"
+    )
+
+
+@event("checkpoint", Severity.WARNING)
+class StepsNotSaved(RunEvent):
+    """An invited run has failed everywhere, and had committed steps after its last checkpoint."""
+
+    first: int
+    last: int
+    template = (
+        "steps {first} to {last} are given up, because no checkpoint has them. "
+        "With a lower checkpoint.interval, a failure of all founders costs fewer"
+    )

@@ -1,0 +1,53 @@
+"""What the founders of an invited run have on their disks after all of them have failed at once."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from actors.interface.spec import STATES
+from actors.participant.storage.acceptor_file import AcceptorFile, AcceptorFileError
+from actors.participant.storage.stable_storage import ACCEPTOR, has_begun
+from checkpoint.states.snapshot_folder import SnapshotFolder
+from checkpoint.storage.run_claims import RunClaim
+from orchestrator.config.run_config import RunConfig
+from orchestrator.run.participants.invitations import read_invitation
+
+
+@dataclass(frozen=True)
+class StoredSteps:
+    """How far a run has come, by the files at this site."""
+
+    commit: int = 0
+    """The newest commit that a founder has voted for; 0 if none has, or if the run has finished."""
+    is_whole: bool = False
+    """Whether this site has the votes of all founders, and every stage of that commit."""
+
+
+def stored_steps(config: RunConfig, claim: RunClaim) -> StoredSteps:
+    """Return what this site has of the start that has written a claim."""
+    site = config.site
+    decisions = []
+    stored: set[tuple[int, int]] = set()  # stages and their commits
+    has_all_votes = True
+    try:
+        for member in read_invitation(config)[1]:
+            folder = site.folder / member.name
+            is_here = not site.names or member.name in site.names
+            has_voted = is_here and has_begun(folder, claim.first_timeline)
+            vote = AcceptorFile(folder / ACCEPTOR, config.run_id).read() if has_voted else None
+            if vote is None:
+                has_all_votes = False
+                continue
+            decisions.append(vote.decision)
+            if vote.accepted is not None:  # it may have been decided
+                decisions.append(vote.accepted.decision)
+            for stage in range(config.layout.stages):
+                places = SnapshotFolder(folder / STATES, stage).saved()
+                stored |= {(stage, commit) for timeline, commit in places if timeline >= claim.first_timeline}
+    except (AcceptorFileError, OSError, ValueError):  # the launch says what is wrong with these files
+        return StoredSteps()
+    if not decisions or any(decision.finished for decision in decisions):
+        return StoredSteps()
+    commit = max(decisions, key=lambda decision: decision.slot).step
+    has_all_stages = all((stage, commit) in stored for stage in range(config.layout.stages))
+    return StoredSteps(commit, has_all_votes and has_all_stages)

@@ -1,0 +1,105 @@
+"""Recognises the checkpoints that earlier starts of the same command have written, by the settings in them."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection
+
+from checkpoint.catalog import CheckpointState, catalog
+from checkpoint.config import CheckpointConfig
+from checkpoint.format.errors import NoCheckpointError
+from checkpoint.format.manifest import Manifest
+from checkpoint.storage.store import Store
+from checkpoint.storage.urls import canonical_url
+from orchestrator.config.loading import MEASURED_SETTINGS, as_dict
+from orchestrator.config.run_config import RunConfig
+from orchestrator.output.shareable import shareable
+from orchestrator.saved.changed_settings import is_same_corpus, saved_settings
+from orchestrator.saved.choice import choose_checkpoint
+
+SECTIONS = ("model", "optimizer", "train", "codec", "averaging")
+"""They decide what is trained. The layout does not, and a scheduler changes it with the number of nodes."""
+DERIVED = (
+    *MEASURED_SETTINGS,
+    *("model.max_positions", "model.trained_tokens", "codec.calibration_steps"),
+    *("train.scoring_steps", "train.pairs", "train.held_out_pairs", "train.earlier_rows"),
+)
+"""The launcher sets these, partly from the resumed checkpoint, so they differ between starts of one command."""
+PLACES_OF_WEIGHTS = ("model.pretrained", "model.revision", "model.adapter")
+SHAPE = ("block", "family", "hidden_size", "num_layers", "num_heads", "num_kv_heads", "intermediate_size", "lora_rank")
+
+
+def differences(manifest: Manifest, config: RunConfig) -> list[str]:
+    """Return what a checkpoint's run had otherwise, each as `section.key=value` or as "other data"."""
+    changed = _changed(manifest, config, (*SECTIONS, "layout"))
+    found = [f"{name}={value}" for name, value in changed.items()]
+    return found if is_same_corpus(manifest, config) else ["other data", *found]
+
+
+def is_same_training(manifest: Manifest, config: RunConfig, but: Collection[str] = ()) -> bool:
+    """Whether a checkpoint has the run's data and settings, with any layout. `but` names settings that may differ."""
+    return is_same_corpus(manifest, config) and not _changed(manifest, config, SECTIONS).keys() - but
+
+
+def has_same_shape(manifest: Manifest, config: RunConfig) -> bool:
+    """Whether the parameters of a checkpoint fit the run's model."""
+    return not _changed(manifest, config, ("model",)).keys() & {f"model.{key}" for key in (*SHAPE, "pretrained_hash")}
+
+
+def _changed(manifest: Manifest, config: RunConfig, sections: Collection[str]) -> dict[str, object]:
+    """Return the checkpoint's value of each setting that the run has otherwise."""
+    before = shareable(saved_settings(manifest))
+    now = shareable(as_dict(config))
+    ignored = set(DERIVED)
+    if config.model.pretrained_hash:  # the same files may be anywhere
+        ignored.update(PLACES_OF_WEIGHTS)
+    return {
+        f"{section}.{key}": value
+        for section in sections
+        for key, value in before.get(section, {}).items()
+        if now[section].get(key, value) != value and f"{section}.{key}" not in ignored
+    }
+
+
+def own_checkpoint(config: RunConfig) -> Manifest | None:
+    """For a run that resumes from one store and saves to another, return the newest checkpoint that it has saved."""
+    settings = config.checkpoint
+    try:
+        entries = catalog(Store.open(settings.url))
+        saved = [one.manifest for one in entries if one.state is CheckpointState.GOOD and one.manifest is not None]
+        if not saved or not saved_settings(saved[0]) or not is_same_training(saved[0], config):
+            return None
+        source = None
+        with contextlib.suppress(NoCheckpointError):  # it may have been deleted since the first start
+            source, _ = choose_checkpoint(Store.open(settings.resume), settings, frozenset())
+    except ValueError:  # choosing the checkpoint, or claiming the store, says what is wrong
+        return None
+    return saved[0] if _has_begun_so(saved, source, settings) else None
+
+
+def _has_begun_so(saved: list[Manifest], source: Manifest | None, settings: CheckpointConfig) -> bool:
+    """Whether the checkpoints of a store, the newest first, follow from the start that the settings ask for."""
+    newest = saved[0]
+    if newest == source:  # a fresh copy
+        return False
+    if source in saved and settings.resume_commit is None and not settings.skip_steps:  # a copy that has gone on
+        return True
+    for manifest in saved:
+        if manifest == source:  # the copy has gone on from there, but the command asks to go back
+            return False
+        start = saved_settings(manifest).get("checkpoint", {})
+        if start.get("resume") != start.get("url") or start.get("resume_commit") is None:  # it did not just continue
+            return (
+                _name(start.get("resume", "")) == _name(settings.resume)
+                and settings.resume_commit in (None, start.get("resume_commit"))
+                and settings.resume_timeline in (None, start.get("resume_timeline"))
+                and settings.skip_steps == start.get("skip_steps", 0)
+            )
+    # Those of the first start are deleted. The rest is the run's own, unless it is an old copy of the source.
+    is_written_here = _name(saved_settings(newest)["checkpoint"]["url"]) != _name(settings.resume)
+    return source is None or is_written_here or newest.id.timeline > source.id.timeline
+
+
+def _name(url: str) -> str:
+    """Return the last name of a folder, which is all that manifests keep of a path."""
+    return canonical_url(url).rpartition("/")[2]
