@@ -77,6 +77,12 @@ def is_custom(kind: str, name: str) -> bool:
     return bool(name) and name not in BUILT_IN.get(kind, ())
 
 
+def known_names(kind: str) -> list[str]:
+    """Return the names of the built-in parts of a kind, and then those of the custom ones that this process finds."""
+    custom = {*entry_points(group=f"tessera.{kind}s").names, *_registered_names(kind)}
+    return [*BUILT_IN.get(kind, ()), *sorted(custom)]
+
+
 def find_part(kind: str, name: str, expected_hash: str | None = None) -> Part:
     """Return the custom part of this kind and name. Raises PartError, also if its source is not the expected one."""
     part = _registered(kind, name) or _installed(kind, name)
@@ -94,7 +100,7 @@ def _installed(kind: str, name: str) -> Part:
     if len(found) > 1:
         raise PartError(f"The {kind} {name!r} is installed twice, as {' and '.join(found)}. Remove one of them.")
     if not found:
-        others = _alternatives(name, {*BUILT_IN.get(kind, ()), *installed.names, *_registered_names(kind)})
+        others = _alternatives(name, known_names(kind))
         raise PartError(
             f"The {kind} {name!r} is not on this machine. Install the package that has it, or register it in the "
             f"program that calls Tessera.{others}"

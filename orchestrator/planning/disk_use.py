@@ -12,6 +12,7 @@ from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.run_plan import RunPlan
 from sharding.codecs.gradient_layout import codec_sums
 from sharding.plan.memory import FP32
+from sharding.plan.optimizer_traits import common_values, outer_traits, traits
 from sharding.plan.partition import StageSpec, trained_parameters
 
 
@@ -24,10 +25,12 @@ class DiskUse:
 
 
 def state_bytes(plan: RunPlan, stage: StageSpec) -> int:
-    """Return about the size of a stage's state: its weights, with the outer momentum or else with two moments."""
+    """Return about the size of a stage's state: its weights, with the optimizer state that its replicas share."""
     model = plan.costs.model
-    vectors = 2 if plan.chosen.averaging.has_local_steps else 3
-    return FP32 * (vectors * trained_parameters(model, stage) + codec_sums(model, stage, plan.chosen.codec))
+    averaging = plan.chosen.averaging
+    shared = outer_traits(averaging) if averaging.has_local_steps else traits(plan.chosen.optimizer)
+    values = trained_parameters(model, stage) + shared.state_values(model, stage)
+    return FP32 * (values + codec_sums(model, stage, plan.chosen.codec))
 
 
 def home_disk(plan: RunPlan, stage: StageSpec) -> DiskUse:
@@ -51,7 +54,9 @@ def founder_disk(plan: RunPlan, stage: StageSpec) -> DiskUse:
         return DiskUse((MAX_SNAPSHOTS + 2) * state, rounds * state) if holders else home_disk(plan, stage)
     homes = _homes(plan, stage)
     is_alone = not homes and len(plan.best.layout.groups[stage.index]) == 1  # it sends nothing, and so rounds nothing
-    average = state / 2 if is_alone else plan.costs.gradient_bytes(stage)
+    model = plan.costs.model
+    weights_share = trained_parameters(model, stage) / common_values(model, stage, plan.chosen.averaging)
+    average = state * weights_share if is_alone else plan.costs.gradient_bytes(stage)
     states = rounds / min(MAX_ROUNDS, MAX_ROUND_STATES * state / average)
     # For a download that outlasts its round, one holder writes the state. The rounds are counted anew from there.
     downloads = [(state / home.connection.down + MIN_TIMEOUT_S["wan"], DAY_S / home.stay_s) for home in homes]

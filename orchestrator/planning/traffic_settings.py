@@ -18,6 +18,7 @@ from orchestrator.planning.worth.prices import PRICED_INTERVAL, extrapolated
 from orchestrator.planning.worth.reached_loss import priced
 from orchestrator.planning.worth.unpriced import not_priced_sentence, unpriced_codecs, unpriced_settings
 from sharding.codecs.formats import FULL_WIDTH_RATIO, codec_method
+from sharding.plan.optimizer_traits import outer_traits, traits
 
 TOLERANCE = 0.1
 """For a pretrained model, settings that cost less loss are chosen even if a step takes this much longer."""
@@ -101,7 +102,8 @@ def with_traffic_settings(
         for own in _averagings(coded, steps, kept):
             studied = _for_many(own, len(participants), kept)
             # A plan may use few of many machines, and Muon's slower update then gains nothing.
-            variants += [studied, own] if has_all_costs and studied.optimizer.name != own.optimizer.name else [studied]
+            is_slower = traits(studied.optimizer).orthogonalizes and not traits(own.optimizer).orthogonalizes
+            variants += [studied, own] if has_all_costs and is_slower else [studied]
         by_codec.append(variants)
     if sum(map(len, by_codec)) == 1:
         return by_codec[0][0]
@@ -124,7 +126,9 @@ def _is_inexact(config: RunConfig) -> bool:
 
 def _for_many(config: RunConfig, machines: int, kept: Collection[str]) -> RunConfig:
     """Return the config with the settings that cost many replicas the least loss. They only go together with Muon."""
-    has_other = "optimizer.name" in kept and config.optimizer.name != MANY_REPLICAS_SETTINGS["optimizer.name"]
+    inner = traits(config.optimizer)
+    has_custom = inner.is_custom or outer_traits(config.averaging).is_custom
+    has_other = has_custom or ("optimizer.name" in kept and not inner.orthogonalizes)
     if machines < MANY_MACHINES or config.model.is_pretrained or not config.averaging.has_local_steps or has_other:
         return config
     studied = many_replicas_settings(config.averaging.interval)
@@ -145,7 +149,7 @@ def with_tuning_settings(config: RunConfig, replicas: int, kept: Collection[str]
     optimizer = config.optimizer
     if "averaging.growth" not in kept:
         averaging = replace(averaging, growth=1.0)
-    if "optimizer.lr" not in kept and optimizer.name == "adamw":
+    if "optimizer.lr" not in kept and traits(optimizer).is_elementwise_adam:
         raised = min(HIGHEST_TUNING_LR, optimizer.lr * math.sqrt(min(replicas, TUNED_REPLICAS)))
         optimizer = replace(optimizer, lr=max(optimizer.lr, float(f"{raised:.2g}")))
     return replace(config, averaging=averaging, optimizer=optimizer)
@@ -194,6 +198,8 @@ def _averagings(config: RunConfig, steps: float, kept: Collection[str]) -> Itera
     tried = [(1, 32), (1, 8), *((interval, 4) for interval in longer)]
     if _is_flowing_pretraining(config):  # with an interval of 1, everybody would wait for each contributor
         tried = list(product([FLOWING_INTERVAL, *longer], FLOWING_BITS))
+    if traits(config.optimizer).inexact_operation or outer_traits(own).is_custom:  # both need local steps
+        tried = [(interval, bits) for interval, bits in tried if interval > 1]
     choices = {
         (own.interval if "averaging.interval" in kept else interval, own.bits if "averaging.bits" in kept else bits)
         for interval, bits in tried
@@ -241,7 +247,8 @@ def loss_costs(config: RunConfig, stages: int, replicas: int) -> list[str]:
             f"takes {prices.local_steps_factor(config, replicas):.2f} times the tokens, by the measurements on a small "
             f"model{f', extrapolated to {beyond}' if beyond else ''}."
         )
-        if config.optimizer.name == "adamw" and config.optimizer.beta2 < HOME_BETA2:
+        is_studied = traits(config.optimizer).is_elementwise_adam and not outer_traits(averaging).is_custom
+        if is_studied and config.optimizer.beta2 < HOME_BETA2:
             found[-1] += (
                 f" Try optimizer.beta2={HOME_BETA2} averaging.outer_lr={HOME_OUTER_LR}: in a small training with "
                 f"longer rounds, they lowered that cost from {100 * FULL_ROUNDS_EXCESS:.0f} % to "

@@ -16,6 +16,7 @@ from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
 from sharding.plan.frozen_sizes import GPU_TILE, tile_bytes, weight_bytes
 from sharding.plan.loss_chunks import chunk_tokens
+from sharding.plan.optimizer_traits import outer_traits, table_parameters, traits
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.plan.presets import adapted_matrices, largest_matrix
 
@@ -51,6 +52,8 @@ DISK_BYTES_PER_S = 400 << 20
 """The speed of a SATA SSD."""
 MUON_COPIES = 12
 """Temporary fp32 copies of the matrix that Muon orthogonalises."""
+CUSTOM_COPIES = 4
+"""The same of any parameter in a custom optimizer's step. This is assumed, not measured."""
 PASS_OVERHEAD = 0.2
 """Temporary tensors and gaps between tensors during the passes, as a share of the activations."""
 
@@ -166,13 +169,18 @@ def estimate_memory(
     held = round(weights.parameters / size * share)
     frozen = round(weights.frozen * share)
     part = FP32 * values // ranks
+    inner = traits(optimizer)
+    ends = table_parameters(model, stage)
+    moments = inner.state_values(model, stage)
     # Muon's matrices have one momentum, which stays on the device.
-    ends = (stage.embedding + stage.head) * model.vocab_size * model.hidden_size * (not model.lora_rank)
-    matrices = trained - ends if optimizer.name == "muon" else 0
-    kinds = 2 if optimizer.name != "sgd" else int(optimizer.momentum > 0)
+    matrices = trained - ends if inner.orthogonalizes else 0
+    if inner.is_custom:  # each rank has the state of some whole parameters
+        own_moments = FP32 * moments // local.world_size
+    else:
+        own_moments = round(inner.other_state * FP32) * round((trained - matrices) * share) // (ranks if zero else 1)
     state = MemoryParts(
         master_weights=part if is_bf16 or offloads else 0,  # else the parameters are their own
-        optimizer_state=kinds * FP32 * round((trained - matrices) * share) // (ranks if zero else 1),
+        optimizer_state=own_moments,
     )
     partitions = MemoryParts(parameters=size * held // ranks + frozen if zero == 3 else 0)
     activations = _activations(model, stage, local, work, share, is_bf16=is_bf16, on_gpu=on_gpu)
@@ -182,6 +190,12 @@ def estimate_memory(
         + (local.world_size > 1) * (2 * largest + 2 * matrices // local.world_size)
         + bool(matrices) * MUON_COPIES * min(trained, largest_matrix(model))
     )
+    if inner.is_custom:
+        copies = _custom_update_bytes(model, trained, largest, local)
+        if offloads:
+            state = dataclasses.replace(state, working=copies)
+        else:
+            update += copies
     if on_gpu:
         passes = ALLOCATOR_GAPS * activations + _gpu_temporaries(model, stage, local, work, share, size)
     else:
@@ -199,7 +213,12 @@ def estimate_memory(
         activations=activations,
         working=round(max(passes, update - activations)),  # the update comes after the passes
     )
-    machine = _outside_the_engine(FP32 * trained, FP32 * (kinds * (trained - matrices) + matrices), local, duties)
+    outer = outer_traits(duties.averaging)
+    outer_state = FP32 * outer.state_values(model, stage)
+    machine = _outside_the_engine(FP32 * trained, FP32 * moments, outer_state, local, duties)
+    if outer.is_custom:  # it steps copies of the average and the weights, and its state is packed for whoever joins
+        copies = (2 * FP32 * trained + outer_state) // local.world_size + CUSTOM_COPIES * FP32 * largest
+        machine = _sum(machine, MemoryParts(working=copies))
     if duties.spares_disk:
         machine = _beside_holders(machine, FP32 * trained, FP32 * largest, local, duties)
     # For a dispute, each rank puts its weights aside, unless it has master weights from which to restore them.
@@ -238,13 +257,22 @@ def estimate_memory(
     return MemoryEstimate(machine, computing)
 
 
-def _outside_the_engine(weights: int, moments: int, local: LocalConfig, duties: Duties) -> MemoryParts:
-    """Return a shard's share of it. `weights` and `moments`: bytes of the whole stage in fp32."""
+def _custom_update_bytes(model: ModelConfig, trained: int, largest: int, local: LocalConfig) -> int:
+    """Return what a custom optimizer's step needs: its gradients, with several ranks its weights, and temporaries."""
+    vectors = 1 if local.world_size == 1 else 2
+    temporaries = max(MUON_COPIES * min(trained, largest_matrix(model)), CUSTOM_COPIES * largest)
+    return FP32 * (vectors * trained // local.world_size + temporaries)
+
+
+def _outside_the_engine(
+    weights: int, moments: int, outer_state: int, local: LocalConfig, duties: Duties
+) -> MemoryParts:
+    """Return a shard's share of it. The three sizes are bytes of the whole stage in fp32."""
     local_steps = duties.averaging.has_local_steps
     bits = duties.averaging.bits
     # The average takes the gradient's place. Rounded ones are also kept as they were sent.
     vectors = float(local_steps) if duties.replicas == 1 else 1 + (bits < 32) * bits / 32
-    common = 2 * weights if local_steps else 0
+    common = weights + outer_state if local_steps else 0
     snapshot = duties.snapshots * (common or weights + moments)
     checkpoint = duties.checkpoints * ((common or weights) + moments) // duties.replicas
     if local.world_size == 1:  # several ranks copy all of it at once

@@ -19,7 +19,8 @@ from orchestrator.hosting.life.events import Present
 from orchestrator.hosting.life.goals import NoRoom
 from orchestrator.telemetry.format.text import size
 from orchestrator.telemetry.incidents.incident import names
-from sharding.plan.partition import partition, trained_parameters
+from sharding.plan.optimizer_traits import checkpoint_values
+from sharding.plan.partition import partition
 
 AT_ONCE = 2
 """A member who is short of room keeps the newest whole checkpoint of a training, and the one that is being written."""
@@ -70,10 +71,8 @@ def lack_of_room(config: RunConfig, present: Present) -> NoRoom | None:
 
 def _bytes_with_averages(config: RunConfig) -> int:
     """Return the size of a checkpoint in the middle of a training. That of a finished version has only the weights."""
-    optimizer = config.optimizer
-    averages = {"adamw": 2, "muon": 1}.get(optimizer.name, optimizer.momentum > 0) + config.averaging.has_local_steps
     stages = partition(config.model, config.layout.stages, config.layout.layers_per_stage)
-    return DTYPE_BYTES["float32"] * (1 + averages) * sum(trained_parameters(config.model, one) for one in stages)
+    return DTYPE_BYTES["float32"] * sum(checkpoint_values(config, stage) for stage in stages)
 
 
 def delete_forgotten(store: Store, notice: Notice) -> None:

@@ -44,6 +44,7 @@ from orchestrator.planning.steps.planned_step import UNLIMITED, StepForecast, ag
 from orchestrator.planning.worth.reached_loss import token_factor
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.plan.memory import FP32, MemoryEstimate
+from sharding.plan.optimizer_traits import common_values, traits
 from sharding.plan.partition import StageSpec
 from sharding.train_config import TrainConfig
 
@@ -332,9 +333,12 @@ class OpenForecasts(LayoutForecasts):
         checkpoint = self._config.checkpoint
         if not (checkpoint.interval and (checkpoint.url or checkpoint.keep_model)):
             return 0.0
-        # Weights and outer momentum, and up to two moments where no holder writes.
-        vectors = [2 if self._holders(stage, len(layers)) else 4 for stage in range(len(layers))]
-        return FP32 * float(np.dot(vectors, list(map(self._trained, stages_of(layers))))) / checkpoint.interval
+        values = 0
+        for stage in stages_of(layers):
+            values += common_values(self.costs.model, stage, self._config.averaging)
+            if not self._holders(stage.index, len(layers)):  # holders have no moments to write
+                values += traits(self._config.optimizer).state_values(self.costs.model, stage)
+        return FP32 * values / checkpoint.interval
 
     def _averages(self, layers: Sequence[int], groups: Groups) -> list[tuple[float, AverageTraffic]]:
         """Return the seconds and the traffic of each stage's average."""

@@ -27,6 +27,7 @@ from sharding.codecs.learning_steps import collecting_share
 from sharding.config import CodecConfig
 from sharding.plan.flops import backward_cost, forward_flops, muon_flops
 from sharding.plan.frozen_sizes import experts_in_a_group
+from sharding.plan.optimizer_traits import traits
 from sharding.plan.partition import (
     StageSpec,
     is_within,
@@ -188,7 +189,8 @@ class StageCosts:
         learning = sum(format_.learning_flops(self.model.vocab_size) for format_ in formats)
         learning_s = learning / min(LEARNING_SHARE * flops_per_s, LEARNING_FLOPS_PER_S)
         flops = UPDATE_FLOPS * trained_parameters(self.model, stage)
-        if self._sections.optimizer.name == "muon":
+        inner = traits(self._sections.optimizer)
+        if inner.orthogonalizes or inner.is_custom:  # nobody has timed a custom one, so it counts as the slowest
             is_card = flops_per_s >= SLOWEST_CARD
             in_bf16 = self._sections.local.compute_type(self.model.dtype, has_bf16=True) == "bf16"
             flops += (1.0 if is_card and in_bf16 and self._averaging.has_local_steps else MUON_COST) * muon_flops(

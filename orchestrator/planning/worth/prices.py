@@ -19,6 +19,7 @@ from sharding.codecs.formats import (
     Direction,
     message_format,
 )
+from sharding.plan.optimizer_traits import traits
 
 FEWEST_BITS = 2 * BF16_BITS / FULL_WIDTH_RATIO
 """The bits of a channel in both directions together, at the highest ratio that sends all channels."""
@@ -114,7 +115,7 @@ def local_steps_of(config: RunConfig, replicas: int) -> float:
     """Return the further tokens for a config's local steps, in units of `Prices.local_steps`."""
     by_replicas = math.pow((replicas - 1) / (PRICED_REPLICAS - 1), REPLICAS_POWER)
     by_interval = math.pow((config.averaging.interval - 1) / (PRICED_INTERVAL - 1), INTERVAL_POWER)
-    return by_replicas * by_interval * (1.0 if config.optimizer.name == "muon" else WITHOUT_MUON)
+    return by_replicas * by_interval * (1.0 if traits(config.optimizer).orthogonalizes else WITHOUT_MUON)
 
 
 def two_bit_factor(config: RunConfig, replicas: int) -> float:
@@ -124,9 +125,10 @@ def two_bit_factor(config: RunConfig, replicas: int) -> float:
 
 def extrapolated(config: RunConfig, replicas: int) -> list[str]:
     """Return in which respects local steps lie beyond the measurements."""
+    inner = traits(config.optimizer)
     reasons = {
         f"more than {MOST_MEASURED_REPLICAS} replicas": replicas > MOST_MEASURED_REPLICAS,
         f"an interval above {PRICED_INTERVAL}": config.averaging.interval > PRICED_INTERVAL,
-        "optimizer.name=sgd": config.optimizer.name == "sgd",
+        f"optimizer.name={config.optimizer.name}": not inner.is_adaptive,
     }
     return [reason for reason, applies in reasons.items() if applies]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.worth.reached_loss import priced
 from sharding.codecs.formats import codec_method
+from sharding.plan.optimizer_traits import unpriced
 
 
 def unpriced_codecs(config: RunConfig, stages: int) -> list[str]:
@@ -16,7 +17,8 @@ def unpriced_codecs(config: RunConfig, stages: int) -> list[str]:
 
 def unpriced_settings(config: RunConfig, stages: int) -> list[str]:
     """Return the same for methods of all kinds."""
-    return unpriced_codecs(config, stages)
+    optimizers = [setting for setting in unpriced(config) if setting not in priced(config).prices.tried]
+    return unpriced_codecs(config, stages) + optimizers
 
 
 def not_priced_sentence(settings: list[str]) -> str:

@@ -30,7 +30,8 @@ from orchestrator.run.checkpoints.held_out import save_held_out
 from orchestrator.run.local.run_claim import is_under_way
 from orchestrator.saved.saved_tokenizer import save_tokenizer
 from orchestrator.telemetry.format.text import size
-from sharding.plan.partition import trained_parameters, whole_stage
+from sharding.plan.optimizer_traits import checkpoint_values
+from sharding.plan.partition import whole_stage
 
 
 @contextlib.contextmanager
@@ -109,9 +110,7 @@ def _claim(config: RunConfig) -> RunClaim:
 
 def _check_room(store: Store, config: RunConfig, say: Callable[[str], None]) -> None:
     """Raise StoreError if not even one checkpoint fits on the disk. Warn if it will be full later."""
-    averages = {"adamw": 2, "muon": 1}.get(config.optimizer.name, int(config.optimizer.momentum > 0))
-    averages += config.averaging.has_local_steps  # the outer momentum
-    needed = 4 * (1 + averages) * trained_parameters(config.model, whole_stage(config.model))
+    needed = 4 * checkpoint_values(config, whole_stage(config.model))
     free = store.free_bytes()
     if free is not None and free < needed:
         raise StoreError(f"a checkpoint takes {size(needed)}, but its disk has only {size(free)} left.")

@@ -1,0 +1,142 @@
+"""What planner, door and size checks know of an optimizer, built in or custom. Does not import torch.
+
+They ask for these traits, and never for a name. A custom optimizer's are in the config, where the launcher has
+written them (`sharding.optimizers.measure`).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Protocol
+
+from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
+from sharding.parts import PartError, known_names
+from sharding.plan.partition import StageSpec, trained_parameters
+
+
+class Run(Protocol):
+    """A run's config, or the sections that a participant has of it."""
+
+    @property
+    def model(self) -> ModelConfig: ...
+    @property
+    def optimizer(self) -> OptimizerConfig: ...
+    @property
+    def averaging(self) -> AveragingConfig: ...
+
+
+@dataclass(frozen=True)
+class Traits:
+    """An inner or an outer optimizer."""
+
+    hidden_state: float
+    """The fp32 values of its state for each value of a matrix in the decoder blocks."""
+    other_state: float
+    """The same for embedding, head and norms."""
+    is_custom: bool = False
+    """Whether it is a user's. Nobody has then measured how well it learns, and it gets whole parameters."""
+    orthogonalizes: bool = False
+    """Whether `MatrixUpdates` makes the updates of the blocks' matrices."""
+    is_adaptive: bool = False
+    """Whether all other parameters have Adam's two moments."""
+    unit_rate: float = 0.0
+    """A good learning rate for a small new model, times the root of its width; 0 if none is known."""
+    inexact_operation: str = ""
+    """An operation of its step whose last bits depend on the device, if it has one."""
+    state_layout: str = ""
+    """A digest of a custom optimizer's name and the keys of its state. It loads only a state with the same."""
+
+    @property
+    def is_elementwise_adam(self) -> bool:
+        """Whether every element's step is scaled by its own second moment."""
+        return self.is_adaptive and not self.orthogonalizes
+
+    def state_values(self, model: ModelConfig, stage: StageSpec) -> int:
+        """Return about how many fp32 values its state has for a stage."""
+        tables = table_parameters(model, stage)
+        return round(self.hidden_state * (trained_parameters(model, stage) - tables) + self.other_state * tables)
+
+
+def _sgd(config: OptimizerConfig) -> Traits:
+    buffers = int(config.momentum > 0)
+    return Traits(buffers, buffers)
+
+
+INNER: dict[str, Callable[[OptimizerConfig], Traits]] = {
+    "adamw": lambda _: Traits(2, 2, is_adaptive=True, unit_rate=0.04),
+    "sgd": _sgd,
+    "muon": lambda _: Traits(1, 2, orthogonalizes=True, is_adaptive=True, unit_rate=0.15),
+}
+OUTER = {"nesterov": Traits(1, 1)}
+SETTINGS = {"optimizer": "optimizer.name", "outer_optimizer": "averaging.outer_optimizer"}
+"""The setting that names a part of each kind."""
+MAX_STATE = 1e6
+"""No real optimizer keeps this many values for each one of a parameter."""
+
+
+def traits(config: OptimizerConfig) -> Traits:
+    """Return those of a config's optimizer. Raises PartError for an unknown name or a malformed description."""
+    if config.name in INNER:
+        return INNER[config.name](config)
+    return _described("optimizer", config.name, config.description)
+
+
+def outer_traits(averaging: AveragingConfig) -> Traits:
+    """Return those of the outer optimizer, which has no state without local steps. Raises PartError likewise."""
+    if not averaging.has_local_steps:
+        return Traits(0, 0)
+    if averaging.outer_optimizer in OUTER:
+        return OUTER[averaging.outer_optimizer]
+    return _described("outer_optimizer", averaging.outer_optimizer, averaging.outer_description)
+
+
+def _described(kind: str, name: str, description: Mapping[str, Any]) -> Traits:
+    if not description:  # no launcher has measured it yet
+        if name not in (known := known_names(kind)):
+            raise PartError(f"{SETTINGS[kind]} = {name!r} is unknown; use one of {', '.join(known)}.")
+        return Traits(2, 2, is_custom=True)
+    match description:
+        case {
+            "hidden_state": int() | float() as hidden,
+            "other_state": int() | float() as other,
+            "inexact_operation": str() as operation,
+            "state_layout": str() as layout,
+        } if 0 <= hidden <= MAX_STATE and 0 <= other <= MAX_STATE and re.fullmatch("[0-9a-f]{8}", layout):
+            return Traits(hidden, other, is_custom=True, inexact_operation=operation, state_layout=layout)
+    raise PartError(f"The description of the {kind} {name!r} is malformed. Leave it out: the launcher sets it.")
+
+
+def table_parameters(model: ModelConfig, stage: StageSpec) -> int:
+    """Return the number of a stage's trained parameters in the embedding and the head."""
+    if model.lora_rank:
+        return 0
+    return (stage.embedding + stage.head) * model.vocab_size * model.hidden_size
+
+
+def common_values(model: ModelConfig, stage: StageSpec, averaging: AveragingConfig) -> int:
+    """Return the number of a stage's weights, with the state of the outer optimizer."""
+    return trained_parameters(model, stage) + outer_traits(averaging).state_values(model, stage)
+
+
+def checkpoint_values(run: Run, stage: StageSpec) -> int:
+    """Return the number of a stage's weights, with the states of both optimizers."""
+    return common_values(run.model, stage, run.averaging) + traits(run.optimizer).state_values(run.model, stage)
+
+
+def with_optimizer(config: OptimizerConfig, name: str) -> OptimizerConfig:
+    """Return the config with another optimizer, and without what belongs to its present one."""
+    if name == config.name:
+        return config
+    return replace(config, name=name, options={}, source_hash="", description={})
+
+
+def unpriced(run: Run) -> list[str]:
+    """Return the settings that name optimizers whose effect on the loss nobody has measured."""
+    found = []
+    if traits(run.optimizer).is_custom:
+        found.append(f"optimizer.name={run.optimizer.name}")
+    if outer_traits(run.averaging).is_custom:
+        found.append(f"averaging.outer_optimizer={run.averaging.outer_optimizer}")
+    return found
