@@ -198,8 +198,9 @@ NO_OWN_BLOCK: dict[str, Any] = {name: one for name, one in vars(ModelConfig()).i
 class OptimizerConfig:
     """The optimizer and its learning rate schedule."""
 
-    name: Literal["adamw", "sgd", "muon"] = "adamw"
-    """Optimizer. `muon`: Muon for the matrices of the decoder blocks, and AdamW for embedding, head and norms."""
+    name: str = "adamw"
+    """`adamw`, `sgd`, `muon`, or the name of a custom optimizer. `muon` is Muon for the matrices of the decoder blocks,
+    and AdamW for embedding, head and norms."""
     lr: Annotated[float, Interval(ge=0, le=100)] = 3e-3
     """Peak learning rate. Muon's updates are as large as AdamW's, so both have the same rate. With model.pretrained,
     the default is 2e-5, and 2e-4 with LoRA; with train.objective=dpo it is a tenth of that."""
@@ -255,10 +256,10 @@ class AveragingConfig:
     bits: Annotated[int, Interval(ge=2, le=32)] = 32
     """Bits of each value that replicas send each other: 32, 16, 8, 4 or 2."""
     outer_lr: Annotated[float, Interval(gt=0, le=10)] = 0.6
-    """With an interval above 1: learning rate of the Nesterov step that ends a round. Rounds shorter than both the
+    """With an interval above 1: learning rate of the outer step that ends a round. Rounds shorter than both the
     interval and 16 steps are nearer to the plain mean of the weights, which has rate 1 and no momentum."""
     outer_momentum: Annotated[float, Interval(ge=0, lt=1)] = 0.65
-    """Momentum of that step."""
+    """Momentum of that step, with `nesterov`."""
     growth: Annotated[float, Interval(ge=0, le=1_000)] = 0.0625
     """Keeps rounds short while the loss falls fast: a round has at most one step, and this part of the steps before
     it. 0: rounds have the full interval from the first step."""

@@ -5,8 +5,10 @@ from __future__ import annotations
 import dataclasses
 
 from orchestrator.config.custom_codec import with_custom_codec
+from orchestrator.config.optimizer_checks import check_optimizers
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
+from sharding.parts import is_custom
 from tessera.sources import PREFIX, written_source
 
 
@@ -21,7 +23,7 @@ def prepared(config: RunConfig) -> RunConfig:
 
 def with_parts(config: RunConfig) -> RunConfig:
     """Return the config with the hash and the description of each custom part. Raises ValueError."""
-    return with_codec(with_block(config))
+    return with_optimizers(with_codec(with_block(config)))
 
 
 def with_codec(config: RunConfig) -> RunConfig:
@@ -38,6 +40,19 @@ def with_block(config: RunConfig) -> RunConfig:
     from tessera.block_costs import measured  # it imports torch
 
     return dataclasses.replace(config, model=measured(config.model, config.train.seq_len))
+
+
+def with_optimizers(config: RunConfig) -> RunConfig:
+    """Return the config with the hashes and the descriptions of its custom optimizers. Raises ValueError."""
+    has_custom_outer = is_custom("outer_optimizer", config.averaging.outer_optimizer)
+    if not (has_custom_outer or is_custom("optimizer", config.optimizer.name)):
+        return config
+    from sharding.optimizers.measure import described  # it imports torch
+
+    optimizer, averaging = described(config)
+    config = dataclasses.replace(config, optimizer=optimizer, averaging=averaging)
+    check_optimizers(config)
+    return config
 
 
 def for_planning(config: RunConfig) -> RunConfig:

@@ -28,7 +28,12 @@ DTYPE_BYTES = {
 # The names of AdamW's moments begin with these.
 FIRST_MOMENT = "optimizer.exp_avg."
 SECOND_MOMENT = "optimizer.exp_avg_sq."
-_AVERAGES = (FIRST_MOMENT, SECOND_MOMENT, "optimizer.momentum_buffer.", "optimizer.outer_momentum.")
+CUSTOM_INNER = "optimizer.custom_inner_"
+CUSTOM_OUTER = "optimizer.custom_outer_"
+"""A custom optimizer has one vector for each parameter, whose name begins like this. Zeros are no state."""
+INNER_MOMENTS = (FIRST_MOMENT, SECOND_MOMENT, "optimizer.momentum_buffer.", CUSTOM_INNER)
+"""What inner steps change, so that each replica has its own."""
+_AVERAGES = (*INNER_MOMENTS, "optimizer.outer_momentum.", CUSTOM_OUTER)
 _STEP_COUNT = "optimizer.step."
 
 
@@ -130,7 +135,8 @@ def part_of(inventory: Iterable[SliceLike], part: int, parts: int) -> tuple[Tens
     divided at multiples of 1/parts of its bytes, rounded up to a row: parts are contiguous and nearly equal in size.
 
     Both moments of a row are in one part. With local steps each writer has its own, and one's first moment over
-    another's second can be huge: that is 0 for the embedding of a token that the other has never seen.
+    another's second can be huge: that is 0 for the embedding of a token that the other has never seen. So is
+    all of a custom inner optimizer's state of a parameter.
     """
     slices = [TensorSlice.of(one) for one in inventory]
     total = sum(one.nbytes for one in slices)
@@ -142,6 +148,8 @@ def part_of(inventory: Iterable[SliceLike], part: int, parts: int) -> tuple[Tens
         rows = group[0].rows
         nbytes = sum(one.nbytes for one in group)
         first, stop = (_row(bound - at, nbytes // max(1, rows), rows) for bound in (low, high))
+        if group[0].name.startswith(CUSTOM_INNER):  # it goes to the part in which it begins
+            first, stop = (rows if bound else 0 for bound in (first, stop))
         if part == parts - 1:
             stop = rows
         if not nbytes:  # slices without elements belong to the first part

@@ -22,6 +22,7 @@ from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.custom_codec import check_codec
 from orchestrator.config.local_checks import check_local, variants
+from orchestrator.config.optimizer_checks import check_optimizers
 from orchestrator.config.pretrained import check_pretrained
 from orchestrator.config.public import PublicConfig
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -86,6 +87,7 @@ def check(config: RunConfig) -> None:
         raise ConfigError(f"averaging.bits={config.averaging.bits} must be 32, 16, 8, 4 or 2.")
     _check_trustees(config.checkpoint)
     check_local(config)
+    check_optimizers(config)
     _check_pairs(config)
     _check_recipe(config)
     _check_subspace(config)

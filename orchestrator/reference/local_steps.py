@@ -29,7 +29,7 @@ from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.whole_model import Crossing
-from sharding.config import OptimizerConfig
+from sharding.config import AveragingConfig, OptimizerConfig
 from sharding.model.attention_probe import AttentionProbe
 from sharding.model.dropout import AdapterDropout
 from sharding.model.interface import StageModule
@@ -37,11 +37,11 @@ from sharding.model.stage import build_stage
 from sharding.model.subspace import learned_box
 from sharding.optimizers.builder import build_whole_optimizer, set_learning_rate, state_kinds
 from sharding.optimizers.master_weights import MasterWeights
-from sharding.optimizers.outer import outer_step, second_moment_from
+from sharding.optimizers.outer import build_outer_optimizer, second_moment_from
 from sharding.plan.codec_steps import Coding
 from sharding.plan.pairs import PassId
 from sharding.plan.partition import partition
-from sharding.plan.rounds import outer_rule, stage_clip_factor
+from sharding.plan.rounds import stage_clip_factor
 from sharding.plan.steering import Steering
 
 
@@ -73,7 +73,9 @@ class _Replica:
         self._config = optimizer
         self._masters = MasterWeights(self.stage.named_parameters())
         self._parameters = list(self._masters.by_name.values())
-        self._updates = build_whole_optimizer(self._masters.by_name, optimizer, reproducible=reproducible)
+        self._updates = build_whole_optimizer(
+            self._masters.by_name, optimizer, reproducible=reproducible, is_inner=True
+        )
         self.dropout: AdapterDropout | None = None
         self.probe: AttentionProbe | None = None
         self.load(weights)
@@ -118,14 +120,16 @@ class _Replica:
 class _ReplicatedStage:
     """The replicas of a stage by name, and what they have in common. A new name is a replica that has joined."""
 
-    def __init__(self, stage: StageModule, optimizer: OptimizerConfig, reproducible: bool = True) -> None:
+    def __init__(
+        self, stage: StageModule, optimizer: OptimizerConfig, averaging: AveragingConfig, reproducible: bool = True
+    ) -> None:
         self._reproducible = reproducible
         self._stage = stage
         self._optimizer = optimizer
         trained = {name: one.detach() for name, one in stage.named_parameters() if one.requires_grad}
         self.shapes = {name: tuple(one.shape) for name, one in trained.items()}
         self.start = parameters_to_vector(trained.values()).float().cpu()
-        self.velocity = torch.zeros_like(self.start)
+        self.outer = build_outer_optimizer(averaging, self.start, self.shapes)
         self.replicas: dict[str, _Replica] = {}
 
     def replica(self, name: str) -> _Replica:
@@ -179,7 +183,9 @@ class ReplicatedModel:
         modules = [build_stage(model, stage, config.train.seed, device) for stage in stages]
         for module in modules:
             module.activation_checkpointing = config.local.activation_checkpointing
-        self._stages = [_ReplicatedStage(module, config.optimizer, reproducible) for module in modules]
+        self._stages = [
+            _ReplicatedStage(module, config.optimizer, config.averaging, reproducible) for module in modules
+        ]
         self._new_dropout = partial(AdapterDropout, rate=model.lora_dropout, seed=config.train.seed)
         self._new_probe = partial(AttentionProbe, config.train.attention_logit_every)
         self._attention_logit = 0.0
@@ -270,12 +276,11 @@ class ReplicatedModel:
             crossing.finish_step()
 
     def _outer_step(self, stage: _ReplicatedStage, average: Tensor) -> None:
-        lr, momentum = outer_rule(self._steering.at(self._round.first).averaging, len(self._round.steps))
         pieces = torch.split(average, [math.prod(shape) for shape in stage.shapes.values()])
         for (name, shape), piece in zip(stage.shapes.items(), pieces, strict=True):
             if box := learned_box(self._model, name, shape):  # rounding errors reach what must not change
                 box.clear_outside(piece)
-        outer_step(stage.start, stage.velocity, average, lr, momentum)
+        stage.outer.step(average, self._steering.at(self._round.first).averaging, len(self._round.steps))
         for replica in stage.replicas.values():
             replica.load(stage.start)
 
@@ -387,16 +392,16 @@ class ReplicatedModel:
     def state_dict(self) -> dict[str, Any]:
         """Return the state between two rounds. It lacks a reproducible Muon's momentum, and a codec's calibration."""
         stages = [
-            (stage.start, stage.velocity, {name: one.moments() for name, one in stage.replicas.items()})
+            (stage.start, stage.outer.state_dict(), {name: one.moments() for name, one in stage.replicas.items()})
             for stage in self._stages
         ]
         return {"stages": stages, "codec": [one.state for one in self._predictions()]}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         """Continue with what `state_dict` returned."""
-        for stage, (start, velocity, replicas) in zip(self._stages, saved["stages"], strict=True):
-            stage.start = start
-            stage.velocity = velocity
+        for stage, (start, outer, replicas) in zip(self._stages, saved["stages"], strict=True):
+            stage.start.copy_(start)
+            stage.outer.load_state_dict(outer)
             stage.replicas = {}
             for name, moments in replicas.items():
                 for own, given in zip(stage.replica(name).moments(), moments, strict=True):

@@ -27,7 +27,7 @@ from orchestrator.saved.saved_tokenizer import advice
 from sharding.architecture import parse_architecture
 from sharding.codec_ends import parse_codec_ends
 from sharding.codecs.formats import codec_method
-from sharding.config import ModelConfig, OptimizerConfig
+from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.presets import adapted_matrices
 from sharding.plan.steering import History, StepSettings
@@ -58,6 +58,7 @@ OTHER_VALUE = "the model computes with another value than it was trained with"
 POSITIONS = "the model sees positions otherwise than it was trained with, so the loss may rise until it has adapted"
 LONGER_ROWS = "the longer rows are made of the text that this epoch has not read yet"
 OTHER_ROWS = " Other data allow any length, and the same plain text with the same split allows a greater one."
+NEW_STATE = "the optimizer begins without its averages"
 MEANINGS = {
     ("model", "block_hash"): "the source of model.block has changed, and its parameters go on with the new one",
     ("codec", "source_hash"): "the source of the custom codec has changed, and the run goes on with the new one",
@@ -82,7 +83,8 @@ MEANINGS = {
     ("model", "mask_documents"): "tokens see other contexts than before, so losses are not comparable",
     ("model", "subspace"): "further channels learn from now on",
     ("train", "z_loss"): "the gradient has this weight of the z-loss from now on",
-    ("optimizer", "name"): "the optimizer begins without its averages",
+    ("optimizer", "name"): NEW_STATE,
+    ("optimizer", "description"): "",
     ("optimizer", "lr"): SCHEDULE,
     ("optimizer", "schedule"): SCHEDULE,
     ("optimizer", "warmup_steps"): SCHEDULE,
@@ -197,8 +199,25 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
             if new != old and (meaning := _meaning(section, key, before, now)):
                 meaning += _rates(manifest, before, config) if meaning == SCHEDULE else ""
                 yield SettingChanged(f"{section}.{key}", str(old), str(new), meaning)
+    yield from _lost_states(before, now)
     if not is_same_corpus(manifest, config):
         yield _changed_corpus(before.get("data", {}), now["data"], next_sample(manifest, config))
+
+
+def _lost_states(before: Settings, now: Settings) -> Iterator[SettingChanged]:
+    """Yield the changes after which the state of an outer or a custom optimizer no longer fits."""
+    for section, name, options, description in (
+        ("optimizer", "name", "options", "description"),
+        ("averaging", "outer_optimizer", "outer_options", "outer_description"),
+    ):
+        old = {"outer_optimizer": AveragingConfig.outer_optimizer} | before.get(section, {})
+        new = now[section]
+        if old.get(name) != new[name]:
+            if (section, name) not in MEANINGS:
+                yield SettingChanged(f"{section}.{name}", str(old[name]), new[name], NEW_STATE)
+        elif old.get(description, {}) != new[description]:
+            meaning = "where its state now has other entries or sizes, the optimizer begins without it"
+            yield SettingChanged(f"{section}.{options}", str(old.get(options)), str(new[options]), meaning)
 
 
 def _rates(manifest: Manifest, before: Settings, config: RunConfig) -> str:

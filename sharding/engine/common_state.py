@@ -1,23 +1,27 @@
-"""What the replicas of a stage have in common while they take local steps (DiLoCo): start weights and outer momentum.
+"""What the replicas of a stage have in common while they take local steps (DiLoCo): start weights and outer state.
 
-Both are fp32 in the host's memory, and divided among the local ranks as the flat gradient is. Hashes, snapshots and
-joiners get them in the place of the weights and moments that the engine trains, also in the middle of a round.
+Both are in the host's memory, and divided among the local ranks: weights and Nesterov's momentum as the flat gradient
+is, a custom optimizer's state by parameter. Hashes, snapshots and joiners get them in the place of the weights and
+moments that the engine trains, also in the middle of a round.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import replace
+from functools import partial
 
 import torch
 from torch import Tensor
 
+from sharding.config import AveragingConfig
 from sharding.engine.host_copies import moved
-from sharding.engine.named_state import MODEL, STEP, NamedState, SliceAddress, StateSlice, tensor_name
+from sharding.engine.named_state import MODEL, STEP, NamedState, SliceAddress, StateSlice, tensor_name, whole_slice
 from sharding.engine.rank_parts import RankParts
 from sharding.engine.shared_values import SharedValues, can_share
 from sharding.model.subspace import LearnedBox
-from sharding.optimizers.outer import outer_step
+from sharding.optimizers.outer import custom_outer_step, outer_step
+from sharding.optimizers.whole_updates import WholeUpdates
+from sharding.plan.rounds import outer_rule
 
 OUTER_MOMENTUM = "outer_momentum"
 
@@ -35,6 +39,7 @@ class CommonState:
         device: that the ranks send from.
         boxes: of the parameters that learn only in part.
         shares: whether other processes should be able to read the state.
+        custom: a custom outer optimizer.
     """
 
     def __init__(
@@ -46,15 +51,19 @@ class CommonState:
         boxes: Mapping[str, LearnedBox] | None = None,
         *,
         shares: bool = False,
+        custom: WholeUpdates | None = None,
     ) -> None:
+        self._custom = custom
+        self._outer_kind = OUTER_MOMENTUM if custom is None else custom.kind
         self._boxes = boxes or {}
         self._own = own
         self._shapes = dict(shapes)
         self._parts = parts
         self._device = device
         length = sum(here.stop - here.start for here, _ in map(parts.common, shapes))
-        self.shared = SharedValues(2 * length) if shares and can_share() and not parts.is_divided else None
-        both = torch.zeros(2 * length) if self.shared is None else self.shared.values
+        size = 2 * length if custom is None else length
+        self.shared = SharedValues(size) if shares and can_share() and not parts.is_divided else None
+        both = torch.zeros(size) if self.shared is None else self.shared.values
         self._start = both[:length]
         self._velocity = both[length:]
         self._updates = 0.0
@@ -70,8 +79,19 @@ class CommonState:
             here, there = self._parts.common(name)
             torch.sub(self._start[here], self._own.full_tensor(name).reshape(-1)[there], out=flat[here]).mul_(share)
 
-    def step(self, average: Tensor, lr: float, momentum: float, updates: int) -> None:
+    def end_round(self, average: Tensor, averaging: AveragingConfig, length: int, updates: int) -> None:
         """Take the outer step with this rank's part of the average; the run then has had this many `updates`."""
+        if self._custom is None:
+            self.step(average, *outer_rule(averaging, length), updates)
+            return
+        results = custom_outer_step(self._custom, self.weights, partial(self._whole, average), averaging, length)
+        for name, result in results:
+            self._keep(self._start, name, result)
+        self._updates = float(updates)
+        self.restore()
+
+    def step(self, average: Tensor, lr: float, momentum: float, updates: int) -> None:
+        """Do so with Nesterov's momentum."""
         for here, moved_by in self._pieces(average):
             outer_step(self._start[here], self._velocity[here], moved_by, lr, momentum)
         self._updates = float(updates)
@@ -132,11 +152,13 @@ class CommonState:
     # By tensor name, as in `NamedState`. With `moments`, those of this replica's inner optimizer are a part of it.
 
     def _entries(self, moments: bool) -> Iterator[tuple[StateSlice, str, str]]:
-        for one, kind, name in self._own.entries():
-            if moments or kind in (MODEL, STEP):
-                yield one, kind, name
+        for one, kind, name in self._own.entries(moments=moments):
+            yield one, kind, name
             if kind == MODEL:
-                yield replace(one, name=tensor_name(OUTER_MOMENTUM, name)), OUTER_MOMENTUM, name
+                yield whole_slice(self._outer_kind, name, self._outer_shape(name)), self._outer_kind, name
+
+    def _outer_shape(self, name: str) -> tuple[int, ...]:
+        return self._shapes[name] if self._custom is None else self._custom.state_shape(name)
 
     def inventory(self, *, moments: bool) -> tuple[StateSlice, ...]:
         """Return the slices that `export` yields, in its order, without values."""
@@ -150,20 +172,26 @@ class CommonState:
                 continue
             if kind in parts:
                 yield one, self._whole(parts[kind], name)
+            elif self._custom is not None and kind == self._custom.kind:
+                yield one, self._custom.state(name)
             else:
                 yield one, torch.tensor(self._updates) if kind == STEP else self._own.full_tensor(name, kind)
 
     def load(self, tensors: Iterable[tuple[SliceAddress, Tensor]], *, moments: bool) -> None:
         """Replace the state, and the replica's own by it. Raises ValueError like `NamedState.load`."""
-        missing = {tensor_name(OUTER_MOMENTUM, name): name for name in self._shapes}
+        missing = {tensor_name(self._outer_kind, name): name for name in self._shapes}
+        if self._custom is not None:
+            self._custom.forget()
 
         def others() -> Iterator[tuple[SliceAddress, Tensor]]:
             for address, values in tensors:
                 name = missing.pop(address.name, None)
                 if name is None:
                     yield address, values
-                elif tuple(values.shape) != self._shapes[name]:
+                elif tuple(values.shape) != self._outer_shape(name):
                     raise ValueError(f"tensor {address.name!r} has shape {tuple(values.shape)}, which does not fit.")
+                elif self._custom is not None:
+                    self._custom.load(name, values)
                 else:
                     self._keep(self._velocity, name, values)
 

@@ -38,6 +38,7 @@ from sharding.engine.broadcast import from_first_rank
 from sharding.engine.calibration_step import CalibrationStep
 from sharding.engine.checks import StageChecks
 from sharding.engine.common_state import CommonState
+from sharding.engine.custom_updates import inner_updates, outer_updates
 from sharding.engine.device_choice import choose_device, prepare_device
 from sharding.engine.former_members import FormerMembers
 from sharding.engine.host_copies import copy_values, host_tensor, moved, to_host
@@ -75,7 +76,7 @@ from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.holders import holds_lean
 from sharding.plan.pairs import PairPlan, PassId
 from sharding.plan.partition import StageSpec, trained_parameters
-from sharding.plan.rounds import outer_rule, stage_clip_factor
+from sharding.plan.rounds import stage_clip_factor
 from sharding.plan.steering import Steering
 from sharding.plan.tensor_split import proportional_ranges
 from sharding.sections import Alias, Sections, accepts_aliases
@@ -213,6 +214,7 @@ class StageEngine(FormerMembers):
         # Replicas differ between averages anyway. A run that has to equal its reference computes in fp32.
         if spec.averaging.has_local_steps and compute_type == "bf16" and self._exact_device != "cpu":
             self._matrices.orthogonalized = orthogonalized_in_bf16
+        self._custom = inner_updates(spec, shapes, ranks, self.device)
         self._named = NamedState(
             self._parameters,
             self._optimizer,
@@ -221,6 +223,7 @@ class StageEngine(FormerMembers):
             local.world_size,
             self._matrices,
             is_dormant=is_dormant,
+            custom=self._custom,
         )
         if compute_type != spec.model.dtype:
             self._named.load_parameters(values)
@@ -261,7 +264,13 @@ class StageEngine(FormerMembers):
         self._common: CommonState | None = None
         if local_steps:
             self._common = CommonState(
-                self._named, shapes, self._accumulator.parts, self.device, self._boxes, shares=spec.layout.has_holders
+                self._named,
+                shapes,
+                self._accumulator.parts,
+                self.device,
+                self._boxes,
+                shares=spec.layout.has_holders,
+                custom=outer_updates(spec, shapes, ranks, self.device),
             )
         self.shared_state = self._common.shared if self._common else None
         """Has the weights and the outer momentum of `named_state`, if other processes can read them."""
@@ -434,8 +443,19 @@ class StageEngine(FormerMembers):
 
     def _update(self, flat: Tensor, factor: float, step: int, *, is_own: bool = True) -> None:
         """Let the optimizer take a step with `factor` times a flat gradient, of which `flat` is this rank's part."""
-        set_learning_rate(self._optimizer, self.steering.learning_rate(step))
+        lr = self.steering.learning_rate(step)
+        set_learning_rate(self._optimizer, lr)
         self._updater.begin()
+        if (custom := self._custom) is None:
+            self._update_partitioned(flat, factor, is_own=is_own)
+        else:
+            parts = self._accumulator.parts
+            custom.step(self._named.gathered, lambda name: parts.whole(flat, name, self.device) * factor, lr)
+            self._named.load_parameters(lambda name, _: custom.updated(name))
+        self._updater.end()
+
+    def _update_partitioned(self, flat: Tensor, factor: float, *, is_own: bool) -> None:
+        """Update DeepSpeed's partitions in place, one parameter after the other."""
         for name in self._parameters:
             whole = self._accumulator.parts.whole(flat, name, self.device)
             if name in self._boxes and not is_own:  # on the CPU, others may still fetch these very bytes
@@ -450,7 +470,6 @@ class StageEngine(FormerMembers):
                 self._named.complete_moments(name, whole, factor)
                 self._updater.update(name, whole, factor)
         self._update_matrices()
-        self._updater.end()
 
     def _update_matrices(self) -> None:
         for name, update in self._matrices.compute():
@@ -548,7 +567,7 @@ class StageEngine(FormerMembers):
         flat = share_memory(average)
         updates = self.spec.codec_steps.updates_before(step + length)
         with self.stopwatch.during(Activity.OPTIMIZER):
-            self._common.step(flat, *outer_rule(self.steering.at(step).averaging, length), updates)
+            self._common.end_round(flat, self.steering.at(step).averaging, length, updates)
             if learn:
                 self._learn(flat)
         self._clear()

@@ -3,6 +3,7 @@
 `model.<parameter>` is the fp32 value (the master weight of a bf16 model), `optimizer.<kind>.<parameter>` the optimizer
 state of each element, such as `exp_avg`, and `optimizer.step.<parameter>` AdamW's step count, a scalar. The tensors
 of a parameter are adjacent, and parameters are in the order of the layers: a stage of another layout reads one range.
+A custom optimizer has one vector for each parameter instead (`sharding.optimizers.packed_state`).
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from sharding.optimizers.builder import state_kinds
 from sharding.optimizers.matrix_updates import MatrixUpdates
 from sharding.optimizers.outer import UNKNOWN, fill_unknown, second_moment_from, typical_square
 from sharding.optimizers.reproducible import chunks
+from sharding.optimizers.whole_updates import WholeUpdates
 from sharding.parallel.slices import ParameterSlice
 
 MODEL = "model"
@@ -60,6 +62,11 @@ def tensor_name(kind: str, parameter: str) -> str:
     return f"{MODEL}.{parameter}" if kind == MODEL else f"optimizer.{kind}.{parameter}"
 
 
+def whole_slice(kind: str, parameter: str, shape: tuple[int, ...]) -> StateSlice:
+    """Return all of that tensor."""
+    return StateSlice(tensor_name(kind, parameter), "float32", shape, (0,) * len(shape), shape)
+
+
 def _unlearned(kind: str) -> float:
     return UNKNOWN if kind == SECOND_MOMENT else 0.0
 
@@ -80,6 +87,7 @@ class NamedState:
         world_size: number of ranks in the process group, the participant's local devices.
         matrices: has the optimizer state of the parameters that are in it.
         is_dormant: see `wake`. It needs one rank, whose parameters are their own master weights.
+        custom: has the state of a custom optimizer.
     """
 
     def __init__(
@@ -92,7 +100,9 @@ class NamedState:
         matrices: MatrixUpdates | None = None,
         *,
         is_dormant: bool = False,
+        custom: WholeUpdates | None = None,
     ) -> None:
+        self._custom = custom
         self.is_dormant = is_dormant
         self._parameters = dict(parameters)
         self._slices = dict(slices)
@@ -111,13 +121,17 @@ class NamedState:
             dist.all_reduce(flag)
             self._partitioned = bool(flag.item())
 
-    def entries(self) -> Iterator[tuple[StateSlice, str, str]]:
-        """Yield each slice of the state with its kind and the name of its parameter."""
+    def entries(self, *, moments: bool = True) -> Iterator[tuple[StateSlice, str, str]]:
+        """Yield each slice of the state with its kind and the name of its parameter.
+
+        Without `moments`, only parameters and step counts.
+        """
         for name, held in self._slices.items():
             kinds = self._kinds[name]
-            for kind in (MODEL, *kinds, *((STEP,) if _counts_steps(kinds) else ())):
-                full = () if kind == STEP else held.shape
-                yield StateSlice(tensor_name(kind, name), "float32", full, (0,) * len(full), full), kind, name
+            for kind in (MODEL, *(kinds if moments else ()), *((STEP,) if _counts_steps(kinds) else ())):
+                yield whole_slice(kind, name, () if kind == STEP else held.shape), kind, name
+            if moments and self._custom is not None:
+                yield whole_slice(self._custom.kind, name, self._custom.state_shape(name)), self._custom.kind, name
 
     def inventory(self) -> tuple[StateSlice, ...]:
         """Return the slices that `export` yields, in its order, without values."""
@@ -139,15 +153,21 @@ class NamedState:
         The result may share the engine's memory. Where several ranks have parts, elements that a rank lacks are -0.0,
         whose bits are the smallest int32: the maximum over the ranks has the exact bits of all parts.
         """
+        if kind != MODEL and self._custom is not None:
+            return self._custom.state(name)
         if kind != MODEL and self.is_dormant:
             return torch.full(self._slices[name].shape, _unlearned(kind))
         if kind != MODEL and name in self._matrices:
             return self._matrices.momentum(name)
+        return moved(self.gathered(name, kind), "cpu")
+
+    def gathered(self, name: str, kind: str = MODEL) -> Tensor:
+        """Return a tensor that DeepSpeed keeps in full, on a device that has it or a part of it. A collective call."""
         if not self._partitioned:
-            return moved(self._own(name, kind), "cpu")
+            return self._own(name, kind)
         whole = self._own(name, kind, self._parameters[name].device)
         dist.all_reduce(whole.view(torch.int32), dist.ReduceOp.MAX)
-        return moved(whole, "cpu")
+        return whole
 
     @property
     def is_partitioned(self) -> bool:
@@ -184,9 +204,11 @@ class NamedState:
         Raises ValueError when a tensor is missing, unknown, duplicate or of another shape, and when step counts
         differ. The state is then partly replaced.
         """
-        missing = {one.name: one for one, kind, _ in self.entries() if moments or kind in (MODEL, STEP)}
-        kinds = {one.name: (kind, name) for one, kind, name in self.entries()}
+        missing = {one.name: one for one, _, _ in self.entries(moments=moments)}
+        kinds = {one.name: (kind, name) for one, kind, name in self.entries(moments=moments)}
         self._unknown.clear()
+        if self._custom is not None:
+            self._custom.forget()
         steps: set[float] = set()
         for given, values in tensors:
             expected = missing.pop(given.name, None)
@@ -218,6 +240,9 @@ class NamedState:
     @torch.no_grad()
     def forget_moments(self) -> None:
         """Set the optimizer's averages to zero, and its second moments to `UNKNOWN`."""
+        if self._custom is not None:
+            self._custom.forget()
+            return
         self._matrices.forget()
         for _, kind, name in () if self.is_dormant else self.entries():
             if kind in (MODEL, STEP) or name in self._matrices:
@@ -289,6 +314,9 @@ class NamedState:
 
     def _put(self, name: str, kind: str, values: Tensor) -> None:
         if kind != MODEL and self.is_dormant:
+            return
+        if kind != MODEL and self._custom is not None:
+            self._custom.load(name, values)
             return
         if kind != MODEL and name in self._matrices:
             self._matrices.set_momentum(name, values)

@@ -2,59 +2,64 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import torch
 from torch import nn
 
 from sharding.config import OptimizerConfig
+from sharding.optimizers.custom import CustomOptimizer
+from sharding.optimizers.groups import is_hidden, parameter_groups
+from sharding.optimizers.groups import set_learning_rate as set_learning_rate
 from sharding.optimizers.matrix_updates import MatrixUpdates
 from sharding.optimizers.reproducible import SGD, AdamW, MomentumSGD, Muon, ReproducibleOptimizer, UpdateRule
 from sharding.optimizers.stacked_muon import replace_gradients_by_updates
 from sharding.parallel.local_ranks import LocalRanks
-from sharding.pretrained.names import is_adapter
+from sharding.plan.optimizer_traits import INNER, traits
 
-OPTIMIZERS = ("adamw", "sgd", "muon")
+OPTIMIZERS = tuple(INNER)
 MOMENTUM = "momentum_buffer"
 """The state of a hidden matrix with Muon, which `MatrixUpdates` has."""
+RULES: dict[str, Callable[[OptimizerConfig, bool], UpdateRule]] = {
+    "adamw": lambda config, hidden: AdamW(),
+    "sgd": lambda config, hidden: MomentumSGD() if config.momentum > 0 else SGD(),
+    "muon": lambda config, hidden: Muon() if hidden else AdamW(),
+}
+"""The built-in optimizers: the rule for a group of parameters, by whether they are hidden matrices."""
 
 
 def build_optimizer(
     named_parameters: Iterable[tuple[str, nn.Parameter]], config: OptimizerConfig
 ) -> torch.optim.Optimizer:
-    """Build AdamW (Loshchilov & Hutter, arXiv 1711.05101), SGD or Muon. Matrices have weight decay, vectors have none.
-
-    Without `decay_embeddings`, the token embedding has none either, as in OLMo 2 (arXiv 2501.00656).
+    """Build the optimizer that DeepSpeed partitions: AdamW (Loshchilov & Hutter, arXiv 1711.05101), SGD or Muon.
 
     Updates have the same bits on every device and layout (`sharding.optimizers.reproducible`), as replicas must have
     equal parameters. The learning rate set here is the peak; the caller sets each step's rate
     (`sharding.plan.lr_schedule`). With Muon, the caller puts the results of `MatrixUpdates` in the place of gradients.
+    With a custom optimizer, this one only holds the master weights, and `WholeUpdates` takes the steps.
 
     Raises ValueError for an unknown name.
     """
-    groups: dict[tuple[bool, bool, float], dict[str, Any]] = {}
-    for name, parameter in named_parameters:
-        is_embedding = name.startswith("embedding.")
-        is_exempt = is_embedding and not config.decay_embeddings
-        decays = _is_matrix(name, parameter.shape) and not is_exempt
-        by_muon = uses_muon(config, name, parameter.shape)
-        decay = config.weight_decay if decays else 0.0
-        rule = Muon() if by_muon else _rule(config)
-        ratio = config.embedding_lr_ratio if is_embedding else 1.0
-        new = {"params": [], "rule": rule, "weight_decay": decay, "lr": ratio * config.lr, "lr_ratio": ratio}
-        groups.setdefault((decays, by_muon, ratio), new)["params"].append(parameter)
+    groups = parameter_groups(named_parameters, config, hidden_apart=traits(config).orthogonalizes)
     others = {"betas": (config.beta1, config.beta2), "eps": config.eps, "momentum": config.momentum}
-    return ReproducibleOptimizer([{**group, **others} for group in groups.values()], config.lr)
+    with_rules = [{**group, **others, "rule": _rule(config, group["hidden"])} for group in groups]
+    return ReproducibleOptimizer(with_rules, config.lr)
 
 
 def build_whole_optimizer(
-    parameters: Mapping[str, nn.Parameter], config: OptimizerConfig, *, reproducible: bool = True
+    parameters: Mapping[str, nn.Parameter],
+    config: OptimizerConfig,
+    *,
+    reproducible: bool = True,
+    is_inner: bool = False,
 ) -> torch.optim.Optimizer:
-    """Build the same optimizer for plain torch: `step` does everything. It needs whole parameters and gradients.
+    """Build any optimizer for plain torch: `step` does everything. It needs whole parameters and gradients.
 
-    Unless it is `reproducible`, Muon is faster, and its last bits depend on the machine.
+    Unless it is `reproducible`, Muon and custom optimizers are faster, and their last bits depend on the machine.
+    A custom optimizer that takes local steps (`is_inner`) runs as it is written, as it does in a run.
     """
+    if traits(config).is_custom:
+        return CustomOptimizer.inner(config).build(parameters.items(), equal_bits=reproducible and not is_inner)
     optimizer = build_optimizer(parameters.items(), config)
     if not reproducible:
         matrices = [parameter for name, parameter in parameters.items() if uses_muon(config, name, parameter.shape)]
@@ -84,28 +89,13 @@ def build_matrix_updates(
 
 def uses_muon(config: OptimizerConfig, name: str, shape: Sequence[int]) -> bool:
     """Whether Muon updates a parameter: the matrices of the blocks. Embedding, head and norms have AdamW."""
-    return config.name == "muon" and name.startswith("layers.") and len(shape) == 2 and _is_matrix(name, shape)
-
-
-def _is_matrix(name: str, shape: Sequence[int]) -> bool:
-    """Whether a parameter is a matrix or a stack of them. A gain of shape [1, D] is none; an adapter of rank 1 is."""
-    return sum(size > 1 for size in shape) > 1 or is_adapter(name)
+    return traits(config).orthogonalizes and is_hidden(name, shape)
 
 
 def state_kinds(config: OptimizerConfig, name: str, shape: Sequence[int]) -> tuple[str, ...]:
-    """Return the names of the optimizer state that exists for each element of a parameter."""
-    return (MOMENTUM,) if uses_muon(config, name, shape) else _rule(config).kinds
+    """Return the names of the optimizer state that exists for each element of a parameter. A custom one has none."""
+    return (MOMENTUM,) if uses_muon(config, name, shape) else _rule(config, hidden=False).kinds
 
 
-def _rule(config: OptimizerConfig) -> UpdateRule:
-    if config.name == "sgd":
-        return MomentumSGD() if config.momentum > 0 else SGD()
-    if config.name in OPTIMIZERS:
-        return AdamW()
-    raise ValueError(f"optimizer.name = {config.name!r} is unknown; use one of {', '.join(OPTIMIZERS)}.")
-
-
-def set_learning_rate(optimizer: torch.optim.Optimizer, lr: float) -> None:
-    """Set the learning rate of every group."""
-    for group in optimizer.param_groups:
-        group["lr"] = lr * group.get("lr_ratio", 1.0)
+def _rule(config: OptimizerConfig, hidden: bool) -> UpdateRule:
+    return SGD() if traits(config).is_custom else RULES[config.name](config, hidden)

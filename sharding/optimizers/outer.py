@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
+from sharding.config import AveragingConfig
+from sharding.optimizers.custom import CustomOptimizer
 from sharding.optimizers.reproducible import UpdateRule, Values, chunks, update_elements
+from sharding.optimizers.whole_updates import WholeUpdates
+from sharding.plan.optimizer_traits import outer_traits
+from sharding.plan.rounds import fullness, outer_rule
 
 UNKNOWN = -0.0
 """An element of AdamW's second moment that no gradient has gone into, although the run has begun long ago. No update
@@ -37,6 +43,93 @@ def outer_step(weights: Tensor, velocity: Tensor, difference: Tensor, lr: float,
         momentum: decay rate of `velocity`.
     """
     update_elements(_Nesterov(), (lr, momentum), weights, difference, [velocity], threads=torch.get_num_threads())
+
+
+def custom_outer_step(
+    updates: WholeUpdates,
+    weights: Callable[[str], Tensor],
+    difference: Callable[[str], Tensor],
+    averaging: AveragingConfig,
+    length: int,
+) -> Iterator[tuple[str, Tensor]]:
+    """Take a custom optimizer's step after a round of `length` steps, and yield each whole parameter.
+
+    Both functions return whole tensors, as in `outer_step`. The caller writes each result to the weights. After a short
+    round it lies between the optimizer's result and the plain mean of the replicas. A collective call.
+    """
+    part = fullness(averaging, length)
+    stepped = weights if part == 1 else lambda name: weights(name).clone()
+    updates.step(stepped, lambda name: difference(name).clone(), averaging.outer_lr)
+    for name in updates.names:
+        result = updates.updated(name).cpu()
+        if part < 1:
+            mean = weights(name) - difference(name)
+            result = mean + (result - mean) * part
+        yield name, result
+
+
+class OuterOptimizer(Protocol):
+    """An outer optimizer for plain torch, of one vector of fp32 weights."""
+
+    def step(self, average: Tensor, averaging: AveragingConfig, length: int) -> None:
+        """Change the weights after a round of `length` steps. `average` is the weights minus the replicas' mean."""
+
+    def state_dict(self) -> Any:
+        """Return the state, for `torch.save`."""
+
+    def load_state_dict(self, saved: Any) -> None:
+        """Continue with such a state."""
+
+
+class _NesterovOuter:
+    def __init__(self, weights: Tensor) -> None:
+        self._weights = weights
+        self._velocity = torch.zeros_like(weights)
+
+    def step(self, average: Tensor, averaging: AveragingConfig, length: int) -> None:
+        outer_step(self._weights, self._velocity, average, *outer_rule(averaging, length))
+
+    def state_dict(self) -> Tensor:
+        return self._velocity
+
+    def load_state_dict(self, saved: Tensor) -> None:
+        self._velocity.copy_(saved)
+
+
+class _CustomOuter:
+    def __init__(self, averaging: AveragingConfig, weights: Tensor, shapes: Mapping[str, Sequence[int]]) -> None:
+        self._shapes = shapes
+        self._weights = self._by_name(weights)
+        self._updates = WholeUpdates(CustomOptimizer.outer(averaging), shapes, equal_bits=True)
+
+    def _by_name(self, flat: Tensor) -> dict[str, Tensor]:
+        pieces = torch.split(flat, [math.prod(shape) for shape in self._shapes.values()])
+        return {name: piece.view(shape) for (name, shape), piece in zip(self._shapes.items(), pieces, strict=True)}
+
+    def step(self, average: Tensor, averaging: AveragingConfig, length: int) -> None:
+        differences = self._by_name(average.cpu())
+        results = custom_outer_step(
+            self._updates, lambda name: self._weights[name].cpu(), differences.__getitem__, averaging, length
+        )
+        for name, result in results:
+            self._weights[name].copy_(result)
+
+    def state_dict(self) -> dict[str, Tensor]:
+        return {name: self._updates.state(name) for name in self._shapes}
+
+    def load_state_dict(self, saved: Mapping[str, Tensor]) -> None:
+        self._updates.forget()
+        for name, vector in saved.items():
+            self._updates.load(name, vector.cpu())
+
+
+def build_outer_optimizer(
+    averaging: AveragingConfig, weights: Tensor, shapes: Mapping[str, Sequence[int]]
+) -> OuterOptimizer:
+    """Build any outer optimizer for plain torch. It changes `weights`, the flat parameters of these shapes."""
+    if outer_traits(averaging).is_custom:
+        return _CustomOuter(averaging, weights, shapes)
+    return _NesterovOuter(weights)
 
 
 def typical_square(gradient: Tensor, scale: float = 1.0) -> float:

@@ -55,11 +55,16 @@ def outer_rule(averaging: AveragingConfig, length: int) -> tuple[float, float]:
 
     A full round has those of the settings. The shorter a round, the nearer it is to the plain mean of the weights.
     """
-    full = min(averaging.interval, FULL_ROUND)
-    if length >= full:
+    part = fullness(averaging, length)
+    if part == 1:
         return averaging.outer_lr, averaging.outer_momentum
-    part = (length - 1) / (full - 1)
     return 1 + (averaging.outer_lr - 1) * part, averaging.outer_momentum * part
+
+
+def fullness(averaging: AveragingConfig, length: int) -> float:
+    """Return how far the outer optimizer counts after a round: from 0 for a single step to 1 for a full round."""
+    full = min(averaging.interval, FULL_ROUND)
+    return 1.0 if length >= full else (length - 1) / (full - 1)
 
 
 def stage_clip_factor(norm: float, max_grad_norm: float, stages: int) -> float:

@@ -24,7 +24,16 @@ from checkpoint.format.errors import CheckpointError
 from checkpoint.format.names import CheckpointId, PartPlace
 from checkpoint.format.receipts import PartReceipt, StageReceipt
 from checkpoint.format.seal import SealTerms
-from checkpoint.format.slices import FIRST_MOMENT, SECOND_MOMENT, SliceLike, TensorSlice, part_of, without_averages
+from checkpoint.format.slices import (
+    CUSTOM_INNER,
+    CUSTOM_OUTER,
+    INNER_MOMENTS,
+    SECOND_MOMENT,
+    SliceLike,
+    TensorSlice,
+    part_of,
+    without_averages,
+)
 from checkpoint.format.tensor_entry import empty
 from checkpoint.load import load_manifest, load_named_manifest
 from checkpoint.reader import Reader, open_checkpoint
@@ -38,7 +47,6 @@ checkpoint."""
 OPTIMIZER_STATE = "optimizer."
 """The names of tensors that belong to the optimizer begin with this."""
 CODEC_STATE = f"{OPTIMIZER_STATE}codec."
-INNER_MOMENTS = (FIRST_MOMENT, SECOND_MOMENT, f"{OPTIMIZER_STATE}momentum_buffer.")
 Key = tuple[int, int, int]
 """Timeline, commit and part."""
 Place = tuple[str, int, int]
@@ -256,12 +264,13 @@ def _with_empty_averages(reader: Reader, inventory: Iterable[SliceLike]) -> Iter
     """Yield a stage's state in the order of its inventory.
 
     Averages that the checkpoint lacks are zero, as at the beginning of a training run. A codec whose settings give its
-    tables another size learns them anew.
+    tables another size learns them anew, and so does a custom optimizer its state.
     """
     slices = [TensorSlice.of(one) for one in inventory]
     saved = reader.names()
     missing = {one.name for one in slices if one.name.startswith(OPTIMIZER_STATE)} - saved
-    tables = [table for table in slices if table.name.startswith(CODEC_STATE) and table.name in saved]
+    resizable = (CODEC_STATE, CUSTOM_INNER, CUSTOM_OUTER)
+    tables = [table for table in slices if table.name.startswith(resizable) and table.name in saved]
     missing |= {table.name for table in tables if reader.shape(table.name) != table.shape}
     with contextlib.closing(reader.read([one for one in slices if one.name not in missing])) as read:
         for one in slices:
