@@ -17,13 +17,14 @@ from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import whole_stage
 from tests.effort import by_effort
+from tests.sharding.support.custom_optimizers import custom_replicas, registered
 from tests.sharding.support.engines import TINY
 from tests.sharding.support.glitches import check_glitches
 from tests.sharding.support.moves import Place, read, receive, write
 from tests.sharding.support.pairs import SPLIT, loss_errors
 from tests.sharding.support.pipeline import STEPS, Pipeline, optimizer, reference
 from tests.sharding.support.ranks import end_rank
-from tests.sharding.support.replicas import Replicas, inner
+from tests.sharding.support.replicas import ROUNDS, Replicas, inner
 
 MOVED = by_effort(quick=(3,), usual=(3,), long=(0, 1, 2, 3))
 """ZeRO stages whose states are saved and loaded. All of them train in every run."""
@@ -64,6 +65,16 @@ def local_steps(replicas: Replicas) -> dict[str, Any]:
     return {"error": error, "hashes": replicas.hashes()}
 
 
+def custom_steps(place: Place, **local: Any) -> dict[str, Any]:
+    """The same with SOAP and an outer Adam, whose states also pass through a checkpoint's tensors."""
+    with registered(Path(place.rendezvous).parent / f"parts-{place.rank}"):
+        whole, halted, resumed = (custom_replicas("soap", "outer_adam", "ab", place, **local) for _ in range(3))
+        for old, new in zip(halted.train(ROUNDS[:2]).engines, resumed.engines, strict=True):
+            state = [(one, values.clone()) for one, values in old.named_state(moments=True)]
+            new.load_named_state(None if place.rank else state, moments=True)
+        return {"error": whole.train().error(), "hashes": whole.hashes(), "resumed": resumed.train(ROUNDS[2:]).hashes()}
+
+
 def main(rank: int, world_size: int, meeting: str, folder: Path) -> None:
     """Run everything and print the results."""
     place = Place(rank, LocalConfig(data_parallel=world_size, device="cpu"), meeting)
@@ -78,12 +89,14 @@ def main(rank: int, world_size: int, meeting: str, folder: Path) -> None:
     out["received"] = [receive(zero, place, folder / "donated") for zero in MOVED]
     out["pairs"] = loss_errors(place, zero_stage=3)
     check_glitches(CodecConfig(), place, zero_stage=3)
+    out["custom"] = [custom_steps(place, zero_stage=zero) for zero in (1, 3)]
     out["local steps"] = [
         local_steps(Replicas(inner("adamw"), place=place, zero_stage=3)),
         local_steps(Replicas(inner("muon"), place=place, data_parallel=1, tensor_parallel=2)),
     ]
     out["pairs"] += loss_errors(place, **SPLIT)  # DeepSpeed remembers tensor parallelism, so it comes last
     check_glitches(CodecConfig(), place, data_parallel=1, tensor_parallel=2)
+    out["custom"].append(custom_steps(place, data_parallel=1, tensor_parallel=2))
     end_rank(out)
 
 
