@@ -74,7 +74,7 @@ def _power(x: Any, exponent: Any) -> Tensor:
 def _sum(x: Tensor, dim: Sequence[int] | None = None, keepdim: bool = False, dtype: Any = None) -> Tensor:
     """Add the second half of the terms to the first, until one is left."""
     if not x.is_floating_point() or x.ndim == 0 or x.numel() == 0:
-        return x.sum(dim, keepdim, dtype=dtype)
+        return x.sum(list(dim or ()), keepdim, dtype=dtype)
     summed = sorted({axis % x.ndim for axis in dim or range(x.ndim)})
     terms = x.to(dtype or x.dtype).movedim(summed, list(range(len(summed)))).flatten(0, len(summed) - 1)
     while len(terms) > 1:
@@ -122,7 +122,7 @@ REPLACED: dict[str, Callable[..., Tensor]] = {
 }
 
 
-class EqualBits(TorchDispatchMode):
+class EqualBits(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Within this context, torch computes the same bits on all machines, or raises InexactError."""
 
     @classmethod
