@@ -10,8 +10,6 @@ import pytest
 import torch
 from torch import nn
 
-from actors.shards.group import BuiltStage
-from checkpoint.format.slices import TensorSlice
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.export.export import export_model
@@ -19,8 +17,8 @@ from orchestrator.export.generation import load_model
 from orchestrator.export.saved_model import open_saved_model
 from orchestrator.reference.training import run_reference
 from orchestrator.saved.changed_settings import changed_settings
-from orchestrator.simulation.runtime import numpy_shards
-from orchestrator.simulation.runtime.numpy_model import CountingTokens, Reference, base_spec
+from orchestrator.simulation.runtime.numpy_model import CountingTokens, base_spec
+from orchestrator.simulation.runtime.real_engine import real_engine
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from sharding.config import ModelConfig, OptimizerConfig
 from sharding.model.kv_cache import KVCache
@@ -34,7 +32,7 @@ from tessera.block_costs import measured
 from tessera.nn import LlamaBlock
 from tests.integration.helpers import committed
 from tests.orchestrator.export.runs import IDS, SMALL, train
-from tests.sharding.support.engines import build_engine, one_rank  # noqa: F401 (a fixture)
+from tests.sharding.support.engines import one_rank  # noqa: F401 (a fixture)
 
 LLAMA = ModelConfig(vocab_size=11, hidden_size=8, num_layers=2, num_heads=2, num_kv_heads=1, intermediate_size=12)
 EXAMPLE = Path(__file__).parents[2] / "examples" / "own_block.py"
@@ -165,25 +163,15 @@ def test_what_only_llamas_block_can_do_is_refused(setting: str, sentence: str) -
     ("block", "options", "optimizer"),
     [(None, {"experts": 12, "top_k": 1}, "adamw"), (Odd, {}, "muon")],
 )
-def test_a_mesh_equals_the_reference_through_a_kill(own, monkeypatch, block, options, optimizer) -> None:
+def test_a_mesh_equals_the_reference_through_a_kill(own, block, options, optimizer) -> None:
     """A microbatch has 6 tokens, so most experts get none. The restarted replica fetches its state."""
     spec = base_spec(2, 2, steps=5, num_microbatches=4)
     model = own(block, tokens=3, **options)
     spec = dataclasses.replace(spec, model=model, optimizer=OptimizerConfig(optimizer, eps=1e-4, warmup_steps=1))
     steps = []
     run_reference(model, spec.optimizer, spec.train, CountingTokens(spec), steps.append, threads=1, stages=2)
-    losses, norms, held_out = zip(*((one.loss, one.grad_norm, one.validation_loss) for one in steps), strict=True)
-
-    def engine(spec, _):
-        return build_engine(spec.optimizer, model=model, stage=spec.stage, seed=spec.train.seed, total_steps=5)
-
-    def built(hash_, count, length, state):
-        return BuiltStage(hash_, count, length, tuple(map(TensorSlice.of, state)))
-
-    monkeypatch.setattr(numpy_shards, "NumpyEngine", engine)
-    monkeypatch.setattr(numpy_shards, "BuiltStage", built)
-    monkeypatch.setattr("orchestrator.simulation.runtime.invariants.RunInvariants.holds", lambda *_: None)
-    with RuntimeWorld(5, [2, 2], spec, training=Reference(losses, [], norms, held_out)) as world:
+    losses = [step.loss for step in steps]
+    with RuntimeWorld(5, [2, 2], spec, engine=real_engine) as world:
         committed(world, 2)
         victim = world.named("s1r0")
         world.until(lambda: bool(victim.shards.engine.counted), 60, "a counted microbatch")

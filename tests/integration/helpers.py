@@ -29,6 +29,11 @@ def committed(world: RuntimeWorld, steps: int) -> None:
     world.until(lambda: len(world.invariants.steps) >= steps, 300, f"step {steps}")
 
 
+def finish(world: RuntimeWorld) -> None:
+    """Wait until the run is over for all who run."""
+    world.until(lambda: world.liveness.finished, 20_000, "the end of the run")
+
+
 def assert_trained(world: RuntimeWorld) -> None:
     """Assert that all steps are committed with the losses of the reference, and all hold its last parameters."""
     steps, known = world.spec.train.steps, world.reference

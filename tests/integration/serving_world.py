@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-from unittest.mock import patch
-
 from actors.interface.serving_setup import kept_channels
 from actors.serving.events import Requested
-from orchestrator.simulation.runtime import world
 from orchestrator.simulation.runtime.numpy_shards import NumpyShardGroup
+from orchestrator.simulation.runtime.world import RuntimeWorld
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.generation.copies import CommitCopies
 from sharding.generation.engine import ServingEngine
@@ -40,26 +37,14 @@ class GeneratingShards(NumpyShardGroup):
         return self._do(BATCH_S, lambda: self.generator.keep(versions))
 
 
-class ServingWorld(world.RuntimeWorld):
+class ServingWorld(RuntimeWorld):
     """One that trains needs the fixture `one_rank`."""
 
     def __init__(self, seed, layout, spec, tokens=None):
-        self._tokens, self._shards = tokens, patch.object(world, "NumpyShardGroup", GeneratingShards)
-        self._shards.start()
-        super().__init__(seed, layout, spec, compute_s=0.1, engine=engine_of)
-
-    def _add(self, name, stage, replica, **changes):
-        for unknown in ("holds", "exports"):
-            setattr(self.invariants, unknown, lambda *_: None)
-        if self.spec.serve.only:  # it commits nothing
+        seams = {"engine": engine_of, "tokens": lambda: tokens, "shards": GeneratingShards}
+        super().__init__(seed, layout, spec, compute_s=0.1, **seams)
+        if spec.serve.only:  # it commits nothing
             self.liveness.check = lambda *_: None
-        home = super()._add(name, stage, replica, **changes)
-        home.spec = replace(home.spec, tokens=lambda: self._tokens)
-        return home
-
-    def close(self):
-        super().close()
-        self._shards.stop()
 
     def ask(self, name, request):
         home, stream = self.named(name), Stream()

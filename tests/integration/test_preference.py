@@ -11,7 +11,7 @@ import pytest
 from actors.run_events.driver import ReferenceChosen, ScoredPairsKept
 from benchmarks.preference.pairs import write_pairs
 from orchestrator.simulation.runtime.club import ClubWorld, club_spec
-from tests.integration.engine_world import EngineWorld
+from orchestrator.simulation.runtime.real_engine import real_engine
 from tests.integration.helpers import of_stage
 from tests.integration.tuning import (
     LORA,
@@ -118,10 +118,6 @@ def test_scores_are_exact_where_rounds_of_local_steps_are_rounded():
     assert [one.tally.pairs for one in steps] == [0, 8, 0, 8, 0]
 
 
-class Club(ClubWorld, EngineWorld):
-    """A club whose shards have the real engine."""
-
-
 def test_a_club_has_the_scores_in_its_sealed_checkpoint_after_a_power_cut():
     config, club = (
         resolved(
@@ -131,7 +127,7 @@ def test_a_club_has_the_scores_in_its_sealed_checkpoint_after_a_power_cut():
     )
     spec = replace(spec_of(config), run_id=club.run_id, mesh=club.mesh, checkpoint=replace(club.checkpoint, interval=5))
     spec = replace(spec, layout=replace(spec.layout, max_model_share=0.6))
-    with Club(0, [1, 1], spec, tokens=spec.tokens(), compute_s=1.0) as world:
+    with ClubWorld(0, [1, 1], spec, compute_s=1.0, engine=real_engine, tokens=spec.tokens) as world:
         world.until(world.checkpoints, 600)
         for home in world.up():
             world.crash(home, machine=True)

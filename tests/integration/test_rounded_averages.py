@@ -15,11 +15,11 @@ from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.runtime import seeds
 from orchestrator.simulation.runtime.faults import begin
 from orchestrator.simulation.runtime.numpy_model import base_spec
+from orchestrator.simulation.runtime.real_engine import real_engine
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.simulation.seeds import many
 from sharding.config import AveragingConfig, CodecConfig
 from tests.effort import by_effort
-from tests.integration.engine_world import EngineWorld
 from tests.integration.test_rounds import SourceCode, llama
 from tests.sharding.support.engines import one_rank
 
@@ -65,7 +65,8 @@ def test_both_sides_of_a_boundary_learn_the_same_and_other_steps_send_no_sums(av
     """The real engine, soon with two replicas on one side and three on the other."""
     spec = base_spec(2, 3, steps=11, num_microbatches=3, seq_len=16, validate_every=0)
     spec = replace(spec, model=llama(32, 2), codec=CodecConfig("transform", ratio=8), averaging=averaging)
-    with EngineWorld(0, [3, 3], spec, SourceCode(spec)) as world:
+    tokens = SourceCode(spec)
+    with RuntimeWorld(0, [3, 3], spec, compute_s=0.1, engine=real_engine, tokens=lambda: tokens) as world:
         world.until(lambda: 0 in world.invariants.steps, 60)
         begin(world, WorldFault(world.now, "leave", ("s0r1",), 0.0))
         world.until(lambda: world.liveness.finished, 120)

@@ -26,13 +26,14 @@ from orchestrator.simulation.runtime import seeds
 from orchestrator.simulation.runtime.faults import begin
 from orchestrator.simulation.runtime.numpy_engine import NumpyEngine, NumpyLoss
 from orchestrator.simulation.runtime.numpy_model import FINGERPRINT, Reference, base_spec
+from orchestrator.simulation.runtime.real_engine import real_engine
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.simulation.seeds import many
 from orchestrator.simulation.trace import Violation
 from sharding.config import AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.plan.codec_steps import CodecSteps
 from tests.effort import by_effort
-from tests.integration.engine_world import EngineWorld
+from tests.integration.helpers import finish
 from tests.sharding.support.engines import one_rank
 
 __all__ = ["one_rank"]
@@ -171,8 +172,8 @@ def test_a_mesh_with_local_steps_equals_the_reference_that_follows_its_routes() 
     spec = local(2, 2, steps=14, num_microbatches=3, seq_len=8, validate_every=9)
     spec = replace(spec, model=llama(16, 2), optimizer=optimizer, averaging=AveragingConfig(4, growth=1.0))
     tokens = SourceCode(spec)
-    with EngineWorld(0, [2, 2], spec, tokens) as world:
-        world.finish()
+    with RuntimeWorld(0, [2, 2], spec, compute_s=0.1, engine=real_engine, tokens=lambda: tokens) as world:
+        finish(world)
         records = [world.invariants.steps[step] for step in range(15)]
         held = {name: values for home in world.up() for name, values in home.shards.engine.full_parameters()}
 
@@ -200,10 +201,11 @@ def test_both_sides_of_a_boundary_keep_the_same_codec_after_a_round_with_repeats
     spec = local(2, 2, 6, steps=18, seq_len=8, validate_every=0, local_snapshot_interval=0)
     optimizer, codec = OptimizerConfig("adamw", lr=1e-2), CodecConfig(name="transform")
     spec = replace(spec, model=llama(64, 2), optimizer=optimizer, codec=codec)
-    with EngineWorld(0, [2, 2], spec, SourceCode(spec)) as world:
+    tokens = SourceCode(spec)
+    with RuntimeWorld(0, [2, 2], spec, compute_s=0.1, engine=real_engine, tokens=lambda: tokens) as world:
         reach(world, 9)
         begin(world, WorldFault(world.now, "kill", ("s1r0",), 0.0))
-        world.finish()
+        finish(world)
         learns = [one.codec_learns for one in world.invariants.decisions.values() if one.record and one.record.tokens]
         engines = [world.named(name).shards.engine for name in ("s0r0", "s1r1")]
         sides = [[values for one, values in engine.named_state() if ".codec." in one.name] for engine in engines]
@@ -218,7 +220,8 @@ def final_loss(seed: int, *, kills: bool) -> tuple[float, int]:
     spec = local(3, 3, **train, validate_every=480, local_snapshot_interval=0)
     optimizer = OptimizerConfig("adamw", lr=3e-3, max_grad_norm=1.0, warmup_steps=20)
     spec = replace(spec, model=llama(48, 3), optimizer=optimizer, averaging=AveragingConfig(16))
-    with EngineWorld(seed, [3, 3, 3], spec, SourceCode(spec)) as world:
+    tokens = SourceCode(spec)
+    with RuntimeWorld(seed, [3, 3, 3], spec, compute_s=0.1, engine=real_engine, tokens=lambda: tokens) as world:
         killed = 0
         while kills and len(world.invariants.steps) < spec.train.steps - 16:
             rounds = 5 * killed + 4
@@ -229,7 +232,7 @@ def final_loss(seed: int, *, kills: bool) -> tuple[float, int]:
             reach(world, first + world.kernel.rng.randrange(min(16, 1 + first // 8, spec.train.steps - first)))
             begin(world, WorldFault(world.now, "kill", (world.kernel.rng.choice(world.up()).name,), 10.0))
             killed += 1
-        world.finish()
+        finish(world)
         return world.invariants.steps[spec.train.steps].validation_loss, killed
 
 

@@ -21,8 +21,10 @@ from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
 from orchestrator.simulation.runtime.numpy_model import RUN
+from orchestrator.simulation.runtime.real_engine import real_engine
+from orchestrator.simulation.runtime.world import RuntimeWorld
 from sharding.model.stage import whole_model
-from tests.integration.engine_world import EngineWorld
+from tests.integration.helpers import finish
 from tests.sharding.support.engines import one_rank
 
 __all__ = ["one_rank"]
@@ -38,16 +40,11 @@ SETTINGS = [
 ]
 
 
-class SteeredWorld(EngineWorld):
+class SteeredWorld(RuntimeWorld):
     def __init__(self, config, opener=None):
-        self.opener = opener or OpenTokens(config.data, config.train)
-        spec = replace(participant_spec(config, "", None, 0), tokens=self.opener)
-        super().__init__(0, [2, 2], spec, self.opener())
-
-    def _add(self, name, stage, replica, **changes):
-        home = super()._add(name, stage, replica, **changes)
-        home.spec = replace(home.spec, tokens=self.opener)
-        return home
+        opener = opener or OpenTokens(config.data, config.train)
+        spec = replace(participant_spec(config, "", None, 0), tokens=opener)
+        super().__init__(0, [2, 2], spec, compute_s=0.1, engine=real_engine, tokens=opener)
 
     @property
     def decision(self):
@@ -108,7 +105,7 @@ def test_a_steered_run_equals_a_torch_loop_and_the_reference_and_resumes_with_it
         only_b = world.steer(mixed + 1, {"data.mix": [b | {"weight": 1}]})
         ending = {"optimizer.schedule": "wsd", "optimizer.decay_start": "+0", "train.steps": "+5"}
         decay = world.steer(only_b + 1, {"data.mix": [a | {"weight": 1}, b | {"weight": 1}], **ending})
-        world.finish()
+        finish(world)
         losses, decision = world.losses, world.decision
     assert not decision.rollbacks
 
@@ -162,7 +159,7 @@ def test_a_planted_batch_of_garbage_is_skipped_without_a_person(sources, tmp_pat
     saving = [f"checkpoint.url={tmp_path / 'store'}", "checkpoint.interval=15", "train.max_spike_rollbacks=1"]
     config = resolve_config(load(None, [*SETTINGS, f"data.source={sources[0]}", *saving, "train.steps=26"]))
     with SteeredWorld(config, WithGarbage(config.data, config.train)) as world:
-        world.finish()
+        finish(world)
         assert world.decision.rollbacks == ((22, 15),)
         losses = world.losses
     clean = OpenTokens(config.data, config.train)()

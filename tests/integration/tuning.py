@@ -13,7 +13,8 @@ from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.saved.saved_tokenizer import save_tokenizer
-from tests.integration.engine_world import EngineWorld
+from orchestrator.simulation.runtime.real_engine import real_engine
+from orchestrator.simulation.runtime.world import RuntimeWorld
 from tests.orchestrator.data.chat.models import model_folder
 from tests.sharding.pretrained.models import save_model
 
@@ -46,7 +47,8 @@ def world_of(config):
     if config.checkpoint.url:
         save_tokenizer(Store.open(config.checkpoint.url), config)
     spec = spec_of(config)
-    return EngineWorld(0, [config.layout.replicas] * config.layout.stages, spec, spec.tokens(), compute_s=1.0)
+    layout = [config.layout.replicas] * config.layout.stages
+    return RuntimeWorld(0, layout, spec, compute_s=1.0, engine=real_engine, tokens=spec.tokens)
 
 
 def records(world):

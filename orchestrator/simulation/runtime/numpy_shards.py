@@ -226,7 +226,11 @@ class NumpyShardGroup:
         await asyncio.sleep(WRITE_S)
         if self._closed:
             raise self._lost()
-        return self._shard.finish(operation)
+        try:
+            return self._shard.finish(operation)
+        except Exception as error:
+            self._on_error(error)
+            raise
 
     def keep_versions(self, versions: tuple[int, ...]) -> Awaitable[None]:
         """Keep these versions of the weights for generation. A new one is that of the last commit."""

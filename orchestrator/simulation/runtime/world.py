@@ -106,6 +106,7 @@ class RuntimeWorld:
         training: the reference training of `spec`, if it is already computed.
         engine: makes the engines of another model, from a spec and a seed. Their values are not checked.
         tokens: opens the corpus of each participant; by default the NumPy model's.
+        shards: the class of the shards, for engines that do more than train.
         crypto: signs for the participants, in place of the class's.
         checks: whether each effect is checked against the invariants, which a liar breaks.
     """
@@ -124,6 +125,7 @@ class RuntimeWorld:
         engine: Callable[[ParticipantSpec, int], Any] | None = None,
         *,
         tokens: TokenSourceOpener | None = None,
+        shards: type[NumpyShardGroup] = NumpyShardGroup,
         crypto: type[StubCrypto] | None = None,
         checks: bool = True,
     ) -> None:
@@ -145,6 +147,7 @@ class RuntimeWorld:
         self.closed = False
         self._engine = engine
         self._corpus_opener = tokens
+        self._shard_group = shards
         self._checks = checks
         self.crypto = crypto or self.crypto
         self.errors: list[BaseException] = []
@@ -225,7 +228,7 @@ class RuntimeWorld:
 
     def _start(self, home: Home, first: tuple[str, ...]) -> None:
         def shards(spec: ParticipantSpec, on_lost: Callable[[str], None], number: int) -> NumpyShardGroup:
-            made = home.shards = NumpyShardGroup(
+            made = home.shards = self._shard_group(
                 spec,
                 on_lost,
                 random.Random(self.kernel.rng.getrandbits(64)),
