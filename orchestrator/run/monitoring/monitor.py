@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,13 +18,13 @@ from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.durability.last_save import LAST_SAVE_TIMEOUTS
 from orchestrator.run.ending.errors import RunFailedError, StopRequestedError
 from orchestrator.run.ending.interrupts import sigterm_postponed
+from orchestrator.run.monitoring.commit_order import COMMIT_GAP_S as COMMIT_GAP_S
+from orchestrator.run.monitoring.commit_order import CommitOrder as CommitOrder
 from orchestrator.run.monitoring.driver_faults import DriverFaults
 from orchestrator.run.monitoring.scheduled_churn import ScheduledChurn
 from orchestrator.run.participants.launcher import LaunchedParticipant
 from orchestrator.telemetry.telemetry import Telemetry
 
-COMMIT_GAP_S = 5.0
-"""How long to wait for a commit that only a lost participant may have seen, before it is skipped."""
 POLL_INTERVAL_S = 0.25
 SERVING_POLL_INTERVAL_S = 1.0
 """The time between polls in a run that only serves. It has no commits to show, and each poll interrupts the threads of
@@ -51,40 +51,6 @@ STRANDED_S = 5.0
 
 ENDED = ("finished", "stopped")
 ABSENT = ("lost", "left")
-
-
-class CommitOrder:
-    """Puts the commits that several participants report into order: holds records until it is their turn.
-
-    Args:
-        first_commit: number of the step that the run begins with.
-    """
-
-    def __init__(self, first_commit: int) -> None:
-        self._records: dict[tuple[int, int], CommitRecord] = {}
-        """(era, step) -> record that was not passed on yet."""
-        # Of the next record to pass on.
-        self.era = 0
-        self.step = first_commit
-        self._gap_since: float | None = None
-
-    def add(self, records: Iterable[CommitRecord]) -> None:
-        """Take records. Those whose turn has passed are dropped: repeats, and commits that a rollback has given up."""
-        for record in records:
-            if (record.era, record.step) >= (self.era, self.step):
-                self._records.setdefault((record.era, record.step), record)
-
-    def due(self, now: float, *, skip_gaps: bool = False) -> Iterator[CommitRecord]:
-        """Yield the next records. A missing one is skipped after COMMIT_GAP_S, or at once with `skip_gaps`."""
-        while self._records:
-            if (self.era, self.step) not in self._records:
-                self._gap_since = self._gap_since or now
-                if now - self._gap_since < COMMIT_GAP_S and not skip_gaps:
-                    return
-                self.era, self.step = min(self._records)
-            self._gap_since = None
-            yield self._records.pop((self.era, self.step))
-            self.step += 1
 
 
 @dataclass
