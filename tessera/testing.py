@@ -92,7 +92,8 @@ def reference(
     """Train as `tessera.reference` does, with plain torch, but in this process.
 
     With local steps, the losses depend on which replica has computed which microbatch. `routes` is the result, or the
-    folder, of a run whose routes are followed. See `simulate` for the other arguments and the errors.
+    folder, of a run whose routes are followed. A round that has lost a member is repeated only approximately, unless
+    it has flowed. See `simulate` for the other arguments and the errors.
     """
     followed = os.fspath(routes.folder if isinstance(routes, Result) else routes)
 
@@ -131,7 +132,7 @@ def _run(
         except ValueError as error:
             if watcher.telemetry is not None or isinstance(error, ConfigError):  # the run has begun
                 raise
-            raise ConfigError(str(error)) from error
+            raise ConfigError(str(error)) from error.__cause__  # that of a custom part, if there is one
         watcher.end(code)
     (result,) = results
     if result.outcome == "failed":

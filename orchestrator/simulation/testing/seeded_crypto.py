@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import random
+import re
 
 from nacl.signing import SigningKey
 
 from actors.transport.security.identity import is_signed
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
+
+RUN_OF_A_DRAW = re.compile(rb"\Atessera/check/1\n.*\n.*\n(?=(secret|sketch|checked sums)\n)")
+"""Participants draw what they check from signatures that they never send; see `DecisionProofs.sign_statement`. Those
+include the hash of the config, which in a sealed run depends on the user's own keys. Here the seed alone decides."""
 
 
 class SeededCrypto(StubCrypto):
@@ -25,7 +30,7 @@ class SeededCrypto(StubCrypto):
 
     def sign(self, body: bytes) -> bytes:
         """Return 64 bytes, the same for the same body."""
-        return self._key.sign(body).signature
+        return self._key.sign(RUN_OF_A_DRAW.sub(b"", body)).signature
 
     def verify(self, peer_id: str, body: bytes, signature: bytes) -> bool:
         """Return whether a peer has signed it."""
