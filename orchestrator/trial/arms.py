@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -10,18 +11,20 @@ from operator import attrgetter
 from typing import Any
 
 from actors.steps.core.setup import StepSections
+from orchestrator.config.custom_codec import with_custom_codec
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.sized_model import BYTE_IDS, sized_model
 from orchestrator.trial.scale import Scale, multiple_of_8, small_model, trained_interval
 from sharding.codecs.coefficients.table_size import LISTED
 from sharding.codecs.formats import BF16_BITS, Direction, message_format, sent_channels
-from sharding.config import ModelConfig
+from sharding.config import ModelConfig, OptimizerConfig
+from sharding.plan.optimizer_traits import INNER, outer_traits, traits
 
-RATES = {"muon": 0.15, "adamw": 0.04}
-"""The peak learning rate, times the root of the width. A large model's own rate would hardly train a small one."""
+RATES = {name: rate for name in INNER if (rate := traits(OptimizerConfig(name=name)).unit_rate)}
+"""The rate at which a search begins, times the root of the width. A large model's would hardly train a small one."""
 FIRST_RATE = 0.075
-"""The same for any other optimizer. The search begins there."""
+"""The same for an optimizer that states none."""
 ROTARY_BASE_PER_TOKEN = 4.0
 """With the base of a long context, most channels of a small head would not turn within a row."""
 MOST_MICROBATCH_TOKENS = 8192
@@ -85,7 +88,7 @@ def arms_of(config: RunConfig, scale: Scale, *, with_frozen: bool = False) -> li
 
     def arm(role: Role, label: str, *changes: dict[str, Any], width: int = 0, layers: int = 0) -> Arm:
         plain = _plain(config, scale, width or scale.width, layers or scale.layers)
-        return Arm(role, label, load(layers=[plain, *changes]))
+        return Arm(role, label, with_custom_codec(load(layers=[plain, *changes])))
 
     last_stage = scale.layers // scale.stages
     narrower = multiple_of_8(0.7 * scale.width)
@@ -111,26 +114,54 @@ def arms_of(config: RunConfig, scale: Scale, *, with_frozen: bool = False) -> li
 
 def tried_settings(arms: Sequence[Arm]) -> dict[str, str]:
     """Return what a plan has to know of the small model's boundaries and rounds."""
-    config = [arm.config for arm in arms if arm.role in (Role.BOUNDARIES, Role.ROUNDS)][-1]
-    return {key: str(attrgetter(key)(config)).lower() for key in PRICED}
+    return described_settings([arm.config for arm in arms if arm.role in (Role.BOUNDARIES, Role.ROUNDS)][-1])
+
+
+def described_settings(config: RunConfig) -> dict[str, str]:
+    """Return the priced settings of a config as text, and an entry for each of its custom methods."""
+    settings = {key: str(attrgetter(key)(config)).lower() for key in PRICED}
+    return settings | custom_methods(config)
+
+
+def custom_methods(config: RunConfig) -> dict[str, str]:
+    """Return the source's hash and the options of each custom method, by a setting such as `codec.name=topk`."""
+    codec = config.codec
+    optimizer = config.optimizer
+    averaging = config.averaging
+    methods = {}
+    if codec.custom_name:
+        methods[f"codec.name={codec.custom_name}"] = codec.source_hash, codec.options
+    if traits(optimizer).is_custom:
+        methods[f"optimizer.name={optimizer.name}"] = optimizer.source_hash, optimizer.options
+    if outer_traits(averaging).is_custom:
+        name = averaging.outer_optimizer
+        methods[f"averaging.outer_optimizer={name}"] = averaging.outer_hash, averaging.outer_options
+    return {setting: json.dumps(method, sort_keys=True) for setting, method in methods.items()}
+
+
+def tried_methods(settings: Mapping[str, str]) -> dict[str, str]:
+    """Return the `custom_methods` among what `tried_settings` has returned."""
+    return {key: value for key, value in settings.items() if "=" in key}
 
 
 def tried_config(settings: Mapping[str, str]) -> RunConfig:
-    """Return a config with what `tried_settings` has returned. Raises ConfigError."""
-    return load(None, [f"{key}={settings[key]}" for key in PRICED if key in settings])
+    """Return a config with what `tried_settings` has returned, but for custom methods. Raises ConfigError."""
+    custom = {method.partition("=")[0] for method in tried_methods(settings)}
+    return load(None, [f"{key}={settings[key]}" for key in PRICED if key in settings and key not in custom])
 
 
 def boundaries_arm(config: RunConfig, scale: Scale) -> Arm:
     """Return the training with the run's codec and subspace, and with exact averages."""
     plain = _plain(config, scale, scale.width, scale.layers)
-    return Arm(Role.BOUNDARIES, "the boundaries", load(layers=[plain, _boundaries(config, scale)]))
+    small = with_custom_codec(load(layers=[plain, _boundaries(config, scale)]))
+    return Arm(Role.BOUNDARIES, "the boundaries", small)
 
 
 def _plain(config: RunConfig, scale: Scale, width: int, layers: int) -> dict[str, Any]:
     model = small_model(config.model, width, layers)
     optimizer = config.optimizer
     schedule = {
-        "lr": RATES.get(optimizer.name, FIRST_RATE) / math.sqrt(width),
+        "lr": (traits(optimizer).unit_rate or FIRST_RATE) / math.sqrt(width),
         # The ratio stays the same power of the width.
         "embedding_lr_ratio": round(optimizer.embedding_lr_ratio ** math.log(width, config.model.hidden_size), 2),
         "schedule": "wsd",
@@ -143,7 +174,8 @@ def _plain(config: RunConfig, scale: Scale, width: int, layers: int) -> dict[str
     rotary = {"rope_theta": ROTARY_BASE_PER_TOKEN * scale.seq_len}
     return {
         "model": {name: getattr(model, name) for name in (*SHAPE, *RECIPE)} | rotary,
-        "optimizer": asdict(optimizer) | schedule,
+        # A description would refuse exact averages for an optimizer whose bits differ between machines.
+        "optimizer": asdict(optimizer) | schedule | {"description": {}},
         "layout": {"stages": 1, "replicas": 1, "max_model_share": 1.0},
         "codec": {"name": "dense"},
         "train": {**train, **_microbatches(scale, 1), "validate_every": 0},
@@ -167,6 +199,8 @@ def _boundaries(config: RunConfig, scale: Scale) -> dict[str, Any]:
     codec["ratio"] = max(4.0, round(config.codec.ratio * share * scale.width / channels, 6))
     if share == 1 or model.subspace:  # otherwise the ratio decides how many channels travel
         codec["ratio"] = ratio_with_same_codes(config, scale.width, scale.seq_len, channels if model.subspace else 0)
+    if config.codec.custom_name:  # its options decide what it sends
+        codec["ratio"] = config.codec.ratio
     codec["predicted_ids"] = _predicted_ids(config, scale)
     return {
         "model": {"subspace": channels if model.subspace else 0},

@@ -96,7 +96,7 @@ def run_trial(
     console.print("", comparison_table(results), "")
     for line in _caveats(candidates, results):
         notify(line)
-    if not results.doubt or results.rounds_factor:
+    if results.has_prices:
         notify(f"To plan with these results, give `tessera plan` the option --trial {shlex.quote(str(folder))}")
     notify(f"Plot: {folder / 'trial.svg'}")
     notify(results.sentence, style="bold")

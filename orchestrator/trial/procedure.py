@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from orchestrator.config.run_config import RunConfig
-from orchestrator.trial.arms import Arm, Role, arms_of, tried_settings
+from orchestrator.trial.arms import Arm, Role, arms_of, described_settings, tried_settings
 from orchestrator.trial.candidates import Candidate, bytes_per_token
 from orchestrator.trial.results import Compared, Results, Trained
 from orchestrator.trial.scale import Scale
@@ -32,7 +32,7 @@ def conduct(candidates: Sequence[Candidate], scale: Scale, train: Train, *, with
         elif arm.role not in (Role.BOUNDARIES, Role.ROUNDS):
             changes = {**tuning.changes, "lr": speedup * arm.config.optimizer.lr}  # a narrower model has a higher rate
             trainings[arm.label] = train(with_optimizer_settings(arm, changes))
-    exact = replace(run, model=replace(run.model, subspace=0), codec=DENSE, averaging=EXACT)
+    exact = replace(run, model=replace(run.model, subspace=0, codec_ends=""), codec=DENSE, averaging=EXACT)
     rows = [_row(CONTROL_LABEL, exact, scale, [plain], tuning, [trainings[plain.label]])]
     rows += [_judged(candidate, scale, train, tuning.applied(plain).config) for candidate in candidates]
     controls = [trained for trained in trainings.values() if trained.role is not Role.FROZEN]
@@ -71,6 +71,7 @@ def _row(
         searched=tuning.searched,
         is_at_edge=tuning.is_at_edge,
         trainings=trainings,
+        run_settings=described_settings(run),
     )
 
 

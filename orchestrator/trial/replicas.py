@@ -24,7 +24,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.reference.flowing import Part, clipped_average
 from orchestrator.reference.routes import RoundRoutes, Route
 from orchestrator.reference.training import ReplayedStep, Sample
-from orchestrator.trial.stacked_optimizer import StackedOptimizer
+from orchestrator.trial.stacked_optimizer import inner_optimizers
 from orchestrator.trial.stacked_stage import stacked_stage
 from sharding.codecs.base import Known
 from sharding.codecs.boundary import build_boundaries
@@ -32,13 +32,14 @@ from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.whole_model import Crossing
+from sharding.model.interface import StageModule
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.stage import build_stage
 from sharding.model.subspace import learned_box
-from sharding.optimizers.outer import outer_step
+from sharding.optimizers.outer import build_outer_optimizer
 from sharding.plan.codec_steps import Coding
 from sharding.plan.partition import StageSpec, partition
-from sharding.plan.rounds import outer_rule, stage_clip_factor
+from sharding.plan.rounds import stage_clip_factor
 
 
 class _Stage:
@@ -50,10 +51,12 @@ class _Stage:
         self.common = build_stage(config.model, spec, config.train.seed, device)
         """A plain stage with the weights of the last outer step."""
         self.stacked = stacked_stage(self.common, config.layout.replicas)
-        self._stacks = dict(self.stacked.named_parameters())
-        self._optimizer = StackedOptimizer(self._stacks, config.optimizer)
-        self._start_P = parameters_to_vector(self.common.parameters()).detach().cpu()
-        self._velocity_P = torch.zeros_like(self._start_P)
+        self.trained = {name: value for name, value in self.common.named_parameters() if value.requires_grad}
+        self._stacks = {name: self.stacked.get_parameter(name) for name in self.trained}
+        self._optimizer = inner_optimizers(self._stacks, config.optimizer)
+        self._start_P = parameters_to_vector(self.trained.values()).detach().cpu()
+        shapes = {name: tuple(parameter.shape) for name, parameter in self.trained.items()}
+        self._outer = build_outer_optimizer(config.averaging, self._start_P, shapes)
 
     def inner_step(self, lr: float) -> None:
         """Clip each replica's gradient by itself, and update."""
@@ -73,10 +76,10 @@ class _Stage:
         config = self._config
         changes_RP = self._start_P - torch.cat([stack.flatten(1) for stack in self._stacks.values()], 1).cpu()
         average_P = self._average(changes_RP, round_)
-        for (name, parameter), piece in zip(self.common.named_parameters(), self._pieces(average_P), strict=True):
+        for (name, parameter), piece in zip(self.trained.items(), self._pieces(average_P), strict=True):
             if box := learned_box(config.model, name, parameter.shape):  # rounding errors reach what must not change
                 box.clear_outside(piece)
-        outer_step(self._start_P, self._velocity_P, average_P, *outer_rule(config.averaging, len(round_.steps)))
+        self._outer.step(average_P, config.averaging, len(round_.steps))
         self._publish()
 
     def _average(self, changes_RP: Tensor, round_: RoundRoutes) -> Tensor:
@@ -94,20 +97,20 @@ class _Stage:
         return clipped_average(parts, [round_.trace.averages[self._spec.index]], layout, bits, round_.first)
 
     def _pieces(self, vector_P: Tensor) -> Sequence[Tensor]:
-        return torch.split(vector_P, [parameter.numel() for parameter in self.common.parameters()])
+        return torch.split(vector_P, [parameter.numel() for parameter in self.trained.values()])
 
     @torch.no_grad()
     def _publish(self) -> None:
-        for (name, parameter), piece in zip(self.common.named_parameters(), self._pieces(self._start_P), strict=True):
+        for (name, parameter), piece in zip(self.trained.items(), self._pieces(self._start_P), strict=True):
             parameter.copy_(piece.view_as(parameter))
             self._stacks[name].copy_(parameter)
 
     def state_dict(self) -> dict[str, Any]:
-        return {"start": self._start_P, "outer": self._velocity_P, "inner": self._optimizer.state_dict()}
+        return {"start": self._start_P, "outer": self._outer.state_dict(), "inner": self._optimizer.state_dict()}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
-        self._start_P = saved["start"]
-        self._velocity_P = saved["outer"]
+        self._start_P.copy_(saved["start"])
+        self._outer.load_state_dict(saved["outer"])
         self._optimizer.load_state_dict(saved["inner"])
         self._publish()
 
@@ -129,6 +132,11 @@ class _Batch:
         numbers = torch.tensor([[int(name) for name in route] for route in routes]).to(inputs_BT.device)
         replicas = numbers.repeat_interleave(len(samples[0].inputs), 0).unbind(1)
         return cls(inputs_BT, torch.cat([sample.labels for sample in samples]), list(replicas))
+
+
+def _forward(stage: StageModule, x: Tensor, labels_BT: Tensor) -> Tensor:
+    y: Tensor = stage(x, context=stage.context_of(labels_BT.cpu().numpy(), str(labels_BT.device)))
+    return y
 
 
 class StackedReplicas:
@@ -167,9 +175,8 @@ class StackedReplicas:
         x = inputs
         for stage, crossing in zip(self._stages, self._crossings, strict=False):
             crossing.coding = coding
-            x = crossing(stage.common(x), Known.of(labels))
-        logits: Tensor = self._stages[-1].common(x)
-        return logits
+            x = crossing(_forward(stage.common, x, labels), Known.of(labels))
+        return _forward(self._stages[-1].common, x, labels)
 
     def update(self, lr: float | None) -> float:
         """Never called, since `replay` takes every step."""
@@ -216,7 +223,7 @@ class StackedReplicas:
         for number in range(len(self._crossings)):
             if number:
                 x = self._crossings[number - 1](x, Known.of(batch.labels[:rows]))
-            x = self._output(number, x, batch.replicas[number][:rows])
+            x = self._output(number, x, batch)
             batch.early_outputs.append(x)
 
     def _learn(self, batch: _Batch, batches: int) -> float:
@@ -224,23 +231,24 @@ class StackedReplicas:
         known = Known.of(batch.labels)
         x = batch.inputs
         for number, crossing in enumerate(self._crossings):
-            y_BTD = self._output(number, x, batch.replicas[number])
+            y_BTD = self._output(number, x, batch)
             if batch.early_outputs:
                 # The next stage has got the old values, but the backward pass computes with the present weights.
                 again, late = y_BTD.chunk(2)
                 y_BTD = torch.cat((batch.early_outputs[number] + (again - again.detach()), late))
             x = crossing(y_BTD, known)
         order_B = batch.replicas[-1].argsort(stable=True)
-        logits = self._stages[-1].stacked(x.index_select(0, order_B))
-        loss = mean_cross_entropy(logits, batch.labels[order_B], self._config.train.z_loss)
+        labels_BT = batch.labels[order_B]
+        logits = _forward(self._stages[-1].stacked, x.index_select(0, order_B), labels_BT)
+        loss = mean_cross_entropy(logits, labels_BT, self._config.train.z_loss)
         # Each replica gets the gradient of the mean over its own rows.
         torch.autograd.backward(loss * (self._config.layout.replicas / batches))
         return loss.item()
 
-    def _output(self, stage: int, x: Tensor, replicas_B: Tensor) -> Tensor:
-        """Let each row's replica compute it."""
-        order_B = replicas_B.argsort(stable=True)
-        y_BTD: Tensor = self._stages[stage].stacked(x.index_select(0, order_B))
+    def _output(self, stage: int, x: Tensor, batch: _Batch) -> Tensor:
+        """Let each of a batch's first rows be computed by its replica."""
+        order_B = batch.replicas[stage][: len(x)].argsort(stable=True)
+        y_BTD = _forward(self._stages[stage].stacked, x.index_select(0, order_B), batch.labels[order_B])
         return y_BTD.index_select(0, order_B.argsort())
 
     def _inner_steps(self, step: int) -> None:
@@ -249,7 +257,7 @@ class StackedReplicas:
 
     def weights(self) -> dict[str, Tensor]:
         """Return the parameters after the last round."""
-        return {name: value.detach() for stage in self._stages for name, value in stage.common.named_parameters()}
+        return {name: value.detach() for stage in self._stages for name, value in stage.trained.items()}
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state between two rounds."""

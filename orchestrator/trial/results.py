@@ -64,6 +64,8 @@ class Compared:
     """Whether the best rate is the highest or the lowest that was tried."""
     trainings: Sequence[Trained]
     """A candidate with rounds has a training of its boundaries alone first."""
+    run_settings: Mapping[str, str] = field(default_factory=dict)
+    """The same keys as in `settings`, with the values of the run at its real size."""
 
     @property
     def whole(self) -> Trained:
@@ -192,6 +194,11 @@ class Results:
             return None
         factor = self._factor_of(max(0.0, self._loss(Role.ROUNDS) - self._loss(Role.BOUNDARIES)))
         return None if factor is None else factor.value
+
+    @property
+    def has_prices(self) -> bool:
+        """Whether a plan can use the worth of the boundaries, or at least the token factor of the rounds."""
+        return not self.doubt or (bool(self.compared) and self.rounds_factor is not None)
 
     @property
     def _whole(self) -> Trained:

@@ -94,12 +94,15 @@ def small_model(model: ModelConfig, width: int, layers: int) -> ModelConfig:
         head_dim=0,
         intermediate_size=multiple_of_8(width * model.intermediate_size / model.hidden_size),
         subspace=0,
+        codec_ends="",
     )
 
 
 def size_of(model: ModelConfig) -> int:
-    """Return the parameters of the blocks. In a small model, embedding and head would hide what they are worth."""
-    return model.num_layers * block_parameters(model)
+    """Return the parameters of blocks and codec. In a small model, embedding and head would hide their worth."""
+    ends = model.ends
+    of_codec = 0 if ends is None else len(ends.layers) * (sum(ends.sender) + sum(ends.receiver))
+    return model.num_layers * block_parameters(model) + of_codec
 
 
 def multiple_of_8(channels: float) -> int:

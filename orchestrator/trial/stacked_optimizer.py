@@ -10,9 +10,50 @@ import torch
 from torch import nn
 
 from sharding.config import OptimizerConfig
-from sharding.optimizers.builder import build_optimizer, set_learning_rate, uses_muon
+from sharding.optimizers.builder import build_optimizer, build_whole_optimizer, set_learning_rate, uses_muon
 from sharding.optimizers.matrix_updates import ADAMW_SIZE
 from sharding.optimizers.stacked_muon import orthogonalized_stack
+from sharding.plan.optimizer_traits import traits
+
+
+def inner_optimizers(
+    stacks: Mapping[str, nn.Parameter], config: OptimizerConfig
+) -> StackedOptimizer | SeparateOptimizers:
+    """Return what updates all replicas."""
+    return SeparateOptimizers(stacks, config) if traits(config).is_custom else StackedOptimizer(stacks, config)
+
+
+class SeparateOptimizers:
+    """One optimizer for each replica, whose parameters share their memory with the stacks."""
+
+    def __init__(self, stacks: Mapping[str, nn.Parameter], config: OptimizerConfig) -> None:
+        self._stacks = stacks
+        count = len(next(iter(stacks.values())))
+        self._parameters = [
+            {name: nn.Parameter(stack.detach()[replica]) for name, stack in stacks.items()} for replica in range(count)
+        ]
+        self._optimizers = [build_whole_optimizer(own, config, is_inner=True) for own in self._parameters]
+
+    def step(self, lr: float) -> None:
+        """Update with the stacks' gradients, and drop those."""
+        for name, stack in self._stacks.items():
+            assert stack.grad is not None
+            for own, gradient in zip(self._parameters, stack.grad, strict=True):
+                own[name].grad = gradient
+            stack.grad = None
+        for optimizer in self._optimizers:
+            set_learning_rate(optimizer, lr)
+            optimizer.step()
+            optimizer.zero_grad()
+
+    def state_dict(self) -> list[Any]:
+        """Return the state between two steps."""
+        return [optimizer.state_dict() for optimizer in self._optimizers]
+
+    def load_state_dict(self, saved: list[Any]) -> None:
+        """Continue with what `state_dict` has returned."""
+        for optimizer, state in zip(self._optimizers, saved, strict=True):
+            optimizer.load_state_dict(state)
 
 
 class StackedOptimizer:

@@ -10,21 +10,28 @@ Legend: R replicas, B rows of all replicas, T tokens, N the tokens of one replic
 from __future__ import annotations
 
 import copy
+from functools import partial
 
 import torch
 from torch import Tensor, nn
+from torch.func import functional_call
 from torch.nn import functional
 
 from sharding.model.blocks import RMSNorm
 from sharding.model.interface import StageModule
 from sharding.model.kernels import rms_norm
+from sharding.model.learned_ends import LearnedEnd
 
 
 def stacked_stage(stage: StageModule, replicas: int) -> StageModule:
-    """Return a stage with this many copies of each parameter, under the same names and in the same order."""
+    """Return a stage with this many copies of each trained parameter, under the same names and in the same order."""
     stacked = copy.deepcopy(stage)
     for name, module in list(stacked.named_modules()):
-        if isinstance(module, nn.Linear):
+        if isinstance(module, LearnedEnd):
+            stacked.set_submodule(name, _StackedEnd(module, replicas))
+        elif name.startswith("boundaries."):  # a user's layers may be read in any way, so they stay what they are
+            continue
+        elif isinstance(module, nn.Linear):
             stacked.set_submodule(name, _StackedLinear(module, replicas))
         elif isinstance(module, nn.Embedding):
             stacked.set_submodule(name, _StackedEmbedding(module, replicas))
@@ -73,3 +80,22 @@ class _StackedNorm(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         normed_RNI = rms_norm(x, self._ones, self._eps).view(len(self.weight), -1, x.shape[-1])
         return (normed_RNI * self.weight[:, None]).view(x.shape)
+
+
+class _StackedEnd(nn.Module):
+    """A custom codec's sender or receiver, which computes for one replica after the other."""
+
+    def __init__(self, end: LearnedEnd, replicas: int) -> None:
+        super().__init__()
+        self.module = end.module
+        self._call = partial(functional_call, end)
+        self._replicas = replicas
+        self._stacks = {name: parameter for name, parameter in end.named_parameters() if parameter.requires_grad}
+        for parameter in self._stacks.values():
+            parameter.data = _stack(parameter, replicas).data  # in place, which keeps tied weights tied
+
+    def forward(self, x_BTI: Tensor, ids_BT: Tensor) -> Tensor:
+        outputs = []
+        for replica, rows in enumerate(zip(x_BTI.chunk(self._replicas), ids_BT.chunk(self._replicas), strict=True)):
+            outputs.append(self._call({name: stack[replica] for name, stack in self._stacks.items()}, rows))
+        return torch.cat(outputs)

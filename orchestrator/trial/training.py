@@ -17,6 +17,7 @@ import numpy as np
 import torch
 
 from checkpoint.storage.atomic_file import atomic_write
+from orchestrator.config.custom_codec import with_custom_codec
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import CorpusTokens, MixedTokens, OpenTokens
 from orchestrator.reference.routes import flowing_routes, regular_routes
@@ -104,7 +105,8 @@ def train_arm(
 
     A `model` takes the place of the one that the config describes.
     """
-    config = arm.config
+    config = with_custom_codec(arm.config)  # what it learns may depend on the vocabulary, which is known only now
+    arm = replace(arm, config=config)
     # The seed changes only weights and routes: all models read the same text, and are judged on the same.
     tokens = OpenTokens(config.data, replace(config.train, seed=0))()
     learner = model or _learner(arm, device)

@@ -71,16 +71,25 @@ class Prices:
     is_from_trial: bool = False
     tried: tuple[str, ...] = ()
     """The custom methods that the trial has measured, as settings such as `codec.name=topk`."""
+    custom_boundary: float | None = None
+    """The cost of one boundary with the custom codec that the trial has measured."""
+    flowing_steps: float | None = None
+    """What takes the place of `local_steps` in flowing rounds, if those have been measured by themselves."""
 
     def worth(self, config: RunConfig, stages: int) -> float:
         """Return the worth of a config's model in this many stages."""
-        worth = 1 / (1 + thinning_of(config, stages).cost(self.thinning))
+        if self.custom_boundary is not None and config.codec.custom_name:
+            cost = (stages - 1) * self.custom_boundary
+        else:
+            cost = thinning_of(config, stages).cost(self.thinning)
+        worth = 1 / (1 + cost)
         return worth * self.rounds_worth if config.averaging.has_local_steps else worth
 
     def local_steps_factor(self, config: RunConfig, replicas: int) -> float:
         """Return how many times as many tokens a config's rounds need as exact averages."""
-        further = self.local_steps * local_steps_of(config, replicas)
         flows = StepSections(**StepSections.taken_from(config)).has_flowing_rounds
+        price = self.flowing_steps if flows and self.flowing_steps is not None else self.local_steps
+        further = price * local_steps_of(config, replicas)
         return (1 + further) * two_bit_factor(config, replicas) * (self.flowing_factor if flows else 1.0)
 
 

@@ -87,6 +87,17 @@ def test_a_trial_takes_the_place_of_our_prices(tmp_path):
     assert config.prices.local_steps_factor(config, 2) == pytest.approx(2)
 
 
+def test_an_earlier_trial_is_priced_by_the_rounds_that_it_has_trained(tmp_path):
+    stored = json.loads((TRIAL / "trial.json").read_text())
+    factors = []
+    for recorded in ("64", "500"):
+        stored["settings"]["averaging.interval"] = recorded
+        (tmp_path / "trial.json").write_text(json.dumps(stored))
+        config = with_trial(load(SHIPPED, ["averaging.interval=500"]), str(tmp_path))
+        factors.append(config.prices.local_steps_factor(config, 9))
+    assert factors[0] == factors[1] > 10
+
+
 @pytest.mark.slow
 def test_a_worse_trial_gives_a_worse_plan(tmp_path, capsys):
     file = tmp_path / "lab.yml"

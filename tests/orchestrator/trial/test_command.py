@@ -6,6 +6,7 @@ import io
 import json
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from unittest.mock import patch
 from xml.etree import ElementTree
 
@@ -116,6 +117,33 @@ def test_the_command_compares_candidates_and_one_exact_replica_learns_like_the_c
     assert "one replica in place of 9" in printed
     assert "edge of the search" in printed
     assert "averaging.interval=500" in "".join(ElementTree.parse(tmp_path / "trial.svg").getroot().itertext())
+
+
+def test_custom_methods_are_tried_and_continue_after_an_interruption(tmp_path, examples, monkeypatch):
+    others = [
+        ["codec.name=topk", "averaging.outer_optimizer=outer_adam"],
+        ["codec.name=projection", "optimizer.name=muon"],
+    ]
+    results = trial(tmp_path, "optimizer.name=soap", "codec.name=dense", others=others)
+    assert all(row.whole.loss for row in results.compared)
+    assert all(row.bytes_per_token < 0.5 * results.compared[1].bytes_per_token for row in results.compared[2:])
+    monkeypatch.setattr(training, "SAVE_S", 0)
+    config = rounds_config(
+        tmp_path, "codec.name=projection", "optimizer.name=soap", "averaging.outer_optimizer=outer_adam"
+    )
+
+    def interrupt(done):
+        if done == 4:
+            raise KeyboardInterrupt
+
+    for role in (Role.BOUNDARIES, Role.ROUNDS):
+        train = partial(training.train_arm, Arm(role, role, config), "cpu")
+        steps = []
+        with few_steps():
+            with pytest.raises(KeyboardInterrupt):
+                train(tmp_path / f"{role}.pt", interrupt)
+            assert train(tmp_path / f"{role}.pt", steps.append) == train(tmp_path / f"whole-{role}.pt", steps.append)
+        assert steps[:3] == [4, 5, 6]
 
 
 def on_card(gpu, rank, rendezvous, folder):

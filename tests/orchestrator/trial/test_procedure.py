@@ -11,22 +11,26 @@ import pytest
 from rich.console import Console
 
 from orchestrator.config.loading import load
+from orchestrator.config.run_config import ConfigError
+from orchestrator.planning.worth.unpriced import unpriced_settings
 from orchestrator.trial.arms import Role, arms_of, tried_settings
 from orchestrator.trial.candidates import Candidate, bytes_per_token, candidate_settings
 from orchestrator.trial.comparison import comparison_plot, comparison_table
+from orchestrator.trial.prices import with_trial
 from orchestrator.trial.procedure import conduct, planned_arms
 from orchestrator.trial.progress import TrialProgress
 from orchestrator.trial.results import Trained
 from orchestrator.trial.results_file import read_results
 from orchestrator.trial.scale import scale_of, size_of
 from orchestrator.trial.tuning import MOST_RATES, tune
+from tessera.own_parts import with_parts
 from tests.orchestrator.trial.configs import CONFIG
 
 pytestmark = pytest.mark.slow
 
 
 def candidate(*settings):
-    return Candidate(load(CONFIG, settings), settings)
+    return Candidate(with_parts(load(CONFIG, settings)), settings)
 
 
 def formula(arm):
@@ -39,6 +43,7 @@ def formula(arm):
         best_rate /= 4
     elif config.optimizer.muon_momentum != 0.95:
         loss += 0.05
+    loss += 0.05 * bool(config.codec.custom_name)
     loss += 0.03 * math.log2(config.optimizer.lr / best_rate) ** 2
     return Trained(arm.role, arm.label, size_of(config.model), loss, "")
 
@@ -63,6 +68,21 @@ def test_the_control_and_each_candidate_are_judged_at_their_own_best_settings(tm
     assert results.rounds_factor == pytest.approx(2)
     (tmp_path / "trial.json").write_text(json.dumps(results.as_json()))
     assert json.dumps(read_results(str(tmp_path)).as_json()) == json.dumps(results.as_json())
+
+
+def test_a_plan_takes_the_prices_of_the_candidate_that_it_plans(tmp_path, examples):
+    longer = candidate("averaging.interval=16")
+    custom = candidate("codec.name=topk", "optimizer.name=soap", "averaging.outer_optimizer=outer_adam")
+    (tmp_path / "trial.json").write_text(json.dumps(compared(longer, custom).as_json()))
+    for planned, factor in ((candidate(), 2), (longer, 4), (custom, 2)):
+        config = with_trial(planned.config, str(tmp_path))
+        assert config.prices.local_steps_factor(config, 9) == pytest.approx(factor)
+        assert not unpriced_settings(config, 8)
+    assert len(unpriced_settings(custom.config, 8)) == 3
+    assert config.prices.worth(config, 8) < config.prices.worth(config, 3) < 0.6
+    for settings in (["codec.name=topk"], [*custom.settings, "optimizer.options={sides: 2, every: 7}"]):
+        with pytest.raises(ConfigError, match=r"no candidate that uses codec\.name=topk"):
+            with_trial(candidate(*settings).config, str(tmp_path))
 
 
 @pytest.mark.parametrize(("loss_at", "direction"), [(lambda lr: -lr, 1), (lambda lr: lr, -1), (lambda lr: None, -1)])

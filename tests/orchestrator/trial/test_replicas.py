@@ -15,6 +15,10 @@ from tests.orchestrator.trial.configs import rounds_config
 pytestmark = pytest.mark.slow
 
 
+class NAdam(torch.optim.NAdam):
+    """A custom optimizer. SOAP would not do, since the last bits decide its bases while it has seen few rows."""
+
+
 def trained(kind, config):
     routes = flowing_routes(config) if config.averaging.flowing else regular_routes(config)
     learner = kind(config, routes)
@@ -32,14 +36,19 @@ def trained(kind, config):
         ([], 2, 1e-4),
         (["model.family=qwen2", "optimizer.name=sgd", "optimizer.max_grad_norm=0.1"], 4, 1e-4),
         (["averaging.flowing=false", "optimizer.name=adamw", "averaging.growth=1"], 4, 1e-4),
+        (["codec.name=projection", "codec.options={rounding: dense}"], 2, 1e-4),
+        (["averaging.outer_optimizer=outer_adam", "averaging.outer_lr=0.01", "optimizer.name=sgd"], 2, 0.02),
+        (["optimizer.name=nadam"], 2, 1e-4),
         # Where values are rounded to a few bits, a difference in the last bit changes some codes.
         (["averaging.bits=4"], 2, 0.02),
+        (["codec.name=topk", "optimizer.name=sgd"], 2, 0.02),
         (["averaging.bits=4", "averaging.flowing=false"], 2, 0.02),
         (["codec.name=transform", "optimizer.name=sgd"], 2, 0.02),
         (["codec.name=transform", "codec.ratio=16", "model.subspace=384", "optimizer.name=sgd"], 2, 0.02),
     ],
 )
-def test_the_weights_move_as_in_the_reference(tmp_path, settings, waves, tolerance):
+def test_the_weights_move_as_in_the_reference(tmp_path, examples, register, settings, waves, tolerance):
+    register("optimizer", "nadam", NAdam)
     config = rounds_config(tmp_path, *settings, waves=waves)
     losses, change = trained(StackedReplicas, config)
     expected_losses, expected = trained(ReplicatedModel, config)
