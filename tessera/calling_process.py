@@ -17,6 +17,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from sharding.engine.process_group import keep_compiler_out_of_optimizers
 from tessera.errors import ConfigError
 
 ONE_RANK = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "LOCAL_SIZE": "1"}
@@ -69,6 +70,7 @@ def _restored_libraries() -> Iterator[None]:
     attributes = [dict(vars(method)) for method in methods]
     known = {(module, name): getattr(sys.modules.get(module), name, None) for module, name in DEEPSPEED_GLOBALS}
     try:
+        keep_compiler_out_of_optimizers()
         yield
     finally:
         if dist.is_initialized() and not had_group:
@@ -90,7 +92,8 @@ def _restore(mapping: MutableMapping[str, Any], before: dict[str, Any]) -> None:
 
 
 def _wait_for_threads(before: set[threading.Thread]) -> None:
-    gc.collect()  # frees the engines, and ends the pools of threads of their participants
+    if set(threading.enumerate()) - before:
+        gc.collect()  # a pool of threads ends when its participant is freed
     deadline = time.monotonic() + THREADS_END_S
     for thread in set(threading.enumerate()) - before:
         with contextlib.suppress(RuntimeError):  # a thread of a native library cannot be joined

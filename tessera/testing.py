@@ -8,11 +8,13 @@ Importing this module imports neither torch nor Ray. Its calls import torch.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import gc
 import itertools
 import os
 import warnings
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -32,6 +34,8 @@ __all__ = ["reference", "simulate"]
 CHURN_WORDS = ("join", "leave", "remove")
 RUN_ID = "test"
 """The default. It is always the same, because the names of the participants follow from it."""
+GC_THRESHOLDS = (100_000, 50, 1000)
+"""Imports make a million objects that stay, and worlds many short-lived ones. Searching them would take seconds."""
 
 
 def simulate(
@@ -106,6 +110,18 @@ def reference(
     return _run(train, _settings(config, overrides), callbacks, progress)
 
 
+@contextlib.contextmanager
+def _rare_collections() -> Iterator[None]:
+    before = gc.get_threshold()
+    gc.set_threshold(*GC_THRESHOLDS)
+    try:
+        yield
+    finally:
+        gc.collect(1)  # frees the engines
+        gc.set_threshold(*before)
+
+
+@_rare_collections()
 def _run(
     train: Callable[[RunConfig, Console, Watch], int], settings: Mapping[str, Any], callbacks: Callbacks, progress: bool
 ) -> Result:

@@ -30,12 +30,17 @@ COLLECTIVE_TIMEOUT = timedelta(seconds=300)
 """Timeout of one collective call between local devices."""
 
 
-def keep_compiler_out() -> None:
-    """Call this before DeepSpeed's engine and optimizers are made."""
+def keep_compiler_out_of_optimizers() -> None:
+    """Call this before torch's optimizers are made."""
     for value in vars(torch.optim.Optimizer).values():
         function = getattr(value, "__wrapped__", None)
         if function is not None:  # what torch would store there after asking its compiler
             function.__dict__.setdefault("__dynamo_disable", function)
+
+
+def keep_compiler_out() -> None:
+    """Call this before DeepSpeed's engine and optimizers are made."""
+    keep_compiler_out_of_optimizers()
     with mock.patch.object(torch, "compile", _as_it_is), contextlib.suppress(ImportError):
         importlib.import_module(COMPILES)
     vars(importlib.import_module("deepspeed.runtime.engine"))["is_deepcompile_supported"] = lambda: False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import random
@@ -210,7 +211,7 @@ def test_an_exception_of_a_block_reaches_the_test_with_its_traceback(train, erro
 def test_the_process_is_left_as_it_was():
     def state():
         generators = random.getstate(), np.random.get_state()[1].tobytes(), torch.get_rng_state().tolist()
-        threads = set(threading.enumerate()), torch.get_num_threads()
+        threads = set(threading.enumerate()), torch.get_num_threads(), gc.get_threshold()
         return dict(os.environ), list(sys.path), generators, threads, dist.is_initialized(), sys.excepthook
 
     before = state()
