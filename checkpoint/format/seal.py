@@ -25,6 +25,8 @@ PUBLIC_KEY = re.compile(rf"({KEY_NAME.pattern})\.tk1([a-z2-7]{{109}})")
 _PLACE = re.compile(
     r"(?:model|optimizer\.\w+)\.(?:(?:layers|before|after)\.(?P<block>\d+)|(?P<first>embed(?:ding)?)|norm|head)(?:\..*)?"
 )
+_CODEC_END = re.compile(r"(?:model|optimizer\.\w+)\.boundaries\.(?P<block>\d+)\.(?P<side>sender|receiver)\..*")
+"""A custom codec's parameter at the boundary after a block."""
 
 
 @dataclass(frozen=True)
@@ -59,9 +61,11 @@ class SealTerms:
     def layer_of(self, tensor: str) -> int:
         """Return the layer whose key encrypts a tensor: 0 for the embedding, then the blocks, then norm and head.
 
-        Moments and adapters belong to their parameter's layer, and a codec's tables to the block at their side of the
-        boundary. Raises ValueError for any other name.
+        Moments and adapters belong to their parameter's layer, and a codec's tables and parameters to the block at
+        their side of the boundary. Raises ValueError for any other name.
         """
+        if end := _CODEC_END.fullmatch(tensor):
+            return int(end["block"]) + (2 if end["side"] == "receiver" else 1)
         if (found := _PLACE.fullmatch(tensor)) is None:
             raise ValueError(f"tensor {tensor!r} belongs to no layer, so it cannot be sealed.")
         return int(found["block"]) + 1 if found["block"] else 0 if found["first"] else len(self.layer_shares) - 1

@@ -75,6 +75,8 @@ def test_the_keys_of_a_layer_open_no_other_one(sealed) -> None:
         ("optimizer.exp_avg.layers.1.self_attn.q_proj.lora_A", 2),
         ("optimizer.codec.before.1.forward", 2),
         ("optimizer.codec.after.0.calibration", 1),
+        ("model.boundaries.0.sender.module.weight", 1),
+        ("optimizer.exp_avg.boundaries.0.receiver.module.weight", 2),
         ("optimizer.step.norm.weight", 3),
         ("optimizer.outer_momentum.head.weight", 3),
     ],
