@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import runpy
 from dataclasses import replace
 
 import pytest
 import torch
 
-from benchmarks.quality.open_run.designs import other_arms, study_scale, trial_arms
+from benchmarks.quality.open_run.designs import other_arms, study_scale, trained_config, trial_arms
 from benchmarks.quality.open_run.figures import figures_of
-from benchmarks.quality.open_run.learned_boundaries import ProjectedModel
 from benchmarks.quality.open_run.study import finished
 from benchmarks.result_cache import PUBLISHED, ResultCache
+from orchestrator.config.custom_codec import with_custom_codec
+from orchestrator.installation.import_path import ROOT
 from orchestrator.planning.worth.prices import MEASURED, WORST
 from orchestrator.trial.results import Results
+from orchestrator.trial.scale import size_of
+from orchestrator.trial.training import ExactModel
 from sharding.plan.codec_steps import Coding
+from tessera import registry
 
 pytestmark = pytest.mark.slow
 
@@ -37,14 +42,20 @@ def test_the_prices_follow_from_the_stored_trainings():
     assert WORST.rounds_worth == pytest.approx(figures["worth_share_whole"] / figures["worth_share"], abs=0.01)
 
 
-def test_the_rival_learns_all_that_it_adds_and_sees_no_later_token():
-    config = other_arms(study_scale())["projected-in-2-stages"].config
-    model = ProjectedModel(replace(config, model=replace(config.model, vocab_size=32)))
+def test_the_rival_learns_all_that_it_adds_and_sees_no_later_token(monkeypatch):
+    config = trained_config(other_arms(study_scale())["projected-in-2-stages"])
+    monkeypatch.setattr(registry, "_parts", {})
+    runpy.run_path(str(ROOT / "examples" / "learned_projection.py"))
+    with registry.in_this_process():
+        config = with_custom_codec(replace(config, model=replace(config.model, vocab_size=32)))
+        model = ExactModel(config, "cpu")
     before = {name: value.clone() for name, value in model.state_dict()["weights"].items() if "boundaries" in name}
-    assert model.added_parameters == sum(value.numel() for value in before.values())
+    added = size_of(config.model) - size_of(replace(config.model, codec_ends=""))
+    assert added == sum(value.numel() for value in before.values()) > 0
     ids = torch.arange(17)[None]
-    model.logits(ids[:, :-1], ids[:, 1:], Coding.CODEC, 0).square().mean().backward()
-    model.update(0.01)
+    for _ in range(2):  # the sender's table has no gradient while the matrix after it is zero
+        model.logits(ids[:, :-1], ids[:, 1:], Coding.CODEC, 0).square().mean().backward()
+        model.update(0.01)
     assert all((model.state_dict()["weights"][name] - value).abs().max() > 0.005 for name, value in before.items())
     whole, start = (model.logits(row[:, :-1], row[:, 1:], Coding.DENSE, None) for row in (ids, ids[:, :9]))
     torch.testing.assert_close(whole[:, :8], start, atol=1e-4, rtol=0)

@@ -8,7 +8,7 @@ from functools import cache
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.installation.run_configs import RUN_CONFIGS
-from orchestrator.trial.arms import Arm, Role, arms_of, boundaries_arm
+from orchestrator.trial.arms import Arm, Role, arms_of, boundaries_arm, ratio_with_same_codes
 from orchestrator.trial.scale import Scale, scale_of
 
 WIDTH = 48
@@ -19,6 +19,7 @@ RELEASED_RECIPE = (
 )
 """The rounds of version 0.9. The designs keep them, so that another recipe does not outdate their trainings."""
 PROJECTED = "projected"
+PROJECTED_SHARE = 1 / 3
 DESIGNS = {
     "ratio-4": ("codec.ratio=4",),
     "ratio-6": ("codec.ratio=6",),
@@ -63,6 +64,16 @@ def other_arms(scale: Scale) -> dict[str, Arm]:
             boundaries_arm(shipped(*RELEASED_RECIPE, *settings), replace(scale, stages=stages)), label=name
         )
     return found
+
+
+def trained_config(arm: Arm) -> RunConfig:
+    """Return an arm's config. A `PROJECTED` one gets examples/learned_projection.py, with its bits for a sent value."""
+    config = arm.config
+    if not arm.label.startswith(PROJECTED):
+        return config
+    ratio = ratio_with_same_codes(config, round(PROJECTED_SHARE * config.model.hidden_size), config.train.seq_len)
+    options = {"share": PROJECTED_SHARE, "rounding": config.codec.name}
+    return replace(config, codec=replace(config.codec, name="projection", options=options, ratio=ratio))
 
 
 def study_scale(width: int = WIDTH) -> Scale:

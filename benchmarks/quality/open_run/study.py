@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import runpy
 import sys
 import time
 from collections.abc import Mapping
@@ -13,12 +14,12 @@ from pydantic import TypeAdapter
 from rich.console import Console
 from rich.progress import Progress
 
-from benchmarks.quality.open_run.designs import PROJECTED, shipped
-from benchmarks.quality.open_run.learned_boundaries import ProjectedModel
+from benchmarks.quality.open_run.designs import PROJECTED, shipped, trained_config
 from benchmarks.quality.training import speeches
 from benchmarks.result_cache import ResultCache
 from checkpoint.storage.file_lock import FileLock
 from orchestrator.config.run_config import RunConfig
+from orchestrator.installation.import_path import ROOT
 from orchestrator.planning.closed_run import differing_settings
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.trial.arms import Arm
@@ -27,6 +28,7 @@ from orchestrator.trial.scale import Scale
 from orchestrator.trial.text import TrialText
 from orchestrator.trial.training import train_arm
 from orchestrator.trial.tuning import Train
+from tessera.registry import in_this_process
 
 
 def _key(arm: Arm) -> tuple[str, list[str]]:
@@ -48,12 +50,14 @@ def train_missing(cache: ResultCache, scale: Scale, arms: Mapping[str, Arm], dea
     """Train what neither the cache nor another process has. No training begins after `deadline`."""
     cache.folder.mkdir(parents=True, exist_ok=True)
     data = TrialText(shipped(f"data.source={speeches()}")).written(cache.folder, scale)
+    runpy.run_path(str(ROOT / "examples" / "learned_projection.py"))  # it registers its codec
     for arm in arms.values():
         path = cache.path(*_key(arm))
         lock = FileLock(path.with_suffix(".lock"))
         if time.monotonic() < deadline and not path.exists() and lock.acquire():
             try:
-                _train(cache, replace(arm, config=resolve_data(replace(arm.config, data=data))), path)
+                with in_this_process():
+                    _train(cache, replace(arm, config=resolve_data(replace(trained_config(arm), data=data))), path)
             finally:
                 lock.release()
 
@@ -79,12 +83,9 @@ def trainer(cache: ResultCache, scale: Scale, deadline: float) -> Train:
 def _train(cache: ResultCache, arm: Arm, path: Path) -> None:
     began = time.process_time()
     state_file = path.with_suffix(".pt")
-    rival = ProjectedModel(arm.config) if arm.label.startswith(PROJECTED) else None
     with Progress(console=Console(stderr=True), transient=True) as progress:
         bar = progress.add_task(arm.label, total=arm.config.train.steps)
-        trained = train_arm(arm, "cpu", state_file, lambda steps: progress.update(bar, completed=steps), rival)
-    if rival is not None:
-        trained = replace(trained, parameters=trained.parameters + rival.added_parameters)
+        trained = train_arm(arm, "cpu", state_file, lambda steps: progress.update(bar, completed=steps))
     minutes = (time.process_time() - began) / 60
     cache.store(path, lambda file: file.write_text(json.dumps(asdict(trained) | {"core_minutes": minutes}) + "\n"))
     state_file.unlink(missing_ok=True)
