@@ -12,6 +12,7 @@ from typing import Any
 
 from rich.console import Console
 
+from orchestrator.config.custom_codec import with_custom_codec
 from orchestrator.config.given import from_argument
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.stored.shards import find_shards
@@ -71,6 +72,7 @@ def make_plan(
         raise ConfigError(f"--tokens {tokens:g} must be a number above 0, such as 1e9.")
     if not config.model.vocab_size and (shards := find_shards(config.data.sources()[0][0].source)) is not None:
         config = replace(config, model=replace(config.model, vocab_size=shards.record.vocab_size))
+        config = with_custom_codec(config)  # its parameters may depend on the vocabulary
     costs = StageCosts(config)
     speed = partial(costs.mean_flops_per_s, config.layout.stages)
     bf16 = config.local.compute_type(config.model.dtype, has_bf16=True) == "bf16"

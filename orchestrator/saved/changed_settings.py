@@ -321,6 +321,8 @@ def _meaning(section: str, key: str, before: Settings, now: Settings) -> str:
         return "with `transform` above 4x, new boundaries are calibrated first" if _transforms(now) else ""
     if (section, key) in BOUNDARIES and not now["model"].get("subspace") and (_transforms(before) or _transforms(now)):
         return "with `transform` above 6x, a model depends on its boundaries, so the loss may rise until it has adapted"
+    if key in ("source_hash", "outer_hash") and not (before[section][key] and now[section][key]):  # one is built in
+        return ""
     if key == "description":  # it follows from the other settings
         return ""
     return MEANINGS.get((section, key), OPTIMIZER_MEANING if section == "optimizer" else "")

@@ -57,12 +57,16 @@ class Boundary:
 
     def encode_gradient(self, g_BTD: Tensor, activations: Arrays, known: Known) -> Arrays:
         """Return the message with the gradient of the activations that came in another message."""
-        return self.backward.encode(self.forward.before_gradient(g_BTD, activations), known)
+        if hasattr(self.forward, "before_gradient"):  # a program may hand in a codec with only encode and decode
+            g_BTD = self.forward.before_gradient(g_BTD, activations)
+        return self.backward.encode(g_BTD, known)
 
     def decode_gradient(self, gradient: Arrays, x_BTD: Tensor, activations: Arrays, known: Known) -> Tensor:
         """Return the gradient of `x_BTD`, which was sent as `activations`, from the message that has come back."""
         g_BTD = self.backward.decode(gradient, str(x_BTD.device), known)
-        return self.forward.after_gradient(g_BTD, x_BTD, activations, known)
+        if hasattr(self.forward, "after_gradient"):
+            g_BTD = self.forward.after_gradient(g_BTD, x_BTD, activations, known)
+        return g_BTD
 
     def observe(self, activations: Arrays, gradients: Arrays, known: Known, device: str) -> dict[Direction, Tensor]:
         """Return what both sides learn from the messages of a microbatch; nothing without token ids."""

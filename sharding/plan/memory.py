@@ -231,7 +231,7 @@ def estimate_memory(
         disputed = round(activations + passes)
         if local.activation_checkpointing:  # its heap keeps nothing, so only the inputs of the blocks add up
             blocks = _blocks_bytes(model, stage, local, work, share, size, on_gpu=False)
-            kept = (len(blocks) + 2) * size * model.boundary_width + 2 * max(blocks, default=0)
+            kept = (len(blocks) + 2) * size * max(model.boundary_width, model.hidden_size) + 2 * max(blocks, default=0)
             disputed = min(disputed, work.sequences * work.tokens * kept)
         computing = MemoryParts(optimizer_state=learned, activations=max(fetched, disputed))
     waiting = _waiting_on_host(model, stage, local, work, size) if on_gpu else 0

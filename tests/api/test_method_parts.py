@@ -1,10 +1,22 @@
 """What codecs, optimizers and outer optimizers share as parts: names, hashes, tickets and consent."""
 
+import dataclasses
+import io
+import sys
+
 import pytest
+from rich.console import Console
 
 import tessera
+from orchestrator.cli.joining import join
+from orchestrator.cli.main import main
+from orchestrator.config.loading import config_hash, load
+from orchestrator.joining import system
+from orchestrator.run.participants.tickets import Ticket
 from sharding import parts
-from tessera import registry
+from sharding.codec_ends import CodecEnds
+from tessera import consent, registry
+from tests.orchestrator.run.test_tickets import GIVEN, issue, network, state_home  # noqa: F401 (fixtures)
 
 KINDS = sorted(parts.BUILT_IN)
 
@@ -31,3 +43,59 @@ def test_no_custom_part_takes_the_name_of_a_built_in_one(kind):
     assert registry.BUILT_IN == parts.BUILT_IN
     with pytest.raises(tessera.ConfigError, match="is built in"):
         tessera.register(kind, parts.BUILT_IN[kind][0], dict)
+
+
+@pytest.fixture
+def package(tmp_path, monkeypatch):
+    """An installed package with a method of each kind, which no test here may import."""
+    site = tmp_path / "site"
+    (site / "methods-1.0.dist-info").mkdir(parents=True)
+    (site / "methods-1.0.dist-info" / "METADATA").write_text("Name: methods\nVersion: 1.0\n")
+    points = "".join(f"[tessera.{kind}s]\nmy_{kind} = methods:{kind}\n" for kind in KINDS)
+    (site / "methods-1.0.dist-info" / "entry_points.txt").write_text(points)
+    (site / "methods.py").write_text("raise SystemExit('it was imported')\n")
+    monkeypatch.syspath_prepend(site)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(system, "check_before_joining", lambda *_: sys.exit("it goes on to join"))
+    return site / "methods.py"
+
+
+@pytest.fixture
+def run(package):
+    codec, optimizer, outer = (parts.find_part(kind, f"my_{kind}").source_hash for kind in KINDS)
+    settings = [
+        *("codec.name=my_codec", f"codec.source_hash={codec}", "codec.options={k: 3, inner: {a: b}}"),
+        *("codec.description={rounding: dense}", "optimizer.name=my_optimizer", f"optimizer.source_hash={optimizer}"),
+        *("averaging.interval=2", "averaging.outer_optimizer=my_outer_optimizer", f"averaging.outer_hash={outer}"),
+    ]
+    return load(None, [*GIVEN, *settings])
+
+
+def test_a_ticket_has_names_hashes_and_options(run, tmp_path):
+    ticket = issue(run, tmp_path)
+    joined = join.joining_config(Ticket.decode(ticket.encode()), join.prepare(ticket), [])
+    assert joined.codec == run.codec and [part.kind for part in joined.custom_parts] == KINDS
+    assert config_hash(dataclasses.replace(joined, data=run.data)) == config_hash(run)
+
+
+@pytest.mark.slow
+def test_each_part_needs_consent_and_the_same_source(run, package, tmp_path, capsys):
+    command = ["join", issue(run, tmp_path).encode(), "--allow-part", "my_codec"]
+    assert main(command) == 2
+    assert capsys.readouterr().err.endswith("add --allow-part my_optimizer,my_outer_optimizer.\n")
+    command += ["--allow-part", "my_optimizer,my_outer_optimizer"]
+    for words in (command, command[:2]):
+        with pytest.raises(SystemExit, match="goes on to join"):
+            main(words)
+    package.write_text("changed = True\n")
+    for words in (command, ["doctor", command[1]]):
+        assert main(words) == 2
+        assert "is not that of the run" in capsys.readouterr().err
+
+
+def test_a_codec_that_only_the_model_names_needs_consent_too(run, tmp_path):
+    ends = CodecEnds("my_codec", run.codec.source_hash, {}, 8, (0,), (1,), (1,))
+    hidden = load(None, GIVEN)
+    hidden = dataclasses.replace(hidden, model=dataclasses.replace(hidden.model, codec_ends=ends.as_text()))
+    with pytest.raises(ValueError, match="add --allow-part my_codec"):
+        consent.check_parts(hidden.custom_parts, tmp_path, "", Console(file=io.StringIO()))
