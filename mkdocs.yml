@@ -78,6 +78,7 @@ nav:
       - Plan it: planning.md
       - A recipe for long runs: howto/recipe.md
       - Try your settings first: howto/trial.md
+      - Try a new method: howto/methods.md
       - Published corpora: howto/corpora.md
       - A Ray cluster: howto/ray_cluster.md
       - Slurm: howto/slurm.md
