@@ -19,7 +19,7 @@ from actors.steps.consensus.commit_record import CommitRecord
 from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.storage.store import Store
 from orchestrator.config.checks import check_not_emulated
-from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
 from orchestrator.run.checkpoints.final_checkpoint import final_commit, has_store, why_not_saved
 from orchestrator.run.ending.errors import AlreadyFinishedError, TerminatedError
 from orchestrator.run.ending.interrupts import sigterm_raises
@@ -27,7 +27,6 @@ from orchestrator.run.local.local_cluster import use_token
 from orchestrator.run.local.orphans import orphaned_run
 from orchestrator.run.local.ray_job import job_exit_code
 from orchestrator.run.local.sleep import kept_awake
-from orchestrator.run.slurm.job import SLURM
 from tessera.callbacks import CallbackList, Event, Result, Step
 from tessera.registry import named_callback
 
@@ -97,10 +96,10 @@ def run_command(
     try:
         code = run(command, config, command_line, console, watcher)
     except TerminatedError:  # unlike Ctrl+C, this may be found in a log much later
-        console.print("stopped by a signal, before the run had begun")
+        console.print("stopped by a signal")
         raise
     except AlreadyFinishedError as error:
-        if not (config.checkpoint.resume and config.checkpoint.url):
+        if not (config.checkpoint.resume and config.checkpoint.url) and config.ray.address != SLURM:
             raise
         # A scheduler repeats the command, and the run may have finished between two attempts.
         console.print(f"There is nothing left to train. {error}", highlight=False, markup=False, soft_wrap=True)

@@ -17,6 +17,7 @@ import ray
 
 from actors.interface.errors import DiedAtStartError
 from actors.interface.site import OnSignal
+from actors.shards.blocked_signals import unblock_signals
 from actors.shards.idle_worker import IdleWorker
 from actors.shards.memory_fit import FreeMemory, free_memory
 from actors.steps.consensus.change_order import ChangeOrder
@@ -36,7 +37,7 @@ MAX_CALLS = 64
 """Ray calls that are answered at the same time; others wait."""
 KEPT_HEAP = 128 << 20
 """Room for the chunks of an average that are under way. Without it, each one costs page faults."""
-SIGTERM_WAIT_S = 2.0
+SIGTERM_WAIT_S = 5.0
 """Time between SIGTERM and leaving. A scheduler signals the driver, too, which stops the whole run within it."""
 
 
@@ -63,10 +64,10 @@ class MeshActor:
         self._spec = spec
         self._loop = asyncio.SelectorEventLoop()  # not uvloop, which Ray installs if it is there
         self._process = ParticipantProcess(spec, lambda: ray.kill(me, no_restart=True))
-        threading.Thread(target=self._loop.run_forever, name="mesh", daemon=True).start()
         self._is_restarted = bool(context.was_current_actor_reconstructed)
         self._is_stopping = False
         self._listen_for_signals()
+        threading.Thread(target=self._loop.run_forever, name="mesh", daemon=True).start()
         self._idle = IdleWorker()
         begin = self._process.come_back if self._is_restarted else self._process.end_unless_started
         asyncio.run_coroutine_threadsafe(begin(), self._loop)
@@ -77,13 +78,13 @@ class MeshActor:
         Python runs signal handlers in the main thread, which may be inside Ray. So a thread waits for the byte that the
         signal writes into a pipe.
         """
+        unblock_signals()
         signal.signal(signal.SIGTERM, lambda number, frame: None)
         reading, writing = os.pipe()
         os.set_blocking(writing, False)
         signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
 
         def listen() -> None:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # a local cluster's processes block it
             while number := os.read(reading, 1):
                 if number[0] == signal.SIGTERM:
                     self._loop.call_soon_threadsafe(self._loop.call_later, SIGTERM_WAIT_S, self._leave_unless_stopping)

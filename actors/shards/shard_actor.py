@@ -22,6 +22,7 @@ from actors.interface.serving_setup import kept_channels
 from actors.serving.config import PublishedCheckpoint
 from actors.serving.draft_models import draft_source, has_room
 from actors.shards import direct_channel
+from actors.shards.blocked_signals import unblock_signals
 from actors.shards.forking import HUGE_PAGES
 from actors.shards.group import BuiltStage, JobResult, ShardTimes
 from actors.shards.idle_worker import IdleWorker
@@ -72,6 +73,7 @@ class ShardActor:
 
     def __init__(self, spec: ParticipantSpec, rank: int, rendezvous: str) -> None:
         lower_priority()
+        unblock_signals()
         self._spec = spec
         self._rank = rank
         self._rendezvous = rendezvous

@@ -10,14 +10,15 @@ from collections.abc import Callable, Sequence
 from rich.console import Console
 
 from actors.run_events.checkpoints import CheckpointCompleted
-from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
 from orchestrator.joining.slurm_seats import take_seats
 from orchestrator.joining.ticket_file import TICKET_FILE, read_tickets
 from orchestrator.run.ending.errors import TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED, ignored_interrupts, sigterm_raises
 from orchestrator.run.local.ray_job import STOPPED
 from orchestrator.run.participants.tickets import is_ticket
-from orchestrator.run.slurm.job import SLURM, job_id
+from orchestrator.run.slurm.job import job_id
+from orchestrator.run.slurm.job_checkpoints import job_checkpoints
 from orchestrator.run.slurm.requeue import requeue_if_due
 from tessera import runs
 from tessera.own_parts import prepared
@@ -29,8 +30,8 @@ def train_in_job(config: RunConfig, command_line: str, console: Console) -> int:
     if config.ray.address not in ("", SLURM):
         raise ConfigError("ray.address: the job starts its own Ray cluster, so leave this setting out.")
     config = dataclasses.replace(config, ray=dataclasses.replace(config.ray, address=SLURM))
-    if not config.checkpoint.url:  # a requeued job would begin at step 0
-        config = dataclasses.replace(config, checkpoint=dataclasses.replace(config.checkpoint, keep_model=True))
+    notify = _printer(console)
+    config = dataclasses.replace(config, checkpoint=job_checkpoints(config, notify))
     watcher = runs.command_watcher(config, console)
 
     def has_saved() -> bool:
@@ -40,7 +41,7 @@ def train_in_job(config: RunConfig, command_line: str, console: Console) -> int:
     def train() -> int:
         return runs.run_command("train", prepared(config), command_line, console, watcher)
 
-    return _with_requeue(train, has_saved, console)
+    return _with_requeue(train, has_saved, notify)
 
 
 def join_in_job(options: argparse.Namespace, arguments: Sequence[str], console: Console) -> int:
@@ -63,10 +64,14 @@ def join_in_job(options: argparse.Namespace, arguments: Sequence[str], console: 
         parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
         parser.add_argument(TICKET_FILE)
         _, others = parser.parse_known_args(others)
-    return _with_requeue(lambda: take_seats(others, tickets), lambda: True, console)
+    return _with_requeue(lambda: take_seats(others, tickets), lambda: True, _printer(console))
 
 
-def _with_requeue(work: Callable[[], int], has_progressed: Callable[[], bool], console: Console) -> int:
+def _printer(console: Console) -> Callable[[str], None]:
+    return functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
+
+
+def _with_requeue(work: Callable[[], int], has_progressed: Callable[[], bool], notify: Callable[[str], None]) -> int:
     """Do the job's work, and requeue the job if the scheduler has interrupted it. Return the job's exit code."""
     with sigterm_raises():
         try:
@@ -76,7 +81,6 @@ def _with_requeue(work: Callable[[], int], has_progressed: Callable[[], bool], c
             code = STOPPED
         with ignored_interrupts():
             if code and INTERRUPTED.is_set():
-                notify = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
                 requeue_if_due(notify, has_progressed=has_progressed())
                 return code
     return 0 if code == STOPPED else code  # a run that its owner has stopped is no failed job

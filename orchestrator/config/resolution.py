@@ -92,8 +92,8 @@ def check_decided(given: Given, config: RunConfig) -> None:
     markers = {key: _marker(key) for key in late}
     tree = _tree(known | markers)
     for key, value in given.items():
-        if (key, value) == ("checkpoint.resume", "${checkpoint.url}"):  # `keep_model` resumes the folder of its choice
-            continue
+        if key == "checkpoint.resume" and value in ("${checkpoint.url}", "${.url}"):
+            continue  # `keep_model` resumes the folder of its choice
         if not has_reference(value):
             continue
         # A setting that is itself left open, such as an empty run_id, may be so because of what it refers to.

@@ -28,6 +28,9 @@ from sharding.plan.rounds import Rounds
 from sharding.plan.steering import Steering
 from sharding.sections import Sections
 
+SLURM = "slurm"
+"""The value of `ray.address` that starts Ray on the nodes of a Slurm job."""
+
 
 class ConfigError(ValueError):
     """A user's mistake in a setting or on the command line. The message says what to change."""

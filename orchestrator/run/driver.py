@@ -37,14 +37,14 @@ from actors.steps.consensus.commit_record import CommitRecord
 from checkpoint.catalog import is_far_above
 from checkpoint.compat.moved import moved_name
 from checkpoint.format.names import CheckpointId
-from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
 from orchestrator.installation.import_path import ROOT
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.output.standard_streams import others_write_to, write_in_background
 from orchestrator.run.attach import LivingSite, find_living_site
 from orchestrator.run.checkpoints.final_checkpoint import has_store, is_saved, show_checkpoint
 from orchestrator.run.checkpoints.old_snapshots import delete_dead_runs, delete_snapshots, earlier_runs
-from orchestrator.run.checkpoints.resume import resolve_checkpoint, resumed_loss
+from orchestrator.run.checkpoints.resume import resolve_checkpoint, resumed_loss, resumed_open_run
 from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.checkpoints.store_claim import claimed_store, continued_claim
 from orchestrator.run.cluster.connection import ClusterUnreachableError, connect_to_ray, is_cluster_gone
@@ -98,7 +98,6 @@ from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.run.site_ending import EXIT_CODES as EXIT_CODES
 from orchestrator.run.site_ending import SiteEnding, hand_over_lines, stop_reason
 from orchestrator.run.slurm.cluster import SlurmCluster
-from orchestrator.run.slurm.job import SLURM
 from orchestrator.run.trying_out import show_model_in_use
 from orchestrator.telemetry.report.history import carry_history
 from orchestrator.trustee.members import member_key, member_trustee
@@ -147,7 +146,10 @@ def _start(config: RunConfig, command_line: str, local: bool, console: Console, 
     # To a contributor, warnings about them would be advice for the lab.
     is_known = (config.mesh.hosted and config.site.trains) or is_contributor(config)
     is_quiet = is_known and not config.telemetry.verbose
+    is_named_by_job = config.ray.address == SLURM and not config.run_id
     config = with_store(resolve_config(config, None if is_quiet else console, news.append), say)
+    if is_named_by_job:  # only now is it known whether the job continues an open run, whose public line must stay
+        config = dataclasses.replace(config, run_id=resumed_open_run(config) or config.run_id)
     start = resolve_checkpoint(config, news.append, say=say)
     config = dataclasses.replace(config, codec=start.codec)  # with the steps that calibrate, for the run's length
     if local:

@@ -19,6 +19,7 @@ SCRIPT = "my-runs/slurm.sbatch"
 SHARE = ["--cpus-per-task=2", "--mem=8G"]
 MODEL = ["--config", "my-runs/cluster.yaml", *EXACT, "local.dtype=model", "train.validate_every=0", "run_id=lab"]
 ENDLESS = [*MODEL, "train.steps=100000", "emulate.allow=true", "emulate.tokens_per_s=300", "telemetry.wandb=offline"]
+ENDLESS += ["layout.replicas=1"]  # each node then has a stage without which there is no checkpoint
 
 pytestmark = pytest.mark.system
 
@@ -80,7 +81,7 @@ def test_a_job_that_is_warned_requeued_cancelled_and_submitted_again_commits_eve
     output = slurm.home / "tessera"
     first = slurm.submit("--nodes=2", *SHARE, SCRIPT, "train", *ENDLESS)
     train_on(slurm, first, attempt=0)
-    assert participants(slurm) == [2, 2]
+    assert participants(slurm) == [1, 1]
     slurm.run("scancel", "--batch", "--signal=USR1", first)  # what Slurm sends before the time limit
     train_on(slurm, first, attempt=1)
     slurm.run("scontrol", "requeue", first)
@@ -93,7 +94,7 @@ def test_a_job_that_is_warned_requeued_cancelled_and_submitted_again_commits_eve
 
     second = slurm.submit("--nodes=1", "--nodelist=node2", *SHARE, SCRIPT, "train", *ENDLESS)
     train_on(slurm, second, attempt=0)
-    assert participants(slurm) == [0, 4]
+    assert participants(slurm) == [0, 2]
     in_job(slurm, second, "stop", "lab")
     wait_for_state(slurm, second, "COMPLETED")
     assert_nothing_is_left(slurm)
@@ -112,7 +113,7 @@ def test_a_job_that_is_warned_requeued_cancelled_and_submitted_again_commits_eve
 
 def test_a_job_takes_a_seat_on_each_node_beside_another_job_and_returns_after_a_preemption(slurm):
     output = slurm.home / "tessera"
-    lab = slurm.submit("--partition=urgent", "--nodelist=node1", *SHARE, SCRIPT, "train", *ENDLESS, "layout.replicas=1")
+    lab = slurm.submit("--partition=urgent", "--nodelist=node1", *SHARE, SCRIPT, "train", *ENDLESS)
     train_on(slurm, lab, attempt=0)
     tickets = [in_job(slurm, lab, "ticket", "lab") for _ in ADDRESSES]
     (slurm.home / "tickets.txt").write_text("".join(tickets))

@@ -20,13 +20,14 @@ from checkpoint.storage.urls import canonical_url, is_same_folder
 from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.loading import as_dict, shared_values
 from orchestrator.config.paths import with_one_spelling
-from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
 from orchestrator.ledger.genesis import settings_hash
 from orchestrator.ledger.shares_config import SharesConfig
 from orchestrator.run.checkpoints.calibration import saved_run
 from orchestrator.run.checkpoints.given_up import arguments, without_choice
 from orchestrator.run.checkpoints.own_training import differences, has_same_shape, is_same_training, own_checkpoint
 from orchestrator.run.checkpoints.store_claim import is_used_here, wait_for_other_machines, why_in_use
+from orchestrator.run.slurm.job import restart_count
 from orchestrator.saved.changed_settings import saved_settings
 from orchestrator.saved.choice import MODELS
 from sharding.plan.steering import LAST_STEP, History
@@ -64,6 +65,7 @@ def _with_named_store(config: RunConfig, say: Callable[[str], None]) -> RunConfi
     wait_for_other_machines(config, say)
     if not settings.resume:
         may_continue = not settings.skip_steps and _is_unfinished(settings.url, config)
+        may_continue = may_continue or _is_of_this_job(settings.url, config)
         return _with(config, resume=settings.url) if may_continue else config
     if settings.resume == settings.url or not config.site.trains or (own := own_checkpoint(config)) is None:
         return config
@@ -78,6 +80,9 @@ def _with_own_folder(config: RunConfig, say: Callable[[str], None]) -> RunConfig
     """Take the first folder of these settings that has their unfinished training; else the first free one."""
     models = Path(config.telemetry.output) / MODELS
     name = _folder_name(_with(config, resume=canonical_url(config.checkpoint.resume)))
+    for url in map(str, sorted(models.glob("*/"))):
+        if _is_of_this_job(url, config) and not why_in_use(Store.open(url), config, say):
+            return _continuing(config, url)
     free = ""
     # Earlier releases have named the folder by `checkpoint.resume` as it was spelled.
     for url in dict.fromkeys([*_numbered(models, name), *_numbered(models, _folder_name(config))]):
@@ -166,6 +171,23 @@ def _is_unfinished(url: str, config: RunConfig) -> bool:
             return False
         return not _has_ended(newest, config.train.steps)
     except ValueError:  # claiming the store says what is wrong with it
+        return False
+
+
+def _is_of_this_job(url: str, config: RunConfig) -> bool:
+    """Whether a Slurm job has saved its training in a folder, perhaps with the layout of other nodes.
+
+    A job that was requeued at its very end also finds the finished training, so that it does not begin again.
+    """
+    is_requeued = restart_count() > 0
+    if config.ray.address != SLURM or (config.checkpoint.resume and not is_requeued):
+        return False
+    try:
+        newest, _ = newest_good(Store.open(url))
+        if newest.run != config.run_id or not saved_settings(newest) or not is_same_training(newest, config):
+            return False
+        return is_requeued or not _has_ended(newest, config.train.steps)
+    except ValueError:
         return False
 
 

@@ -7,7 +7,7 @@ import hashlib
 import json
 
 from orchestrator.config.loading import as_dict
-from orchestrator.config.run_config import RunConfig
+from orchestrator.config.run_config import SLURM, RunConfig
 from orchestrator.run.local.active_runs import ActiveRun, runs_folder
 from orchestrator.run.local.run_claim import is_locked, site_claim_name
 
@@ -18,11 +18,11 @@ DRIVER_SECTIONS = ("public", "telemetry")
 def command_settings(config: RunConfig) -> dict[str, str]:
     """Return a hash of each setting that the same command repeats. Values may have secrets, which notes must not show.
 
-    Returns nothing for a command that cannot attach: guests and clubs come back through their runner, and the faults
-    of a simulation would be injected twice.
+    Returns nothing for a command that cannot attach: guests and clubs come back through their runner, the faults
+    of a simulation would be injected twice, and a Slurm job ends with its driver.
     """
     site = config.site
-    if site.returns or not site.trains or config.faults or config.churn:
+    if site.returns or not site.trains or config.faults or config.churn or config.ray.address == SLURM:
         return {}
     hashes = {}
     for section, values in as_dict(config).items():

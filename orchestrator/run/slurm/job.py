@@ -8,10 +8,8 @@ import socket
 import subprocess
 import sys
 
-from orchestrator.config.run_config import ConfigError
+from orchestrator.config.run_config import SLURM, ConfigError
 
-SLURM = "slurm"
-"""The value of `ray.address` that starts Ray on the nodes of the job."""
 ANSWER_S = 120.0
 """The time that Slurm's controller has for an answer. Its clients try again by themselves while it is busy."""
 
@@ -30,6 +28,11 @@ def job_id() -> str:
 def slurm_run_id(ray_address: str) -> str:
     """Return a run id that stays the same when the job is requeued; empty if the run has no cluster of Slurm."""
     return f"slurm-{job_id()}" if ray_address == SLURM else ""
+
+
+def restart_count() -> int:
+    """Return how often this job had been requeued when this attempt began."""
+    return int(os.environ.get("SLURM_RESTART_COUNT", "0"))
 
 
 def node_count() -> int:

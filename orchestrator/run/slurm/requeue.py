@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Mapping
 from enum import Enum
 
 from orchestrator.run.ending.own_process import WARNED
-from orchestrator.run.slurm.job import SlurmError, job_fields, job_id, requeue
+from orchestrator.run.slurm.job import SlurmError, job_fields, job_id, requeue, restart_count
 
 
 class Cause(Enum):
@@ -51,8 +50,7 @@ def requeue_if_due(notify: Callable[[str], None], *, has_progressed: bool) -> No
     """
     job = f"Job {job_id()}"
     try:
-        restarts = int(os.environ.get("SLURM_RESTART_COUNT", 0))
-        cause = cause_of_end(job_fields(), restarts=restarts, is_warned=WARNED.is_set())
+        cause = cause_of_end(job_fields(), restarts=restart_count(), is_warned=WARNED.is_set())
         if cause is Cause.USER:
             notify(f"{job} {cause.value}. To continue, submit the same line again.")
         elif cause is Cause.REQUEUED:

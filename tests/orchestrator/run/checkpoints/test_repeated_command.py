@@ -29,6 +29,7 @@ from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.checkpoints.store_claim import claimed_store
 from orchestrator.run.ending.errors import AlreadyFinishedError
+from orchestrator.run.slurm.job_checkpoints import job_checkpoints
 from tessera import runs
 from tests.checkpoint.support.small_checkpoint import save, write
 
@@ -297,3 +298,29 @@ def test_the_command_of_a_finished_run_succeeds_without_training(monkeypatch):
     console = Console(file=io.StringIO())
     assert runs.run_command("train", configured(OWN), "tessera train", console) == 0
     assert "There is nothing left to train" in console.file.getvalue()
+
+
+def start_job(monkeypatch, command, restarts):
+    """Do what `tessera slurm train` does before it starts Ray."""
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_RESTART_COUNT", str(restarts))
+    config = configured(f"ray.address=slurm {command}")
+    config = with_store(dataclasses.replace(config, checkpoint=job_checkpoints(config, print)), print)
+    return Start(resolve_checkpoint(config, lambda event: None), "")
+
+
+@pytest.mark.parametrize("store", ["", "checkpoint.url=ck"])
+def test_a_requeued_job_continues_with_any_layout_and_does_not_repeat_a_finished_training(monkeypatch, store):
+    start_job(monkeypatch, f"{store} layout.replicas=2", restarts=0).train(20)
+    assert start_job(monkeypatch, f"{store} layout.replicas=1", restarts=1).train(100).step == 20
+    with pytest.raises(AlreadyFinishedError):
+        start_job(monkeypatch, f"{store} layout.replicas=3", restarts=2)
+
+
+def test_a_job_goes_back_only_until_it_has_saved(monkeypatch):
+    start(OWN).train(20).train(60)
+    back = f"{OWN} checkpoint.resume_commit=20"
+    assert start_job(monkeypatch, back, restarts=0).step == 20
+    assert start_job(monkeypatch, back, restarts=1).train(30).step == 20
+    assert start_job(monkeypatch, back, restarts=2).train(40).step == 30
+    assert start_job(monkeypatch, back, restarts=3).step == 40
