@@ -50,8 +50,11 @@ tokens for the control's loss</text>
 
 def comparison_table(results: Results) -> Table:
     """Return a row for the control, and one for each candidate."""
-    headers = ("bytes a token", "rate", "loss", "tokens for the control's loss", "worth")
-    table = Table(Column("candidate", overflow="fold"), *headers, box=None, pad_edge=False)
+    name = Column("candidate", overflow="fold")
+    tokens = Column("tokens for the\ncontrol's loss", no_wrap=True)
+    table = Table(
+        name, "bytes\na token", "rate", "loss", tokens, Column("worth", max_width=14), box=None, pad_edge=False
+    )
     for row in results.compared:
         loss = "diverged" if row.whole.loss is None else f"{row.whole.loss:.3f}"
         worth = "" if row is results.compared[0] else worth_with_range(results, row.whole)
