@@ -23,8 +23,11 @@ REPLICAS = 8
 SEEDS = (1, 2)
 RECIPES = {"token_factor_released": RELEASED_RECIPE, "token_factor": ()}
 """Figure -> the settings that differ from the shipped ones."""
-VARIANTS: dict[str, tuple[str, ...]] = {}
-"""Name -> the settings that differ from the released recipe."""
+VARIANTS = (
+    *("averaging.outer_momentum=0.7", "averaging.outer_momentum=0.3", "averaging.interval=16"),
+    *("optimizer.muon_momentum=0.95", "averaging.outer_lr=1.4"),
+)
+"""Each is one change of the released recipe."""
 
 
 @dataclass(frozen=True)
@@ -81,6 +84,6 @@ def token_factor(scale: Scale, control: Measured, recipe: Measured) -> TokenFact
 
 
 def variant_arms(scale: Scale, released: Tuning) -> Iterator[Arm]:
-    """Yield the short trainings by which the recipe was chosen. They have the released recipe's best rate."""
-    for name, settings in VARIANTS.items():
-        yield halved(released.applied(arm_of(Role.ROUNDS, name, scale, *RELEASED_RECIPE, *settings)))
+    """Yield the short trainings that look for a better recipe. They have the released recipe's best rate."""
+    for setting in VARIANTS:
+        yield halved(released.applied(arm_of(Role.ROUNDS, setting, scale, *RELEASED_RECIPE, setting)))

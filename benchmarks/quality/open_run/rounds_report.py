@@ -26,7 +26,7 @@ from orchestrator.trial.tuning import Train
 def rounds_figures(scale: Scale, train: Train, console: Console) -> dict[str, float]:
     """Print the table of the recipes, and return their token factors."""
     table = Table("eight replicas", "rate", "losses", "token factor", box=None, pad_edge=False)
-    figures = {}
+    figures: dict[str, float] = {}
     try:
         control = measured(*tuned_control(scale, train), train)
         table.add_row("control", *_cells(control), "")
@@ -43,7 +43,7 @@ def rounds_figures(scale: Scale, train: Train, console: Console) -> dict[str, fl
 
 
 def show_variants(scale: Scale, train: Train, console: Console) -> None:
-    """Print the losses by which the recipe was chosen."""
+    """Print the losses of the variants that exist or may be trained."""
     table = Table("with half the tokens", "loss", box=None, pad_edge=False)
     with suppress(MissingError):
         _, released = tuned_recipe("released", RECIPES["token_factor_released"], scale, train)
