@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from orchestrator.config.local_checks import variants
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.sized_model import sized_model
 from sharding.codecs.formats import Direction, message_format, read_description
@@ -76,8 +77,8 @@ def _check_ends(config: RunConfig, has_ends: str) -> None:
         raise ConfigError(f"{has_ends}, which all boundaries get: name it in codec.name, not in codec.overrides.")
     if config.serve.answers:
         raise ConfigError(f"{has_ends}, so this model cannot be served. `tessera generate` runs it.")
-    for local in (config.local, *config.local.overrides):
-        if local.zero_stage == 3 or (local.tensor_parallel or 1) > 1:
+    for local in variants(config.local).values():
+        if local.zero_stage == 3 or local.tensor_parallel > 1:
             raise ConfigError(f"{has_ends}, which work neither with local.zero_stage=3 nor with tensor parallelism.")
     for boundary in range(config.layout.stages - 1):
         format_ = message_format(codec.at(boundary), sized_model(config), Direction.FORWARD)
