@@ -81,6 +81,9 @@ def become(request: dict[str, Any]) -> None:
     """Do what Python would do with the command line of a request: run a module, a text or a file."""
     _stand_in_for(os.environ.pop("TESSERA_FORK_CLIENT"))
     hide_if_asked()
+    sys.path += [
+        place for place in os.environ.get("PYTHONPATH", "").split(os.pathsep) if place and place not in sys.path
+    ]
     if COMMANDS in os.environ:  # a machine needs no fork servers of its own
         sys.modules["orchestrator.run.local.local_cluster"].can_fork = lambda: False
     if no_cards := os.environ.get(NO_CARDS):

@@ -94,6 +94,8 @@ PRINTS = {
     "own_block": r"(?s).*kill.*through a kill: (0.0e.00|\S+e-(0[6-9]|[1-9].))\nThe model writes: .+",
     "topk_codec": r"The loss went from [56]\.\d+ to [0-4]\.\d+\.\n",
     "learned_projection": r"The loss went from [56]\.\d+ to [0-4]\.\d+\.\n",
+    "soap": r"(?s).*Through a kill, the loss went from \d\.\d+ to \d\.\d+\.\n",
+    "outer_adam": r"(?s).*Through a kill, the loss went from \d\.\d+ to \d\.\d+\.\n",
     "own_source": r"The loss fell from [56]\.\d+ to [012]\.\d+\. Report: \S+\n",
     "own_callback": r"(step \d+: loss \S+\n|.* is short of processors.*\n)+"  # it prints warnings, too
     r"The run has stopped after \d\d? steps. Its model is in /\S+\n",

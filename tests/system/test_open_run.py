@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
 
 import pytest
 
@@ -11,6 +13,7 @@ from benchmarks.testbed.loopback_club import loopback_club
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.data.samples.source import OpenTokens
+from orchestrator.installation.import_path import ROOT
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.reference.local_steps import run_local_steps
 from orchestrator.reference.routes import recorded_routes
@@ -71,6 +74,34 @@ def test_a_stranger_types_one_line_and_stays_through_faults_changes_and_a_resume
         steps = [step["step"] for step in (*report["history"], *report["steps"])]
         assert report["history"] and steps == list(range(len(steps))), "the report has the steps of both starts"
         assert story.verified_rows(ada) == (2, 2)
+
+
+def test_a_stranger_agrees_to_an_installed_codec_and_trains_with_it(tmp_path, forking):
+    site = tmp_path / "site"
+    (record := site / "methods-1.0.dist-info").mkdir(parents=True)
+    (record / "METADATA").write_text("Name: methods\nVersion: 1.0\n")
+    (record / "entry_points.txt").write_text("[tessera.codecs]\nprojection = learned_projection:LearnedProjection\n")
+    shutil.copy(ROOT / "examples" / "learned_projection.py", site)
+    variables = forking | {"PYTHONPATH": f"{forking['PYTHONPATH']}{os.pathsep}{site}"}
+    with loopback_club({name: tmp_path / name for name in ("lab", "Ada")}, variables) as machines:
+        lab, ada = machines.friends
+        story = Story(lab)
+        lab.command = ["simulate", "--config", TWIN, *settings_in(lab.folder), PACE, "layout.holders=0"]
+        lab.command += ["codec.name=projection", f"public.listen=127.0.0.1:{free_ports(1)[0]}"]
+        lab.switch_on()
+        story.open()
+        story.come(ada)
+        story.await_refusal(ada)
+        assert "learned_projection:LearnedProjection of methods 1.0" in " ".join(ada.said().split())
+        assert "add --allow-part projection" in " ".join(ada.said().split())
+        ada.command += ["--allow-part", "projection"]
+        ada.switch_on()
+        story.wait(lambda: story.has_joined(ada), "the contributor")
+        story.await_work(ada)
+        assert not story.decisions()[-1].convicted
+        story.finish([ada])
+        steps = lab.steps("open")
+        assert steps[-1]["loss"] < steps[0]["loss"]
 
 
 def test_the_twin_loses_a_home_between_two_rounds_equals_the_reference_and_is_verified(cluster):
