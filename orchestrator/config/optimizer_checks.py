@@ -9,7 +9,7 @@ from typing import Any
 from orchestrator.config.local_checks import variants
 from orchestrator.config.run_config import ConfigError, RunConfig
 from sharding.parts import BUILT_IN, PartError, is_custom, known_names
-from sharding.plan.optimizer_traits import SETTINGS, outer_traits, traits
+from sharding.plan.optimizer_traits import SETTINGS, UNSAVED_STATE, outer_traits, traits
 
 
 def check_optimizers(config: RunConfig) -> None:
@@ -62,7 +62,15 @@ def _check_equal_bits(config: RunConfig) -> None:
     averaging = config.averaging
     inner = traits(config.optimizer).inexact_operation if config.optimizer.description else ""
     outer = outer_traits(averaging).inexact_operation if averaging.outer_description else ""
-    if inner and not averaging.has_local_steps:
+    if averaging.has_local_steps:  # each replica has its own inner optimizer
+        inner = ""
+    for name, problem in ((config.optimizer.name, inner), (averaging.outer_optimizer, outer)):
+        if problem == UNSAVED_STATE:
+            raise ConfigError(
+                f"The optimizer {name!r} takes other steps once it is restored, so keep all that it changes in "
+                "`self.state` or in its groups, and not in attributes."
+            )
+    if inner:
         raise ConfigError(
             f"The optimizer {config.optimizer.name!r} uses `{inner}`, whose bits differ between replicas, so it needs "
             "local steps: set averaging.interval to 2 or more."

@@ -9,20 +9,23 @@ from dataclasses import replace
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
 from sharding.model.stage import build_stage
 from sharding.optimizers.custom import CustomOptimizer
 from sharding.optimizers.equal_bits import InexactError
 from sharding.optimizers.packed_state import TEXT_ROOM, pack, tensor_values
+from sharding.optimizers.whole_updates import WholeUpdates
 from sharding.parts import PartError, find_part, is_custom
-from sharding.plan.optimizer_traits import Run
+from sharding.plan.optimizer_traits import UNSAVED_STATE, Run
 from sharding.plan.partition import whole_stage
 
 SAMPLES = {"embedding.weight": (11, 6), "layers.0.matrix.weight": (10, 6), "layers.0.norm.weight": (6,)}
 """A small parameter of each kind."""
 TRIED_STEPS = 33
 """Enough to meet what an optimizer does only every few steps."""
+JOINS_AFTER = 5
 USUAL_VOCABULARY = 4096
 """Stands in until the tokenizer is known."""
 
@@ -91,7 +94,38 @@ def _inexact_operation(custom: CustomOptimizer) -> str:
         second, _ = custom.try_steps(SAMPLES, TRIED_STEPS, equal_bits=True)
     except InexactError as error:
         return error.operation
-    return "" if all(torch.equal(first[name], second[name]) for name in SAMPLES) else "random"
+    if not all(torch.equal(first[name], second[name]) for name in SAMPLES):
+        return "random"
+    return "" if _continues_from_its_state(custom) else UNSAVED_STATE
+
+
+def _continues_from_its_state(custom: CustomOptimizer) -> bool:
+    """Whether a replica that joins with the saved state takes the same steps as the one that has provided it."""
+    generator = torch.Generator().manual_seed(0)
+
+    def drawn() -> dict[str, Tensor]:
+        return {name: 0.02 * torch.randn(shape, generator=generator) for name, shape in SAMPLES.items()}
+
+    def stepped(
+        updates: WholeUpdates, weights: Mapping[str, Tensor], gradients: Mapping[str, Tensor]
+    ) -> dict[str, Tensor]:
+        updates.step(lambda name: weights[name].clone(), lambda name: gradients[name].clone(), custom.lr)
+        return {name: updates.updated(name) for name in SAMPLES}
+
+    provider = WholeUpdates(custom, SAMPLES, equal_bits=True)
+    joiner = WholeUpdates(custom, SAMPLES, equal_bits=True)
+    weights = drawn()
+    for _ in range(JOINS_AFTER):
+        weights = stepped(provider, weights, drawn())
+    for name in SAMPLES:
+        joiner.load(name, provider.state(name))
+    for _ in range(JOINS_AFTER):
+        gradients = drawn()
+        joined = stepped(joiner, weights, gradients)
+        weights = stepped(provider, weights, gradients)
+        if not all(torch.equal(joined[name], weights[name]) for name in SAMPLES):
+            return False
+    return True
 
 
 def _state_ratio(custom: CustomOptimizer, shapes: Mapping[str, torch.Size]) -> float:

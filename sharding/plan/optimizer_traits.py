@@ -15,6 +15,9 @@ from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
 from sharding.parts import PartError, known_names
 from sharding.plan.partition import StageSpec, trained_parameters
 
+UNSAVED_STATE = "unsaved state"
+"""The steps depend on something that a replica which joins does not get, such as an attribute that counts them."""
+
 
 class Run(Protocol):
     """A run's config, or the sections that a participant has of it."""
@@ -44,7 +47,7 @@ class Traits:
     unit_rate: float = 0.0
     """A good learning rate for a small new model, times the root of its width; 0 if none is known."""
     inexact_operation: str = ""
-    """An operation of its step whose last bits depend on the device, if it has one."""
+    """An operation of its step whose last bits depend on the device, or `UNSAVED_STATE`; empty if replicas agree."""
     state_layout: str = ""
     """A digest of a custom optimizer's name and the keys of its state. It loads only a state with the same."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 from dataclasses import replace
 from functools import partial
 
@@ -20,7 +21,8 @@ from sharding.plan.optimizer_traits import outer_traits, traits
 from sharding.plan.partition import trained_parameters, whole_stage
 from tessera import registry
 from tessera.own_parts import with_parts
-from tests.sharding.support.custom_optimizers import all_parts
+from tests.sharding.pretrained.models import model_config, save_model
+from tests.sharding.support.custom_optimizers import all_parts, custom_sections
 
 TINY = [
     *("model.hidden_size=32", "model.num_layers=2", "model.num_heads=2", "model.num_kv_heads=1"),
@@ -53,6 +55,15 @@ class Keeping(torch.optim.Optimizer):
 class Stating(Keeping):
     def state_size(self, shape, group):
         return 3 * shape.numel()
+
+
+class CountingApart(torch.optim.SGD):
+    steps = 0
+
+    def step(self):
+        self.steps += 1
+        self.param_groups[0]["lr"] /= self.steps
+        super().step()
 
 
 def late(weight, step):
@@ -101,6 +112,7 @@ def test_settings_that_cannot_work_are_refused(settings, sentence):
         (partial(Keeping, kept=late), "state_size"),
         (partial(Keeping, kept=lambda weight, step: weight.tanh()), "uses `tanh`"),
         (partial(Keeping, kept=lambda weight, step: weight.add_(random.random())), "uses `random`"),
+        (CountingApart, "not in attributes"),
     ],
 )
 @pytest.mark.slow
@@ -134,6 +146,14 @@ def test_a_plan_calls_them_not_priced_and_replaces_neither():
     assert "not priced" not in " ".join(loss_costs(described(*ROUNDS), 2, 2))
     assert _for_many(config, 100, ()) == config
     assert all(tried.averaging.has_local_steps for tried in _averagings(config, 10_000, ()))
+
+
+@pytest.mark.slow
+def test_the_state_of_adapters_is_measured_at_their_own_shapes(tmp_path):
+    with registry.in_this_process():
+        model = model_config(save_model(tmp_path / "model", "smollm2"), lora_rank=2)
+        one, two = (traits(custom_sections("soap", model=model, options={"sides": n})[0]) for n in (1, 2))
+    assert 2 < one.hidden_state < 3 < 10 < two.hidden_state
 
 
 @pytest.mark.parametrize("wrong", [{"hidden_state": "2"}, {"other_state": float("nan")}, {"state_layout": "../x"}])
@@ -179,6 +199,17 @@ def test_one_replica_resumes_exactly(tiny, method, tmp_path):
     tessera.testing.simulate(None, [*settings, "train.steps=4", f"checkpoint.url={tmp_path / 'saved'}"])
     resumed = tessera.testing.simulate(None, [*settings, f"checkpoint.resume={tmp_path / 'saved'}"])
     assert resumed.losses == whole.losses[4:]
+
+
+@pytest.mark.slow
+def test_a_resume_with_other_methods_says_which_states_are_lost(tiny, tmp_path, capsys):
+    settings = [*tiny, *SOAP, "layout.replicas=1", "train.steps=2"]
+    tessera.testing.simulate(None, [*settings, f"checkpoint.url={tmp_path / 'saved'}"])
+    changed = [*OUTER_ADAM, "optimizer.options={sides: 2}", "train.steps=4", f"checkpoint.resume={tmp_path / 'saved'}"]
+    assert len(tessera.testing.simulate(None, [*settings, *changed], progress=True).losses) == 2
+    printed = " ".join(capsys.readouterr().out.split())
+    assert re.search("averaging.outer_optimizer=.{,80} begins without its averages", printed), printed
+    assert re.search("optimizer.options=.{,150} begins without it", printed)
 
 
 @pytest.mark.slow

@@ -103,7 +103,7 @@ def test_local_steps_of_two_ranks_equal_the_reference(case: int, both: list[dict
 @pytest.mark.parametrize("case", [0, 1, 2], ids=["zero-1", "zero-3", "tensor-parallel"])
 def test_custom_optimizers_get_whole_matrices_from_two_ranks_and_resume_exactly(case, both) -> None:
     found = both[0]["custom"][case]
-    assert found["error"] < 1e-3
+    assert found["error"] < 1e-5
     assert [len(hashes) for hashes in found["hashes"]] == [1, 1]
     assert found["hashes"] == found["resumed"] == both[1]["custom"][case]["hashes"]
 
