@@ -198,10 +198,19 @@ def as_yaml(config: RunConfig, *, for_sharing: bool = False, values_of: Callable
     values = json.loads(encoded)
     # libyaml is several times as fast, but escapes special characters in another way.
     dumper = yaml.CSafeDumper if yaml.__with_libyaml__ and "\\" not in encoded else yaml.SafeDumper
-    text: str = yaml.dump(
-        shareable(values) if for_sharing else values, Dumper=dumper, sort_keys=False, allow_unicode=True, width=120
-    )
+    if for_sharing:
+        values = _with_two_stores(shareable(values), config)
+    text: str = yaml.dump(values, Dumper=dumper, sort_keys=False, allow_unicode=True, width=120)
     return text
+
+
+def _with_two_stores(shared: Any, config: RunConfig) -> Any:
+    """Keep two stores apart that have the same last name. A repeated command asks whether a start had only one."""
+    stores = shared.get("checkpoint", {})
+    resume = stores.get("resume", "")
+    if resume and resume == stores.get("url") and config.checkpoint.resume != config.checkpoint.url:
+        stores["resume"] = resume.replace(".../", ".../other/", 1)
+    return shared
 
 
 def from_yaml(text: str) -> RunConfig:

@@ -6,7 +6,6 @@ import contextlib
 from collections.abc import Collection
 
 from checkpoint.catalog import CheckpointState, catalog
-from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import NoCheckpointError
 from checkpoint.format.manifest import Manifest
 from checkpoint.storage.store import Store
@@ -74,11 +73,12 @@ def own_checkpoint(config: RunConfig) -> Manifest | None:
             source, _ = choose_checkpoint(Store.open(settings.resume), settings, frozenset())
     except ValueError:  # choosing the checkpoint, or claiming the store, says what is wrong
         return None
-    return saved[0] if _has_begun_so(saved, source, settings) else None
+    return saved[0] if _has_begun_so(saved, source, config) else None
 
 
-def _has_begun_so(saved: list[Manifest], source: Manifest | None, settings: CheckpointConfig) -> bool:
+def _has_begun_so(saved: list[Manifest], source: Manifest | None, config: RunConfig) -> bool:
     """Whether the checkpoints of a store, the newest first, follow from the start that the settings ask for."""
+    settings = config.checkpoint
     newest = saved[0]
     if newest == source:  # a fresh copy
         return False
@@ -96,8 +96,10 @@ def _has_begun_so(saved: list[Manifest], source: Manifest | None, settings: Chec
                 and settings.skip_steps == start.get("skip_steps", 0)
             )
     # Those of the first start are deleted. The rest is the run's own, unless it is an old copy of the source.
+    if source is None or not is_same_training(source, config):
+        return True
     is_written_here = _name(saved_settings(newest)["checkpoint"]["url"]) != _name(settings.resume)
-    return source is None or is_written_here or newest.id.timeline > source.id.timeline
+    return is_written_here or newest.id.timeline > source.id.timeline
 
 
 def _name(url: str) -> str:

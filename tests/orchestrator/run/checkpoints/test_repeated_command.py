@@ -300,6 +300,20 @@ def test_the_command_of_a_finished_run_succeeds_without_training(monkeypatch):
     assert "There is nothing left to train" in console.file.getvalue()
 
 
+@pytest.mark.parametrize("keeps_earlier", [True, False])
+def test_two_stores_may_have_the_same_last_name(keeps_earlier):
+    main = "checkpoint.url=main/ck checkpoint.resume=main/ck"
+    anneal = "checkpoint.resume=main/ck checkpoint.url=anneal/ck optimizer.lr=0.0001"
+    start(main).train(10).train(20)
+    start(f"{anneal} checkpoint.resume_commit=20").train(40)
+    with pytest.raises(ConfigError, match="is not free"):
+        start(f"{anneal} checkpoint.resume_commit=10")
+    start(anneal).train(50, keeps_earlier=keeps_earlier)
+    start(main).train(22)
+    start(main).train(24)
+    assert start(anneal).step == 50
+
+
 def start_job(monkeypatch, command, restarts):
     """Do what `tessera slurm train` does before it starts Ray."""
     monkeypatch.setenv("SLURM_JOB_ID", "7")
