@@ -122,13 +122,13 @@ class SlurmCluster:
         namespaces = ["--net", "--uts", "--pid", "--mount"]
         return ["nsenter", f"--target={self._inits[node]}", *namespaces, "env", "-C", str(self.home), *words]
 
-    def run(self, *words: str, node: str = "node1", given: str = "") -> str:
+    def run(self, *words: str, node: str = "node1", given: str = "", check: bool = True) -> str:
         """Run a program on a node, and return its output."""
         command = self.command(*words, node=node)
         done = subprocess.run(
             command, input=given, env=self.environment, capture_output=True, text=True, timeout=HANGS_S
         )
-        assert done.returncode == 0, f"{words}: {done.stdout}{done.stderr}"
+        assert done.returncode == 0 or not check, f"{words}: {done.stdout}{done.stderr}"
         return done.stdout
 
     def submit(self, *arguments: str) -> str:

@@ -66,9 +66,17 @@ def participants(slurm: SlurmCluster) -> list[int]:
     return [sum(line.startswith("ray::MeshActor") for line in slurm.processes(node)) for node in ADDRESSES]
 
 
-def in_job(slurm: SlurmCluster, job: str, *arguments: str) -> str:
+def in_job(slurm: SlurmCluster, job: str, *arguments: str, check: bool = True) -> str:
     """Run a command beside the job's driver, as the guide does."""
-    return slurm.run("srun", f"--jobid={job}", "--overlap", "--nodes=1", "--ntasks=1", "tessera", *arguments)
+    return slurm.run(
+        "srun", f"--jobid={job}", "--overlap", "--nodes=1", "--ntasks=1", "tessera", *arguments, check=check
+    )
+
+
+def stop(slurm: SlurmCluster, job: str) -> None:
+    """The command may end with the job in which it runs, so only the job's state counts."""
+    assert "Stopping run lab" in in_job(slurm, job, "stop", "lab", check=False)
+    wait_for_state(slurm, job, "COMPLETED")
 
 
 def assert_nothing_is_left(slurm: SlurmCluster) -> None:
@@ -95,8 +103,7 @@ def test_a_job_that_is_warned_requeued_cancelled_and_submitted_again_commits_eve
     second = slurm.submit("--nodes=1", "--nodelist=node2", *SHARE, SCRIPT, "train", *ENDLESS)
     train_on(slurm, second, attempt=0)
     assert participants(slurm) == [0, 2]
-    in_job(slurm, second, "stop", "lab")
-    wait_for_state(slurm, second, "COMPLETED")
+    stop(slurm, second)
     assert_nothing_is_left(slurm)
 
     lines = [line for journal in (output / "lab").glob("metrics*.jsonl") for line in journal.read_text().splitlines()]
@@ -131,8 +138,7 @@ def test_a_job_takes_a_seat_on_each_node_beside_another_job_and_returns_after_a_
     wait_while_alive(slurm, guests, lambda: f"Job {guests} was preempted" in log(slurm, guests), "the preemption")
     wait_for_workers(2)
     wait_for_workers(4)
-    in_job(slurm, lab, "stop", "lab")
-    wait_for_state(slurm, lab, "COMPLETED")
+    stop(slurm, lab)
     wait_for(lambda: slurm.job(guests)["JobState"] not in ("RUNNING", "COMPLETING"), "the guests' end", every=0.5)
     assert slurm.job(guests)["JobState"] == "COMPLETED", log(slurm, guests)
     assert_nothing_is_left(slurm)
