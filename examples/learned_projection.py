@@ -72,6 +72,13 @@ class LearnedProjection:
         self.rounding = rounding
 
 
+CONFIG = {
+    "codec": {"name": "projection"},
+    "model": {"hidden_size": 48, "num_layers": 4, "intermediate_size": 128},
+    "train": {"steps": 20, "num_microbatches": 2, "seq_len": 64},
+    "layout": {"stages": 2, "max_model_share": 0.6},
+}
+
 if __name__ == "__main__":
-    result = tessera.reference({"codec.name": "projection", "train.steps": 20})
-    print(f"The loss went from {result.steps[0].loss:.2f} to {result.steps[-1].loss:.2f}.")
+    result = tessera.reference(CONFIG)
+    print(f"The loss went from {result.losses[0]:.2f} to {result.losses[-1]:.2f}.")

@@ -28,7 +28,13 @@ class TopK:
         return x.scatter(-1, places.long().clamp(0, self.width - 1), values)
 
 
+CONFIG = {
+    "codec": {"name": "topk", "options": {"share": 0.25}},
+    "model": {"hidden_size": 48, "num_layers": 4, "intermediate_size": 128},
+    "train": {"steps": 20, "num_microbatches": 2, "seq_len": 64},
+    "layout": {"stages": 2, "max_model_share": 0.6},
+}
+
 if __name__ == "__main__":
-    config = {"codec": {"name": "topk", "options": {"share": 0.25}}, "train.steps": 20}
-    result = tessera.reference(config)
-    print(f"The loss went from {result.steps[0].loss:.2f} to {result.steps[-1].loss:.2f}.")
+    result = tessera.reference(CONFIG)
+    print(f"The loss went from {result.losses[0]:.2f} to {result.losses[-1]:.2f}.")
