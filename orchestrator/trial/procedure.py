@@ -10,7 +10,7 @@ from orchestrator.trial.arms import Arm, Role, arms_of, described_settings, trie
 from orchestrator.trial.candidates import Candidate, bytes_per_token
 from orchestrator.trial.results import Compared, Results, Trained
 from orchestrator.trial.scale import Scale
-from orchestrator.trial.tuning import MOMENTA, Train, Tuning, tune, with_optimizer_settings
+from orchestrator.trial.tuning import MOMENTA, Train, Tuning, train_tuned, tune, with_optimizer_settings
 from sharding.codecs.learning_steps import EXACT
 from sharding.config import DENSE
 
@@ -22,18 +22,18 @@ def conduct(candidates: Sequence[Candidate], scale: Scale, train: Train, *, with
     run = candidates[0].config
     arms = arms_of(run, scale, with_frozen=with_frozen)
     plain = arms[0]
-    tuning = tune(plain, train, MOMENTA)
+    tuning, trained_plain = train_tuned(plain, tune(plain, train, MOMENTA), train)
     control = tuning.applied(plain).config.optimizer
     speedup = control.lr / plain.config.optimizer.lr
-    trainings = {}
-    for arm in arms:
+    trainings = {plain.label: trained_plain}
+    for arm in arms[1:]:
         if arm.role is Role.HALF_TOKENS:
             trainings[arm.label] = replace(tuning.best, label=arm.label)
         elif arm.role not in (Role.BOUNDARIES, Role.ROUNDS):
             changes = {**tuning.changes, "lr": speedup * arm.config.optimizer.lr}  # a narrower model has a higher rate
             trainings[arm.label] = train(with_optimizer_settings(arm, changes))
     exact = replace(run, model=replace(run.model, subspace=0, codec_ends=""), codec=DENSE, averaging=EXACT)
-    rows = [_row(CONTROL_LABEL, exact, scale, [plain], tuning, [trainings[plain.label]])]
+    rows = [_row(CONTROL_LABEL, exact, scale, [plain], tuning, [trained_plain])]
     rows += [_judged(candidate, scale, train, tuning.applied(plain).config) for candidate in candidates]
     controls = [trained for trained in trainings.values() if trained.role is not Role.FROZEN]
     frozen = [trained for trained in trainings.values() if trained.role is Role.FROZEN]
@@ -54,8 +54,8 @@ def _judged(candidate: Candidate, scale: Scale, train: Train, control: RunConfig
     *parts, whole = arms
     # A plan prices boundaries and rounds apart, so the boundaries alone differ from the control in nothing else.
     trainings = [train(replace(arm, config=replace(arm.config, optimizer=control.optimizer))) for arm in parts]
-    tuning = tune_candidate(candidate, whole, train)
-    trainings.append(train(tuning.applied(whole)))
+    tuning, trained = train_tuned(whole, tune_candidate(candidate, whole, train), train)
+    trainings.append(trained)
     averaging = whole.config.averaging if whole.role is Role.ROUNDS else EXACT
     return _row(candidate.label, replace(candidate.config, averaging=averaging), scale, arms, tuning, trainings)
 

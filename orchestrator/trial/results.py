@@ -41,11 +41,12 @@ class Trained:
 
 @dataclass(frozen=True)
 class Searched:
-    """One training of a search, with half the tokens."""
+    """One training of a search."""
 
     optimizer: Mapping[str, float]
     """The rate and the momenta that it has tried."""
     loss: float | None
+    steps: int
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,7 @@ class Tuning:
     changes: Mapping[str, Any]
     """The best values of the optimizer's settings."""
     best: Trained
-    """The short training with them."""
+    """The best of the short trainings."""
     searched: tuple[Searched, ...]
     is_at_edge: bool
     """Whether a still higher or lower rate might be better."""
@@ -71,8 +71,23 @@ def tune(arm: Arm, train: Train, free_momenta: tuple[str, ...] = ()) -> Tuning:
     if own != usual:
         loss_with(_best_rate(losses), own)
     changes, best = min(tried, key=lambda pair: _loss(pair[1]))
-    searched = tuple(Searched(settings, trained.loss) for settings, trained in tried)
+    searched = tuple(Searched(settings, trained.loss, arm.config.train.steps // 2) for settings, trained in tried)
     return Tuning(changes, best, searched, is_at_edge=untried is not None)
+
+
+def train_tuned(arm: Arm, tuning: Tuning, train: Train) -> tuple[Tuning, Trained]:
+    """Train an arm with all its tokens: at the search's best rate, and at half of it, since longer trainings need less.
+
+    Return the tuning with the better of the two rates, and that training.
+    """
+    lower = replace(tuning, changes={**tuning.changes, "lr": tuning.changes["lr"] / 2})
+    tried = [
+        (tuning, train(tuning.applied(arm))),
+        (lower, train(replace(lower.applied(arm), label=f"{arm.label}, half the rate"))),
+    ]
+    chosen, trained = min(tried, key=lambda pair: _loss(pair[1]))
+    whole = (Searched(used.changes, result.loss, arm.config.train.steps) for used, result in tried)
+    return replace(chosen, searched=(*tuning.searched, *whole)), replace(trained, label=arm.label)
 
 
 def _loss(trained: Trained) -> float:

@@ -1,7 +1,7 @@
 """The study of rounds: the tokens that eight replicas need with a recipe, by the search and the control of a trial.
 
-Everything is chosen with one seed and half the tokens. The figures come from two other seeds. The boundaries are exact,
-since the study of designs has their cost.
+The search has one seed and half the tokens. The figures come from two other seeds, of which the first also chooses
+between two rates. The boundaries are exact, since the study of designs has their cost.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from orchestrator.trial.candidates import Candidate
 from orchestrator.trial.procedure import tune_candidate
 from orchestrator.trial.results import Results, TokenFactor, Trained
 from orchestrator.trial.scale import Scale, scale_of
-from orchestrator.trial.tuning import MOMENTA, Train, Tuning, halved, tune
+from orchestrator.trial.tuning import MOMENTA, Train, Tuning, halved, train_tuned, tune
 
 WIDTH = 32
 REPLICAS = 8
@@ -68,10 +68,16 @@ def tuned_recipe(label: str, settings: Sequence[str], scale: Scale, train: Train
 
 
 def measured(arm: Arm, tuning: Tuning, train: Train) -> Measured:
-    """Train an arm at its best rate with each seed."""
-    config = tuning.applied(arm).config
-    seeded = {seed: replace(config, train=replace(config.train, seed=seed)) for seed in SEEDS}
-    return Measured(tuning, [train(Arm(arm.role, f"{arm.label}, seed {seed}", seeded[seed])) for seed in SEEDS])
+    """Train an arm at its best rate with each seed. As in a trial, the first also tries half that rate."""
+
+    def seeded(seed: int) -> Arm:
+        return Arm(
+            arm.role, f"{arm.label}, seed {seed}", replace(arm.config, train=replace(arm.config.train, seed=seed))
+        )
+
+    first, second = map(seeded, SEEDS)
+    tuning, trained = train_tuned(first, tuning, train)
+    return Measured(tuning, [trained, train(tuning.applied(second))])
 
 
 def token_factor(scale: Scale, control: Measured, recipe: Measured) -> TokenFactor | None:

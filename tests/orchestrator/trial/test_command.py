@@ -65,12 +65,13 @@ def test_an_interrupted_trial_repeats_no_step_and_gives_the_same_results(tmp_pat
 
     monkeypatch.setattr(training, "SAVE_S", 0)
     monkeypatch.setattr(command, "train_arm", interrupted)
-    for _ in range(2):
+    for _ in range(3):  # the boundaries, and the rounds at two rates
         with pytest.raises(KeyboardInterrupt):
             trial(tmp_path)
     assert trial(tmp_path) == expected
-    searches = sum(len(row.searched) for row in expected.compared)
-    assert len(steps) == len(set(steps)) == 6 * (len(expected.trainings) - 1) + 3 * searches
+    searched = sum(tried.steps for row in expected.compared for tried in row.searched)
+    others = len(expected.trainings) - 3  # the searches have the control, its half and the rounds
+    assert len(steps) == len(set(steps)) == searched + 6 * others
     assert json.loads((tmp_path / "trial.json").read_text())["sentence"] == expected.sentence
     assert not list(tmp_path.glob("work/*.pt"))
 
@@ -98,7 +99,7 @@ def test_dense_boundaries_cost_nothing_and_another_codec_reuses_the_plain_models
     with patch.object(command, "train_arm", wraps=training.train_arm) as trained:
         narrow = trial(tmp_path, "codec.ratio=16", "averaging.flowing=false")
     roles = [call.args[0].role for call in trained.call_args_list]
-    assert roles == [Role.NARROWER, Role.BOUNDARIES, Role.ROUNDS, Role.ROUNDS]
+    assert roles == [Role.NARROWER, Role.BOUNDARIES, *[Role.ROUNDS] * 3]
     assert narrow.of(Role.BOUNDARIES).loss != dense.of(Role.BOUNDARIES).loss
 
 

@@ -22,7 +22,7 @@ from orchestrator.trial.progress import TrialProgress
 from orchestrator.trial.results import Trained
 from orchestrator.trial.results_file import read_results
 from orchestrator.trial.scale import scale_of, size_of
-from orchestrator.trial.tuning import MOST_RATES, tune
+from orchestrator.trial.tuning import MOST_RATES, tune, with_optimizer_settings
 from tessera.own_parts import with_parts
 from tests.orchestrator.trial.configs import CONFIG
 
@@ -83,6 +83,14 @@ def test_a_plan_takes_the_prices_of_the_candidate_that_it_plans(tmp_path, exampl
     for settings in (["codec.name=topk"], [*custom.settings, "optimizer.options={sides: 2, every: 7}"]):
         with pytest.raises(ConfigError, match=r"no candidate that uses codec\.name=topk"):
             with_trial(candidate(*settings).config, str(tmp_path))
+
+
+def test_a_rate_that_suits_only_the_short_search_is_not_kept():
+    def train(arm):
+        is_short = arm.config.train.steps < 500
+        return formula(with_optimizer_settings(arm, {"lr": arm.config.optimizer.lr / 2}) if is_short else arm)
+
+    assert [row.whole for row in compared(train=train).compared] == [row.whole for row in compared().compared]
 
 
 @pytest.mark.parametrize(("loss_at", "direction"), [(lambda lr: -lr, 1), (lambda lr: lr, -1), (lambda lr: None, -1)])
