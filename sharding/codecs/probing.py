@@ -6,6 +6,7 @@ Legend: B batch, T tokens, D hidden size, K channels between the sender and the 
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
@@ -77,6 +78,9 @@ def _check_members(part: Any) -> None:
     for pair in (("encode", "decode"), ("encode_gradient", "decode_gradient")):
         if hasattr(part, pair[0]) != hasattr(part, pair[1]):
             raise _RefusedError(f"needs both {pair[0]} and {pair[1]}")
+    misnamed = [name for name in dir(part) if re.fullmatch(r"encode_(grad|gradients|grads|backward)", name)]
+    if misnamed and not hasattr(part, "encode_gradient"):
+        raise _RefusedError(f"has {misnamed[0]}, which nothing would call. Name it encode_gradient")
     ends = [end for side in SIDES if (end := getattr(part, side, None)) is not None]
     if not hasattr(part, "encode") and (not ends or hasattr(part, "encode_gradient")):
         raise _RefusedError("needs the methods encode and decode, or modules called sender and receiver")

@@ -184,6 +184,7 @@ def shared_ends():
         (codec_of(lambda self, x: x.mul_(2)), "writes to the tensor"),
         (codec_of(lambda self, x: x.no_such_method()), "fails on a test input: AttributeError"),
         (codec_of(lambda self, x: x, encode_gradient=print), "needs both encode_gradient and decode_gradient"),
+        (codec_of(lambda self, x: x, encode_grad=print, decode_grad=print), "Name it encode_gradient"),
         (lambda model: object(), "needs the methods encode and decode"),
         (lambda: None, "cannot be built: TypeError"),
         (lambda model: type("Codec", (nn.Linear,), {"encode": print, "decode": print})(2, 2), "would never learn"),
