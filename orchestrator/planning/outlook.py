@@ -75,7 +75,7 @@ def days_to_loss(plan: RunPlan) -> DaysToLoss:
     own = priced(plan.chosen).prices
     best = replace(BEST, thinning=own.thinning, custom_boundary=own.custom_boundary)
     thinning = Thinning(*map(max, own.thinning, WORST.thinning))
-    worst = replace(WORST, thinning=thinning, custom_boundary=own.custom_boundary)
+    worst = replace(own, thinning=thinning, counts_shape=WORST.counts_shape, lasting_power=WORST.lasting_power)
     largest = parameter_count(plan.costs.model)
     work = [scaling_law.least_work(plan.loss(prices), largest) for prices in (own, best, worst)]
     return DaysToLoss(days, days * work[0] / max(work), days * work[0] / min(work))

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import io
 import runpy
 from dataclasses import replace
 
 import pytest
 import torch
+from rich.console import Console
 
-from benchmarks.quality.open_run.designs import other_arms, study_scale, trained_config, trial_arms
+from benchmarks.quality.open_run.designs import other_arms, shipped, study_scale, trained_config, trial_arms
 from benchmarks.quality.open_run.figures import figures_of
-from benchmarks.quality.open_run.study import finished
+from benchmarks.quality.open_run.recipes import rounds_scale
+from benchmarks.quality.open_run.rounds_report import rounds_figures
+from benchmarks.quality.open_run.study import finished, trainer
 from benchmarks.result_cache import PUBLISHED, ResultCache
 from orchestrator.config.custom_codec import with_custom_codec
 from orchestrator.installation.import_path import ROOT
-from orchestrator.planning.worth.prices import MEASURED, WORST
+from orchestrator.planning.worth.prices import BEST, MEASURED, WORST
 from orchestrator.trial.results import Results
 from orchestrator.trial.scale import size_of
 from orchestrator.trial.training import ExactModel
@@ -36,10 +40,17 @@ def test_the_prices_follow_from_the_stored_trainings():
             priced = MEASURED.worth(arm.config, arm.config.layout.stages)
             assert priced == pytest.approx(trial.worth(others[name]).share, abs=0.1), name
     figures = figures_of(trial, others)
-    rounds = trial_arms(scale)["rounds"].config
-    flowing = replace(rounds, layout=replace(rounds.layout, reserved_stages=[-1]))
-    assert MEASURED.local_steps_factor(flowing, 2) == pytest.approx(figures["rounds_token_factor"], abs=0.01)
-    assert WORST.rounds_worth == pytest.approx(figures["worth_share_whole"] / figures["worth_share"], abs=0.01)
+    kept = figures["worth_share_whole"] / figures["worth_share"]
+    assert figures["rounds_token_factor"] ** -WORST.lasting_power == pytest.approx(kept, abs=0.01)
+
+
+def test_flowing_rounds_cost_what_the_study_of_rounds_has_found_and_at_best_what_is_published():
+    scale = rounds_scale()
+    train = trainer(ResultCache(PUBLISHED / "open", show_stored=True), scale, deadline=0)
+    figures = rounds_figures(scale, train, Console(file=io.StringIO()))
+    assert figures["token_factor"] <= figures["token_factor_released"]
+    assert figures["token_factor_low"] < MEASURED.local_steps_factor(shipped(), 8) < figures["token_factor_high"]
+    assert [BEST.local_steps_factor(shipped(), replicas) for replicas in (8, 16)] == pytest.approx([1.2, 1.4], abs=0.01)
 
 
 def test_the_rival_learns_all_that_it_adds_and_sees_no_later_token(monkeypatch):

@@ -16,7 +16,7 @@ from orchestrator.trial.candidates import Candidate
 from orchestrator.trial.procedure import tune_candidate
 from orchestrator.trial.results import Results, TokenFactor, Trained
 from orchestrator.trial.scale import Scale, scale_of
-from orchestrator.trial.tuning import MOMENTA, Train, Tuning, halved, train_tuned, tune
+from orchestrator.trial.tuning import MOMENTA, Train, Tuning, train_tuned, tune, with_optimizer_settings
 
 WIDTH = 32
 REPLICAS = 8
@@ -90,6 +90,9 @@ def token_factor(scale: Scale, control: Measured, recipe: Measured) -> TokenFact
 
 
 def variant_arms(scale: Scale, released: Tuning) -> Iterator[Arm]:
-    """Yield the short trainings that look for a better recipe. They have the released recipe's best rate."""
+    """Yield the trainings that look for a better recipe, with the first seed and the released recipe's best rate."""
+    common = (*RELEASED_RECIPE, f"train.seed={SEEDS[0]}")
+    arm = arm_of(Role.ROUNDS, "half the rate", scale, *common)
+    yield with_optimizer_settings(arm, {"lr": released.changes["lr"] / 2})
     for setting in VARIANTS:
-        yield halved(released.applied(arm_of(Role.ROUNDS, setting, scale, *RELEASED_RECIPE, setting)))
+        yield released.applied(arm_of(Role.ROUNDS, setting, scale, *common, setting))

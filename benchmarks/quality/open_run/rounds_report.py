@@ -44,11 +44,11 @@ def rounds_figures(scale: Scale, train: Train, console: Console) -> dict[str, fl
 
 def show_variants(scale: Scale, train: Train, console: Console) -> None:
     """Print the losses of the variants that exist or may be trained."""
-    table = Table("with half the tokens", "loss", box=None, pad_edge=False)
+    table = Table("first seed", "loss", box=None, pad_edge=False)
     with suppress(MissingError):
-        _, released = tuned_recipe("released", RECIPES["token_factor_released"], scale, train)
-        table.add_row("released", _loss(released.best))
-        for arm in variant_arms(scale, released):
+        released = measured(*tuned_recipe("released", RECIPES["token_factor_released"], scale, train), train)
+        table.add_row("released", _loss(released.by_seed[0]))
+        for arm in variant_arms(scale, released.tuning):
             with suppress(MissingError):
                 table.add_row(arm.label, _loss(train(arm)))
     console.print(table, "", highlight=False)

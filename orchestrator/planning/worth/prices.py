@@ -63,9 +63,9 @@ class Prices:
     local_steps: float
     """The share of further tokens with Muon, `PRICED_REPLICAS` and `PRICED_INTERVAL`."""
     flowing_factor: float = 1.0
-    """The further factor on the tokens in flowing rounds, whose gradients are stale even with few replicas."""
+    """A further factor on the tokens in flowing rounds. Only the trials of version 0.9 have one."""
     rounds_worth: float = 1.0
-    """The share of its worth that a model keeps with local steps, if more tokens do not close their gap."""
+    """The share of its worth that a model keeps with local steps, besides their cost in tokens."""
     counts_shape: bool = False
     """Whether a narrow model is charged its `narrowness_loss`."""
     is_from_trial: bool = False
@@ -75,6 +75,10 @@ class Prices:
     """The cost of one boundary with the custom codec that the trial has measured."""
     flowing_steps: float | None = None
     """What takes the place of `local_steps` in flowing rounds, if those have been measured by themselves."""
+    least_interval: int = 1
+    """Shorter rounds cost as much as those of this length."""
+    lasting_power: float = 0.0
+    """If more tokens do not close the gap of local steps, it divides the worth by this power of their token factor."""
 
     def worth(self, config: RunConfig, stages: int) -> float:
         """Return the worth of a config's model in this many stages."""
@@ -89,15 +93,26 @@ class Prices:
         """Return how many times as many tokens a config's rounds need as exact averages."""
         flows = StepSections(**StepSections.taken_from(config)).has_flowing_rounds
         price = self.flowing_steps if flows and self.flowing_steps is not None else self.local_steps
-        further = price * local_steps_of(config, replicas)
+        further = price * local_steps_of(config, replicas, self.least_interval)
         return (1 + further) * two_bit_factor(config, replicas) * (self.flowing_factor if flows else 1.0)
 
 
-MEASURED = Prices(Thinning(0.14, 0.24, 1.75), local_steps=1.5, flowing_factor=1.28)
-"""From `scripts/bench quality --open` and `scripts/bench averaging --replicas`."""
-BEST = replace(MEASURED, local_steps=0.47, flowing_factor=1.0)
-"""Local steps cost what MuLoCo publishes for models of 150M to 3.1B (https://bentherien.github.io/muloco-1/)."""
-WORST = Prices(Thinning(0.17, 0.33, 2.2), MEASURED.local_steps, rounds_worth=0.54, counts_shape=True)
+def _price_of(factor: float, replicas: int, interval: int) -> float:
+    """Return the `Prices.local_steps` at which these rounds, with Muon, have a token factor."""
+    return (factor - 1) / _amount(replicas, interval)
+
+
+def _amount(replicas: int, interval: int) -> float:
+    by_replicas = math.pow((replicas - 1) / (PRICED_REPLICAS - 1), REPLICAS_POWER)
+    by_interval = math.pow((interval - 1) / (PRICED_INTERVAL - 1), INTERVAL_POWER)
+    return by_replicas * by_interval
+
+
+MEASURED = Prices(Thinning(0.14, 0.24, 1.75), local_steps=1.5, flowing_steps=_price_of(1.6, replicas=8, interval=8))
+"""From `scripts/bench quality --open`. Rounds that do not flow are priced by `scripts/bench averaging --replicas`."""
+BEST = Prices(MEASURED.thinning, local_steps=_price_of(1.2, replicas=8, interval=30), least_interval=30)
+"""Local steps cost what is published for 512M parameters at width 1,536 (Belilovsky et al., arXiv 2610.19064)."""
+WORST = replace(MEASURED, thinning=Thinning(0.17, 0.33, 2.2), counts_shape=True, lasting_power=2.2)
 """The worst of each that we have measured, or found published."""
 
 
@@ -120,11 +135,12 @@ def thinning_of(config: RunConfig, stages: int) -> Thinning:
     return Thinning(rounding, narrowing, 0.0)
 
 
-def local_steps_of(config: RunConfig, replicas: int) -> float:
+def local_steps_of(config: RunConfig, replicas: int, least_interval: int = 1) -> float:
     """Return the further tokens for a config's local steps, in units of `Prices.local_steps`."""
-    by_replicas = math.pow((replicas - 1) / (PRICED_REPLICAS - 1), REPLICAS_POWER)
-    by_interval = math.pow((config.averaging.interval - 1) / (PRICED_INTERVAL - 1), INTERVAL_POWER)
-    return by_replicas * by_interval * (1.0 if traits(config.optimizer).orthogonalizes else WITHOUT_MUON)
+    interval = config.averaging.interval
+    if config.averaging.has_local_steps:
+        interval = max(interval, least_interval)
+    return _amount(replicas, interval) * (1.0 if traits(config.optimizer).orthogonalizes else WITHOUT_MUON)
 
 
 def two_bit_factor(config: RunConfig, replicas: int) -> float:

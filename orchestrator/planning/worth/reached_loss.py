@@ -46,8 +46,11 @@ def reached_loss(config: RunConfig, stages: int, replicas: int, prices: Prices |
     prices = prices or priced(config).prices
     model = sized_model(config)
     parameters = prices.worth(config, stages) * parameter_count(model)
-    tokens = _tokens(config) / prices.local_steps_factor(config, replicas)
-    loss = scaling_law.loss(parameters, tokens, step_tokens(config))
+    factor = prices.local_steps_factor(config, replicas)
+    loss = scaling_law.loss(parameters, _tokens(config) / factor, step_tokens(config))
+    if prices.lasting_power:  # the same gap, read as a lack of parameters and not of tokens
+        fewer = parameters / factor**prices.lasting_power
+        loss = max(loss, scaling_law.loss(fewer, _tokens(config), step_tokens(config)))
     if prices.counts_shape and not model.generic:
         blocks = model.num_layers * block_parameters(model)
         loss += scaling_law.narrowness_loss(model.hidden_size, model.num_layers, blocks)
