@@ -32,7 +32,7 @@ from tests.docs.pages import GUIDES, REFERENCE, ROOT, blocks, examples, tessera_
 from tests.orchestrator.export.runs import base_model
 
 NEED_THE_HUB = ("finetune.yaml", "club.yaml")
-OTHER_PROGRAMS = ("aws", "curl", "docker", "kubectl", "launchctl", "pip", "systemctl")
+OTHER_PROGRAMS = ("aws", "curl", "docker", "kubectl", "launchctl", "pip", "sbatch", "srun", "systemctl")
 FOLDERS = ("cluster_configs", "docs", "scripts")
 
 
