@@ -47,8 +47,8 @@ def _check_name(kind: str, name: str, source_hash: str) -> None:
     if name in BUILT_IN[kind] or (name and source_hash) or name in (known := known_names(kind)):
         return
     meant = difflib.get_close_matches(name.lower(), known, n=1, cutoff=0.7)
-    advice = f"Did you mean {meant[0]}?" if meant else "Install the package that has it, or use `tessera.register`."
-    raise ConfigError(f"{SETTINGS[kind]}={name} must be one of {', '.join(known)}. {advice}")
+    advice = f" Did you mean {meant[0]}?" if meant else ""
+    raise ConfigError(f"{SETTINGS[kind]}={name} must be one of {', '.join(known)}.{advice}")
 
 
 def _check_options(key: str, options: Mapping[str, Any], **settings: str) -> None:

@@ -85,7 +85,7 @@ def described(*settings):
     ("settings", "sentence"),
     [
         (["optimizer.name=saop"], "must be one of adamw, sgd, muon, counting, rmsprop, soap. Did you mean soap?"),
-        (["optimizer.name=lion"], "Install the package that has it"),
+        (["optimizer.name=lion"], "lion must be one of adamw, sgd, muon"),
         (["averaging.outer_optimizer=nestrov"], "Did you mean nesterov?"),
         (["optimizer.options={sides: 1}"], "adamw is built in"),
         (["averaging.outer_options={beta1: 0.5}"], "nesterov is built in"),
