@@ -101,7 +101,13 @@ PRINTS = {
     r"The run has stopped after \d\d? steps. Its model is in /\S+\n",
 }
 """Example -> all that it prints."""
-CASES = [(source, example) for source in ("wheel", "git URL") for example in PRINTS]
+METHODS = ("topk_codec", "learned_projection", "soap", "outer_adam")
+"""These train for long, and the other examples show that both ways to install are alike."""
+CASES = [
+    pytest.param(source, example, marks=[pytest.mark.large] if source != "wheel" and example in METHODS else [])
+    for source in ("wheel", "git URL")
+    for example in PRINTS
+]
 
 
 @pytest.mark.parametrize(("python", "example"), CASES, indirect=["python"], scope="module")
