@@ -14,6 +14,7 @@ Threads = Annotated[int, Interval(ge=1, le=1_000)]
 DeviceKind = Literal["auto", "cpu", "cuda", "mps"]
 ComputeType = Literal["model", "auto", "fp32", "bf16"]
 OffloadPlace = Literal["none", "cpu", "disk"]
+Switch = bool | Literal["auto"]
 
 
 @dataclass(frozen=True)
@@ -42,9 +43,9 @@ class LocalOverride:
     """Where the optimizer's state is."""
     offload_dir: str | None = None
     """Folder for offload=disk."""
-    activation_checkpointing: bool | None = None
+    activation_checkpointing: Switch | None = None
     """Recompute activations in the backward pass."""
-    compile: bool | None = None
+    compile: Switch | None = None
     """Compile decoder blocks."""
     deepspeed: dict[str, Any] | None = None
     """DeepSpeed settings."""
@@ -87,11 +88,12 @@ class LocalConfig:
     zero_stage=3, parameters that are not in use are in the machine's memory, too. It needs zero_stage=1 or more."""
     offload_dir: str = ""
     """Folder for offload=disk, best on a fast local disk. If empty, the participant's own folder."""
-    activation_checkpointing: bool = False
-    """Recompute activations inside blocks in the backward pass: less memory, a third more compute."""
-    compile: bool = False
-    """Compile decoder blocks with torch.compile: they compute faster, after minutes of compilation. It needs a C++
-    compiler."""
+    activation_checkpointing: Switch = False
+    """Recompute activations inside blocks in the backward pass: less memory, a third more compute. `auto`: a GPU
+    recomputes only the blocks for which it has no room, and a CPU all of them."""
+    compile: Switch = False
+    """Compile the blocks and the loss with torch.compile, which needs a C++ compiler. `true`: before the training
+    begins. `auto`: only on a GPU, which trains meanwhile, and then keeps the compiled parts that are faster."""
     deepspeed: dict[str, Any] = field(default_factory=dict)
     """More settings for DeepSpeed, as in its config file, such as {zero_optimization:
     {stage3_max_live_parameters: 1e8}}. Those of its own backward pass and step have no effect."""
@@ -112,6 +114,11 @@ class LocalConfig:
     def wants_cards(self) -> bool:
         """Whether Ray may reserve GPUs for the shards. Apple's GPU is shared like the CPU, whose memory it uses."""
         return self.device in ("auto", "cuda")
+
+    @property
+    def recomputes(self) -> bool:
+        """Whether any block may be recomputed."""
+        return bool(self.activation_checkpointing)
 
     def for_device(self) -> LocalConfig:
         """Return the settings that take effect. Beside Apple's GPU, the CPU holds and updates the master weights."""

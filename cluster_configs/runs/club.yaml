@@ -14,6 +14,7 @@ data:
   packing: true  # several short conversations share a row, so that no padding is computed or sent
 local:
   dtype: auto
+  compile: auto
 mesh:
   profile: wan
 train:

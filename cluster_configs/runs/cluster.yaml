@@ -10,6 +10,7 @@ layout:
   max_model_share: 0.6
 local:
   dtype: auto
+  compile: auto
 mesh:
   profile: lan
 train:

@@ -15,6 +15,7 @@ layout:
   replicas: 1
 local:
   dtype: auto  # bf16 on a GPU that is fast in it, else fp32
+  compile: auto
 train:
   objective: teach  # learns what is new, keeps what was learned, and stays close to the base model on the rest
   similar_questions: true  # a fact does not become the answer about other things; turn it off to teach a style

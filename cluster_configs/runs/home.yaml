@@ -10,6 +10,7 @@ layout:
   max_model_share: 0.6
 local:
   dtype: auto
+  compile: auto
 averaging:  # replicas take local steps, and average rarely; `tessera plan` finds the interval for your links
   interval: 32
   bits: 4

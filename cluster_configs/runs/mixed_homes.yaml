@@ -9,6 +9,7 @@ layout:
   replicas: 2
 local:
   dtype: auto
+  compile: auto
   activation_checkpointing: true
   overrides:
     - {who: stage-0/1, data_parallel: 2, zero_stage: 3}

@@ -12,6 +12,7 @@ data:
   tokenizer: bpe  # learned from the first version's text, and kept for all later ones
 local:
   dtype: auto
+  compile: auto
 averaging:  # `tessera plan` finds the interval for your links
   interval: 32
   bits: 4

@@ -14,6 +14,7 @@ local:
   data_parallel: 2
   zero_stage: 3
   dtype: auto
+  compile: auto
   activation_checkpointing: true
 train:
   steps: 100000

@@ -35,7 +35,8 @@ public:
   # reward: The weights at the end, and your name in the model card
 local:  # for the lab's machines. A contributor's machine chooses the settings with which it fits
   dtype: auto
-  activation_checkpointing: true
+  activation_checkpointing: auto  # only what a card has no room for is recomputed
+  compile: auto
   overrides: [{who: holders, threads: 2}]  # they compute a pass again when contributors disagree
 codec:
   name: transform

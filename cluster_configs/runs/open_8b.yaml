@@ -33,7 +33,8 @@ public:
   # reward: The weights at the end, and your name in the model card
 local:
   dtype: auto
-  activation_checkpointing: true
+  activation_checkpointing: auto  # only what a card has no room for is recomputed
+  compile: auto
   overrides: [{who: holders, threads: 8}]  # they compute a pass again when contributors disagree
 codec:
   name: transform

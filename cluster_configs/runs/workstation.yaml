@@ -11,6 +11,7 @@ local:
   data_parallel: 2
   zero_stage: 2
   dtype: auto
+  compile: auto
 train:
   steps: 10000
   num_microbatches: 64

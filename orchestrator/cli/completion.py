@@ -40,6 +40,8 @@ def complete_assignment(prefix: str, **_: object) -> list[str]:
         return [f"{known}=" for known in user_settings() if "[]" not in known]
     setting = user_settings().get(key)
     values = setting.choices or (("true", "false") if setting.value_type is bool else ()) if setting else ()
+    if setting and setting.may_be_auto:
+        values = (*values, "auto")
     return [f"{key}={value}" for value in values]
 
 

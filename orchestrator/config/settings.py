@@ -58,6 +58,8 @@ class Setting:
     """The allowed values of a text that has only a few."""
     entry_type: type = NoneType
     """Type of a list's entries."""
+    may_be_auto: bool = False
+    """Whether `auto` is allowed beside true and false."""
 
     @property
     def allowed(self) -> str:
@@ -75,6 +77,8 @@ class Setting:
             if self.key == "data.mix":
                 return "a list of entries: [{source: a, weight: 3}, {source: b}]"
             return "a list of texts: [a, b]" if self.entry_type is str else "a list of entries: [{who: a}, {who: b}]"
+        if self.may_be_auto:
+            return "true, false or auto"
         return "true or false" if self.value_type is bool else "text"
 
 
@@ -123,6 +127,8 @@ def _type(hint: Any) -> dict[str, Any]:
     """Return what a type hint says, as fields of a Setting."""
     arguments = get_args(hint)
     origin = get_origin(hint)
+    if origin in (Union, UnionType) and Literal["auto"] in arguments:
+        return {"value_type": bool, "may_be_auto": True, "optional": NoneType in arguments}
     if origin in (Union, UnionType):
         return _type(next(argument for argument in arguments if argument is not NoneType)) | {"optional": True}
     if origin is Annotated:

@@ -44,7 +44,8 @@ def typed(given: Given) -> RunConfig:
         return _Validated.model_validate({"config": nested_sections(values)}).config
     except ValidationError as error:
         found = error.errors(include_url=False, include_context=False)
-        raise ConfigError("\n".join(_message(mistake["loc"][1:], mistake["input"]) for mistake in found)) from None
+        messages = (_message(mistake["loc"][1:], mistake["input"]) for mistake in found)
+        raise ConfigError("\n".join(dict.fromkeys(messages))) from None
 
 
 def _message(place: tuple[int | str, ...], value: Any) -> str:
@@ -54,6 +55,8 @@ def _message(place: tuple[int | str, ...], value: Any) -> str:
         place: names and list indexes that lead to it, such as ("emulate", "overrides", 0, "up_mbps").
         value: as the user gave it.
     """
+    if place[-1] in ("bool", "literal['auto']") and len(place) > 2:  # pydantic reports each type of a union
+        place = place[:-1]
     if isinstance(place[-1], int):  # an entry of the wrong type
         place = place[:-1]
     shown = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in place).removeprefix(".")

@@ -94,7 +94,9 @@ def variants(
         codecs += [replace(transform, bits=TWO_STAGE_BITS)] * tight + [transform]
     for kind, again, codec in product(frozen, recomputes, codecs):
         sections = replace(model, frozen=kind), replace(local, activation_checkpointing=again)
-        worth = FROZEN_WORTH.get(kind, 1.0) * OTHER_WORTH**again * TRANSFORM_WORTH ** (codec is not config.codec)
+        worth = (
+            FROZEN_WORTH.get(kind, 1.0) * OTHER_WORTH ** bool(again) * TRANSFORM_WORTH ** (codec is not config.codec)
+        )
         worth *= TWO_STAGE_WORTH ** (codec.bits != config.codec.bits)
         variant = replace(config, model=sections[0], local=sections[1], codec=codec)
         if len(frozen) > 1:

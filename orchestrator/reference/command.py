@@ -95,7 +95,7 @@ def _train(config: RunConfig, rounds: Iterable[RoundRoutes], telemetry: Telemetr
                 stages=config.layout.stages,
                 layers_per_stage=config.layout.layers_per_stage,
                 codec=config.codec,
-                activation_checkpointing=config.local.activation_checkpointing,
+                activation_checkpointing=config.local.recomputes,
                 averaging=config.averaging,
                 steered=steered,
             )

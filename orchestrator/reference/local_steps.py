@@ -182,7 +182,7 @@ class ReplicatedModel:
         self._rounds = iter(rounds)
         modules = [build_stage(model, stage, config.train.seed, device) for stage in stages]
         for module in modules:
-            module.activation_checkpointing = config.local.activation_checkpointing
+            module.activation_checkpointing = config.local.recomputes
         self._stages = [
             _ReplicatedStage(module, config.optimizer, config.averaging, reproducible) for module in modules
         ]

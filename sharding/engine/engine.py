@@ -160,7 +160,7 @@ class StageEngine(FormerMembers):
         self.stopwatch = Stopwatch(mark=accelerator(self.device).mark)
         """Counts encoding, the forward pass before a loss and updates; callers count what else they do."""
         torch.set_num_threads(local.threads)
-        deepspeed = import_deepspeed(self.device, compiles=local.compile)
+        deepspeed = import_deepspeed(self.device, compiles=local.compile is True)
         join_group(spec.rank, local.world_size, spec.rendezvous, self.device)
         self.computes_on = prepare_device(self.device, local, spec.model.dtype, spec.model)
         """The device's name, and the type that it computes with."""
@@ -178,10 +178,10 @@ class StageEngine(FormerMembers):
         self.frozen_layers = frozen_layers(stage)
         """The layers whose weights are no parameters. Generation shares these weights."""
         frozen_hash = values.frozen_hash()
-        stage.activation_checkpointing = local.activation_checkpointing
+        stage.activation_checkpointing = local.recomputes
         if stage.head is not None:
             stage.head.z_loss = spec.train.z_loss
-        if local.compile:
+        if local.compile is True:
             stage.compile_blocks()
         slices = parameter_slices(stage, splits_tokens=ranks.tensor.splits_tokens)
         self._shapes = {name: one.shape for name, one in slices.items()}
@@ -231,9 +231,9 @@ class StageEngine(FormerMembers):
         self._ranks = ranks
         in_place = self._accumulator.add_product if compute_type == "fp32" and local.data_parallel == 1 else None
         # Factors that wait leave the cache and take memory, so they wait only if the schedule has a use for that.
-        at_once = local.activation_checkpointing or spec.train.schedule != ScheduleName.ZERO_BUBBLE
+        at_once = local.recomputes or spec.train.schedule != ScheduleName.ZERO_BUBBLE
         self._weights = WeightGradients(
-            stage, self._accumulator.add, at_once=at_once, compiled=local.compile, add_product=in_place
+            stage, self._accumulator.add, at_once=at_once, compiled=local.compile is True, add_product=in_place
         )
         self._others = {name: one for name, one in self._parameters.items() if name not in self._weights}
         """Parameters whose gradients torch computes in the backward pass."""
@@ -255,7 +255,7 @@ class StageEngine(FormerMembers):
         )
         self.guard = self._passes.guard
         """Tests the inputs and results of passes, while its caller turns it on."""
-        self.probe = AttentionProbe(spec.train.attention_logit_every, compiled=local.compile)
+        self.probe = AttentionProbe(spec.train.attention_logit_every, compiled=local.compile is True)
         """Has the largest attention logit of this rank's heads and rows, after a pass that was measured."""
         self._work = StepWork()
         local_steps = spec.averaging.has_local_steps

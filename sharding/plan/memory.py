@@ -155,7 +155,8 @@ def estimate_memory(
 ) -> MemoryEstimate:
     """Return what each shard of a participant needs, with its share of what the control process needs.
 
-    What offload=disk keeps in files is left out.
+    What offload=disk keeps in files is left out. So is what `local.activation_checkpointing=auto` keeps on a card that
+    has room for more; see `sharding.plan.keeping`.
     """
     local = local.for_device()
     is_bf16 = local.compute_type(model.dtype, has_bf16=on_gpu) == "bf16"
@@ -329,7 +330,13 @@ def _gpu_temporaries(
     has_tiles = model.frozen != "model" and (size == FP32 or is_fetched)
     tile = has_tiles * size * min(GPU_TILE, model.vocab_size * model.hidden_size)
     loss = max(logits * (2 * FP32 + (size < FP32) * size), logits * size + tile)
-    return max(backward, loss - block * local.activation_checkpointing)
+    return max(backward, loss - block * local.recomputes)
+
+
+def largest_block_bytes(model: ModelConfig, stage: StageSpec, local: LocalConfig, work: Microbatches, size: int) -> int:
+    """Return the most that a block keeps of one token on a GPU, if its values have `size` bytes."""
+    share = max(local.tensor_weights) / sum(local.tensor_weights)
+    return max(_blocks_bytes(model, stage, local, work, share, size, on_gpu=True), default=0)
 
 
 def _blocks_bytes(

@@ -154,7 +154,8 @@ def with_noticed_sources(settings: Mapping[str, Any], notice: Notice) -> dict[st
         given |= {key: notice.settings.get(key, "") for key in ("model.revision", "data.tokenizer_revision")}
     if notice.in_bf16 and given["local.dtype"] == "model":
         given["local.dtype"] = "auto"
-    given["local.activation_checkpointing"] |= notice.recomputes
+    if not given["local.activation_checkpointing"]:
+        given["local.activation_checkpointing"] = notice.recomputes
     return given
 
 

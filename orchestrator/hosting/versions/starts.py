@@ -197,7 +197,7 @@ class Gathering:
             settings,
             data,
             in_bf16=config.local.dtype in ("auto", "bf16"),
-            recomputes=config.local.activation_checkpointing,
+            recomputes=config.local.recomputes,
             chosen=choice_sentence(self.config, config),
             s3=shared_service(settings),
             contacts=self.training.meeting_places,

@@ -296,7 +296,7 @@ class OpenForecasts(LayoutForecasts):
         compute_s = (compute_s + of_stages([cost.microbatch_s for cost in costs])) * (1 + checked)
         if self._flows:  # an inner step repeats the forward passes in flight, of which earlier stages have more
             waiting = np.minimum(1.0, USUAL_IN_FLIGHT * len(members) / count)[:, None] * np.linspace(1, 0, stages)
-            compute_s *= 1 + of_stages(waiting) / (3 + self._config.local.activation_checkpointing)
+            compute_s *= 1 + of_stages(waiting) / (3 + self._config.local.recomputes)
         each_s = np.maximum(compute_s, link_s)
         shares = 1 / each_s / of_stages(by_stage(1 / each_s))
         served = shares * count[:, None]

@@ -105,7 +105,7 @@ class StageCosts:
         self.model = sized_model(config)
         self._train = config.train
         self._codec = config.codec
-        self._recomputes = config.local.activation_checkpointing
+        self._recomputes = config.local.recomputes
         self._largest_share = config.layout.max_model_share
         self._sections = Sections(**Sections.taken_from(config, model=self.model))
         self._averaging = config.averaging
