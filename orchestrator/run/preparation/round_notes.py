@@ -18,7 +18,7 @@ def round_notes(config: RunConfig) -> list[str]:
     every = config.train.validate_every
     notes = []
     if interval == 1:
-        return []
+        return [_without_rounds(config)] if config.averaging.flowing else []
     if config.averaging.flowing and not StepSections(**StepSections.taken_from(config)).has_flowing_rounds:
         notes.append(
             "averaging.flowing has no effect, so rounds wait for their slowest member: it needs the last stage in "
@@ -47,3 +47,11 @@ def round_notes(config: RunConfig) -> list[str]:
             f"train.validate_every={every} makes it due."
         )
     return notes
+
+
+def _without_rounds(config: RunConfig) -> str:
+    holders = ", and holders compute the optimizer's step on their CPUs" if config.layout.has_holders else ""
+    return (
+        "averaging.flowing has no effect with averaging.interval=1, so every step waits for the slowest member"
+        f"{holders}. Flowing rounds need averaging.interval=2 or more."
+    )

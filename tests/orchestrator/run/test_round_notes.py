@@ -12,6 +12,7 @@ from orchestrator.run.preparation.round_notes import round_notes
     ("settings", "said"),
     [
         ("averaging.interval=1 checkpoint.url=saved checkpoint.interval=3", []),
+        ("averaging.interval=1 averaging.flowing=true", ["every step waits for the slowest member. Flowing rounds"]),
         ("train.validate_every=0", []),
         ("train.validate_every=32 checkpoint.url=saved checkpoint.interval=500", []),
         ("train.validate_every=25", ["at the beginning of the round"]),
