@@ -278,6 +278,7 @@ class StepProfiler:
             peak_memory=times.peak_memory,
             timeline=None if self._timeline is None else self._timeline.timeline(self._settled_at),
             up_bytes_per_s=round(min(filter(None, rates), default=0.0), 0),
+            down_bytes_per_s=round(self._links.transfers.downloads.limit_bytes_per_s(), 0),
         )
 
     def _link_news(self) -> tuple[int, int, list[tuple[str, float]]]:

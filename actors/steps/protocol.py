@@ -154,7 +154,7 @@ class StepProtocol:
             Upgrades(context, leader),
             Glitches(context, averaging, report, leader),
             SettingChanges(context, leader),
-            leader.flow,
+            *leader.lasting_parts,
             *pauses,
             *copies,
         )

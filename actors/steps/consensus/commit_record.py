@@ -104,6 +104,8 @@ class StepProfile:
     """The timeline of the step. Only some steps have one."""
     up_bytes_per_s: float = field(default=0.0, metadata=ADDED)
     """Rate of the uplink while tensors waited for it, or `limits.up_mbps` if that is lower; 0 if neither is known."""
+    down_bytes_per_s: float = field(default=0.0, metadata=ADDED)
+    """The rate of the downlink, if that has set the pace at which tensors arrived; otherwise 0."""
 
     @property
     def busy(self) -> float:
@@ -240,7 +242,7 @@ class CommitRecord:
     codec_learned: bool = field(default=False, metadata=ADDED)
     """Whether the codecs learn from this flowing round. Of its single steps, the last one says so."""
     standing_by: tuple[tuple[str, float], ...] = field(default=(), metadata=ADDED)
-    """Some contributors that get no work because of their uplinks, each with its measured bytes/s."""
+    """Some contributors that get no work because of their links, each with the bytes/s of its slower direction."""
 
     @property
     def flows(self) -> bool:

@@ -20,6 +20,8 @@ class MeasuredSpeeds:
     def __init__(self) -> None:
         self._speeds: dict[str, float] = {}
         self._uplinks: dict[str, float] = {}
+        self._downlinks: dict[str, float] = {}
+        """Only those that have held their peers back."""
         self.slow_links: tuple[SlowLink, ...] = ()
         """The slow links, as the newest plan has named them."""
 
@@ -45,10 +47,27 @@ class MeasuredSpeeds:
         slowest = min((self._uplinks[peer] for peer in peers if peer in self._uplinks), default=FASTEST_UPLINK)
         return [self._uplinks.get(peer, slowest) for peer in peers]
 
+    def learn_downlinks(self, rates: Mapping[str, float]) -> None:
+        """Take newer rates: peer id -> bytes/s, 0 if its downlink has not held it back."""
+        for peer, rate in rates.items():
+            if 0 < rate < FASTEST_UPLINK:
+                self._downlinks[peer] = max(rate, SLOWEST_UPLINK)
+            else:
+                self._downlinks.pop(peer, None)
+
+    def downlinks(self, peers: Sequence[str]) -> list[float]:
+        """Return the bytes/s of some peers' downlinks. One that is not known to be a limit counts as fast."""
+        return [self._downlinks.get(peer, FASTEST_UPLINK) for peer in peers]
+
+    def links(self, peers: Sequence[str]) -> list[float]:
+        """Return the bytes/s of the slower direction of some peers' links."""
+        return list(map(min, self.uplinks(peers), self.downlinks(peers)))
+
     def forget(self, peer: str) -> None:
         """Drop the measurement of a peer that has gone."""
         self._speeds.pop(peer, None)
         self._uplinks.pop(peer, None)
+        self._downlinks.pop(peer, None)
 
     def of(self, peer: str) -> float:
         """Return the measured tokens/s of a peer, or the mean of the known ones if it was not measured yet."""
@@ -62,3 +81,7 @@ class MeasuredSpeeds:
     def has_uplink(self, peer: str) -> bool:
         """Whether the rate of a peer's uplink is known."""
         return peer in self._uplinks
+
+    def has_downlink(self, peer: str) -> bool:
+        """Whether the rate of a peer's downlink is known, because it has held the peer back."""
+        return peer in self._downlinks

@@ -1,4 +1,4 @@
-"""The one rule by which a home is admitted, stays and returns: the least uplink with which it helps. Pure.
+"""The one rule by which a home is admitted, stays and returns: the slowest link with which it helps. Pure.
 
 A round takes the time of its work and that of its average. A further home may shorten the first, and its part may
 lengthen the second. So the rule finds the fastest crowd, and takes everybody whose part fits into that crowd's average.
@@ -34,11 +34,11 @@ class Offer:
 
     tokens_per_s: float
     uplink: float
-    """Bytes/s."""
+    """The bytes/s of its link's slower direction. It sends a part and receives a sum of the same size."""
 
 
 def needed_uplink(setup: StepSetup, cards: Sequence[float], homes: Sequence[Offer]) -> float:
-    """Return the bytes/s that a home needs; 0 if nothing is known yet.
+    """Return the bytes/s that a home needs in each direction; 0 if nothing is known yet.
 
     Args:
         setup: the run's settings.

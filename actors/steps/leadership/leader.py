@@ -76,7 +76,6 @@ class Leader(Part):
         self._checkpoint_saver = saver
         self.admission_queue = AdmissionQueue(context)
         self._kinds = RoundKinds(context)
-        self.flow = self._kinds.flowing.memory
         self._slot = self._kinds.current.slot(self.admission_queue)
         self._phase: Phase = Idle(self._slot)
         self._restarted = context.process.restart_count > 0
@@ -87,6 +86,16 @@ class Leader(Part):
         """What it knew in the slot before, if that has only changed members or assignments."""
         self.stepped_down_at = -math.inf
         """When it gave up leading, so that another one has the time to begin."""
+
+    @property
+    def lasting_parts(self) -> tuple[Part, ...]:
+        """The parts in which the kinds of round keep what outlasts a slot."""
+        return tuple(part for kind in self._kinds.all for part in kind.lasting_parts)
+
+    @property
+    def flow(self) -> Part:
+        """What flowing rounds keep. It is here only for programs that were written against a release."""
+        return self._kinds.flowing.memory
 
     @property
     def phase(self) -> LeaderPhase:
@@ -252,7 +261,8 @@ class Leader(Part):
             if context.setup.members_return and context.peers.generations.pop(sender, -1) > generation:
                 self.admission_queue.forget(sender)  # see `CopiedVote`
                 context.everyone.vote_resumed()
-            self.flow.ledger.add_report(sender, message.report)
+            for kind in self._kinds.all:
+                kind.member_reported(sender, message.report)
             if message.averaging:
                 self._phase.averaging_advances(sender, message)
             self._continue(self._phase.report(sender, message.report))
@@ -281,7 +291,8 @@ class Leader(Part):
     @on_message(PassLog)
     def work_logged(self, sender: str, message: PassLog) -> None:
         """A member says what it has computed. Voters that do not lead keep that, too."""
-        self.flow.add_log(sender, message)
+        for kind in self._kinds.all:
+            kind.work_logged(sender, message)
         self._continue(self._phase.work_logged(sender, message))
 
     @on_message(SlicesLate)
@@ -303,6 +314,7 @@ class Leader(Part):
     @on_message(ReadyToCommit)
     def ready_to_commit(self, sender: str, message: ReadyToCommit) -> None:
         """A participant holds its stage's average."""
+        self._kinds.current.member_ready(sender, message)
         self._continue(self._phase.ready_to_commit(sender, message))
 
     def claim_refused(self, peer: str, message: object, wrong: str) -> None:

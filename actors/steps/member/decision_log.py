@@ -178,6 +178,9 @@ class DecisionLog(Part):
         rates = {by_name[name]: one.up_bytes_per_s for name, one in profiles if name in by_name}
         idle = {peer for name, peer in by_name.items() if peer in decision.contributors and not record.work.get(name)}
         context.speeds.learn_uplinks(rates, idle)
+        if record.flows:
+            rates = {by_name[name]: one.down_bytes_per_s for name, one in profiles if name in by_name}
+            context.speeds.learn_downlinks({peer: rate for peer, rate in rates.items() if peer not in idle})
         self._report(decision)
 
     def _report(self, decision: Decision) -> None:

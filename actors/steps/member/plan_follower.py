@@ -8,6 +8,7 @@ from functools import partial
 
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.commit_record import ATTENTION_LOGIT_LEVEL, StepProfile, Traffic
+from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.steps.consensus.leader_messages import (
     Heartbeat,
     Plan,
@@ -270,6 +271,8 @@ class PlanFollower(Part):
             speed, traffic, profile = earlier.tokens_per_s, earlier.traffic, earlier.profile  # no record has them yet
         else:
             speed, traffic, profile = worker.measure(), self._traffic(), self._profile()
+        if context.decision.level < LINKS_LEVEL:
+            profile = replace(profile, down_bytes_per_s=0.0)
         report = ReadyToCommit(
             slot=order.slot,
             ballot=order.ballot,

@@ -15,6 +15,12 @@ MIN_MEASURED_S = 0.1
 """Shorter transfers give no rate: buffers take most of their bytes."""
 CONVINCING_BYTES = 4 << 20
 """If so much has passed since the last fading, the line has at least that rate, however slow it was before."""
+FIRST_WINDOW_S = 0.125
+FEWEST_WINDOWS = 8
+MOST_WINDOWS = 32
+"""The time in which tensors arrived is cut into windows. They become twice as long whenever there are this many."""
+STEADY = 0.7
+"""A downlink is full if its median window has this share of the rate of its best one."""
 
 
 class BusyTime:
@@ -88,6 +94,55 @@ class LineTime(BusyTime):
         self._peers = {peer: (nbytes / 2, seconds / 2) for peer, (nbytes, seconds) in self._peers.items() if nbytes > 1}
 
 
+class DownloadTime(LineTime):
+    """The time in which tensors passed a downlink.
+
+    A receiver cannot see the queue in front of its downlink. But tensors arrive at one rate if that is full, however
+    many peers send. If the senders set the pace, the rate changes with them.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._window_s = FIRST_WINDOW_S
+        self._windows: list[tuple[float, float]] = []
+        """The bytes and seconds of each complete window since the last fading."""
+        self._open_bytes = 0
+        self._open_s = 0.0
+
+    def add_transfer(self, peer: str, nbytes: int, began: float, ended: float) -> None:
+        """Add an interval in which this many bytes arrived from a peer."""
+        before_s = self.seconds
+        super().add_transfer(peer, nbytes, began, ended)
+        if self.seconds > before_s and self._open_s >= self._window_s:  # transfers that end together stay together
+            self._close_window()
+        self._open_bytes += nbytes
+        self._open_s += self.seconds - before_s
+
+    def _close_window(self) -> None:
+        self._windows.append((self._open_bytes, self._open_s))
+        self._open_bytes = 0
+        self._open_s = 0.0
+        if len(self._windows) == MOST_WINDOWS:
+            pairs = zip(self._windows[::2], self._windows[1::2], strict=True)
+            self._windows = [(first[0] + second[0], first[1] + second[1]) for first, second in pairs]
+            self._window_s = sum(seconds for _, seconds in self._windows) / len(self._windows)
+
+    def limit_bytes_per_s(self) -> float:
+        """Return the rate of this downlink if it has been full since the last fading; otherwise 0."""
+        rates = sorted(nbytes / seconds for nbytes, seconds in self._windows)
+        if len(rates) < FEWEST_WINDOWS or rates[len(rates) // 2] < STEADY * rates[-1]:
+            return 0.0
+        return rates[3 * len(rates) // 4]
+
+    def fade(self) -> None:
+        """Also begin the windows anew, so that a link that has fallen or recovered shows in the very next round."""
+        super().fade()
+        self._window_s = FIRST_WINDOW_S
+        self._windows = []
+        self._open_bytes = 0
+        self._open_s = 0.0
+
+
 class TransferTime(BusyTime):
     """The time in which tensors were on their way to or from a participant."""
 
@@ -95,7 +150,7 @@ class TransferTime(BusyTime):
         super().__init__()
         self.uploads = LineTime()
         """The part in which they waited to be sent."""
-        self.downloads = LineTime()
+        self.downloads = DownloadTime()
         """The part in which they had arrived in part."""
 
     def add_upload(self, peer: str, nbytes: int, began: float, ended: float) -> None:

@@ -7,9 +7,11 @@ from functools import cached_property
 
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.flow_orders import CROWD_LEVEL
-from actors.steps.consensus.leader_messages import Plan, StartAveraging
+from actors.steps.consensus.leader_messages import Plan, ReadyToCommit, StartAveraging
 from actors.steps.core.founders import is_contributor
+from actors.steps.core.part import Part
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
+from actors.steps.pipeline.messages import PassLog
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.rounds.flowing.averages import FlowAverages
 from actors.steps.rounds.flowing.memory import FlowMemory
@@ -50,6 +52,19 @@ class FlowingRounds(RoundKind):
     @property
     def carries_reports(self) -> bool:
         return True
+
+    @property
+    def lasting_parts(self) -> tuple[Part, ...]:
+        return (self.memory,)
+
+    def member_reported(self, sender: str, report: MemberReport) -> None:
+        self.memory.ledger.add_report(sender, report)
+
+    def work_logged(self, sender: str, log: PassLog) -> None:
+        self.memory.add_log(sender, log)
+
+    def member_ready(self, sender: str, message: ReadyToCommit) -> None:
+        self.memory.add_downlink(sender, message.profile.down_bytes_per_s)
 
     def work(self, worker: Worker) -> RoundWork:
         return FlowWork(self._context, worker)

@@ -10,7 +10,7 @@ from actors.run_events.flow import WorkLeftOut, WorkResumed
 from actors.steps.averaging.messages import SumFault, SumsRefused
 from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.committed_view import Route
-from actors.steps.consensus.flow_orders import SumsSource
+from actors.steps.consensus.flow_orders import LINKS_LEVEL, SumsSource
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.consensus.round_trace import AveragedChunks
 from actors.steps.core.hooks import DecisionChange
@@ -25,6 +25,9 @@ from actors.steps.rounds.flowing.own_link import OwnLink
 from actors.steps.rounds.flowing.pace import Pace
 from actors.steps.rounds.flowing.route_losses import RouteLosses
 from actors.steps.rounds.flowing.standings import MAX_ROUNDS_OUT, Cause, Standings
+
+AT_PACE = 1.5
+"""A downlink that would have carried up to this many parts during an average has been busy with it throughout."""
 
 
 @dataclass
@@ -98,6 +101,8 @@ class LedRound:
     stalls: Counter[str] = field(default_factory=Counter)
     """Replica -> the attempts that were given up because of it."""
     founders_ready_at: float | None = None
+    first_ready_at: dict[int, float] = field(default_factory=dict)
+    """Stage -> when the first of its members had the average."""
     refused: set[tuple[int, PlanNumber]] = field(default_factory=set)
     """The stages and attempts that a founder has refused. None of their chunks is kept."""
     handovers: int = 0
@@ -166,8 +171,24 @@ class FlowMemory(Part):
         else:
             context.ignore("a log of another round")
 
+    def add_downlink(self, peer: str, rate: float) -> None:
+        """Take the rate that a member reports with its average; 0 if its downlink has not held it back."""
+        context = self._context
+        member = context.view.member(peer)
+        if context.decision.level < LINKS_LEVEL or member is None or self.led.drained_at is None:
+            return
+        first_at = self.led.first_ready_at.setdefault(member.stage, context.now)
+        if peer in context.decision.contributors and not self.ledger.work_of(peer):
+            # Without passes, it has only seen the pace at which others have sent it states and sums.
+            if not (context.speeds.has_downlink(peer) or self.standings.probes(peer)):
+                return
+            is_in_time = context.now <= first_at + context.setup.heartbeat_s
+            if is_in_time and rate * (context.now - self.led.drained_at) <= AT_PACE * context.setup.part_bytes:
+                rate = 0.0
+        context.speeds.learn_downlinks({peer: rate})
+
     def review_uplinks(self) -> None:
-        """Tell those whose uplink no longer suffices what they would need, and note those who help again."""
+        """Tell those whose link no longer suffices what they would need, and note those who help again."""
         context = self._context
         standings = self.standings
         before = standings.standing_by
@@ -175,7 +196,8 @@ class FlowMemory(Part):
         for peer, rate in standings.standing_by.items():
             if peer not in before:
                 rates = f"{rate / MBIT:.3g} Mbit/s, and needs {standings.needed_uplink / MBIT:.3g}"
-                self._tell(peer, f"{Cause.THIN.value}. Its uplink has {rates} beside the present contributors")
+                direction = "downlink" if rate < context.speeds.uplinks([peer])[0] else "uplink"
+                self._tell(peer, f"{Cause.THIN.value}. Its {direction} has {rates} beside the present contributors")
         for peer in before:
             if peer in context.view.peers and standings.cause(peer) is None:
                 context.notify(WorkResumed(context.step, context.name(peer)))

@@ -32,7 +32,7 @@ class Cause(Enum):
     """Why a member is suspended. The value is what it is told."""
 
     SILENT = "its microbatches do not come back"
-    UPLINK = "it has missed the deadline of the average, and gets work again when its uplink is fast enough"
+    UPLINK = "it has missed the deadline of the average, and gets work again when its link is fast enough"
     LOSSES = "its microbatches have clearly higher losses than those of its peers"
     SPOILT = "values that are not finite keep arising on its routes"
     WRONG = "what it has sent does not fit the round"
@@ -72,9 +72,9 @@ class Standings:
         """Member -> the steps in a row in which it has delivered nothing."""
         self._suspensions: dict[str, _Suspension] = {}
         self.needed_uplink = 0.0
-        """The bytes/s with which a contributor helps in this round."""
+        """The bytes/s that a contributor needs in each direction to help in this round."""
         self.standing_by: dict[str, float] = {}
-        """Contributor that has less -> its bytes/s. That is no fault, so it works again as soon as it helps."""
+        """Contributor that has less -> the bytes/s of its slower direction. It works again as soon as it helps."""
         self.adding_nothing: dict[str, float] = {}
         """Member whose sums were refused -> the rounds until it may add chunks again."""
 
@@ -138,12 +138,12 @@ class Standings:
         return Cause.THIN if peer in self.standing_by else None
 
     def review_uplinks(self) -> None:
-        """Find the needed uplink for the next round, and those who lack it."""
+        """Find the rate that links need in the next round, and those who lack it."""
         context = self._context
         speeds = context.speeds
         contributors = context.decision.contributors
         computing = serving(context)
-        uplinks = {peer: speeds.uplinks([peer])[0] for peer in computing if speeds.has_uplink(peer)}
+        uplinks = {peer: speeds.links([peer])[0] for peer in computing if speeds.has_uplink(peer)}
         uplinks = {peer: rate for peer, rate in uplinks.items() if peer in contributors and rate > SLOWEST_UPLINK}
         believed = self.speeds(list(uplinks))
         homes = [Offer(believed[peer], rate) for peer, rate in uplinks.items()]
@@ -172,5 +172,5 @@ class Standings:
 
     def _has_uplink(self, peer: str) -> bool:
         """Whether it has measured enough. One that only says so misses the next deadline, and waits twice as long."""
-        (rate,) = self._context.speeds.uplinks([peer])
+        (rate,) = self._context.speeds.links([peer])
         return rate > SLOWEST_UPLINK and rate >= MEASURING_ERROR * self.needed_uplink

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from actors.transport.links.busy_time import LineTime, TransferTime
+from actors.transport.links.busy_time import DownloadTime, LineTime, TransferTime
 
 
 def test_uploads_and_downloads_at_the_same_time_count_once_together() -> None:
@@ -52,3 +52,23 @@ def test_one_large_probe_shows_that_a_line_has_recovered(nbytes, rate):
     line.fade()
     line.add_transfer("a", nbytes, 200.0, 200.0 + nbytes / 25e6)
     assert line.bytes_per_s() == pytest.approx(rate, rel=0.01)
+
+
+def receive(line, rates, senders=1):
+    """Let each of some senders deliver 1 MB at a time, so that these bytes/s arrive in all."""
+    for rate in rates:
+        began = line.seconds
+        for sender in range(senders):
+            line.add_transfer(str(sender), 1_000_000, began, began + senders * 1e6 / rate)
+
+
+@pytest.mark.parametrize("senders", [1, 9])
+def test_a_downlink_is_a_limit_only_while_tensors_arrive_at_one_rate(senders):
+    line = DownloadTime()
+    receive(line, [2e6] * 100 + [20e6] * 200, senders)  # the senders set the pace
+    assert line.limit_bytes_per_s() == 0
+    for rate in (5e6, 50e6):  # it falls, and recovers
+        line.fade()
+        assert line.limit_bytes_per_s() == 0
+        receive(line, [rate] * 300, senders)
+        assert line.limit_bytes_per_s() == pytest.approx(rate)
