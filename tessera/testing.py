@@ -55,7 +55,8 @@ def simulate(
         overrides: of the config.
         faults: sentences of the settings `faults` and `churn`, on top of the config's: `kill stage-1/0 at step 4`,
             `partition leader 20s at step 2`, `join at step 3`, `leave stage-0/1 at second 10`.
-        links: settings of the section `emulate`, such as `{"up_mbps": 20, "delay_ms": 30}`.
+        links: settings of the section `emulate`, such as `{"up_mbps": 20, "delay_ms": 30}`. Its entry `sites` lists
+            participants that share one link: `[{"who": ["stage-0", "stage-1/0"], "up_mbps": 50, "down_mbps": 100}]`.
         seed: of timing, routes and keys; the same one repeats a run bit for bit. The weights have `train.seed`.
         callbacks: called in this thread. Virtual time stands still meanwhile.
         progress: print what `tessera simulate` prints.
@@ -73,14 +74,16 @@ def simulate(
     churn = [sentence for sentence in sentences if sentence.strip().startswith(CHURN_WORDS)]
     others = [sentence for sentence in sentences if sentence not in churn]
     settings = _settings(config, overrides)
-    if links:
-        settings["layers"] += _settings({"emulate": links}, ())["layers"]
+    emulate = dict(links or {})
+    sites = emulate.pop("sites", ())
+    if emulate:
+        settings["layers"] += _settings({"emulate": emulate}, ())["layers"]
 
     def train(loaded: RunConfig, console: Console, watch: Watch) -> int:
         from orchestrator.simulation.testing.driver import run
 
         loaded = dataclasses.replace(loaded, faults=[*loaded.faults, *others], churn=[*loaded.churn, *churn])
-        return run(_with_free_folder(loaded), f"tessera.testing.simulate(seed={seed})", console, watch, seed)
+        return run(_with_free_folder(loaded), f"tessera.testing.simulate(seed={seed})", console, watch, seed, sites)
 
     return _run(train, settings, callbacks, progress)
 

@@ -112,7 +112,7 @@ class World(Generic[CoreT]):
     def __init__(self, seed: int, quality: Quality, tick: Callable[[float], Any], trace: Trace | None = None) -> None:
         self.seed = seed
         self.kernel = Kernel(seed)
-        self.network = Network(self.kernel.rng, quality)
+        self.network = Network(self.kernel.rng, quality, self.kernel)
         self.nodes: dict[str, Node[CoreT]] = {}
         self.trace = trace
         self._tick = tick
@@ -236,6 +236,7 @@ class World(Generic[CoreT]):
         node.generation += 1
         node.dies_after = 0
         node.backlog.clear()
+        self.network.drop_transfers(node.peer)
         node.armed = math.inf
         self.say(node, ("machine crash" if machine else "crash",))
         if not machine:

@@ -143,6 +143,8 @@ def test_links_and_speeds_take_their_time():
     assert seconds(tokens_per_s=1) > 2 * 8 * 0.7  # two microbatches of 8 tokens for each replica
     for rate in ("up_mbps", "down_mbps"):
         assert seconds(**{rate: 0.02}) > 256 * 16 * 4 * 8 / 20_000  # the embedding's gradient alone
+    assert seconds(sites=[{"who": ["stage-0", "stage-1"], "up_mbps": 0.02}]) < fast + 1  # nothing leaves the site
+    assert seconds(sites=[{"who": "stage-0/0", "down_mbps": 0.02}]) > 256 * 16 * 4 * 8 / 20_000
 
 
 @pytest.mark.slow
@@ -171,6 +173,10 @@ def test_a_lost_quorum_and_a_fault_that_never_happens_fail_the_run(faults, sente
         ({"faults": ["leave at step 2"]}, "name one participant"),
         ({"faults": [4]}, "A fault is a sentence"),
         ({"links": {"up_mbs": 1}}, "up_mbps"),
+        ({"links": {"sites": [{"who": "stage-9"}]}}, "none of the run's first participants"),
+        ({"links": {"sites": [{"who": "stage-0"}, {"who": ["stage-0/0"]}]}}, "already in another site"),
+        ({"links": {"sites": [{"who": "stage-0", "up_mbps": -1}]}}, "from 0 on"),
+        ({"links": {"sites": {"who": "stage-0"}}}, "Sites are a list"),
         ({"links": 20}, "Links are settings"),
         ({"seed": "1"}, "The seed is an integer"),
         ({"overrides": {"local.tensor_parallel": 2, "model.num_kv_heads": 2}}, "several devices"),

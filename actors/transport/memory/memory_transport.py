@@ -7,7 +7,7 @@ of one process may run in different event loops, as participants of a simulation
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
 from actors.transport.base import TransportEvents
@@ -59,6 +59,14 @@ class LinkConditions(Protocol):
         """Whether the machine of a process that ended refuses connections, instead of not answering."""
 
 
+BulkCarrier = Callable[[str, str, int, bool, Callable[[float], None]], bool]
+"""Carries a bulk message whose arrival depends on later ones, as on a shared link; returns False if it does not.
+
+It gets sender, receiver, bytes, whether the message is a background one, and what to call at the arrival with the
+seconds that its bytes have taken.
+"""
+
+
 class PerfectConditions:
     """Implements `LinkConditions` without delays and losses."""
 
@@ -92,9 +100,11 @@ class MemoryHub:
 
     Args:
         conditions: delays and losses of messages.
+        carrier: is offered each bulk message first.
     """
 
-    def __init__(self, conditions: LinkConditions | None = None) -> None:
+    def __init__(self, conditions: LinkConditions | None = None, carrier: BulkCarrier | None = None) -> None:
+        self.carrier = carrier
         self.conditions: LinkConditions = conditions if conditions is not None else PerfectConditions()
         self._transports: dict[str, MemoryTransport] = {}
         self._addresses: dict[str, str] = {}
@@ -423,8 +433,8 @@ class MemoryTransport:
         self._sent.add(frame, message)
         self._sent_to[peer_id] = self._sent_to.get(peer_id, 0) + frame.nbytes
         self._retransmit(peer_id)
-        seconds = self._transmit(peer_id, frame, [memoryview(bytes(buffer)) for buffer in frame.buffers])
-        if tensors and not seconds:
+        takes_time = self._transmit(peer_id, frame, [memoryview(bytes(buffer)) for buffer in frame.buffers])
+        if tensors and not takes_time:
             self._count_upload(peer_id, frame.nbytes, 0.0)
         return frame.nbytes
 
@@ -432,12 +442,20 @@ class MemoryTransport:
         for frame, copies in self._held_up.pop(peer_id, ()):
             self._transmit(peer_id, frame, copies)
 
-    def _transmit(self, peer_id: str, frame: Frame, copies: list[memoryview]) -> float:
-        """Schedule the arrival of a frame, and return the seconds that its bytes take."""
+    def _transmit(self, peer_id: str, frame: Frame, copies: list[memoryview]) -> bool:
+        """Schedule the arrival of a frame, and return whether its bytes take time."""
         other = self._up[peer_id]
         conditions = self._hub.conditions
         bulk = frame.kind.lane is Lane.BULK
         seconds = conditions.transfer_s(self.peer_id, peer_id, frame.nbytes) if bulk else 0.0
+        if bulk and (carrier := self._hub.carrier) is not None:
+
+            def arrived(carried_s: float) -> None:
+                self.loop.call_soon(self._count_upload, peer_id, frame.nbytes, max(seconds, carried_s))
+                other.loop.call_soon(other.take, self, copies, max(seconds, carried_s))
+
+            if carrier(self.peer_id, peer_id, frame.nbytes, frame.kind.background, arrived):
+                return True
         delays = conditions.link_arrivals(self.peer_id, peer_id, frame.nbytes, bulk)
         if not delays and conditions.cut(self.peer_id, peer_id):
             self._held_up.setdefault(peer_id, []).append((frame, copies))
@@ -447,7 +465,7 @@ class MemoryTransport:
                 now = self.loop.time()  # it may wait for the receiver's downlink after it has left
                 self._uploaded_at = min(now + delay, max(now, self._uploaded_at) + seconds)
                 self.loop.call_at(self._uploaded_at, self._count_upload, peer_id, frame.nbytes, seconds)
-        return seconds
+        return bool(seconds)
 
     def _count_upload(self, peer_id: str, nbytes: int, seconds: float) -> None:
         self.transfers.add_upload(peer_id, nbytes, self.loop.time() - seconds, self.loop.time())

@@ -136,7 +136,7 @@ class RuntimeWorld:
         self.speeds: dict[str, float] = {}
         """Name -> speed of a participant's device, 1.0 for all others."""
         self.kernel = Kernel(seed)
-        self.network = Network(self.kernel.rng, quality or Quality(0.02, 0.02))
+        self.network = Network(self.kernel.rng, quality or Quality(0.02, 0.02), self.kernel)
         self.spec = spec if spec is not None else base_spec(len(replicas), min(replicas))
         self.folder = Path(tempfile.mkdtemp(prefix="tessera-world-", dir=SHM if SHM.is_dir() else None))
         self.homes: dict[str, Home] = {}
@@ -159,7 +159,8 @@ class RuntimeWorld:
         self.watch: Callable[[Home, effects.Effect], None] = lambda home, effect: None
         """Called before each effect of each participant, for tests."""
         self.hub = MemoryHub(
-            SimulatedLinks(lambda: self.now, self.network, self.kernel.rng, lambda peer: self.homes[peer].condition)
+            SimulatedLinks(lambda: self.now, self.network, self.kernel.rng, lambda peer: self.homes[peer].condition),
+            self._carry,
         )
         self._secrets: dict[str, bytes] = {"": b"the owner's secret"}
         if replicas and (saved := self.spec.checkpoint).url:  # as the driver does
@@ -186,6 +187,13 @@ class RuntimeWorld:
             if home.loop is not None:
                 home.loop.kill()
         shutil.rmtree(self.folder, ignore_errors=True)
+
+    def _carry(
+        self, sender: str, receiver: str, nbytes: int, background: bool, arrived: Callable[[float], None]
+    ) -> bool:
+        """Implements `BulkCarrier` for homes that `network.place` has put into sites."""
+        has_site = sender in self.network.sites or receiver in self.network.sites
+        return has_site and self.network.transfer(sender, receiver, nbytes, arrived, background=background)
 
     # --- homes -------------------------------------------------------------------------------------------------------
 
@@ -279,6 +287,7 @@ class RuntimeWorld:
     def _end(self, home: Home, condition: Condition) -> None:
         assert home.loop is not None
         home.loop.kill()
+        self.network.drop_transfers(home.peer)
         home.condition = condition
         home.since = self.now
         home.dies_after = 0

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from actors.interface.fault_schedule import Fault
 from actors.steps.averaging.messages import GradientSlice
@@ -22,6 +22,7 @@ from actors.steps.core import effects, events
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.shard_jobs import ChunkOf, Payload, Tensors, TokensOf
 from actors.steps.protocol import StepProtocol
+from actors.steps.schema.message import Channel, Message
 from actors.steps.state_transfer.messages import StateChunk, TransferKind
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
@@ -43,6 +44,8 @@ REPAIRS = ("reset", "rerouted", "excluded", "averaging", "damaged", "refused", "
 UNRECOVERABLE_S = {"majority lost": 20.0, "stage lost": 100.0}
 """A run has to be unrecoverable for this long before it is given up: a decision that is on its way may name other
 voters, and a participant may be fetching the state of a stage."""
+HEADER_BYTES = 300
+"""Stands for the size of a message without its tensors, because these worlds encode nothing."""
 
 
 def step_setup(stages: int, **changes: Any) -> StepSetup:
@@ -358,8 +361,31 @@ class StepWorld(World[StepProtocol]):
         if target.condition in DOWN:
             return
         event = events.Received(node.peer, message, _tensors(effect.payload))
-        for at in self.network.arrivals(self.now, node.peer, effect.to):
+        nbytes = self.bytes_of(node, effect.to, event) if self.network.sites else 0
+        channel = cast("Message", message).channel
+        if nbytes and channel is not Channel.CONTROL:
+            arrived = partial(self.transferred, node, target, target.generation, event, nbytes)
+            self.network.transfer(node.peer, effect.to, nbytes, arrived, background=channel is Channel.CATCH_UP)
+            return
+        for at in self.network.arrivals(self.now, node.peer, effect.to, nbytes):
             self.kernel.at(at, self.deliver, target, target.generation, event)
+
+    def bytes_of(self, sender: Node[StepProtocol], receiver: str, event: events.Received) -> int:
+        """Return what a message takes of the links of sites. A world that stands for a larger model has more."""
+        return HEADER_BYTES + sum(getattr(tensor, "nbytes", 0) for tensor in event.tensors)
+
+    def transferred(
+        self,
+        sender: Node[StepProtocol],
+        target: Node[StepProtocol],
+        generation: int,
+        event: events.Received,
+        nbytes: int,
+        seconds: float,
+    ) -> None:
+        """Deliver a message with tensors, whose bytes were under way for so many seconds."""
+        if not self.network.blocked(sender.peer, target.peer):
+            self.deliver(target, generation, event)
 
     def _committed(self, node: Node[StepProtocol], record: CommitRecord) -> None:
         self.say(node, record)

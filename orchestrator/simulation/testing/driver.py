@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -36,7 +37,7 @@ from orchestrator.simulation.runtime.home import EPOCH, Home
 from orchestrator.simulation.runtime.real_engine import real_engine
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.simulation.testing.churn import WorldChurn
-from orchestrator.simulation.testing.links import COMPUTE_S, LAN, connect, patience_s
+from orchestrator.simulation.testing.links import COMPUTE_S, LAN, SharedSite, connect, patience_s, share, shared_sites
 from orchestrator.simulation.testing.refusals import check_faults, check_settings
 from orchestrator.simulation.testing.seeded_crypto import SeededCrypto
 from orchestrator.simulation.world import DOWN
@@ -55,8 +56,8 @@ ENDED = (RunPhase.FINISHED, RunPhase.STOPPED)
 EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 130}
 
 
-def run(config: RunConfig, command_line: str, console: Console, watch: Watch, seed: int) -> int:
-    """Train in virtual time, write the report, and return the exit code.
+def run(config: RunConfig, command_line: str, console: Console, watch: Watch, seed: int, sites: object = ()) -> int:
+    """Train in virtual time, write the report, and return the exit code. `sites` is what `shared_sites` takes.
 
     Raises ValueError before `watch` is called, for a config that cannot be used. After that it raises what an engine,
     and so a user's part, has raised.
@@ -66,6 +67,7 @@ def run(config: RunConfig, command_line: str, console: Console, watch: Watch, se
     news: list[RunEvent] = []
     config = with_store(resolve_config(config, console, news.append), say)
     check_faults(config)
+    shared = shared_sites(sites, initial_specs(config)) if sites != () else []
     start = resolve_checkpoint(config, news.append, say=say)
     config = replace(config, codec=start.codec)  # with the steps that calibrate, for the run's length
     if config.model.lora_rank or start.checkpoint.resumed is None:
@@ -73,7 +75,7 @@ def run(config: RunConfig, command_line: str, console: Console, watch: Watch, se
     folder = report_folder(config)
     with claimed_store(start, say):
         check_report_folder(folder)
-        driver = VirtualDriver(config, command_line, console, seed)
+        driver = VirtualDriver(config, command_line, console, seed, shared)
         telemetry = driver.telemetry
         watch(config, folder, telemetry)
         for event in news:
@@ -89,7 +91,10 @@ def run(config: RunConfig, command_line: str, console: Console, watch: Watch, se
 class VirtualDriver:
     """Has the telemetry of a run, whose clock is that of its world, and launches the run."""
 
-    def __init__(self, config: RunConfig, command_line: str, console: Console, seed: int) -> None:
+    def __init__(
+        self, config: RunConfig, command_line: str, console: Console, seed: int, sites: Sequence[SharedSite] = ()
+    ) -> None:
+        self._sites = sites
         self._asked = config.checkpoint
         self._seed = seed
         self._world: RuntimeWorld | None = None
@@ -144,6 +149,7 @@ class VirtualDriver:
         ) as world:
             self._world = world
             world.found(specs)
+            share(world, self._sites)
             connect(world)
             owner = Owner.create(world.folder / ".owner")
             members = [Member(home.peer, home.name, home.spec.stage.index, "") for home in world.homes.values()]
@@ -151,7 +157,7 @@ class VirtualDriver:
             assert genesis is not None
             announce(config, genesis)
             self.telemetry.begin(genesis)
-            return WorldMonitor(world, config, self.telemetry, is_chosen=is_chosen).wait_for_end()
+            return WorldMonitor(world, config, self.telemetry, is_chosen=is_chosen, sites=self._sites).wait_for_end()
 
 
 @dataclass
@@ -167,8 +173,17 @@ class _Polled:
 class WorldMonitor:
     """Lets the time of a world pass, plays its faults, and forwards what its participants report to the telemetry."""
 
-    def __init__(self, world: RuntimeWorld, config: RunConfig, telemetry: Telemetry, *, is_chosen: bool) -> None:
+    def __init__(
+        self,
+        world: RuntimeWorld,
+        config: RunConfig,
+        telemetry: Telemetry,
+        *,
+        is_chosen: bool,
+        sites: Sequence[SharedSite] = (),
+    ) -> None:
         self._world = world
+        self._sites = sites
         self._telemetry = telemetry
         self._trustees = own_trustees(config, is_chosen=is_chosen)
         self._order = CommitOrder(config.checkpoint.first_commit)
@@ -285,7 +300,8 @@ class WorldMonitor:
         """Raise RunFailedError if the run is stuck. A real one would wait for people, but none will come here."""
         world = self._world
         waited_s = world.now - max(self._committed_at, self._faults.calm_at, self._churn.calm_at)
-        if self._ended_at is not None or waited_s < patience_s([home.spec for home in world.homes.values()]):
+        specs = [home.spec for home in world.homes.values()]
+        if self._ended_at is not None or waited_s < patience_s(specs, self._sites):
             return
         status = self._telemetry.newest_status
         why = "no participant is left"
