@@ -181,6 +181,37 @@ class RoundedFormat:
         return np.asarray(np.arange(BLOCK) < left[:, None], dtype=np.bool_)
 
 
+class ScaledFormat:
+    """Stands in for `RoundedFormat` in a simulation: each element is a chunk. See `StepSetup.chunk_scale`."""
+
+    rounds = True
+
+    def __init__(self, length: int, scale: int) -> None:
+        self.length = length
+        self.count = length
+        self.scale = scale
+
+    def span(self, chunk: int) -> slice:
+        """Return the element of a chunk."""
+        return slice(chunk, chunk + 1)
+
+    def encode(self, chunk: int, values: Float32, key: object) -> Chunk:
+        """Return the bytes of the value."""
+        return values.copy().view(np.uint8)
+
+    def fits(self, chunk: int, array: Chunk, terms: int = 1) -> bool:
+        """Whether an array is the bytes of one value."""
+        return array.dtype == np.uint8 and array.shape == (4,)
+
+    def values(self, chunk: int, array: Chunk) -> Float32:
+        """Return the value; read only."""
+        return array.view(np.float32)
+
+    def add(self, chunk: int, arrays: Sequence[Chunk]) -> Chunk:
+        """Return the bytes of the sum."""
+        return self.encode(chunk, np.add(*(self.values(chunk, array) for array in arrays)), None)
+
+
 def average_format(layout: GradientLayout, bits: int, replicas: int) -> AverageFormat:
     """Return the format of an average of this many replicas. A single one sends nothing, so it rounds nothing."""
     if bits == 32 or replicas < 2:
@@ -190,6 +221,8 @@ def average_format(layout: GradientLayout, bits: int, replicas: int) -> AverageF
 
 def format_of_step(setup: StepSetup, stage: int, step: int, length: int, replicas: int) -> AverageFormat:
     """Return the format of the vector of `length` elements that a stage averages. A calibration's sums are exact."""
+    if setup.chunk_scale:
+        return ScaledFormat(length, setup.chunk_scale)
     if setup.codec_steps.prepares(step):
         return ExactFormat(length, replicas)
     layout = setup.gradient_layouts[stage] if setup.gradient_layouts else GradientLayout()

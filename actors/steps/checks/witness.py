@@ -144,7 +144,7 @@ class Witness(Part, PassWatch):
         for until in (self._watched, self._silent, self._doubted, self._overruled):
             for peer in [peer for peer, step in until.items() if step <= context.step]:
                 del until[peer]
-        if view.number != change.view_before.number and change.view_before.number > 0:
+        if view.number != change.view_before.number and change.view_before.number > 0 and context.setup.watches_joiners:
             for member in view.members:
                 if abs(member.stage - context.me.stage) == 1 and change.view_before.member(member.peer_id) is None:
                     self._watched[member.peer_id] = context.step + WATCHED_STEPS

@@ -11,7 +11,7 @@ from annotated_types import Interval
 
 from actors.steps.consensus.committee import COMMITTEE_SIZE
 from actors.steps.consensus.decision import FEW
-from actors.steps.core.arrays import SMALLEST
+from actors.steps.core.arrays import CHUNK, SMALLEST
 from actors.transport.wire.levels import NEWEST_LEVEL
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding
@@ -90,6 +90,10 @@ class StepSetup(StepSections):
     """Memory that each stage takes in bytes; empty: not known."""
     smallest_chunk: int = SMALLEST
     """Smallest chunk of a transferred state, in elements."""
+    chunk_scale: int = 0
+    """In a simulation of a large model: each element of an average is a chunk, and stands for this many real ones."""
+    watches_joiners: bool = True
+    """Whether a new member gets more checks at first. A simulation may skip that, to reach a settled run sooner."""
     checkpoint_interval: int = 0
     """Commits between two checkpoints; 0: none are written."""
     run_id: str = ""
@@ -177,6 +181,11 @@ class StepSetup(StepSections):
     def longest_round(self) -> int:
         """The largest interval that the run has had."""
         return self.steering.longest_round if self.steering else self.averaging.interval
+
+    @property
+    def values_per_element(self) -> int:
+        """The values for which an element of an average stands: 1, except in a simulation with `chunk_scale`."""
+        return CHUNK * self.chunk_scale or 1
 
     @property
     def grace_s(self) -> float:

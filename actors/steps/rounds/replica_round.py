@@ -367,7 +367,7 @@ class ReplicaRound(Part):
             return False
         self._reported_at = context.now
         is_long = reduce.chunks > len(context.view.replicas(context.me.stage))
-        length = len(reduce.average)
+        length = len(reduce.average) * context.setup.values_per_element
         arrived = length / largest_chunk(length) * min(self._slices / max(1, reduce.chunks), 2)
         return is_long and context.now - self._exported_at <= MAX_SLICE_S * arrived
 

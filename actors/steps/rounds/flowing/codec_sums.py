@@ -37,10 +37,6 @@ def hands_on_sums(context: StepContext) -> bool:
     return learns and bool(setup.gradient_layouts) and context.decision.level >= CROWD_LEVEL
 
 
-def _pieces(sums: Float32) -> Chunking:
-    return Chunking(len(sums), largest_chunk(len(sums)))
-
-
 @dataclass
 class _Fetch:
     source: SumsSource
@@ -67,6 +63,9 @@ class CodecSumsTransfer(Part):
         self._fetch = None
         self._context.timeouts.cancel(("codec_sums",))
 
+    def _pieces(self, sums: Float32) -> Chunking:
+        return Chunking(len(sums), 1 if self._context.setup.chunk_scale else largest_chunk(len(sums)))
+
     def end_round(self) -> None:
         """Forget who has asked, too."""
         self.stop()
@@ -83,12 +82,12 @@ class CodecSumsTransfer(Part):
             context.ignore("a request for sums that are not provided here")
             return
         sums = done.average[sum_spans(context.setup.gradient_layouts, context.me.stage)[1]]
-        if not _pieces(sums).elements(message.piece) or self._answers[peer, message.piece] >= MAX_ANSWERS:
+        if not self._pieces(sums).elements(message.piece) or self._answers[peer, message.piece] >= MAX_ANSWERS:
             context.ignore("too many requests for a codec's sums")
             return
         self._answers[peer, message.piece] += 1
         answer = CodecSums(message.step_id, message.average_hash, message.piece)
-        context.send(peer, answer, (_pieces(sums).cut(sums, message.piece),))
+        context.send(peer, answer, (self._pieces(sums).cut(sums, message.piece),))
 
     def take_over(self, source: SumsSource, own: CompletedAverage, report: Callable[[CompletedAverage], None]) -> None:
         """Call `report` with the own average once it has the source's sums."""
@@ -103,7 +102,7 @@ class CodecSumsTransfer(Part):
 
     def _continue(self, fetch: _Fetch) -> None:
         context = self._context
-        while len(fetch.awaited) < WINDOW and fetch.begun < _pieces(fetch.sums).count:
+        while len(fetch.awaited) < WINDOW and fetch.begun < self._pieces(fetch.sums).count:
             self._ask(fetch, fetch.begun)
             fetch.begun += 1
         if fetch.awaited:
@@ -129,7 +128,7 @@ class CodecSumsTransfer(Part):
         ):
             self._context.ignore("sums that were not asked for")
             return
-        place = _pieces(fetch.sums).cut(fetch.sums, message.piece)
+        place = self._pieces(fetch.sums).cut(fetch.sums, message.piece)
         if values.dtype != np.float32 or values.shape != place.shape:
             self._context.ignore("sums of another size")
             return
