@@ -1,1 +1,1 @@
-"""Two commands that show Tessera on one machine: `tessera quickstart` and `tessera open-demo`."""
+"""What shows Tessera on one machine: `tessera quickstart`, `tessera open-demo`, and a Ray cluster for one job."""

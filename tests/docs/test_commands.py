@@ -32,7 +32,7 @@ from tests.docs.pages import GUIDES, REFERENCE, ROOT, blocks, examples, tessera_
 from tests.orchestrator.export.runs import base_model
 
 NEED_THE_HUB = ("finetune.yaml", "club.yaml")
-OTHER_PROGRAMS = ("aws", "curl", "docker", "kubectl", "launchctl", "pip", "sbatch", "srun", "systemctl")
+OTHER_PROGRAMS = ("aws", "curl", "docker", "kubectl", "launchctl", "pip", "pytest", "sbatch", "srun", "systemctl")
 FOLDERS = ("cluster_configs", "docs", "scripts")
 
 
@@ -103,6 +103,8 @@ def parse(command: str) -> None:
             served_config(base_model("qwen2.5", num_hidden_layers=8), None, options.set)
         elif hasattr(options, "dry_run") and options.command != "contribute":  # that one needs a club's tokenizer
             assert main([*arguments, "--dry-run"]) == 0
+    elif words[0] == "scripts/with-ray":
+        parse(shlex.join(words[1:]))
     elif words[0] == "ray":
         parse_ray(words[1:])
     elif words[0] in ("source", "export", "mkdir"):
@@ -132,7 +134,7 @@ def test_every_command_line_works(page: Path, capfd: pytest.CaptureFixture[str])
     for block in blocks(page):
         if block.file:
             Path(block.file).write_text(block.text)
-        if block.language == "python" and page.name != "README.md":  # test_installed.py trains with that example
+        if block.language == "python" and page.name != "README.md":  # test_readme.py runs those
             exec(block.text, {})
         for command in block.commands:
             try:

@@ -90,7 +90,7 @@ def python(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 
 PRINTS = {
-    "README": r"(step \d+: loss \S+\n)+(stopped|finished) \S+ \S+/report.html\n",
+    "manual": r"(step \d+: loss \S+\n)+(stopped|finished) \S+ \S+/report.html\n",
     "own_block": r"(?s).*kill.*through a kill: (0.0e.00|\S+e-(0[6-9]|[1-9].))\nThe model writes: .+",
     "topk_codec": r"The loss went from [56]\.\d+ to [0-4]\.\d+\.\n",
     "learned_projection": r"The loss went from [56]\.\d+ to [0-4]\.\d+\.\n",
@@ -112,11 +112,11 @@ CASES = [
 
 @pytest.mark.parametrize(("python", "example"), CASES, indirect=["python"], scope="module")
 def test_an_example_runs_in_an_empty_folder(python: Path, example: str, tmp_path: Path) -> None:
-    assert {path.stem for path in (ROOT / "examples").glob("*.py")} | {"README"} == set(PRINTS)
-    (readme,) = (block.text for block in blocks(ROOT / "README.md") if block.language == "python")
+    assert {path.stem for path in (ROOT / "examples").glob("*.py")} | {"manual"} == set(PRINTS)
+    documented = next(block.text for block in blocks(ROOT / "docs" / "api.md") if block.language == "python")
     (tmp_path / "example.py").write_text(
-        readme if example == "README" else (ROOT / f"examples/{example}.py").read_text()
+        documented if example == "manual" else (ROOT / f"examples/{example}.py").read_text()
     )
     printed = run(python, "example.py", cwd=tmp_path)
     assert re.fullmatch(PRINTS[example], printed), printed
-    assert (tmp_path / "my-model" / "config.json").exists() == (example == "README")
+    assert (tmp_path / "my-model" / "config.json").exists() == (example == "manual")

@@ -1,0 +1,40 @@
+"""Runs a command beside a Ray cluster that takes jobs, so that `ray job submit` can be tried on one machine.
+
+Unlike a head of `ray start`, this cluster uses loopback, asks for a token, contacts nobody, and ends with the command.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+
+from orchestrator.config.run_config import RayConfig
+from orchestrator.run.local.local_cluster import LocalCluster, use_token
+
+
+def main(command: Sequence[str]) -> int:
+    """Return the command's exit code. It finds the cluster and its token in its environment."""
+    if not command or shutil.which(command[0]) is None:
+        sys.exit("Name a command to run beside Ray, such as `ray job submit -- python -m orchestrator train`.")
+    use_token()
+    sys.stderr.write("Starting a private Ray cluster ...\n")
+    try:
+        cluster = LocalCluster(dashboard=True, object_store_mb=RayConfig().object_store_mb)
+    except RuntimeError as error:
+        sys.exit(f"Cannot start a local Ray cluster: {error}")
+    with contextlib.closing(cluster):
+        sys.stderr.write(f"Its dashboard is at the job server's address, and asks for the token {cluster.token}\n")
+        environment = os.environ | {"RAY_ADDRESS": cluster.address}
+        environment.pop("RAY_API_SERVER_ADDRESS", None)  # it would send the job to another cluster
+        return subprocess.run(command, env=environment, check=False).returncode
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main(sys.argv[1:]))
+    except KeyboardInterrupt:
+        sys.exit(130)
