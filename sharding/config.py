@@ -134,8 +134,8 @@ class ModelConfig:
     separator_id: Annotated[int, Interval(ge=-1, le=10_000_000)] = -1
     """The id of the token between documents, which also ends what the model writes. -1: that of the tokenizer."""
     subspace: Annotated[int, Interval(ge=0, le=1_000_000)] = 0
-    """For a new model: all blocks but the last write only into this many channels, a multiple of 8. `transform` sends
-    just these, so the export is a plain model at any ratio. 6 times hidden_size over codec.ratio fits. 0: all."""
+    """Not recommended, since the model learns far less: all blocks but the last write only into this many channels, a
+    multiple of 8, and `transform` sends just these. 0: all."""
     codec_ends: str = ""
     """The sender and the receiver of a custom codec, which are layers of the model, as JSON."""
 
@@ -189,7 +189,6 @@ class ModelConfig:
         """Size of an attention head, H."""
         return self.head_dim or self.hidden_size // self.num_heads
 
-
 NO_OWN_BLOCK: dict[str, Any] = {name: one for name, one in vars(ModelConfig()).items() if name.startswith("block")}
 """The values of a model without one."""
 
@@ -241,7 +240,6 @@ class OptimizerConfig:
     """The hash of a custom optimizer's source. No machine runs another."""
     description: dict[str, Any] = field(default_factory=dict, hash=False)
     """What a custom optimizer has stated at the start, for the processes that do not import it."""
-
 
 AVERAGING_BITS = (32, 16, 8, 4, 2)
 
@@ -361,7 +359,6 @@ class CodecConfig:
     def at(self, boundary: int) -> CodecConfig:
         """Return the settings of the boundary between stage `boundary` and the next one, without `overrides`."""
         return apply_overrides(self, {f"boundary-{boundary}"})
-
 
 DENSE = CodecConfig(name="dense")
 """Tensors between stages keep all their bits."""
