@@ -189,6 +189,7 @@ class ModelConfig:
         """Size of an attention head, H."""
         return self.head_dim or self.hidden_size // self.num_heads
 
+
 NO_OWN_BLOCK: dict[str, Any] = {name: one for name, one in vars(ModelConfig()).items() if name.startswith("block")}
 """The values of a model without one."""
 
@@ -240,6 +241,7 @@ class OptimizerConfig:
     """The hash of a custom optimizer's source. No machine runs another."""
     description: dict[str, Any] = field(default_factory=dict, hash=False)
     """What a custom optimizer has stated at the start, for the processes that do not import it."""
+
 
 AVERAGING_BITS = (32, 16, 8, 4, 2)
 
@@ -359,6 +361,7 @@ class CodecConfig:
     def at(self, boundary: int) -> CodecConfig:
         """Return the settings of the boundary between stage `boundary` and the next one, without `overrides`."""
         return apply_overrides(self, {f"boundary-{boundary}"})
+
 
 DENSE = CodecConfig(name="dense")
 """Tensors between stages keep all their bits."""
