@@ -10,7 +10,7 @@ import struct
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import psutil
 from aiohappyeyeballs import AddrInfoType, start_connection
@@ -34,6 +34,8 @@ keep only the control lane alive."""
 # Offsets of tcpi_total_retrans and tcpi_segs_out in the tcp_info of Linux.
 _REPEATED_AT = 100
 _SEGMENTS_AT = 136
+_SENDING = struct.Struct("=144xI28xQ16xQQ")
+"""Its tcpi_notsent_bytes, tcpi_rwnd_limited, tcpi_bytes_sent and tcpi_bytes_retrans, from Linux 4.19 on."""
 
 AnyProtocol = TypeVar("AnyProtocol", bound=asyncio.BufferedProtocol)
 
@@ -159,15 +161,38 @@ def address_of(name: tuple[Any, ...]) -> str:
     return join_address(host, name[1])
 
 
-def loss_of(sock: socket.socket | None) -> float | None:
-    """Return the share of packets that were sent again; None if the system does not say it."""
+def _tcp_info(sock: socket.socket | None, size: int) -> bytes | None:
+    """Return this many bytes of a connection's tcp_info; None if the system does not have them."""
     if sys.platform != "linux" or sock is None:
         return None
     try:
-        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SEGMENTS_AT + 4)
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, size)
     except OSError:  # it has just closed
         return None
-    if len(info) < _SEGMENTS_AT + 4:  # an old kernel
+    return info if len(info) == size else None  # an old kernel has fewer
+
+
+class SendState(NamedTuple):
+    """What the kernel has done with the bytes that were written to a connection."""
+
+    unsent_bytes: int
+    sent_bytes: int
+    """The total, without repeats."""
+    receiver_limited_us: int
+    """The total time in which the receiver had no room for more."""
+
+
+def send_state(sock: socket.socket | None) -> SendState | None:
+    """Return the state of a connection; None if the system does not say it."""
+    if (info := _tcp_info(sock, _SENDING.size)) is None:
+        return None
+    unsent, receiver_limited_us, sent, repeated = _SENDING.unpack(info)
+    return SendState(unsent, sent - repeated, receiver_limited_us)
+
+
+def loss_of(sock: socket.socket | None) -> float | None:
+    """Return the share of packets that were sent again; None if the system does not say it."""
+    if (info := _tcp_info(sock, _SEGMENTS_AT + 4)) is None:
         return None
     (again,) = struct.unpack_from("I", info, _REPEATED_AT)
     (sent,) = struct.unpack_from("I", info, _SEGMENTS_AT)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 from actors.transport.connections.connection import Connection
+from actors.transport.connections.sockets import send_state
 from actors.transport.emulation.shaper import Shaper
 from actors.transport.links.busy_time import TransferTime
 from actors.transport.links.outbox import Outbox
 from actors.transport.links.uplink_scheduler import UplinkScheduler
+from actors.transport.links.upload_watch import UploadWatch
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.schema import Lane
 
@@ -47,6 +50,8 @@ class LinkLane:
         """The time since which an ordinary message has waited for the socket; None if none does."""
         self._last_piece = 0
         """Bytes that were written then."""
+        self._watch: UploadWatch | None = None
+        """Measures uploads. None with a shaper or without tcp_info; the wait for the socket counts then."""
         self._peer_id = peer_id
         self._transfers = transfers
         self._shaper = shaper
@@ -70,6 +75,12 @@ class LinkLane:
         connection = self.connection
         assert connection is not None
         self.outbox.resume(received)
+        self._stop_counting()
+        if self.lane is Lane.BULK and self._shaper is None and send_state(connection.socket) is not None:
+            count = partial(self._transfers.add_upload, self._peer_id)
+            self._watch = UploadWatch(
+                self._loop, lambda: send_state(connection.socket), lambda: self.has_ordinary, count
+            )
         connection.pull = self._pull
         connection.go_live()
         self.pump()
@@ -84,13 +95,14 @@ class LinkLane:
         """Detach the connection, which the caller closes."""
         connection = self.connection
         self.connection = None
-        self._waiting_since = None
+        self._stop_counting()
         self._uplink.on_drained()
         return connection
 
     def stop(self) -> None:
         """Drop all messages and leave the uplink scheduler."""
         self.outbox.drop()
+        self._stop_counting()
         if self.lane is Lane.BULK:
             self._uplink.remove(self)
 
@@ -107,10 +119,15 @@ class LinkLane:
         for _ in range(_PIECES_PER_TURN):
             if connection.blocked:
                 return
+            is_ordinary = self.outbox.has_ordinary
             piece = self._pull(PIECE_BYTES)
             if piece is None:
                 return
             connection.write(piece)
+            if self._watch is not None and is_ordinary:
+                self._watch.start()
+            elif self._watch is not None:
+                self._watch.stop()
         if not self._pump_scheduled:
             self._pump_scheduled = True
             asyncio.get_running_loop().call_soon(self.pump)
@@ -136,7 +153,7 @@ class LinkLane:
             self.sent_bytes += len(piece)
             if not self.outbox.has_ordinary:
                 self._uplink.on_drained()
-            if self.lane is Lane.BULK:
+            if self.lane is Lane.BULK and self._watch is None:
                 self._count_wait(len(piece))
         return piece
 
@@ -147,3 +164,9 @@ class LinkLane:
             self._transfers.add_upload(self._peer_id, self._last_piece, self._waiting_since, now)
         self._waiting_since = now if self.outbox.has_ordinary else None
         self._last_piece = nbytes
+
+    def _stop_counting(self) -> None:
+        self._waiting_since = None
+        if self._watch is not None:
+            self._watch.stop()
+            self._watch = None
