@@ -22,25 +22,21 @@ PORT = 7000
 START_S = 60.0
 
 
-class SiteProcess:
-    """A participant at a site. Nobody can connect to it if the site has a router."""
+class ControlledProcess:
+    """A Python process at a site, which takes commands and reports events as lines of JSON."""
 
-    def __init__(self, site: SiteConfig, folder: Path, owner: Owner) -> None:
+    def __init__(self, site: SiteConfig, *arguments: str) -> None:
         self.site = site
-        identity = Identity.load_or_create(folder / site.name)
-        identity.install(owner.issue(identity.public_key, site.name, RUN), owner.ca_pem)
-        address = "" if site.nat else f"{site.address}:{PORT}"
-        self.peer = {"peer_id": identity.peer_id, "name": site.name, "address": address}
         self.events: list[dict[str, Any]] = []
         self._news: queue.Queue[None] = queue.Queue()
-        program = ("-m", "benchmarks.testbed.netlab.link_process", str(folder / site.name), f"0.0.0.0:{PORT}")
         self._process = subprocess.Popen(
-            inside(site.namespace, *program, *(("hidden",) if site.nat else ())),
+            inside(site.namespace, *arguments),
             cwd=ROOT,
             env={**os.environ, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
+            start_new_session=True,  # Linux shares processors out by sessions, and each stands for a machine
         )
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
@@ -74,6 +70,40 @@ class SiteProcess:
             except queue.Empty:
                 continue
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether the process has ended."""
+        return self._process.poll() is not None
+
+    def kill(self) -> float:
+        """End the process at once; return the time."""
+        self._process.kill()
+        self._process.wait()
+        return time.monotonic()
+
+    def close(self) -> None:
+        """End the process and close its pipes."""
+        self.kill()
+        self._reader.join(timeout=10)
+        for pipe in (self._process.stdin, self._process.stdout):
+            assert pipe is not None
+            try:
+                pipe.close()
+            except BrokenPipeError:
+                continue
+
+
+class SiteProcess(ControlledProcess):
+    """A participant at a site. Nobody can connect to it if the site has a router."""
+
+    def __init__(self, site: SiteConfig, folder: Path, owner: Owner) -> None:
+        identity = Identity.load_or_create(folder / site.name)
+        identity.install(owner.issue(identity.public_key, site.name, RUN), owner.ca_pem)
+        address = "" if site.nat else f"{site.address}:{PORT}"
+        self.peer = {"peer_id": identity.peer_id, "name": site.name, "address": address}
+        program = ("-m", "benchmarks.testbed.netlab.link_process", str(folder / site.name), f"0.0.0.0:{PORT}")
+        super().__init__(site, *program, *(("hidden",) if site.nat else ()))
+
     def flow(self, to: SiteProcess, size: int = 1000, pause_s: float = 0.05) -> None:
         """Begin to send numbered messages over both lanes, those of the bulk lane with `size` bytes."""
         self.do("flow", to=to.peer["peer_id"], bytes=size, pause_s=pause_s)
@@ -93,23 +123,6 @@ class SiteProcess:
     def status(self) -> dict[str, Any]:
         """Return its links, and the processor time that it has used."""
         return self.wait("status", since=self.do("status"))
-
-    def kill(self) -> float:
-        """End the process at once; return the time."""
-        self._process.kill()
-        self._process.wait()
-        return time.monotonic()
-
-    def close(self) -> None:
-        """End the process and close its pipes."""
-        self.kill()
-        self._reader.join(timeout=10)
-        for pipe in (self._process.stdin, self._process.stdout):
-            assert pipe is not None
-            try:
-                pipe.close()
-            except BrokenPipeError:
-                continue
 
 
 @contextmanager

@@ -42,8 +42,11 @@ def unavailable(*, nat: bool = False) -> str | None:
 
 
 @contextlib.contextmanager
-def lab(*sites: SiteConfig) -> Iterator[dict[str, int]]:
-    """Namespaces with the sites' names, for the time of a with block; after it, the bytes of packets each has sent."""
+def lab(*sites: SiteConfig, log: Path | None = None) -> Iterator[dict[str, int]]:
+    """Namespaces with the sites' names, for the time of a with block; after it, the bytes of packets each has sent.
+
+    log: the file in which the router notes how busy the lines are.
+    """
     made: list[str] = []
     sent: dict[str, int] = {}
     try:
@@ -54,12 +57,13 @@ def lab(*sites: SiteConfig) -> Iterator[dict[str, int]]:
                 subprocess.run(["ip", "-n", namespace, "link", "set", "lo", "up"], check=True)
             if site.nat:
                 add_router(site)
-        argument = json.dumps([asdict(site) for site in sites])
+        arguments = [json.dumps([asdict(site) for site in sites]), *([str(log)] if log else [])]
         with subprocess.Popen(
-            [sys.executable, "-m", "benchmarks.testbed.netlab.router", argument],
+            [sys.executable, "-m", "benchmarks.testbed.netlab.router", *arguments],
             stdout=subprocess.PIPE,
             text=True,
             cwd=ROOT,
+            start_new_session=True,  # Linux shares processors out by sessions, and packets must not wait for the sites
         ) as router:
             try:
                 assert router.stdout is not None

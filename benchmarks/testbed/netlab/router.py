@@ -1,15 +1,19 @@
 """A small internet in one process: packets between sites pass their rates, delays and bounded queues.
 
-    python -m benchmarks.testbed.netlab.router '[{"name": ..., "namespace": ..., "address": ..., ...}, ...]'
+    python -m benchmarks.testbed.netlab.router '[{"name": ..., "namespace": ..., "address": ..., ...}, ...]' [LOG]
 
 Each site is a network namespace with one TUN device, `wan`. A packet waits for its sender's uplink, travels for both
 sites' delays, waits for the receiver's downlink, and is dropped where a queue is longer than 100 ms. The process says
 READY when the devices are there, ends at SIGTERM, and then says how many bytes of packets each site sent. For machines
 whose kernel has no netem; needs root.
+
+The file LOG gets a line of JSON several times a second: the monotonic clock, and the seconds for which each site's
+uplink and downlink have been busy so far.
 """
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import heapq
 import json
@@ -23,8 +27,10 @@ import subprocess
 import sys
 import time
 from dataclasses import dataclass
+from typing import TextIO
 
 QUEUE_S = 0.1
+LOG_S = 0.1
 _SET_NAME = 0x400454CA
 _TUN_WITHOUT_HEADER = 0x1001
 
@@ -64,17 +70,20 @@ class SiteConfig:
 
 @dataclass
 class Queue:
-    """One direction of a site's line."""
+    """One direction of a site's line. Packets must be given to it in the order in which they come."""
 
     mbps: float
     free_at: float = 0.0
+    busy_s: float = 0.0
 
     def passes(self, at: float, nbytes: int) -> float | None:
         """When a packet that comes at that time has passed; None when the queue is full."""
         start = max(at, self.free_at)
         if start - at > QUEUE_S:
             return None
-        self.free_at = start + nbytes * 8 / (self.mbps * 1e6)
+        seconds = nbytes * 8 / (self.mbps * 1e6)
+        self.busy_s += seconds
+        self.free_at = start + seconds
         return self.free_at
 
 
@@ -106,7 +115,10 @@ def _ip(*arguments: str) -> None:
 class Router:
     """Moves packets between sites."""
 
-    def __init__(self, sites: list[Site]) -> None:
+    def __init__(self, sites: list[Site], log: TextIO | None = None) -> None:
+        self._sites = sites
+        self._log = log
+        self._logged_at = 0.0
         self._by_address = {
             socket.inet_aton(address): site for site in sites for address in (site.config.address, *site.config.later)
         }
@@ -114,14 +126,17 @@ class Router:
         self._selector = selectors.DefaultSelector()
         for site in sites:
             self._selector.register(site.device, selectors.EVENT_READ, site)
-        self._flying: list[tuple[float, int, Site, bytes]] = []
+        self._flying: list[tuple[float, int, Site, bytes, bool]] = []
+        """Each packet with the time at which it reaches its receiver's downlink, or has passed that (True)."""
         self._count = 0
         self.running = True
 
     def run(self) -> None:
-        """Until `running` is cleared."""
-        while self.running:
+        """Until `running` is cleared, or the process that has started this one is gone."""
+        parent = os.getppid()
+        while self.running and os.getppid() == parent:
             self._land()
+            self._write_log()
             wait = max(0.0, self._flying[0][0] - time.monotonic()) if self._flying else 0.2
             for key, _ in self._selector.select(wait):
                 self._take(key.data)
@@ -129,11 +144,16 @@ class Router:
     def _land(self) -> None:
         now = time.monotonic()
         while self._flying and self._flying[0][0] <= now:
-            _, _, site, packet = heapq.heappop(self._flying)
-            try:
-                os.write(site.device, packet)
-            except OSError:
-                continue  # a full device queue loses packets, as real ones do
+            at, _, site, packet, has_passed = heapq.heappop(self._flying)
+            if has_passed:
+                with contextlib.suppress(OSError):  # a full device queue loses packets, as real ones do
+                    os.write(site.device, packet)
+            elif (passed_at := site.down.passes(at, len(packet))) is not None:
+                self._fly(passed_at, site, packet, has_passed=True)
+
+    def _fly(self, until: float, receiver: Site, packet: bytes, *, has_passed: bool) -> None:
+        self._count += 1
+        heapq.heappush(self._flying, (until, self._count, receiver, packet, has_passed))
 
     def _take(self, sender: Site) -> None:
         for _ in range(64):
@@ -152,25 +172,31 @@ class Router:
             return
         if self._random.random() < sender.config.loss + receiver.config.loss:
             return
-        there = receiver.down.passes(left + (sender.config.delay_ms + receiver.config.delay_ms) / 1e3, len(packet))
-        if there is not None:
-            self._count += 1
-            heapq.heappush(self._flying, (there, self._count, receiver, packet))
+        # The downlink is charged on arrival. A packet that waits for a slow uplink would else hold up those of others.
+        self._fly(left + (sender.config.delay_ms + receiver.config.delay_ms) / 1e3, receiver, packet, has_passed=False)
+
+    def _write_log(self) -> None:
+        if self._log is None or (now := time.monotonic()) < self._logged_at + LOG_S:
+            return
+        self._logged_at = now
+        busy = {site.config.name: (site.up.busy_s, site.down.busy_s) for site in self._sites}
+        self._log.write(json.dumps({"t": now, "busy_s": busy}) + "\n")
 
 
 def main() -> None:
     """Route until SIGTERM."""
     configs = [SiteConfig(**each) for each in json.loads(sys.argv[1])]
     sites = [Site(config, index) for index, config in enumerate(configs)]
-    router = Router(sites)
+    with open(sys.argv[2], "w") if sys.argv[2:] else contextlib.nullcontext() as log:
+        router = Router(sites, log)
 
-    def stop(*_: object) -> None:
-        router.running = False
+        def stop(*_: object) -> None:
+            router.running = False
 
-    signal.signal(signal.SIGTERM, stop)
-    sys.stdout.write("READY\n")
-    sys.stdout.flush()
-    router.run()
+        signal.signal(signal.SIGTERM, stop)
+        sys.stdout.write("READY\n")
+        sys.stdout.flush()
+        router.run()
     sys.stdout.write(json.dumps({site.config.name: site.sent_bytes for site in sites}) + "\n")
 
 
