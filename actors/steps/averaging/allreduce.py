@@ -61,6 +61,8 @@ class ChunkRole:
     """The replicas whose parts it adds, in this order, itself among them if it has one; none if it adds nothing."""
     listeners: tuple[str, ...] = ()
     """Further replicas that get the result from this one."""
+    passer: str = ""
+    """The replica of this one's site that passes the result on, if it does not come from the parent."""
 
 
 class AllReduce:
@@ -171,10 +173,10 @@ class AllReduce:
         if sender in role.terms and phase is self._phase_from(sender, chunk) and chunk not in self._passed_on:
             self._begun_by_others = max(self._begun_by_others, chunk + 1)
             return self._add(chunk, role, sender, values)
-        if phase is AllReducePhase.GATHER and sender == role.parent:
+        if phase is AllReducePhase.GATHER and sender == (role.passer or role.parent):
             if self._finish(chunk, values):
                 return self._returned(chunk, role)
-            self.spoilt_by = sender
+            self.spoilt_by = role.parent
         return []
 
     @property

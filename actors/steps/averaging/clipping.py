@@ -8,13 +8,14 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import fmean, median_low
 from typing import Any
 
 import numpy as np
 
-from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, ChunkRole
+from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, ChunkRole, SliceOut
+from actors.steps.averaging.formats import ScaledFormat
 from actors.steps.averaging.ownership import owner_of
 from actors.steps.core.arrays import Chunk, Float32, sum_of_squares
 
@@ -96,15 +97,27 @@ class ClippedAllReduce(AllReduce):
         probes: whether this replica sends its first window although it only listens.
         skips_idle: whether owners and rounding are independent of the listeners that add nothing. Those may leave
             while the attempt goes on, so replicas begin it with different groups.
+        sites: the replicas of each site. The first one gets the sums from outside, and passes them on to the others.
     """
 
     def __init__(
-        self, *given: Any, counted: CountedParts, probes: bool = False, skips_idle: bool = False, **named: Any
+        self,
+        *given: Any,
+        counted: CountedParts,
+        probes: bool = False,
+        skips_idle: bool = False,
+        sites: Sequence[Sequence[str]] = (),
+        **named: Any,
     ) -> None:
         super().__init__(*given, **named)
+        self._site = next((site for site in sites if self._me in site), ())
+        self._served_elsewhere = {peer for site in sites if self._me not in site for peer in site[1:]}
+        """The replicas that get this one's sums from the first of their site."""
         self._counted = counted
         self._probes = probes
         self._swaps = False  # the result would be both parts as they were sent
+        if isinstance(self._format, ScaledFormat):
+            self._window = max(1, self._window // self._format.scale)
         if self._grid is not None:  # its chunks take more hops, so it needs no smaller window than a single level
             self._window = min(MAX_WINDOW, self._window * self._grid.rows)
         weights = dict(zip(self._group, self._weights, strict=False))
@@ -134,8 +147,24 @@ class ClippedAllReduce(AllReduce):
         if owner not in self._roles:
             role = super()._role(chunk)
             terms = tuple(peer for peer in role.terms if self._counted.counts[peer])
-            self._roles[owner] = ChunkRole(role.parent, terms, tuple(peer for peer in role.terms if peer not in terms))
+            role = ChunkRole(role.parent, terms, tuple(peer for peer in role.terms if peer not in terms))
+            self._roles[owner] = self._from_outside(role) if self._site and owner not in self._site else role
         return self._roles[owner]
+
+    def _from_outside(self, role: ChunkRole) -> ChunkRole:
+        """Return the role in a chunk whose sum has to enter this replica's site."""
+        first, *others = self._site
+        if first != self._me:
+            return replace(role, passer=first)
+        return replace(role, listeners=tuple(peer for peer in others if peer in self._group))
+
+    def _returned(self, chunk: int, role: ChunkRole) -> list[SliceOut]:
+        return [out for out in super()._returned(chunk, role) if out.to not in self._served_elsewhere]
+
+    def maker(self, sender: str, chunk: int) -> str:
+        """Return whose sum a replica sends: its own, unless it passes the chunk on inside this replica's site."""
+        is_passed_on = self._site and sender == self._site[0] and 0 <= chunk < self.chunks
+        return self.owner(chunk) if is_passed_on else sender
 
     def _sends(self, chunk: int, role: ChunkRole) -> bool:
         if self._counted.counts[self._me]:
@@ -217,9 +246,13 @@ class ClippedAllReduce(AllReduce):
         return missing if 2 * len(missing) <= len(others) + 1 else []
 
     def awaited_sums(self) -> list[int]:
-        """Return the begun chunks whose sum has to come straight from its owner. In a grid, none does for certain."""
+        """Return the begun chunks whose sum has to come straight from its owner. In a grid, none does for certain.
+
+        A sum that is passed on may be missing because of the replica that passes it, so only that one names the owner.
+        """
         begun = range(self.final_count, 0 if self._grid else self.begun)
-        return [chunk for chunk in begun if chunk not in self._digests and self._role(chunk).parent]
+        roles = {chunk: self._role(chunk) for chunk in begun if chunk not in self._digests}
+        return [chunk for chunk, role in roles.items() if role.parent and not role.passer]
 
     def _awaited(self) -> dict[int, set[str]]:
         """Missing parts come first also without a grid, since one of them holds up the sums of all owners."""

@@ -60,6 +60,8 @@ class StageParts:
     """The founder that adds some chunks again; empty if none does."""
     codec_sums: SumsSource | None = field(default=None, metadata=ADDED)
     """The sums that replace the stage's own, because the two sides of the boundary have counted different work."""
+    sites: tuple[tuple[str, ...], ...] = field(default=(), metadata=ADDED)
+    """The replicas that share a site's link. Sums from outside go to the first one, which passes them on."""
 
 
 @dataclass(frozen=True)

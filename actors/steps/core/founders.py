@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from actors.steps.consensus.contributors import is_contributor_ticket
+from actors.steps.consensus.contributors import SITE, is_contributor_ticket
 
 if TYPE_CHECKING:
     from actors.steps.core.step_state import StepContext
@@ -43,6 +43,12 @@ def founders_among(context: StepContext, peers: Iterable[str]) -> list[str]:
     if not context.setup.layout.reserved_stages:
         return list(peers)
     return [peer for peer in peers if not is_contributor(context, peer)]
+
+
+def site_of(context: StepContext, peer: str) -> str:
+    """Return the site whose link a member shares; empty for none. Only the run's owner can put a key into a site."""
+    group = context.decision.group_by_peer.get(peer, "")
+    return group if group.startswith(SITE) and peer not in context.decision.contributors else ""
 
 
 def holders_of(context: StepContext, stage: int) -> list[str]:

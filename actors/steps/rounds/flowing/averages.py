@@ -16,7 +16,7 @@ from actors.steps.averaging.ownership import FEWEST_PARTS, grid_weights, weights
 from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.flow_orders import CROWD_LEVEL, FlowAverage, StageParts, SumsSource
+from actors.steps.consensus.flow_orders import CROWD_LEVEL, LINKS_LEVEL, FlowAverage, StageParts, SumsSource
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.consensus.planned_route import PlanNumber
 from actors.steps.consensus.round_trace import AveragedChunks
@@ -25,6 +25,7 @@ from actors.steps.core.step_state import StepContext
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.rounds.flowing.codec_sums import hands_on_sums
 from actors.steps.rounds.flowing.memory import FlowMemory, RunningAverage
+from actors.steps.rounds.flowing.sharing import Sharing, able_to_add, learn_site_rates, sharing_of, sites_in
 from actors.steps.rounds.flowing.standings import Cause
 from actors.steps.rounds.flowing.trace import trace_of
 from actors.steps.rounds.shared.averages import MAX_STALLS, RoundAverages, is_too_large
@@ -62,6 +63,9 @@ class FlowAverages(RoundAverages):
         group = [peer for peer in workers if peer in running.counts]
         if not founders_among(self._context, group) or not running.adding_holders.issubset(group):
             return False
+        for first, *others in running.sites:
+            if first not in group and any(peer in group and peer not in running.ready_at for peer in others):
+                return False
         counts = {peer: count for peer, count in self._counts(group).items() if count}
         return counts == {peer: running.counts[peer] for peer in running.senders}
 
@@ -97,15 +101,44 @@ class FlowAverages(RoundAverages):
                 self._memory.leave_out(peer, "it lacks the chunks with which the average resumes")
         counts = self._counts(group)
         senders = [peer for peer in group if counts[peer]]
-        weights = self._owners(group, senders)
+        has_sites = self._counts_links(senders)
+        sharing = self._sharing(stage, counts) if has_sites else Sharing({})
+        weights = sharing.weights or self._owners(group, senders)
         cut_for = len(group)
         history: list[AveragedChunks] = []
         if chunks and before is not None:
             cut_for = before.cut_for
             history = [earlier for earlier in before.history if earlier.first_chunk < chunks]
         history.append(AveragedChunks(stage, chunks, cut_for, tuple(map(context.name, senders))))
-        checker = self._checker(group, senders)
-        return RunningAverage(Attempt(place, length, chunks), counts, weights, cut_for, history, checker=checker)
+        return RunningAverage(
+            Attempt(place, length, chunks),
+            counts,
+            weights,
+            cut_for,
+            history,
+            checker=self._checker(group, senders),
+            sites=sites_in(context, self._memory, counts) if has_sites else (),
+            loads=sharing.loads,
+            planned_s=sharing.planned_s,
+            began_at=context.now,
+        )
+
+    def _counts_links(self, senders: Sequence[str]) -> bool:
+        """Whether sums enter a site once, and shares follow its link. Signed sums and grids have ways of their own."""
+        context = self._context
+        return context.decision.level >= LINKS_LEVEL and not self._wrong and not flowing_grid_of(context, len(senders))
+
+    def _sharing(self, stage: int, counts: dict[str, int]) -> Sharing:
+        context = self._context
+        senders = [peer for peer, count in counts.items() if count]
+        founders = founders_among(context, senders)
+        if len(senders) < FEWEST_PARTS and 0 < len(founders) < len(senders):
+            # The first home of a stage sends only its part, and the lab's processors share the sums.
+            able = able_to_add(context, self._memory, counts)
+            return Sharing(dict.fromkeys(filter(able.__contains__, founders_among(context, counts)), 1))
+        reports = self._member_reports
+        stages = {other: self._counts(group) for other, group in enumerate(reports.by_stage(reports.workers()))}
+        return sharing_of(context, self._memory, stages | {stage: counts}, stage)
 
     def _checker(self, group: Sequence[str], senders: Sequence[str]) -> str:
         """Return the founder that checks the sums, a holder if possible. A single part has no sums to speak of."""
@@ -117,7 +150,7 @@ class FlowAverages(RoundAverages):
         return min(founders_among(context, group), key=lambda peer: (stalls[peer], not context.is_holder(peer)))
 
     def _weights(self, group: Sequence[str]) -> tuple[int, ...]:
-        rates = self._context.speeds.uplinks(group)
+        rates = self._context.speeds.links(group)
         return grid_weights(rates) if flowing_grid_of(self._context, len(group)) else weights_for(rates)
 
     def _owners(self, group: Sequence[str], senders: Sequence[str]) -> dict[str, int]:
@@ -135,13 +168,14 @@ class FlowAverages(RoundAverages):
         return {max(founders_among(context, group), key=able.__contains__): 1}
 
     def _shares(self, group: Sequence[str], senders: Sequence[str]) -> dict[str, int]:
-        """Return the weights of the owners. Holders add chunks too, unless they have held up this round.
+        """Return the weights of the owners, where `_sharing` has none.
 
-        They add none where sums are signed, because a signature is checked by the group that has reported.
+        Before `LINKS_LEVEL`, holders add chunks by their uplinks alone, unless they have held up this round. They add
+        none where sums are signed, because a signature is checked by the group that has reported.
         """
         context = self._context
         memory = self._memory
-        if self._wrong or flowing_grid_of(context, len(senders)) is not None:
+        if context.decision.level >= LINKS_LEVEL or self._wrong or flowing_grid_of(context, len(senders)) is not None:
             return dict(zip(senders, self._weights(senders) or [1] * len(senders), strict=True))
         rates = dict(zip(senders, context.speeds.uplinks(senders), strict=True))
         usual = median_low(rates.values())
@@ -169,7 +203,7 @@ class FlowAverages(RoundAverages):
         if (stage, best.order) in self._memory.led.refused:
             return 0, workers
         chunks = {peer: attempt.chunks for peer, attempt in reached.items() if attempt.order == best.order}
-        least = max(1, best.chunks - allreduce.WINDOW * len(workers))
+        least = max(1, best.chunks - allreduce.WINDOW * len(workers) // (context.setup.chunk_scale or 1))
         group = [peer for peer in workers if chunks.get(peer, 0) >= least]
         senders = [peer for peer in workers if self._memory.ledger.work_of(peer)]
         behind = [peer for peer in senders if peer not in group]
@@ -194,7 +228,9 @@ class FlowAverages(RoundAverages):
             if running.codec_sums is not None and running.codec_sums.peer not in self.members:
                 running.codec_sums = None
             counts = tuple(running.counts[peer] for peer in group)
-            parts[stage] = StageParts(counts, running.cut_for, probing, part_s, running.checker, running.codec_sums)
+            parts[stage] = StageParts(
+                counts, running.cut_for, probing, part_s, running.checker, running.codec_sums, running.sites
+            )
             weights[stage] = tuple(running.weights.get(peer, 0) for peer in group)
             gaps[stage] = to_bitmap(set(range(length * size)).difference(*(work[peer] for peer in group)))
         secret = hashlib.blake2b(context.proofs.sign_statement("sketch", context.step_id), digest_size=6).digest()
@@ -302,7 +338,9 @@ class FlowAverages(RoundAverages):
         """Let the stages of these members try again, since a slice may only have been lost; then go on without them."""
         led = self._memory.led
         for peer in sorted(peers):
-            led.averages[self._member_reports.stage_of(peer) or 0].is_broken = True
+            running = led.averages[self._member_reports.stage_of(peer) or 0]
+            running.is_broken = True
+            running.was_held_up_by(peer)
             led.stalls[peer] += 1
             self._memory.holder_rates.was_late(peer)
             if led.stalls[peer] >= MAX_STALLS and self._memory.ledger.work_of(peer):
@@ -318,7 +356,19 @@ class FlowAverages(RoundAverages):
         """Add a report; return whether all members are ready."""
         self._learn_uplink(sender, message)
         self.accuse(sender, ())
+        running = self._memory.led.averages[self._member_reports.stage_of(sender) or 0]
+        running.ready_at.setdefault(sender, self._context.now)
         return super().add(sender, message)
+
+    def awaits_probe(self, peer: str) -> bool:
+        """Whether a listener's report is worth a wait, as it may show that its link has recovered.
+
+        One that lacks the average because of its downlink would be late in every round. Once that has recovered, it is
+        in time without help.
+        """
+        context = self._context
+        is_hopeless = peer in self._memory.unready or context.speeds.has_downlink(peer)
+        return self._memory.standings.probes(peer) and not (is_hopeless and context.decision.level >= LINKS_LEVEL)
 
     @property
     def founders_are_ready(self) -> bool:
@@ -359,7 +409,8 @@ class FlowAverages(RoundAverages):
             running = led.averages[stage]
             running.codec_sums = SumsSource(source, self.reports[source].average_hash)
             span = sum_spans(context.setup.gradient_layouts, stage)[0]
-            seconds += 4 * (span.stop - span.start) * len(running.counts) / context.speeds.uplinks([source])[0]
+            nbytes = 4 * (span.stop - span.start) * context.setup.values_per_element
+            seconds += nbytes * len(running.counts) / context.speeds.uplinks([source])[0]
         led.handovers += 1
         led.handed_at = context.now
         led.handover_due = context.now + seconds
@@ -377,6 +428,14 @@ class FlowAverages(RoundAverages):
         return now < led.handover_due and not fetching <= self.reports.keys()
 
     # The commit
+
+    def _note_pace(self, *, has_sums: bool) -> None:
+        """Remember who was not ready, and what the sites' links have done. A codec's sums have unknown bytes."""
+        averages = self._memory.led.averages.values()
+        self._memory.unready = {peer for running in averages for peer in running.counts if peer not in running.ready_at}
+        if not has_sums:
+            for running in averages:
+                learn_site_rates(self._context, running)
 
     def _with_standings(self, record: CommitRecord, *, codec_learned: bool) -> CommitRecord:
         """Add what the report and the door need to know."""
@@ -401,7 +460,9 @@ class FlowAverages(RoundAverages):
         learns = boundaries_agree(sketches)
         if not learns and hands_on_sums(context):
             context.notify(CodecNotLearned(context.step))
-        record = self._with_standings(record, codec_learned=learns and any(map(any, sketches)))
+        has_sums = any(map(any, sketches))
+        self._note_pace(has_sums=has_sums)
+        record = self._with_standings(record, codec_learned=learns and has_sums)
         decision = replace(decision, record=record, codec_learns=learns)
         histories = [running.history for running in self._memory.led.averages.values()]
         averages = [chunks for history in histories for chunks in history]

@@ -1,4 +1,4 @@
-"""How much of its uplink a holder is trusted to have for sums. Pure.
+"""How much of its uplink a holder is trusted to have for sums, before `LINKS_LEVEL`. Pure.
 
 The holders of a lab usually share one link. Each measures all of it while the others are silent, and its true share
 only once they all send. So a holder begins with a modest rate, which grows for as long as its measurements allow.

@@ -24,6 +24,7 @@ from actors.steps.rounds.flowing.ledger import RoundLedger
 from actors.steps.rounds.flowing.own_link import OwnLink
 from actors.steps.rounds.flowing.pace import Pace
 from actors.steps.rounds.flowing.route_losses import RouteLosses
+from actors.steps.rounds.flowing.site_rates import SiteLoad, SiteRates
 from actors.steps.rounds.flowing.standings import MAX_ROUNDS_OUT, Cause, Standings
 
 AT_PACE = 1.5
@@ -62,7 +63,22 @@ class RunningAverage:
     accused_at: float = 0.0
     checker: str = ""
     codec_sums: SumsSource | None = None
-    """See `StageParts` for these two."""
+    sites: tuple[tuple[str, ...], ...] = ()
+    """See `StageParts` for these three."""
+    loads: list[SiteLoad] = field(default_factory=list)
+    planned_s: float = 0.0
+    """The time that it should take if the sites' links are as fast as they are believed to be."""
+    began_at: float = 0.0
+    ready_at: dict[str, float] = field(default_factory=dict)
+    """Replica -> when it has first reported this attempt's average."""
+
+    def was_held_up_by(self, peer: str) -> None:
+        """Believe less of the link over which a late member has added chunks."""
+        for load in self.loads:
+            if load.adds and peer in load.members:
+                for rate in load.rates:
+                    rate.stalled()
+        self.loads = [load for load in self.loads if peer not in load.members]
 
     @property
     def senders(self) -> set[str]:
@@ -128,6 +144,9 @@ class FlowMemory(Part):
         self.standings = Standings(context)
         self.route_losses = RouteLosses()
         self.holder_rates = HolderRates()
+        self.site_rates = SiteRates()
+        self.unready: set[str] = set()
+        """The listeners without which the last round was committed."""
         self.own_link = OwnLink(context)
 
     def open(self, opening: PlanNumber = (0, 0, 0)) -> None:
@@ -143,6 +162,7 @@ class FlowMemory(Part):
             return
         self.open()
         self.holder_rates.end_round()
+        self.site_rates.end_round()
         self.pace.end_round()
         for peer in self.standings.end_round():
             context.notify(WorkResumed(context.step, context.name(peer)))

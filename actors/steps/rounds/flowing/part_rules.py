@@ -65,6 +65,11 @@ class _Watch:
     late: tuple[str, ...] = ()
 
 
+def _maker(watch: _Watch, sender: str, message: GradientSlice) -> str:
+    """Return whose values a slice has."""
+    return watch.reduce.maker(sender, message.chunk) if message.phase is AllReducePhase.GATHER else sender
+
+
 class FlowPartRules(PartRules):
     """Parts are clipped instead of being refused."""
 
@@ -147,6 +152,7 @@ class FlowPartRules(PartRules):
             counted=parts,
             probes=me.peer_id in ordered.probing,
             skips_idle=context.decision.level >= CROWD_LEVEL,
+            sites=ordered.sites,
         )
         own = PartSize(counts[me.peer_id], math.sqrt(squares))
         self._watch = _Watch(
@@ -160,11 +166,14 @@ class FlowPartRules(PartRules):
         return reduce
 
     def outgoing(self, message: GradientSlice, values: Chunk) -> GradientSlice:
-        """Founders bound the average by the declared sizes."""
-        assert self._watch is not None
+        """Founders bound the average by the declared sizes, so a sum that is passed on keeps that of its owner."""
+        watch = self._watch
+        assert watch is not None
         is_own = message.phase is AllReducePhase.SCATTER
         signature = self._checks.signature(message.chunk, values) if is_own else b""
-        return replace(message, part=self._watch.declared[self._context.me.peer_id], signature=signature)
+        return replace(
+            message, part=watch.declared.get(_maker(watch, self._context.me.peer_id, message)), signature=signature
+        )
 
     def takes(self, peer: str, message: GradientSlice, array: Any) -> bool:
         """A listener sends only sums."""
@@ -178,7 +187,7 @@ class FlowPartRules(PartRules):
             self._context.ignore("a slice that its sender has not signed")
             return False
         if message.part is not None:
-            watch.declared.setdefault(peer, message.part)
+            watch.declared.setdefault(_maker(watch, peer, message), message.part)
         return True
 
     def took(self, message: GradientSlice) -> None:

@@ -344,7 +344,7 @@ class FlowAveragePhase(BaseAveragePhase):
             led.founders_ready_at = context.now
         late = sorted(self._averaging.members - self._averaging.reports.keys())
         senders = list(filter(self._averaging.sends, late))
-        is_wanted = founders_among(context, late) or any(map(self._memory.standings.probes, late))
+        is_wanted = founders_among(context, late) or any(map(self._averaging.awaits_probe, late))
         patience_s = context.setup.grace_s if is_wanted else context.setup.heartbeat_s
         if senders:
             patience_s = max(2 * context.setup.grace_s, READY_SHARE * (led.founders_ready_at - led.drained_at))

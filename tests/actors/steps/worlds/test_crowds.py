@@ -8,10 +8,12 @@ import numpy as np
 import pytest
 
 from actors.steps.averaging.messages import AllReducePhase, SumTerm
+from actors.steps.consensus.commit_record import StepProfile
 from actors.steps.consensus.contributors import MachineName
 from actors.steps.core import effects
 from actors.steps.core.setup import ConsensusConfig, LostStagePolicy
 from actors.steps.core.useful_uplink import MBIT
+from actors.steps.protocol import StepProtocol
 from actors.steps.routing.connected_workers import disconnected
 from benchmarks.open import rough, rough_homes
 from benchmarks.open.rough_homes import RoughHomes, Sizes, scaled_chunks
@@ -91,7 +93,11 @@ def test_a_sender_cannot_make_owners_look_wrong():
 
 
 def test_a_stage_with_more_parts_than_links_has_holders_that_add_and_a_trace():
-    world = Homes(contributors=6, averaging_links=3)
+    def with_thin_homes(setup, me, *given, **named):
+        rate = 20 * MBIT if me.name[0] == "c" else 0.0
+        return StepProtocol(setup, me, *given, **named, profile=lambda: StepProfile(1.0, up_bytes_per_s=rate))
+
+    world = Homes(contributors=6, averaging_links=3, make=with_thin_homes)
     assert world.clean.local_steps.trace is not None
     assert world.owners & {"s0h0", "s0h1"}
 

@@ -1,0 +1,145 @@
+"""How the leader lays a round's averages on the links: who adds which chunks, and where a sum enters a site."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from actors.steps.averaging.link_shares import OVERRATED, Party, round_shares, whole_weights, with_shares
+from actors.steps.core.founders import founders_among, site_of
+from actors.steps.core.step_state import StepContext
+from actors.steps.core.useful_uplink import LAB_UPLINK
+from actors.steps.rounds.flowing.memory import FlowMemory, RunningAverage
+from actors.steps.rounds.flowing.site_rates import SiteLoad, SiteRate
+
+DOWNLINK_MARGIN = 1.1
+"""A home may have measured the pace of its senders instead of its downlink. With this margin, its share can grow."""
+
+Counts = Mapping[str, int]
+"""Replica -> its microbatches, in the order of its stage's group."""
+
+
+@dataclass(frozen=True)
+class _Link:
+    """The members of one stage behind one link."""
+
+    members: Sequence[str]
+    party: Party
+    senders: Sequence[str] = ()
+    """Those with a part that may add chunks."""
+    holders: Sequence[str] = ()
+    """Those without one that may."""
+    rates: tuple[SiteRate, SiteRate] | None = None
+    """Its uplink and its downlink, if they are learned and not measured."""
+
+
+@dataclass(frozen=True)
+class Sharing:
+    """The shares of one stage."""
+
+    weights: dict[str, int]
+    """It is empty if links do not decide: they are all inside one site, or nobody may add."""
+    loads: list[SiteLoad] = field(default_factory=list)
+    planned_s: float = 0.0
+    """The time that the averages of all stages should take."""
+
+
+def sites_in(context: StepContext, memory: FlowMemory, counts: Counts) -> tuple[tuple[str, ...], ...]:
+    """Return `StageParts.sites`. A member that has held up this round neither passes sums on nor waits for another.
+
+    A card comes first, so that no part waits for a holder. Then comes the first holder, which takes no disputes.
+    """
+    by_site: dict[str, list[str]] = {}
+    for peer in sorted(counts, key=lambda peer: (not counts[peer], not context.is_holder(peer))):
+        if (site := site_of(context, peer)) and not memory.led.stalls[peer]:
+            by_site.setdefault(site, []).append(peer)
+    return tuple(tuple(members) for members in by_site.values() if 1 < len(members) < len(counts))
+
+
+def sharing_of(context: StepContext, memory: FlowMemory, stages: Mapping[int, Counts], stage: int) -> Sharing:
+    """Return the shares of one stage. The other stages say whether its holders could shorten the round."""
+    links = {other: _links(context, memory, other, counts) for other, counts in stages.items()}
+    crossing = {other: [link.party for link in found] for other, found in links.items() if len(found) > 1}
+    if stage not in crossing:
+        return Sharing({})
+    planned = dict(zip(crossing, round_shares(list(crossing.values()), context.setup.part_host_s), strict=True))
+    own = planned[stage]
+    adders = [link.senders or (link.holders if own.holders_add else ()) for link in links[stage]]
+    if not any(share for share, peers in zip(own.shares, adders, strict=True) if peers):
+        return Sharing({})
+    weights = whole_weights(crossing[stage], own.shares, [len(peers) for peers in adders])
+    totals = [weight * len(peers) for weight, peers in zip(weights, adders, strict=True)]
+    ordered = with_shares(crossing[stage], [total / sum(totals) for total in totals])
+    part_bytes = context.setup.part_bytes
+    loads = [
+        SiteLoad(frozenset(link.members), link.rates, (part_bytes * up, part_bytes * down), adds=bool(total))
+        for link, (up, down), total in zip(links[stage], ordered.traffic, totals, strict=True)
+        if link.rates is not None
+    ]
+    planned_s = max(context.setup.part_host_s, ordered.seconds, *(other.seconds for other in planned.values()))
+    return Sharing(
+        {peer: weight for weight, peers in zip(weights, adders, strict=True) for peer in peers}, loads, planned_s
+    )
+
+
+def _links(context: StepContext, memory: FlowMemory, stage: int, counts: Counts) -> list[_Link]:
+    speeds = context.speeds
+    vector = context.setup.part_bytes or 1
+    sites = sites_in(context, memory, counts)
+    together = {peer for members in sites for peer in members}
+    behind = [*sites, *((peer,) for peer in counts if peer not in together)]
+    names = {site_of(context, peer) or peer for peer in counts}
+    if len(names) == 1:
+        return []
+    senders = [peer for peer in counts if counts[peer]]
+    uplinks = dict(zip(senders, speeds.uplinks(senders), strict=True))
+    able = able_to_add(context, memory, counts)
+    founders = founders_among(context, counts)
+    open_stages = max(1, context.setup.stages - len(context.setup.layout.reserved))
+    first_guess = LAB_UPLINK / open_stages / max(1, sum(members[0] in founders for members in behind))
+    links = []
+    for members in behind:
+        first = members[0]
+        parts = sum(bool(counts[peer]) for peer in members)
+        cards = [peer for peer in members if counts[peer] and peer in able]
+        holders = [peer for peer in members if not counts[peer] and peer in able and not cards]
+        rates = None
+        if site_of(context, first) or context.is_holder(first):
+            rates = memory.site_rates.of(first if len(members) == 1 else site_of(context, first), stage, first_guess)
+            up = min(rates[0].believed, sum(speeds.uplinks(cards or holders or members)))
+            down = rates[1].believed
+        elif parts:
+            up = uplinks[first]
+            down = DOWNLINK_MARGIN * speeds.downlinks([first])[0]
+        else:
+            up = down = math.inf
+        party = Party(up / vector, down / vector, parts, len(holders), adds=bool(cards))
+        links.append(_Link(members, party, cards, holders, rates))
+    return links
+
+
+def able_to_add(context: StepContext, memory: FlowMemory, counts: Counts) -> set[str]:
+    """Return those who may add chunks. A newcomer's uplink may be too thin for sums."""
+    contributors = context.decision.contributors
+    senders = {peer for peer in counts if counts[peer]}
+    newcomers = {peer for peer in senders & contributors if not context.speeds.has_uplink(peer)}
+    able = senders - newcomers if 2 * len(newcomers) <= len(senders) else set(senders)
+    able.update(peer for peer in counts if context.is_holder(peer) and not memory.standings.probes(peer))
+    stalled = {peer for peer in able if memory.led.stalls[peer] and (peer in contributors or peer not in senders)}
+    return able.difference(stalled, memory.standings.adding_nothing)
+
+
+def learn_site_rates(context: StepContext, running: RunningAverage) -> None:
+    """An average is about to be committed: note what the sites' links have carried, and in which time."""
+    founders = [running.ready_at[peer] for peer in founders_among(context, running.ready_at)]
+    senders = sorted(running.ready_at.get(peer, math.inf) for peer in running.senders)
+    # No minority of slow or dishonest homes can make a link seem slow.
+    seconds = max(min(founders, default=math.inf), senders[len(senders) // 2]) - running.began_at
+    if running.attempt.chunks or not 0 < seconds < math.inf:
+        return
+    was_late = seconds > OVERRATED * running.planned_s + context.setup.heartbeat_s
+    for load in running.loads:
+        for rate, nbytes in zip(load.rates, load.nbytes, strict=True):
+            rate.averaged(nbytes / seconds, was_late=was_late and load.adds)
+    running.loads = []

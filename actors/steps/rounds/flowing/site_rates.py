@@ -1,0 +1,67 @@
+"""How much of its link a site is believed to have for one stage's average. Pure.
+
+No founder can measure a link that it shares: it sees all of it while the others are silent, and its traffic inside the
+site is faster still. So the leader goes by what averages have moved, and tries a little more in the next round.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from actors.steps.averaging.link_shares import OVERRATED
+
+RECOVERY = 1.05
+"""A rate that has fallen regains this factor in each round, up to the first guess. Nothing else would show that a link
+has recovered while it is thought too slow to be used."""
+AFTER_STALL = 0.5
+
+
+@dataclass
+class SiteRate:
+    """One direction of the link. All rates are in bytes/s."""
+
+    first_guess: float
+    believed: float
+
+    def averaged(self, seen: float, *, was_late: bool) -> None:
+        """An average has moved this rate. If it was late, the link may have had no more."""
+        if was_late and seen:
+            self.believed = OVERRATED * seen
+        else:
+            self.believed = max(self.believed, OVERRATED * seen, min(self.first_guess, RECOVERY * self.believed))
+
+    def stalled(self) -> None:
+        """An average was given up because of the site."""
+        self.believed *= AFTER_STALL
+
+
+@dataclass(frozen=True)
+class SiteLoad:
+    """What one attempt at an average asks of a site's link. The pairs are for uplink and downlink."""
+
+    members: frozenset[str]
+    rates: tuple[SiteRate, SiteRate]
+    nbytes: tuple[float, float]
+    adds: bool
+    """Whether the site adds chunks. Otherwise no share could make its load smaller."""
+
+
+class SiteRates:
+    """The rates of the uplink and the downlink, for each site and stage. A new leader begins with the first guess."""
+
+    def __init__(self) -> None:
+        self._rates: dict[tuple[str, int], tuple[SiteRate, SiteRate]] = {}
+        self._used: set[tuple[str, int]] = set()
+
+    def of(self, site: str, stage: int, first_guess: float) -> tuple[SiteRate, SiteRate]:
+        """Return the uplink and the downlink."""
+        self._used.add((site, stage))
+        if (site, stage) not in self._rates:
+            self._rates[site, stage] = (SiteRate(first_guess, first_guess), SiteRate(first_guess, first_guess))
+        return self._rates[site, stage]
+
+    def end_round(self) -> None:
+        """Forget the sites that this round's averages have not had."""
+        if self._used:
+            self._rates = {key: rates for key, rates in self._rates.items() if key in self._used}
+        self._used = set()
