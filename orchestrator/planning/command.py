@@ -26,6 +26,7 @@ from orchestrator.planning.machines.participants_file import read_participants
 from orchestrator.planning.machines.this_machine import measured_flops
 from orchestrator.planning.outlook import lab_outlook
 from orchestrator.planning.plan_text import best_settings, export_note, notes, reason, render_plan
+from orchestrator.planning.progress import Notify, shown_progress, silent
 from orchestrator.planning.run_plan import RunPlan, plan_run
 from orchestrator.planning.worth.reached_loss import priced
 from orchestrator.planning.worth.unpriced import unpriced_codecs, unpriced_settings
@@ -44,11 +45,13 @@ def show_plan(
     fastest: bool = False,
 ) -> int:
     """Print the result of `make_plan`, as text or as JSON, and return the exit code. Raises ConfigError."""
-    plan = make_plan(config, participants, tokens, arguments, given, fastest=fastest)
+    with shown_progress(Console(stderr=True)) as notify:
+        plan = make_plan(config, participants, tokens, arguments, given, fastest=fastest, notify=notify)
+        result = dump(plain(plan_json(plan, notify))) if as_json else render_plan(plan, notify)
     if as_json:
-        sys.stdout.write(dump(plain(plan_json(plan))))
+        sys.stdout.write(str(result))
     else:
-        console.print(render_plan(plan), highlight=False)
+        console.print(result, highlight=False)
     return 0
 
 
@@ -60,13 +63,14 @@ def make_plan(
     given: Collection[str] | None = None,
     *,
     fastest: bool = False,
+    notify: Notify = silent,
 ) -> RunPlan:
     """Return the plan of a run. Raises ConfigError.
 
     participants: path of a participants file; empty for the participants that the config starts.
     tokens: that the run should train; 0 for those of the config.
     arguments: `key=value` of the command line. The plan keeps the averaging and the codec's ratio that they give.
-    given, fastest: see `plan_run`.
+    given, fastest, notify: see `plan_run`.
     """
     if not 0 <= tokens < math.inf:
         raise ConfigError(f"--tokens {tokens:g} must be a number above 0, such as 1e9.")
@@ -80,13 +84,13 @@ def make_plan(
     kept = {key for argument in arguments for key in from_argument(argument)}
     in_bf16 = read_participants(participants, speed) if participants and not bf16 else None
     measured = partial(measured_flops, costs.model, config.train.seq_len)
-    return plan_run(config, listed, tokens, measured, kept, given, in_bf16, fastest=fastest)
+    return plan_run(config, listed, tokens, measured, kept, given, in_bf16, fastest=fastest, notify=notify)
 
 
-def plan_json(plan: RunPlan) -> dict[str, Any]:
+def plan_json(plan: RunPlan, notify: Notify = silent) -> dict[str, Any]:
     """Return a plan as plain values."""
     founders = founders_of(plan)
-    outlook = lab_outlook(plan)
+    outlook = lab_outlook(plan, notify)
     return {
         "outlook": outlook and dataclasses.asdict(outlook),
         "export_needs_remote_code": any(export_note(plan)),

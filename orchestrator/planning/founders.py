@@ -11,6 +11,7 @@ from actors.interface.spec import ParticipantSections
 from actors.shards.memory_fit import holder_memory
 from actors.transport.emulation.shaping import OVERHEAD
 from orchestrator.planning.figures import participant_figures
+from orchestrator.planning.layouts.open_forecasts import has_flowing_rounds
 from orchestrator.planning.layouts.placement import stages_of
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.telemetry.format.text import count, flops, layers, share, size
@@ -129,7 +130,7 @@ def founder_notes(plan: RunPlan) -> Iterator[str]:
         f"{needed} "
         f"layout.replicas={founders.replicas} starts {started:,}, which move to reserved stages as contributors come."
     )
-    if plan.config.averaging.flowing:
+    if has_flowing_rounds(plan.chosen):
         yield (
             f"Churn leaves {share(plan.best.goodput)} of the speed. With a section `lab` in the participants file, the "
             "plan compares the run with the lab alone, and says what the lab and a home need."

@@ -5,20 +5,28 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import product
 
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.closed_run import differing_settings, with_steps, without_contributors
 from orchestrator.planning.figures import DAY_S
-from orchestrator.planning.layouts.search import best_estimates, find_layouts
+from orchestrator.planning.layouts.card_work import is_counted
+from orchestrator.planning.layouts.placement import Placement
+from orchestrator.planning.layouts.search import best_placements, find_layouts, least_estimate
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.worth import scaling_law
 from orchestrator.planning.worth.reached_loss import step_tokens
 from sharding.config import ModelConfig
+from sharding.local_config import Switch
 from sharding.plan.presets import parameter_count
 
 IN_FLIGHT = (16, 0, 12, 6, 3)
 """The values of `train.max_in_flight` that are tried. 0 is the usual one."""
+CARDS_IN_FLIGHT = (6, 8, 10, 12, 0)
+"""The same for known cards, which recompute only the blocks for which they have no room."""
+PLACEMENTS = 3
+"""The number of placements for which batches, codecs and averages are compared."""
 BITS = (32, 8)
 """Rounding to 8 bits has cost no measurable loss, between stages or in averages. So the lab may use it, too."""
 SIZES = (1.0, 0.7)
@@ -113,38 +121,58 @@ def _tokens(plan: RunPlan, config: RunConfig) -> float:
 
 def _best_training(plan: RunPlan, closed: RunConfig, machines: Sequence[PlannedParticipant]) -> tuple[float, RunConfig]:
     """Return about the least seconds in which a model reaches the plan's loss, and the config for that."""
-    step_s, config = _fastest(_ways_to_fit(closed), machines)
-    seconds = step_s * _tokens(plan, config) / step_tokens(config)
+    found = []
+    for ways in _ways_to_fit(closed, machines):
+        # Searching takes most of the time, and the best placements hardly depend on what is tried below.
+        placements = best_placements(ways[-1], machines, PLACEMENTS)
+        found.append(_best_batch(plan, ways, machines, placements))
+    return min(found, key=lambda pair: pair[0])
+
+
+def _best_batch(
+    plan: RunPlan, ways: Sequence[RunConfig], machines: Sequence[PlannedParticipant], placements: Sequence[Placement]
+) -> tuple[float, RunConfig]:
+    """Return the same for some placements, with the best of `ways` and of the batches and codecs."""
+
+    def soonest(variants: Iterable[RunConfig]) -> tuple[float, RunConfig]:
+        timed = []
+        for variant, bits in product(variants, BITS):
+            config = replace(variant, averaging=replace(variant.averaging, bits=bits))
+            step_s = least_estimate(config, machines, placements)
+            timed.append((step_s * _tokens(plan, config) / step_tokens(config), config))
+        return min(timed, key=lambda pair: pair[0])
+
+    def with_batch(config: RunConfig, microbatches: int) -> RunConfig:
+        return replace(config, train=replace(config.train, num_microbatches=microbatches))
+
+    seconds, config = soonest(ways)
     # A smaller batch learns more from each token, but fills and drains the pipeline more often.
     while not config.model.is_pretrained and config.train.num_microbatches > 1:
-        halved = replace(config, train=replace(config.train, num_microbatches=config.train.num_microbatches // 2))
-        step_s, halved = _fastest([halved], machines)
-        halved_s = step_s * _tokens(plan, halved) / step_tokens(halved)
+        halved_s, halved = soonest([with_batch(config, config.train.num_microbatches // 2)])
         if halved_s >= seconds:
             break
         seconds = halved_s
         config = halved
-    step_s, config = _fastest(_ways_to_fit(config), machines)
-    dense = replace(config, codec=replace(config.codec, name="dense"))
-    step_s, config = min(_fastest([dense], machines), (step_s, config), key=lambda pair: pair[0])
-    return step_s * _tokens(plan, config) / step_tokens(config), config
+    _, config = soonest(with_batch(way, config.train.num_microbatches) for way in ways)
+    return soonest([replace(config, codec=replace(config.codec, name="dense")), config])
 
 
-def _ways_to_fit(config: RunConfig) -> Iterator[RunConfig]:
-    """Computing activations again costs a quarter of the speed. Fewer microbatches in flight may cost less."""
-    yield replace(config, local=replace(config.local, activation_checkpointing=True))
-    keeping = replace(config, local=replace(config.local, activation_checkpointing=False))
+def _ways_to_fit(config: RunConfig, machines: Sequence[PlannedParticipant]) -> Iterator[list[RunConfig]]:
+    """Yield groups of configs that can share their placements. These are searched with the last one of a group.
+
+    Computing activations again costs up to a quarter of the speed. Fewer microbatches in flight may cost less.
+    """
+
+    def way(recomputes: Switch, in_flight: int) -> RunConfig:
+        local = replace(config.local, activation_checkpointing=recomputes)
+        return replace(config, local=local, train=replace(config.train, max_in_flight=in_flight))
+
+    if is_counted(config.model) and all(machine.card for machine in machines):
+        yield [way("auto", in_flight) for in_flight in CARDS_IN_FLIGHT]
+        return
+    yield [way(True, 0)]
     for in_flight in IN_FLIGHT:
-        yield replace(keeping, train=replace(config.train, max_in_flight=in_flight))
-
-
-def _fastest(variants: Iterable[RunConfig], machines: Sequence[PlannedParticipant]) -> tuple[float, RunConfig]:
-    """Return the estimate of the best variant's step, and that variant with the better number of bits."""
-    found = list[tuple[float, RunConfig]]()
-    for variant in variants:
-        configs = [replace(variant, averaging=replace(variant.averaging, bits=bits)) for bits in BITS]
-        found += zip(best_estimates(configs, machines), configs, strict=True)
-    return min(found, key=lambda pair: pair[0])
+        yield [way(False, in_flight)]
 
 
 def _among_friends(config: RunConfig) -> RunConfig:

@@ -9,6 +9,7 @@ from orchestrator.planning.figures import DAY_S
 from orchestrator.planning.improvements import Improvement, improvements
 from orchestrator.planning.lab_alone import LabAlone, lab_alone
 from orchestrator.planning.lab_needs import ContributorNeeds, LabNeeds, contributor_needs, lab_needs
+from orchestrator.planning.progress import Notify, silent
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.worth import scaling_law
 from orchestrator.planning.worth.prices import BEST, WORST, Thinning
@@ -48,15 +49,18 @@ class LabOutlook:
     """If the gain is above 1: the number of such contributors from which it is."""
 
 
-def lab_outlook(plan: RunPlan) -> LabOutlook | None:
+def lab_outlook(plan: RunPlan, notify: Notify = silent) -> LabOutlook | None:
     """Return the answer to a lab; None unless the run is open and has one. It searches further layouts for seconds."""
     if plan.best.lab_traffic is None:
         return None
     days = days_to_loss(plan)
+    notify("Planning the lab alone")
     alone = lab_alone(plan)
+    notify("Looking for what would help most")
     outlook = LabOutlook(days, alone, None, lab_needs(plan), contributor_needs(plan), improvements(plan))
     if alone is None:
         return outlook
+    notify("Looking for the point from which contributors pay")
     return replace(
         outlook,
         gain=alone.days / days.measured,

@@ -21,6 +21,7 @@ from orchestrator.planning.layouts.stage_costs import extra_rounds
 from orchestrator.planning.limits import LimitKind, speed_limit
 from orchestrator.planning.outlook import lab_outlook
 from orchestrator.planning.outlook_text import outlook_table, verdict
+from orchestrator.planning.progress import Notify, silent
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.steps.pipeline_simulation import PipelineTimes
 from orchestrator.planning.traffic_settings import MANY_MACHINES, loss_costs
@@ -45,10 +46,10 @@ WORTH_DOUBLING = 1.2
 FORWARD, BACKWARD, LINKS, WAITING, AVERAGING, AGREEING = "░█~·=-"
 
 
-def render_plan(plan: RunPlan) -> RenderableType:
+def render_plan(plan: RunPlan, notify: Notify = silent) -> RenderableType:
     """Return what `tessera plan` prints."""
     best = plan.best
-    outlook = lab_outlook(plan)
+    outlook = lab_outlook(plan, notify)
     first_lines: list[RenderableType] = [Text(), outlook_table(plan, outlook)] if outlook else []
     for sentence in export_note(plan):
         first_lines += [Text(), Text(sentence)]

@@ -15,12 +15,14 @@ from orchestrator.planning.fitting import chosen_settings, fitted, is_tight, var
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout, RunLayout
 from orchestrator.planning.layouts.lab_placement import LabPlacements
 from orchestrator.planning.layouts.open_forecasts import OpenForecasts, forecasts_for, lab_of
-from orchestrator.planning.layouts.placement import Groups, PlacementSearch
+from orchestrator.planning.layouts.placement import Groups
 from orchestrator.planning.layouts.search import find_layouts, has_layout
 from orchestrator.planning.layouts.stage_costs import StageCosts, extra_rounds
 from orchestrator.planning.machines.participant import PlannedParticipant
+from orchestrator.planning.progress import Notify, silent
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.traffic_settings import (
+    MANY_MACHINES,
     MANY_REPLICAS_SETTINGS,
     best_seconds,
     changed_traffic_settings,
@@ -265,6 +267,7 @@ def plan_run(
     in_bf16: Sequence[PlannedParticipant] | None = None,
     *,
     fastest: bool = False,
+    notify: Notify = silent,
 ) -> RunPlan:
     """Return the plan of a run. Raises ConfigError if no layout fits the participants.
 
@@ -277,7 +280,11 @@ def plan_run(
         given: keys of all that the user has set. The plan chooses the others that make the model fit; with None, none.
         in_bf16: the participants with the speeds that they have if the plan chooses that type.
         fastest: rank by tokens per second, and not by the time to a loss.
+        notify: is told each phase, if there are many participants. With few, a plan takes no time.
     """
+    if participants is None or len(participants) < MANY_MACHINES:
+        notify = silent
+    notify("Placing the participants in the config's stages")
     config = with_tokens(config, tokens)
     layout: RunLayout | None
     if participants is None:
@@ -292,8 +299,10 @@ def plan_run(
     if given is not None:
         fitting = _fitted(typed, machines, given, total / step_tokens(config), kept)
     own = MANY_REPLICAS_SETTINGS.keys() if given is None else MANY_REPLICAS_SETTINGS.keys() & set(given)
+    notify("Comparing codecs and averages")
     traffic = with_traffic_settings(fitting, participants, total / step_tokens(config), {*kept, *own}, fastest=fastest)
     forecasts = forecasts_for(traffic, participants)
+    notify("Comparing layouts")
     layouts = find_layouts(traffic, participants, fastest=fastest)
     if not layouts:
         raise ConfigError("\n".join([_why_nothing_fits(config, participants), *architecture_lines(config.model)]))
@@ -381,7 +390,7 @@ def _configured_layout(config: RunConfig, participants: Sequence[PlannedParticip
     if layout.stages * layout.replicas > len(participants):
         return None
     stages = partition(costs.model, layout.stages, layout.layers_per_stage)
-    search = PlacementSearch(participants, costs.model.num_layers, costs.of, costs.model)
+    search = LayoutForecasts(config, participants).placement_search()
     placement = search.place([len(stage.layers) for stage in stages], layout.replicas)
     if placement.rate < 0:
         return None

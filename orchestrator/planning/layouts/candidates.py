@@ -82,7 +82,7 @@ def families(config: RunConfig, forecasts: LayoutForecasts) -> list[Family]:
         sequences = config.train.num_microbatches * config.train.microbatch_size
         least = replace(config.train, microbatch_size=1, num_microbatches=sequences)
         fits = Room(replace(config, train=least), participants).fits
-    search = PlacementSearch(participants, layers, forecasts.costs.of, config.model, fits)
+    search = forecasts.placement_search(fits)
     most = min(layers, count, 2 if config.codec.even_bits else count)
     fewest = 1 if config.layout.max_model_share >= 1 else 2
     searches = [*((search.among(pool), len(pool)) for pool in pools_of(participants)[1:]), (search, count)]

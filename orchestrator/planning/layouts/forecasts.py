@@ -6,16 +6,19 @@ import dataclasses
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cache, cached_property, partial
+from functools import cache, cached_property
 
 import numpy as np
+import numpy.typing as npt
 
+from actors.steps.core.setup import StepSections
 from actors.steps.pipeline.schedules import schedule_of
 from actors.transport.wire.frame import MAX_PAYLOAD
 from orchestrator.config.checks import check, run_shape
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.layouts.host_time import AVERAGING_S, host_s
-from orchestrator.planning.layouts.placement import Floats, Groups, Placement, StageCost, stages_of
+from orchestrator.planning.layouts.pass_times import PassTimes
+from orchestrator.planning.layouts.placement import Floats, Groups, Placement, PlacementSearch, StageCost, stages_of
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
@@ -30,8 +33,7 @@ from orchestrator.planning.steps.planned_step import (
 )
 from orchestrator.planning.worth.reached_loss import token_factor
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
-from sharding.plan.partition import StageSpec, trained_parameters
-from sharding.sections import Sections
+from sharding.plan.partition import StageSpec
 from sharding.train_config import TrainConfig
 
 HANDLING_S = 0.004
@@ -56,6 +58,7 @@ def estimate_seconds(
     in_flight: int,
     round_steps: float = 1.0,
     rounding_s: Sequence[float] = (),
+    compute_s: Floats | None = None,
 ) -> Floats:
     """Return about how long a step takes for each number of microbatches, by a formula instead of a simulation.
 
@@ -72,6 +75,7 @@ def estimate_seconds(
         in_flight: microbatches that a replica of the first stage keeps in the pipeline.
         round_steps: steps that share one average.
         rounding_s: for each stage, the CPU time to quantise or add up its average; no all-reduce is faster.
+        compute_s: of a microbatch, with the shape [numbers, replicas of all stages]. By default it follows `flops`.
     """
     sizes = np.array([len(group) for group in groups])
     firsts = sizes.cumsum() - sizes
@@ -91,11 +95,14 @@ def estimate_seconds(
     received = of_stages(lambda cost: cost.received)
     count = np.array(numbers)[:, None]  # all shapes are [numbers, replicas of all stages]
     size = tokens / count
-    compute_s = size * of_stages(lambda cost: cost.flops) / speeds + of_stages(lambda cost: cost.microbatch_s)
+    device_s = compute_s
+    if device_s is None:
+        device_s = size * of_stages(lambda cost: cost.flops) / speeds
+    if compute_s is None:
+        compute_s = device_s + of_stages(lambda cost: cost.microbatch_s)
     link_s = size * np.maximum(sent / up, received / down)
-    with np.errstate(divide="ignore"):  # routes follow what devices and links allow
-        speeds = np.minimum(speeds, of_stages(lambda cost: cost.flops) / np.maximum(sent / up, received / down))
-    served = np.ceil(count * speeds / np.repeat(np.add.reduceat(speeds, firsts), sizes) - 1e-6)
+    speeds = 1 / np.maximum(device_s, link_s)  # routes follow what devices and links allow
+    served = np.ceil(count * speeds / np.repeat(np.add.reduceat(speeds, firsts, axis=1), sizes, axis=1) - 1e-6)
     busiest = (served * np.maximum(compute_s, link_s)).max(1)
     way = ((compute_s + link_s + 2 * delays) / np.repeat(sizes, sizes)).sum(1)
     waits = served[:, : sizes[0]].max(1) / in_flight * way
@@ -211,10 +218,32 @@ class LayoutForecasts:
         self.costs = StageCosts(config)
         self.participants = participants
         self._config = config
-        self._sections = Sections(**Sections.taken_from(config))
-        self._trained = cache(partial(trained_parameters, self.costs.model))
+        self._sections = StepSections(**StepSections.taken_from(config))
+        self._trained = self.costs.parameters
         self._rounding_s = cache(self.costs.rounding_s)
         self._best_link = max((min(one.connection.up, one.connection.down) for one in participants), default=math.inf)
+
+    @cached_property
+    def passes(self) -> PassTimes:
+        """How long the participants take for a microbatch."""
+        return PassTimes(self.costs, self.participants)
+
+    def placement_search(self, fits: Callable[[StageSpec], npt.NDArray[np.bool_]] | None = None) -> PlacementSearch:
+        """Return a search for placements of the participants. `fits` is passed on to it."""
+        costs = self.costs
+        cost = costs.on_gpu if all(machine.on_gpu for machine in self.participants) else costs.of
+        device_rates = self.passes.rates if self.passes.has_cards else None
+        return PlacementSearch(self.participants, costs.model.num_layers, cost, costs.model, fits, device_rates)
+
+    def _compute_s(self, layers: Sequence[int], groups: Groups, numbers: Sequence[int], in_flight: int) -> Floats:
+        """Return the seconds of a microbatch, with the shape [numbers of microbatches, replicas of all stages]."""
+        train = self._config.train
+        sizes = [max(1, train.num_microbatches * train.microbatch_size // number) for number in numbers]
+        by_stage = [
+            np.array([self.passes.microbatch_s(stage, size, in_flight) for size in sizes])[:, list(group)]
+            for stage, group in zip(stages_of(layers), groups, strict=True)
+        ]
+        return np.hstack(by_stage)
 
     def step(self, layout: RunLayout) -> PlannedStep:
         """Return the step of a layout."""
@@ -228,12 +257,11 @@ class LayoutForecasts:
         ]
         replicas = list[StageReplica]()
         for stage, group in zip(stages_of(layout.layers), layout.groups, strict=True):
-            cost = costs.of(stage)
-            for participant in (self.participants[number] for number in group):
-                home = participant.connection
+            seconds = self.passes.microbatch_s(stage, layout.microbatch_size, layout.max_in_flight)
+            for number in group:
+                home = self.participants[number].connection
                 connection = dataclasses.replace(home, delay_s=home.delay_s + HANDLING_S)
-                seconds = tokens * cost.flops / participant.flops + cost.microbatch_s
-                replicas.append(StageReplica(stage.index, seconds, connection))
+                replicas.append(StageReplica(stage.index, float(seconds[number]), connection))
         return PlannedStep(
             replicas,
             layout.num_microbatches,
@@ -329,6 +357,7 @@ class LayoutForecasts:
             in_flight or schedule_of(train).in_flight(len(stages)),
             self.costs.round_steps,
             [self._least_averaging_s(stage) for stage in stages],
+            self._compute_s(layers, groups, numbers, in_flight) if self.passes.has_cards else None,
         )
 
     def forecast(self, layout: RunLayout, *, record: bool = False) -> PlannedLayout:

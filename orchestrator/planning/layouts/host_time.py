@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from actors.steps.core.setup import StepSections
 from sharding.sections import Sections
 
 GPU_UPDATE_S = 0.15e-9
@@ -34,7 +35,8 @@ def host_s(run: Sections, replicas: int, round_steps: float, *, on_gpu: bool) ->
     """Return what a step takes besides the FLOPs of its update and the averaging. The hash is beside the next step."""
     local_steps = run.averaging.has_local_steps
     each_round = local_steps * HOST_UPDATE_S + 2 * COPY_S * (on_gpu and (replicas > 1 or local_steps))
-    if run.averaging.flowing and local_steps:
+    steps = run if isinstance(run, StepSections) else StepSections(**Sections.taken_from(run))
+    if steps.has_flowing_rounds:
         each_round = PART_S + OUTER_STEP_S + HASH_S  # a plan waits for the hash
     each_step = GPU_UPDATE_S if run.local.offload == "none" else HOST_UPDATE_S + 2 * COPY_S
     return on_gpu * each_step + each_round / round_steps

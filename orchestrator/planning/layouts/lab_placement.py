@@ -14,7 +14,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache, cached_property
+from functools import cache, cached_property, lru_cache
 
 import numpy as np
 import numpy.typing as npt
@@ -24,9 +24,10 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.candidates import REPLICA_GROWTH, STAGE_GROWTH, pools_of, spread
 from orchestrator.planning.layouts.forecasts import RunLayout
 from orchestrator.planning.layouts.open_forecasts import OpenForecasts
-from orchestrator.planning.layouts.placement import Floats, Groups, Placement, PlacementSearch, stages_of
+from orchestrator.planning.layouts.placement import Floats, Groups, Placement, stages_of
 from orchestrator.planning.steps.open_average import MOST_WITHOUT_GRID
 from orchestrator.planning.steps.planned_step import UNLIMITED
+from orchestrator.planning.worth.reached_loss import step_tokens
 from sharding.plan.partition import StageSpec, balanced_layers, first_stage_layers, partition
 
 FINE_GROWTH = 1.05
@@ -59,10 +60,7 @@ class _Cut:
     @cached_property
     def replicas(self) -> npt.NDArray[np.int64]:
         """The numbers of contributors in a stage that are worth comparing. The last one has room for all."""
-        even = max(1, math.ceil(len(self.contributors) / len(self.open)))
-        most = math.ceil(REPLICA_GROWTH * even)
-        # On a grid, holders add nothing. So the largest stage without one can be faster than the next ones.
-        return np.array(sorted({*spread(1, most, FINE_GROWTH), even, min(most, MOST_WITHOUT_GRID)}))
+        return _compared_replicas(max(1, math.ceil(len(self.contributors) / len(self.open))))
 
     @cached_property
     def used(self) -> npt.NDArray[np.int64]:
@@ -74,10 +72,28 @@ class _Cut:
         """The tokens/s of the slowest open stage, for each of `replicas`, as if machines could be divided."""
         if not self.contributors:
             return np.zeros(len(self.replicas))
-        sums = self.rates[np.ix_(self.open, self.contributors)].clip(min=0).cumsum(1)
+        sums = np.maximum(self.rates[self.open][:, np.array(self.contributors)], 0).cumsum(1)
         means = (sums[:, self.used - 1] / self.used).clip(min=1e-30)
         rate: Floats = np.minimum(self.replicas * means.min(0), self.used / (1 / means).sum(0))
         return rate
+
+
+@dataclass(frozen=True)
+class _Options:
+    """All ways to staff the cuts of one number of stages. Each array has a value for each way."""
+
+    sources: list[tuple[_Cut, int, bool]]
+    """A cut, its founders for each stage, and whether the lab lends machines to open stages."""
+    source: npt.NDArray[np.int64]
+    """The place in `sources`."""
+    replicas: npt.NDArray[np.int64]
+    """The most contributors of a stage."""
+    work_s: Floats
+    """The time for which the slowest stage works in a step."""
+    used: Floats
+    """The mean number of contributors in an open stage."""
+    uplinks: Floats
+    """The sum of their rates."""
 
 
 class LabPlacements:
@@ -94,8 +110,7 @@ class LabPlacements:
         self._lab = [number for number in ranked if machines[number].lab]
         others = [number for number in ranked if not machines[number].lab]
         self._pools = [[others[at] for at in sorted(pool)] for pool in pools_of([machines[one] for one in others])]
-        layers = config.model.num_layers
-        self._search = PlacementSearch(machines, layers, forecasts.costs.of, config.model, forecasts.has_main_memory)
+        self._search = forecasts.placement_search(forecasts.has_main_memory)
 
     def shortlist(
         self, forecasts: OpenForecasts, factor: Callable[[int, int], float], longest: float = math.inf
@@ -108,14 +123,16 @@ class LabPlacements:
             longest: placements are left out whose step would surely cost more.
         """
         entries = []
-        for cut in self._cuts:
-            for founders in spread(1, len(self._lab) // len(cut.layers), REPLICA_GROWTH):
-                stages = len(cut.layers)
-                factors = [factor(stages, max(one, founders * stages)) for one in cut.replicas.tolist()]
-                for lends in (False, True):
-                    costs = self._rough_seconds(forecasts, cut, founders, lends=lends) * factors
-                    best = costs.argsort(kind="stable")[:SHORTLIST].tolist()
-                    entries += [(costs[at], lends, cut, founders, int(cut.replicas[at])) for at in best]
+        for stages, options in self._options.items():
+            cards = np.array([founders * stages for _, founders, _ in options.sources])[options.source]
+            sizes, size_of = np.unique(np.maximum(options.replicas, cards), return_inverse=True)
+            factors = np.array([factor(stages, size) for size in sizes.tolist()])[size_of]
+            costs = self._rough_seconds(forecasts, options) * factors
+            is_lending = np.array([lends for _, _, lends in options.sources])[options.source]
+            for places in (np.flatnonzero(~is_lending), np.flatnonzero(is_lending)):
+                for place in places[costs[places].argsort(kind="stable")[:SHORTLIST]].tolist():
+                    cut, founders, lends = options.sources[options.source[place]]
+                    entries.append((costs[place], lends, cut, founders, int(options.replicas[place])))
         entries.sort(key=lambda entry: entry[0])
         taken = Counter[tuple[int, bool]]()
         found = []
@@ -142,7 +159,7 @@ class LabPlacements:
             return None
         layers = tuple(len(stage.layers) for stage in stages)
         found = []
-        for cut in (self._cut(layers, pool) for pool in self._pools):
+        for cut in self._cuts(layers):
             placements = self._placements(cut, layout.replicas, int(cut.replicas[-1]), lends=True)
             for replicas in cut.replicas.tolist():
                 placements += self._placements(cut, layout.replicas, replicas, lends=False)
@@ -155,14 +172,17 @@ class LabPlacements:
     # Layers
 
     @cached_property
-    def _cuts(self) -> list[_Cut]:
+    def _options(self) -> dict[int, _Options]:
+        """The ways to staff each number of stages. They do not depend on how the run averages."""
         cards = len(self._lab)
         most = min(self._config.model.num_layers, cards, 2 if self._config.codec.even_bits else cards)
         using_all = {cards // founders for founders in range(1, cards + 1)}
-        found = []
+        found = {}
         for stages in sorted(using_all.union(spread(2, most, STAGE_GROWTH))):
             if 2 <= stages <= most and len(self._reserved(stages)) < stages:
-                found += [self._cut(layers, pool) for layers in self._layers(stages) for pool in self._pools]
+                cuts = [cut for layers in self._layers(stages) for cut in self._cuts(layers)]
+                if cuts:
+                    found[stages] = self._staffed(cuts)
         return found
 
     def _reserved(self, stages: int) -> tuple[int, ...]:
@@ -196,38 +216,68 @@ class LabPlacements:
                     found[layers] = None
         return list(found)
 
-    def _cut(self, layers: tuple[int, ...], pool: Sequence[int]) -> _Cut:
+    def _cuts(self, layers: tuple[int, ...]) -> list[_Cut]:
+        """Return a cut for each pool of contributors."""
         stages = stages_of(layers)
         reserved = self._reserved(len(layers))
         rates = np.array([self._search.rates(stage) for stage in stages])
         fits_any = (np.delete(rates, reserved, axis=0).max(0) > 0).tolist()
         largest = max(self._forecasts.parameters(stage) for stage in stages if stage.index not in reserved)
-        return _Cut(layers, reserved, tuple(number for number in pool if fits_any[number]), rates, largest)
+        pools = dict.fromkeys(tuple(number for number in pool if fits_any[number]) for pool in self._pools)
+        return [_Cut(layers, reserved, pool, rates, largest) for pool in pools]
 
     # Machines
 
-    def _rough_seconds(self, forecasts: OpenForecasts, cut: _Cut, founders: int, *, lends: bool) -> Floats:
-        """Return a little less than a step's `estimate`, for each of a cut's numbers of replicas."""
-        train = self._config.train
+    def _staffed(self, cuts: Sequence[_Cut]) -> _Options:
+        """Return the options of cuts that have equally many stages."""
+        sources: list[tuple[_Cut, int, bool]] = []
+        columns = []
+        for cut in cuts:
+            used = cut.used / len(cut.open)
+            uplinks = np.full(len(used), UNLIMITED)
+            if cut.contributors:
+                uplinks = self._links[list(cut.contributors)].cumsum()[cut.used - 1] / len(cut.open)
+            for founders in spread(1, len(self._lab) // len(cut.layers), REPLICA_GROWTH):
+                work_s, lending_s = self._work_s(cut, founders)
+                columns.append((np.full(len(used), len(sources)), cut.replicas, work_s, used, uplinks))
+                sources.append((cut, founders, False))
+                if lending_s < math.inf:
+                    columns.append(
+                        (np.array([len(sources)]), cut.replicas[-1:], np.array([lending_s]), used[-1:], uplinks[-1:])
+                    )
+                    sources.append((cut, founders, True))
+        return _Options(sources, *map(np.concatenate, zip(*columns, strict=True)))
+
+    def _rough_seconds(self, forecasts: OpenForecasts, options: _Options) -> Floats:
+        """Return a little less than a step's `estimate`, for each option."""
+        cuts = [cut for cut, _, _ in options.sources]
+        host_averaging_s = cache(forecasts.host_averaging_s)
+        host_s = np.array([host_averaging_s(cut.layers) for cut in cuts])[options.source]
+        largest = np.array([cut.largest for cut in cuts])[options.source]
+        opened = len(cuts[0].open)
+        seconds = forecasts.rough_seconds(options.work_s, largest, options.used, options.uplinks, opened, host_s)
+        return np.where(options.used > 0, seconds, options.work_s)
+
+    def _work_s(self, cut: _Cut, founders: int) -> tuple[Floats, float]:
+        """Return about how long the slowest stage works in a step, for each of a cut's numbers of replicas.
+
+        The second result is that with all contributors, if the lab lends them machines; infinity if it would not.
+        """
+        tokens = step_tokens(self._config)
         cards = founders * len(cut.layers)
-        card_s = 1 / cut.rates[:, self._lab[0]]
-        reserved_s = card_s[list(cut.reserved)].sum()
-        open_s = card_s[cut.open].sum()
+        card_s = (1 / cut.rates[:, self._lab[0]]).tolist()
+        reserved_s = sum(card_s[stage] for stage in cut.reserved)
+        open_s = sum(card_s[stage] for stage in cut.open)
         staying = 0 if self._config.layout.has_holders else len(cut.open)
-        rate = np.minimum(cut.open_rate + staying / open_s, (cards - staying) / reserved_s)
-        if lends:
-            is_lacking = (cut.replicas == cut.replicas[-1]) & (rate < LACKING * (cards - staying) / reserved_s)
-            rate = is_lacking * (cards + cut.open_rate * open_s) / (open_s + reserved_s)
-        elif not staying:
+        lab_rate = (cards - staying) / reserved_s
+        rate = np.minimum(cut.open_rate + staying / open_s, lab_rate)
+        lending_s = math.inf
+        if rate[-1] < LACKING * lab_rate:
+            lending_s = tokens * (open_s + reserved_s) / (cards + float(cut.open_rate[-1]) * open_s)
+        if not staying:
             rate = np.minimum(rate, self._lab_link_rate(len(cut.layers)))
         with np.errstate(divide="ignore"):
-            work_s: Floats = train.num_microbatches * train.microbatch_size * train.seq_len / rate
-        if not cut.contributors:
-            return work_s
-        links = self._links[list(cut.contributors)]
-        uplinks = links.cumsum()[cut.used - 1] / len(cut.open)
-        host_s = forecasts.host_averaging_s(cut.layers)
-        return forecasts.rough_seconds(work_s, cut.largest, cut.used / len(cut.open), uplinks, len(cut.open), host_s)
+            return tokens / rate, lending_s
 
     def _placements(self, cut: _Cut, founders: int, replicas: int, *, lends: bool) -> list[Placement]:
         """Return the placement with at most this many contributors in a stage, unless a stage would be empty."""
@@ -247,6 +297,13 @@ class LabPlacements:
         rates = tuple(float(cut.rates[stage, group].sum()) for stage, group in enumerate(groups))
         placed: Groups = tuple(map(tuple, groups))
         return [Placement(cut.layers, placed, rates)] if min(rates) > 0 else []
+
+
+@lru_cache(maxsize=256)
+def _compared_replicas(even: int) -> npt.NDArray[np.int64]:
+    most = math.ceil(REPLICA_GROWTH * even)
+    # On a grid, holders add nothing. So the largest stage without one can be faster than the next ones.
+    return np.array(sorted({*spread(1, most, FINE_GROWTH), even, min(most, MOST_WITHOUT_GRID)}))
 
 
 def _dealt(machines: Sequence[int], stages: Sequence[int], rates: Floats, most: float) -> list[list[int]]:

@@ -119,7 +119,6 @@ class OpenForecasts(LayoutForecasts):
         self._flows = has_flowing_rounds(config)
         self._most_without_grid = MOST_FLOWING_PARTS if self._flows else MOST_WITHOUT_GRID
         self._run = ParticipantSections(**ParticipantSections.taken_from(config, model=self.costs.model))
-        self._flops = np.array([one.flops for one in machines])
         self._up = np.array([min(one.connection.up, UNLIMITED) for one in machines])
         self._down = np.array([min(one.connection.down, UNLIMITED) for one in machines])
         self._delays = np.array([(one.lab.internet if one.lab else one.connection).delay_s for one in machines])
@@ -207,7 +206,13 @@ class OpenForecasts(LayoutForecasts):
         return max(map(self._least_averaging_s, stages_of(layers)))
 
     def rough_seconds(
-        self, work_s: Floats, parameters: float, replicas: Floats, uplinks: Floats, opened: int, host_s: float = 0.0
+        self,
+        work_s: Floats,
+        parameters: float | Floats,
+        replicas: Floats,
+        uplinks: Floats,
+        opened: int,
+        host_s: float | Floats = 0.0,
     ) -> Floats:
         """Return a little less than the `estimate` of steps whose slowest stage works this long.
 
@@ -291,9 +296,7 @@ class OpenForecasts(LayoutForecasts):
         sent = of_stages(np.hstack([forward, none]) + np.hstack([none, backward]))
         received = of_stages(np.hstack([none, forward]) + np.hstack([backward, none]))
         link_s = np.maximum(sent / self._up[members], received / self._down[members])
-        costs = [self.costs.without_memory(stage) for stage in stages_of(layers)]
-        compute_s = tokens * of_stages([cost.flops for cost in costs]) / self._flops[members]
-        compute_s = (compute_s + of_stages([cost.microbatch_s for cost in costs])) * (1 + checked)
+        compute_s = self._compute_s(layers, groups, numbers, in_flight) * (1 + checked)
         if self._flows:  # an inner step repeats the forward passes in flight, of which earlier stages have more
             waiting = np.minimum(1.0, USUAL_IN_FLIGHT * len(members) / count)[:, None] * np.linspace(1, 0, stages)
             compute_s *= 1 + of_stages(waiting) / (3 + self._config.local.recomputes)

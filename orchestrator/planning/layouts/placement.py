@@ -82,6 +82,7 @@ class PlacementSearch:
         cost: returns the cost of a stage; it may depend on the number and the kinds of its blocks.
         model: says which blocks differ. By default none does.
         fits: says which participants have room for a stage in other respects than its cost states.
+        device_rates: returns the tokens/s of each participant's device in a stage, if `flops` do not say that.
     """
 
     def __init__(
@@ -91,8 +92,10 @@ class PlacementSearch:
         cost: Callable[[StageSpec], StageCost],
         model: ModelConfig | None = None,
         fits: Callable[[StageSpec], npt.NDArray[np.bool_]] | None = None,
+        device_rates: Callable[[StageSpec], Floats] | None = None,
     ) -> None:
         self._fits = fits
+        self._device_rates = device_rates
         self._layers = layers
         self._cost = cost
         self._model = model or ModelConfig()
@@ -160,7 +163,7 @@ class PlacementSearch:
 
     def cut(self, groups: Groups) -> Placement:
         """Return the placement with the best numbers of layers for stages with these participants."""
-        rows = [list(group) for group in groups]
+        rows = [np.array(group, dtype=np.int64) for group in groups]
 
         def rate(stage: StageSpec) -> float:
             return float(self.rates(stage)[rows[stage.index]].sum())
@@ -192,9 +195,11 @@ class PlacementSearch:
     def rates(self, stage: StageSpec) -> Floats:
         """Return the tokens/s of every participant in a stage; `TOO_LARGE` for those that it does not fit."""
         key = (stage.stages, len(stage.layers), stage.embedding, stage.head, *layer_kinds(self._model, stage))
+        if self._device_rates is not None:  # an early stage holds more microbatches, and so recomputes more
+            key += (stage.index,)
         if key not in self._known:
             cost = self._cost(stage)
-            rates = self._flops / cost.flops
+            rates = self._flops / cost.flops if self._device_rates is None else self._device_rates(stage)
             for rate, nbytes in ((self._up, cost.sent), (self._down, cost.received)):
                 if nbytes:
                     rates = np.minimum(rates, rate / nbytes)

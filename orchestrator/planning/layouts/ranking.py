@@ -6,7 +6,7 @@ import heapq
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
-from functools import cache, lru_cache, partial
+from functools import cache, lru_cache
 from itertools import count
 
 from actors.steps.pipeline.schedules import schedule_of
@@ -16,7 +16,7 @@ from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
 from orchestrator.planning.layouts.lab_placement import LabPlacements
 from orchestrator.planning.layouts.open_forecasts import OpenForecasts
 from orchestrator.planning.layouts.placement import Placement
-from orchestrator.planning.worth.reached_loss import token_factor
+from orchestrator.planning.worth.reached_loss import PredictedLosses
 
 MAX_MICROBATCHES = 4096
 """The most microbatches of one step. With more, participants would mostly handle messages."""
@@ -64,7 +64,7 @@ class Ranking:
     ) -> None:
         self.longest = math.inf
         self._config = config
-        self._token_factor = cache(partial(token_factor, config))
+        self._token_factor = cache(PredictedLosses(config).token_factor)
         self._forecasts = forecasts
         self._fastest = fastest
         self._is_thorough = is_thorough

@@ -173,6 +173,28 @@ def best_estimates(
     return [_least_estimate(config, forecasts_for(config, participants), placements, fastest) for config in configs]
 
 
+def best_placements(config: RunConfig, participants: Sequence[PlannedParticipant], count: int) -> list[Placement]:
+    """Return up to this many placements of a closed run, with the lowest estimates."""
+    forecasts = forecasts_for(config, participants)
+    placements = [one for family in families(config, forecasts) for one in family.coarse()]
+    by_layout = {(one.layers, tuple(tuple(sorted(group)) for group in one.groups)): one for one in placements}
+    ranking = Ranking(config, forecasts)
+    ranking.add(by_layout.values())
+    found: dict[Placement, None] = {}
+    for candidate in ranking:
+        found[by_layout[candidate.layout.layers, candidate.layout.groups]] = None
+        if len(found) == count:
+            break
+    return list(found)
+
+
+def least_estimate(
+    config: RunConfig, participants: Sequence[PlannedParticipant], placements: Sequence[Placement]
+) -> float:
+    """Return about the least `cost_s` of these placements, which may be those of a similar config."""
+    return _least_estimate(config, forecasts_for(config, participants), placements, fastest=False)
+
+
 def has_layout(config: RunConfig, participants: Sequence[PlannedParticipant]) -> bool:
     """Whether any layout fits. It stops at the first."""
     forecasts = forecasts_for(config, participants)

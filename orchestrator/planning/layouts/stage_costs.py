@@ -6,27 +6,33 @@ import dataclasses
 import math
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import cache
 from itertools import islice
 from statistics import fmean
 
 from actors.shards.memory_fit import stage_memory, without_bf16
 from actors.steps.averaging.formats import rounded_bytes
+from actors.steps.pipeline.schedules import schedule_of
 from orchestrator.config.rounds import undisturbed_rounds
 from orchestrator.config.run_config import RunConfig
 from orchestrator.config.sized_model import BYTE_IDS as BYTE_IDS
 from orchestrator.config.sized_model import SUBWORD_IDS as SUBWORD_IDS
 from orchestrator.config.sized_model import sized_model as sized_model
+from orchestrator.planning.layouts.card_work import CardWork, card_work, is_counted
 from orchestrator.planning.layouts.placement import StageCost
+from orchestrator.planning.machines.participant import PlannedParticipant
 from sharding.codecs.formats import (
     Direction,
+    Format,
     boundary_bytes_per_token,
     message_format,
 )
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.learning_steps import collecting_share
-from sharding.config import CodecConfig
 from sharding.plan.flops import backward_cost, forward_flops, muon_flops
 from sharding.plan.frozen_sizes import experts_in_a_group
+from sharding.plan.keeping import Keeping, TokenBytes, planned_keeping, room_on_card
+from sharding.plan.memory import FP32, Microbatches
 from sharding.plan.optimizer_traits import traits
 from sharding.plan.partition import (
     StageSpec,
@@ -98,6 +104,14 @@ def extra_rounds(config: RunConfig, steps: float) -> float:
     return max(0.0, len(short) - sum(map(len, short)) / mean_round_steps(config))
 
 
+@dataclasses.dataclass(frozen=True)
+class _Boundary:
+    """The messages between two stages, in each direction."""
+
+    formats: dict[Direction, Format]
+    token_bytes: dict[Direction, float]
+
+
 class StageCosts:
     """The costs of a run's stages, whatever their number and their layers are."""
 
@@ -105,30 +119,120 @@ class StageCosts:
         self.model = sized_model(config)
         self._train = config.train
         self._codec = config.codec
+        self.seq_len = config.train.seq_len
+        self.is_counted = is_counted(self.model)
+        """Whether the passes of known cards are priced by `card_work`."""
         self._recomputes = config.local.recomputes
         self._largest_share = config.layout.max_model_share
         self._sections = Sections(**Sections.taken_from(config, model=self.model))
         self._averaging = config.averaging
         self.round_steps = mean_round_steps(config)
-        self._sums_a_round = min(1.0, self.round_steps * collecting_share(config.averaging, config.train.steps))
         """Steps from one average to the next."""
+        self._sums_a_round = min(1.0, self.round_steps * collecting_share(config.averaging, config.train.steps))
+        # Even the smallest microbatches are in flight together, or a placement would fill cards that no layout fits.
+        sequences = config.train.num_microbatches * config.train.microbatch_size
+        self._least_train = replace(config.train, microbatch_size=1, num_microbatches=sequences)
         self._known: dict[tuple[int, ...], StageCost] = {}
         # A search asks for the same few kinds of stages thousands of times.
         self._known_without_memory: dict[tuple[int, ...], StageCost] = {}
         self._memories: dict[tuple[object, ...], float] = {}
         self._gradients: dict[tuple[int, ...], float] = {}
         self._updates: dict[tuple[float, ...], float] = {}
+        self._parameters: dict[tuple[int, ...], int] = {}
+        self._known_on_gpu: dict[tuple[int, ...], StageCost] = {}
+        self._card_works: dict[tuple[object, ...], CardWork] = {}
+        self._known_token_bytes: dict[int, TokenBytes] = {}
+        self._boundary = cache(self._boundary_of)
 
     def of(self, stage: StageSpec) -> StageCost:
         """Return the cost of a stage, with the least memory that any microbatches take.
 
         One that is too large a part of the model has infinite memory.
         """
-        if (kind := self._kind(stage)) not in self._known:
-            self._known[kind] = self._cost(stage)
+        if (kind := self.kind(stage)) not in self._known:
+            cost = self.on_gpu(stage)
+            memory = cost.memory or self.memory(stage, self._least_train, 1, on_gpu=False)
+            self._known[kind] = replace(cost, memory=memory)
         return self._known[kind]
 
-    def _kind(self, stage: StageSpec) -> tuple[int, ...]:
+    def on_gpu(self, stage: StageSpec) -> StageCost:
+        """Return what `of` does, but without the memory that a CPU would need."""
+        if (kind := self.kind(stage)) not in self._known_on_gpu:
+            self._known_on_gpu[kind] = replace(
+                self.without_memory(stage),
+                gpu_memory=self.memory(stage, self._least_train, 1, on_gpu=True),
+                averaged=self.parameters(stage),
+            )
+        return self._known_on_gpu[kind]
+
+    def parameters(self, stage: StageSpec) -> int:
+        """Return the trained parameters of a stage."""
+        kind = (*self.kind(stage)[1:], stage.assigned)
+        if kind not in self._parameters:
+            self._parameters[kind] = trained_parameters(self.model, stage)
+        return self._parameters[kind]
+
+    def microbatch_s(
+        self, stage: StageSpec, machine: PlannedParticipant, sequences: int = 0, in_flight: int = 0
+    ) -> float:
+        """Return how long a machine takes for a microbatch, forward and backward.
+
+        Args:
+            stage: that it serves.
+            machine: a known card is priced by its kernels, and any other device by its `flops`.
+            sequences: of the microbatch; 0 for those of the config.
+            in_flight: the run's `train.max_in_flight`; 0 for that of the config.
+        """
+        cost = self.without_memory(stage)
+        sequences = sequences or self._train.microbatch_size
+        if machine.card is None or not self.is_counted:
+            return sequences * self.seq_len * cost.flops / machine.flops + cost.microbatch_s
+        work = self.card_work(stage, self.keeping(stage, machine.memory, sequences, in_flight), sequences)
+        return max(work.seconds(machine.card), cost.microbatch_s)  # the host starts kernels while the card computes
+
+    def keeping(self, stage: StageSpec, card_bytes: float, sequences: int, in_flight: int = 0) -> Keeping:
+        """Return what each microbatch keeps on a card of this size. The arguments are those of `microbatch_s`."""
+        local = self._sections.local
+        if local.activation_checkpointing != "auto":
+            return planned_keeping(self.model, stage, local, Microbatches(sequences, self.seq_len, 1), 0)
+        if card_bytes == math.inf:
+            return Keeping(len(stage.layers), offloads=False)
+        flying = in_flight or schedule_of(self._train).in_flight(stage.stages)
+        flying = min(flying, self._least_train.num_microbatches // sequences)
+        # A stage holds a microbatch while that travels to the last stage and back.
+        held = max(1, math.ceil(flying * (stage.stages - stage.index) / stage.stages))
+        sizes = self._token_bytes(stage)
+        # The estimate is for one sequence. Each further one needs the activations of the block that is recomputed.
+        least = self.on_gpu(stage).gpu_memory + (sequences - 1) * self.seq_len * sizes.block
+        room = room_on_card(card_bytes, least)
+        return sizes.keeping(sequences * self.seq_len, room if stage.head else room / held)
+
+    def _token_bytes(self, stage: StageSpec) -> TokenBytes:
+        layers = len(stage.layers)
+        if layers not in self._known_token_bytes:
+            work = Microbatches(1, self.seq_len, 1)
+            self._known_token_bytes[layers] = TokenBytes.of(self.model, stage, self._sections.local, work)
+        return self._known_token_bytes[layers]
+
+    def card_work(self, stage: StageSpec, keeping: Keeping, sequences: int) -> CardWork:
+        """Return what a microbatch asks of a card, if the model `is_counted`."""
+        boundary = stage.index if self._codec.overrides else 0
+        key = (len(stage.layers), stage.embedding, stage.head, boundary, keeping.blocks, keeping.offloads, sequences)
+        if key not in self._card_works:
+            in_bf16 = self._sections.local.compute_type(self.model.dtype, has_bf16=True) == "bf16"
+            self._card_works[key] = card_work(
+                self.model,
+                stage,
+                [boundary.formats[way] for boundary, way in self._boundaries(stage)],
+                keeping,
+                sequences=sequences,
+                seq_len=self.seq_len,
+                value_bytes=2 if in_bf16 else FP32,
+            )
+        return self._card_works[key]
+
+    def kind(self, stage: StageSpec) -> tuple[int, ...]:
+        """Return what a stage's cost depends on. The first value, the number of stages, matters only to memory."""
         return (
             stage.stages,
             len(stage.layers),
@@ -155,7 +259,7 @@ class StageCosts:
         self, stage: StageSpec, train: TrainConfig, replicas: int, *, on_gpu: bool, has_bf16: bool = True
     ) -> float:
         """Return the bytes that a participant checks at its start, with these microbatches and replicas."""
-        key = (*self._kind(stage), stage.index, train, replicas, on_gpu, has_bf16)
+        key = (*self.kind(stage), stage.index, train, replicas, on_gpu, has_bf16)
         if key not in self._memories:
             self._memories[key] = self._memory(stage, train, replicas, on_gpu=on_gpu, has_bf16=has_bf16)
         return self._memories[key]
@@ -168,7 +272,7 @@ class StageCosts:
 
     def gradient_bytes(self, stage: StageSpec) -> float:
         """Return the size of what the replicas of a stage average in a round."""
-        if (kind := self._kind(stage)) not in self._gradients:
+        if (kind := self.kind(stage)) not in self._gradients:
             layout = gradient_layout(self.model, stage, self._codec)
             sums = SUM_BYTES * layout.sums * self._sums_a_round
             self._gradients[kind] = float(rounded_bytes(layout, self._averaging.bits) + sums)
@@ -176,16 +280,16 @@ class StageCosts:
 
     def rounding_s(self, stage: StageSpec) -> float:
         """Return how long a replica rounds an average, which it does while the chunks travel."""
-        return ROUNDING_S * trained_parameters(self.model, stage) * (self._averaging.bits < 32)
+        return ROUNDING_S * self.parameters(stage) * (self._averaging.bits < 32)
 
     def update_s(self, stage: StageSpec, flops_per_s: float) -> float:
         """Return how long a device of this speed updates its stage, with a step's share of its codecs' learning."""
-        if (key := (*self._kind(stage), flops_per_s)) not in self._updates:
+        if (key := (*self.kind(stage), flops_per_s)) not in self._updates:
             self._updates[key] = self._update_s(stage, flops_per_s)
         return self._updates[key]
 
     def _update_s(self, stage: StageSpec, flops_per_s: float) -> float:
-        formats = (message_format(codec, self.model, way) for codec, _ in self._codecs(stage) for way in Direction)
+        formats = (boundary.formats[way] for boundary, _ in self._boundaries(stage) for way in Direction)
         learning = sum(format_.learning_flops(self.model.vocab_size) for format_ in formats)
         learning_s = learning / min(LEARNING_SHARE * flops_per_s, LEARNING_FLOPS_PER_S)
         flops = UPDATE_FLOPS * trained_parameters(self.model, stage)
@@ -198,37 +302,36 @@ class StageCosts:
             )
         return flops / flops_per_s + learning_s * self._sums_a_round / self.round_steps
 
-    def _codecs(self, stage: StageSpec) -> Iterator[tuple[CodecConfig, Direction]]:
-        """Yield the codec of each boundary of a stage, and the direction in which the stage sends there."""
+    def _boundary_of(self, number: int) -> _Boundary:
+        codec = self._codec.at(number)
+        return _Boundary(
+            {way: message_format(codec, self.model, way) for way in Direction},
+            {way: boundary_bytes_per_token(codec, self.model, way) for way in Direction},
+        )
+
+    def _boundaries(self, stage: StageSpec) -> Iterator[tuple[_Boundary, Direction]]:
+        """Yield each boundary of a stage, and the direction in which the stage sends there."""
         if not stage.embedding:
-            yield self._codec.at(stage.index - 1), Direction.BACKWARD
+            yield self._boundary(stage.index - 1), Direction.BACKWARD
         if not stage.head:
-            yield self._codec.at(stage.index), Direction.FORWARD
+            yield self._boundary(stage.index), Direction.FORWARD
 
     def _channels(self, stage: StageSpec) -> list[int]:
         """Return the channels that are sent, for each boundary of a stage that has `transform`."""
-        formats = (message_format(codec, self.model, way) for codec, way in self._codecs(stage))
+        formats = (boundary.formats[way] for boundary, way in self._boundaries(stage))
         return [one.basis_channels for one in formats if one.basis_channels]
-
-    def _cost(self, stage: StageSpec) -> StageCost:
-        cost = self.without_memory(stage)
-        # Even the smallest microbatches are in flight together, or a placement would fill cards that no layout fits.
-        sequences = self._train.num_microbatches * self._train.microbatch_size
-        least = dataclasses.replace(self._train, microbatch_size=1, num_microbatches=sequences)
-        memory = cost.memory or self.memory(stage, least, 1, on_gpu=False)
-        gpu_memory = self.memory(stage, least, 1, on_gpu=True)
-        return replace(cost, memory=memory, gpu_memory=gpu_memory, averaged=trained_parameters(self.model, stage))
 
     def without_memory(self, stage: StageSpec) -> StageCost:
         """Return what `of` does, but with no memory where that is finite. Estimating it takes most of the time."""
-        if (kind := self._kind(stage)) not in self._known_without_memory:
+        kind = self.kind(stage)[1:]
+        if kind not in self._known_without_memory:
             self._known_without_memory[kind] = self._cost_without_memory(stage)
         return self._known_without_memory[kind]
 
     def _cost_without_memory(self, stage: StageSpec) -> StageCost:
-        codecs = list(self._codecs(stage))
-        sent = sum(boundary_bytes_per_token(codec, self.model, way) for codec, way in codecs)
-        both = sum(boundary_bytes_per_token(codec, self.model, way) for codec, _ in codecs for way in Direction)
+        boundaries = list(self._boundaries(stage))
+        sent = sum(boundary.token_bytes[way] for boundary, way in boundaries)
+        both = sum(boundary.token_bytes[way] for boundary, _ in boundaries for way in Direction)
         allowed = (stage.embedding and stage.head) or is_within(share(self.model, stage), self._largest_share)
         return StageCost(
             flops=self._flops(stage),
@@ -254,8 +357,8 @@ class StageCosts:
         passes *= UNPACKING.get(self.model.frozen, 1.0)
         coded = 2 * ((not stage.embedding) + (not stage.head)) * self.model.boundary_width  # values, there and back
         products = sum(TRANSFORM_PRODUCTS * 2.0 * kept**2 for kept in self._channels(stage))
-        for codec, way in self._codecs(stage):
-            format_ = message_format(codec, self.model, way)
+        for boundary, way in self._boundaries(stage):
+            format_ = boundary.formats[way]
             width = format_.row_channels
             products += 2 * width * (ALL_CHANNELS_FLOPS + format_.needs_calibration * CALIBRATED_PRODUCTS * width)
         return passes * forward_flops(self.model, stage, length) / length + coded * CODEC_FLOPS + products

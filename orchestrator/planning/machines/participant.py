@@ -22,6 +22,17 @@ class Lab:
 
 
 @dataclass(frozen=True)
+class Card:
+    """The rates that a participant's GPUs are assumed to reach together, from their data sheet."""
+
+    flops: float
+    """FLOP/s in large matrix products of the compute type."""
+    fp32_flops: float
+    bytes_per_s: float
+    """What its other kernels read and write in its memory."""
+
+
+@dataclass(frozen=True)
 class PlannedParticipant:
     """One participant of a run."""
 
@@ -49,3 +60,5 @@ class PlannedParticipant:
     """The lab to which it belongs. Its `connection` is then an equal share of the lab's."""
     stay_s: float = USUAL_STAY_S
     """The median time for which it stays in an open run as a contributor."""
+    card: Card | None = None
+    """If it is known, passes are priced by it and not by `flops`, wherever their kernels have been counted."""

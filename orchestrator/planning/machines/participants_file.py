@@ -20,7 +20,7 @@ from orchestrator.config.settings import fields_of
 from orchestrator.config.suggestions import quoted
 from orchestrator.config.written_values import whole_number
 from orchestrator.config.yaml_text import parse_yaml, read_yaml_text
-from orchestrator.planning.machines.participant import USUAL_STAY_S, Lab, PlannedParticipant
+from orchestrator.planning.machines.participant import USUAL_STAY_S, Card, Lab, PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
 
 GpuName = Literal[
@@ -74,12 +74,34 @@ GPUS: Final[dict[GpuName, GpuModel]] = {
 }
 """NVIDIA's data sheets, and the architecture papers of Ampere, Ada and Blackwell."""
 TRAINING_SHARE: Final = 0.4
-"""Part of these FLOP/s that training reaches, as an assumption. Large models reach more, small microbatches less."""
+"""The share of these FLOP/s that training is assumed to reach, where its kernels are not counted (`card_work.py`)."""
 GEFORCE_SHARE: Final = 0.75
 """The same for GeForce cards in bf16, whose data sheets give only half of their tensor cores' speed for fp32 sums. The
 hand-written kernels of LLMQ reach 75 to 80 %."""
 FASTEST_CPU: Final = 2e12
 """FLOP/s in training. A machine that is given only by a speed of at least this is a card."""
+
+# The shares of a data sheet's rates that single kernels are assumed to reach.
+PRODUCT_SHARE: Final = 0.7
+GEFORCE_PRODUCT_SHARE: Final = 0.95
+FP32_PRODUCT_SHARE: Final = 0.65
+MEMORY_SHARE: Final = 0.9
+
+
+def card_of(name: GpuName, gpus: int = 1, *, bf16: bool = True) -> Card:
+    """Return the rates of this many such cards. `bf16`: whether those that have this type compute with it."""
+    gpu = GPUS[name]
+    fp32_flops = 1e12 * FP32_PRODUCT_SHARE * (gpu.fp32_tflops or gpu.tflops) * gpus
+    flops = fp32_flops
+    if bf16 and gpu.has_bf16:
+        flops = 1e12 * (GEFORCE_PRODUCT_SHARE if name.startswith("rtx") else PRODUCT_SHARE) * gpu.tflops * gpus
+    return Card(flops, fp32_flops, 1e9 * MEMORY_SHARE * gpu.gb_per_s * gpus)
+
+
+def gpu_named(device: str) -> GpuName | None:
+    """Return the known card that a driver calls so, such as `NVIDIA GeForce RTX 4090`; None for any other."""
+    plain = re.sub(r"nvidia|geforce|tesla|rtx|[\s_-]", "", device.lower())
+    return next((name for name in GPUS if name.removeprefix("rtx-") == plain), None)
 
 
 @dataclass(frozen=True)
@@ -300,8 +322,7 @@ def _checked(entry: Any) -> ParticipantEntry:
 def _meant(key: str, value: Any) -> Any:
     """Return a value as its type can read it: `1e3`, or `GeForce RTX 4090`. Raises _EntryError."""
     if key == "gpu" and isinstance(value, str):
-        plain = re.sub(r"nvidia|geforce|tesla|rtx|[\s_-]", "", value.lower())
-        return next((name for name in GPUS if name.removeprefix("rtx-") == plain), value)
+        return gpu_named(value) or value
     try:
         return whole_number(key, value) if key in ("count", "gpus") and isinstance(value, str) else value
     except ConfigError as error:
@@ -344,4 +365,10 @@ def _participant(
     )
     if entry.gpu is None:
         return replace(found, on_gpu=entry.device == "gpu" if entry.device else flops >= FASTEST_CPU)
-    return replace(found, on_gpu=True, has_bf16=gpu.has_bf16, memory_bytes_per_s=1e9 * gpu.gb_per_s * entry.gpus)
+    return replace(
+        found,
+        on_gpu=True,
+        has_bf16=gpu.has_bf16,
+        memory_bytes_per_s=1e9 * gpu.gb_per_s * entry.gpus,
+        card=card_of(entry.gpu, entry.gpus, bf16=bf16),
+    )

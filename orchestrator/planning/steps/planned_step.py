@@ -146,13 +146,23 @@ class PlannedStep:
     def _further_crowding_s(self, share: float) -> float:
         """Return how much longer all replicas take than this share of them, with its share of the microbatches."""
         stages = [[self.replicas[number] for number in group] for group in self.stages]
-        way = sum(fmean(x.microbatch_s + self._link_s(x) + 2 * x.connection.delay_s for x in one) for one in stages)
-        speeds = [sum(map(self._speed, one)) for one in stages]
-        busy = (fmean(self._link_s(x) * self._speed(x) for x in one) for one in stages)
-        link_share = max(part * min(speeds) / speed for part, speed in zip(busy, speeds, strict=True))
+        speeds = [sum(map(self._speed, stage)) for stage in stages]
+        round_trip_s = 0.0
+        link_share = 0.0
+        for stage, speed in zip(stages, speeds, strict=True):
+            round_trip_s += fmean(self._visit_s(replica) for replica in stage)
+            busy_at_full_speed = fmean(self._link_s(replica) * self._speed(replica) for replica in stage)
+            # Every stage runs at the pace of the slowest one.
+            link_share = max(link_share, busy_at_full_speed * min(speeds) / speed)
         replicas = len(self.replicas) / len(stages)
-        each = self.microbatches / replicas
-        return way * (crowding(replicas, each, link_share) - crowding(share * replicas, each, link_share))
+        microbatches_each = self.microbatches / replicas
+        crowding_of_all = crowding(replicas, microbatches_each, link_share)
+        crowding_of_sample = crowding(share * replicas, microbatches_each, link_share)
+        return round_trip_s * (crowding_of_all - crowding_of_sample)
+
+    def _visit_s(self, replica: StageReplica) -> float:
+        """Return how long a microbatch spends at a replica and on its links, forward and backward, without queues."""
+        return replica.microbatch_s + self._link_s(replica) + 2 * replica.connection.delay_s
 
     def _pipeline(self, record: bool) -> PipelineTimes:
         """Simulate the microbatches, with every n-th replica if there are many."""

@@ -8,6 +8,7 @@ docs/planning.md says where the numbers come from.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -121,15 +122,16 @@ def thinning_of(config: RunConfig, stages: int) -> Thinning:
     model = config.model
     rounding = 0.0
     narrowing = 0.0
-    for number in range(stages - 1):
+    alike = Counter(number if config.codec.overrides else 0 for number in range(stages - 1))
+    for number, boundaries in alike.items():
         forward, backward = (message_format(config.codec.at(number), model, way) for way in Direction)
         if forward.basis_channels:
             bits = forward.code_bits(config.train.seq_len) + backward.code_bits(config.train.seq_len)
-            amount = math.pow(2, HALVINGS_PER_BIT * (FEWEST_BITS - bits))
+            amount = boundaries * math.pow(2, HALVINGS_PER_BIT * (FEWEST_BITS - bits))
             rounding += WITHOUT_ROTATION * amount if forward.rounds_by_channel else amount
-            narrowing += math.log2(model.boundary_width / forward.basis_channels)
+            narrowing += boundaries * math.log2(model.boundary_width / forward.basis_channels)
         elif any(format_.code_bits(config.train.seq_len) < 8 for format_ in (forward, backward)):
-            rounding += 1  # not measured: int4 has more bits than `transform`, but no prediction and no basis
+            rounding += boundaries  # not measured: int4 has more bits than `transform`, but no prediction and no basis
     if model.subspace:
         return Thinning(rounding, 0.0, math.log2(model.hidden_size / model.subspace))
     return Thinning(rounding, narrowing, 0.0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import cache, partial
 
 from orchestrator.config.run_config import RunConfig
 from orchestrator.config.sized_model import sized_model
@@ -41,20 +42,51 @@ def _tokens(config: RunConfig) -> float:
     return priced(config).tokens or max(1, config.train.steps) * step_tokens(config)
 
 
+class PredictedLosses:
+    """The losses of one config in any layout. A search asks for thousands, so it keeps what they have in common.
+
+    Args:
+        config: of a new model.
+        prices: by default the config's own.
+    """
+
+    def __init__(self, config: RunConfig, prices: Prices | None = None) -> None:
+        self._config = config
+        self._prices = prices or priced(config).prices
+        self._model = sized_model(config)
+        self._parameters = parameter_count(self._model)
+        self._tokens = _tokens(config)
+        self._batch = step_tokens(config)
+        self._worth = cache(partial(self._prices.worth, config))
+        self._rounds_factor = cache(partial(self._prices.local_steps_factor, config))
+
+    def loss(self, stages: int, replicas: int) -> float:
+        """Return the `reached_loss`."""
+        prices = self._prices
+        model = self._model
+        parameters = self._worth(stages) * self._parameters
+        factor = self._rounds_factor(replicas)
+        loss = scaling_law.loss(parameters, self._tokens / factor, self._batch)
+        if prices.lasting_power:  # the same gap, read as a lack of parameters and not of tokens
+            fewer = parameters / factor**prices.lasting_power
+            loss = max(loss, scaling_law.loss(fewer, self._tokens, self._batch))
+        if prices.counts_shape and not model.generic:
+            blocks = model.num_layers * block_parameters(model)
+            loss += scaling_law.narrowness_loss(model.hidden_size, model.num_layers, blocks)
+        return loss
+
+    def token_factor(self, stages: int, replicas: int) -> float:
+        """Return the `token_factor`."""
+        if self._config.model.is_pretrained:
+            return 1.0
+        if self._worth(stages) == 1:
+            return self._rounds_factor(replicas)
+        return self._tokens / scaling_law.tokens_for(self.loss(stages, replicas), self._parameters, self._batch)
+
+
 def reached_loss(config: RunConfig, stages: int, replicas: int, prices: Prices | None = None) -> float:
     """Return the law's loss for a new model at the end of its run, by default with the config's own prices."""
-    prices = prices or priced(config).prices
-    model = sized_model(config)
-    parameters = prices.worth(config, stages) * parameter_count(model)
-    factor = prices.local_steps_factor(config, replicas)
-    loss = scaling_law.loss(parameters, _tokens(config) / factor, step_tokens(config))
-    if prices.lasting_power:  # the same gap, read as a lack of parameters and not of tokens
-        fewer = parameters / factor**prices.lasting_power
-        loss = max(loss, scaling_law.loss(fewer, _tokens(config), step_tokens(config)))
-    if prices.counts_shape and not model.generic:
-        blocks = model.num_layers * block_parameters(model)
-        loss += scaling_law.narrowness_loss(model.hidden_size, model.num_layers, blocks)
-    return loss
+    return PredictedLosses(config, prices).loss(stages, replicas)
 
 
 def token_factor(config: RunConfig, stages: int, replicas: int) -> float:
@@ -65,8 +97,4 @@ def token_factor(config: RunConfig, stages: int, replicas: int) -> float:
     """
     if config.model.is_pretrained:
         return 1.0
-    prices = priced(config).prices
-    if prices.worth(config, stages) == 1:
-        return prices.local_steps_factor(config, replicas)
-    loss = reached_loss(config, stages, replicas)
-    return _tokens(config) / scaling_law.tokens_for(loss, parameter_count(sized_model(config)), step_tokens(config))
+    return PredictedLosses(config).token_factor(stages, replicas)
