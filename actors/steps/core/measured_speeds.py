@@ -22,6 +22,10 @@ class MeasuredSpeeds:
         self._uplinks: dict[str, float] = {}
         self._downlinks: dict[str, float] = {}
         """Only those that have held their peers back."""
+        self.transit_s = 0.0
+        """The time of a microbatch's trip that no replica's speed explains, such as latency. The leader measures it."""
+        self.site_peaks: dict[str, float] = {}
+        """Site -> the most tokens/s that each direction of its link has carried in the work of a round."""
         self.slow_links: tuple[SlowLink, ...] = ()
         """The slow links, as the newest plan has named them."""
 

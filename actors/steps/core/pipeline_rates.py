@@ -22,10 +22,22 @@ def stage_time(speeds: Sequence[float]) -> float:
     return len(speeds) / sum(speeds) if speeds else 0.0
 
 
-def memory_limits(setup: StepSetup, times: Sequence[float]) -> list[float]:
-    """Return the most tokens/s of one replica of each stage, from each stage's `stage_time`."""
-    trips = reversed(list(accumulate(reversed(times))))
-    return [setup.max_in_flight / (QUEUEING * trip) if trip else math.inf for trip in trips]
+def memory_limits(setup: StepSetup, times: Sequence[float], transit_s: float = 0.0) -> list[float]:
+    """Return the most tokens/s of one replica of each stage. See `trip_times` for the arguments."""
+    return [setup.max_in_flight / trip if trip else math.inf for trip in trip_times(setup, times, transit_s)]
+
+
+def trip_times(setup: StepSetup, times: Sequence[float], transit_s: float = 0.0) -> list[float]:
+    """Return the seconds per token for which each stage keeps a microbatch.
+
+    Args:
+        setup: the run's settings.
+        times: each stage's `stage_time`.
+        transit_s: the further time of a whole trip. Each boundary is taken to have an equal share of it.
+    """
+    hop = transit_s / setup.tokens_per_microbatch / max(1, len(times) - 1)
+    trips = [QUEUEING * passes + hops * hop for hops, passes in enumerate(accumulate(reversed(times)))]
+    return trips[::-1]
 
 
 def carried_speeds(context: StepContext, stages: Mapping[str, int]) -> dict[str, float]:
@@ -36,5 +48,5 @@ def carried_speeds(context: StepContext, stages: Mapping[str, int]) -> dict[str,
     by_stage: list[list[float]] = [[] for _ in range(context.setup.stages)]
     for peer, stage in stages.items():
         by_stage[stage].append(speeds[peer])
-    limits = memory_limits(context.setup, [stage_time(replicas) for replicas in by_stage])
+    limits = memory_limits(context.setup, [stage_time(replicas) for replicas in by_stage], context.speeds.transit_s)
     return {peer: min(speeds[peer], limits[stage]) for peer, stage in stages.items()}

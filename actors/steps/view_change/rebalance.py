@@ -9,11 +9,14 @@ In a run with holders, the founders' GPUs follow `founder_move` instead, since s
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
 
+from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.steps.core.founders import founders_among, is_contributor, is_last_founder
 from actors.steps.core.pipeline_rates import carried_speeds
+from actors.steps.core.site_load import Worker, crossings, link_of
 from actors.steps.core.stage_assignment import pending, serving, within_share
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import is_last_with_store
@@ -23,6 +26,8 @@ MIN_GAIN = 1.2
 """A move must make the run faster by this factor, as predicted from measured speeds."""
 RESERVED_GAIN = 1.02
 """The same for a founder's move to a reserved stage, for which no contributor can come."""
+OPEN_GAIN = 1.05
+"""The same in a run with flowing rounds and holders, where one replica is a small part of a stage."""
 GREAT_GAIN = 1.8
 """A move with this predicted factor need not wait for `STEADY_STEPS`, if the speeds of all members are measured."""
 
@@ -35,6 +40,12 @@ STEADY_TIMEOUTS = 1.0
 # `LACKING` of its own. Both compare the stages without that founder, so no move gives a reason to move back.
 CARRIED = 0.9
 LACKING = 0.75
+NO_LOSS = 0.99
+"""With flowing rounds, it leaves an open stage only if the run keeps this share of its speed. Its passes there take the
+site's link, so it does not wait for a gain."""
+LINK_ROOM = 1.4
+"""Nobody can measure a site's link. It is believed to carry this many times the most that it has carried in the work of
+a round, which includes the time to fill and drain the pipeline."""
 
 
 @dataclass(frozen=True)
@@ -94,7 +105,9 @@ def due_move(context: StepContext, workers: Collection[str]) -> Move | None:
     if not all(speeds.values()):
         return None  # no replica could provide the state of an empty stage: the policy for lost stages applies
     slowest = min(speeds, key=lambda stage: (sum(speeds[stage].values()), stage))
-    min_gain = RESERVED_GAIN if slowest in context.decision.reserved else MIN_GAIN
+    min_gain = OPEN_GAIN if setup.layout.has_holders and _weighs_whole_run(context) else MIN_GAIN
+    if slowest in context.decision.reserved:
+        min_gain = RESERVED_GAIN
     if best_move(speeds, {member.peer_id: (slowest,) for member in members}, min_gain) is None:
         return None  # as in most steps; who may move takes much longer to find
     may = {
@@ -134,36 +147,94 @@ def founder_move(context: StepContext, ready: Collection[str], *, spent: bool = 
     if not all(founders_among(context, peers) for peers in replicas):
         return None  # the policy for lost stages applies
     working = _working(context, able)
-    speeds = carried_speeds(context, working)
-    sums = dict.fromkeys(stages, 0.0)
-    for peer, stage in working.items():
-        sums[stage] += speeds[peer]
-    slowest = min(stages, key=sums.__getitem__)
-    if spent and (sums[slowest] or slowest not in deserted):
+    placement = _Placement(context, working, carried_speeds(context, working), replicas)
+    slowest = placement.slowest
+    if spent and (placement.sums[slowest] or slowest not in deserted):
         return None
-
-    def move_to(target: int, sources: Iterable[int], factor: float) -> Move | None:
-        """Take a founder from the fastest stage that keeps more than `factor` times the target's speed."""
-        for source in sorted(sources, key=sums.__getitem__, reverse=True):
-            movable = _dispensable(context, source, replicas[source], is_urgent=not sums[target])
-            # One that has had the stage before sees no further part of the model.
-            for peer in sorted(movable, key=lambda peer: target not in context.decision.assignments[peer]):
-                speed = speeds[peer]
-                if sums[source] - speed > factor * sums[target] and may_serve(context, peer, target):
-                    after = {**sums, source: sums[source] - speed, target: sums[target] + speed}
-                    return Move(peer, source, target, sums[slowest], min(after.values()))
-        return None
-
-    move = move_to(slowest, stages, 1 / LACKING)
+    move = next(placement.moves_to(slowest, stages, 1 / LACKING), None)
     if spent:
         return move
+    weighs_run = _weighs_whole_run(context)
+    if weighs_run and move is not None and not placement.gains_with(move):
+        move = None
     for target, since in sorted(context.times.holder_missed_at.items()):
         if context.now >= since + ABSENCE_TIMEOUTS * setup.min_timeout_s:  # a card replaces a holder that stays away
-            move = move or move_to(target, (stage for stage in stages if stage != target), 0.0)
+            move = move or next(placement.moves_to(target, set(stages) - {target}, 0.0), None)
     helped = [stage for stage in stages if context.decision.contributors.intersection(replicas[stage])]
-    for target in sorted(context.decision.reserved, key=sums.__getitem__):
-        move = move or move_to(target, helped, CARRIED)
+    # While homes are on their way, a stage that can spare a card now may be the slowest in a moment.
+    factor = 0.0 if weighs_run and not pending(context) else CARRIED
+    for target in sorted(context.decision.reserved, key=placement.sums.__getitem__):
+        returns = placement.moves_to(target, helped, factor)
+        move = move or next((one for one in returns if not weighs_run or one.after >= NO_LOSS * one.before), None)
     return move
+
+
+def _weighs_whole_run(context: StepContext) -> bool:
+    return context.setup.has_flowing_rounds and context.decision.level >= LINKS_LEVEL
+
+
+@dataclass(frozen=True)
+class _Placement:
+    """Who computes which stage of a run with holders, now or after some moves."""
+
+    context: StepContext
+    stages: Mapping[str, int]
+    speeds: Mapping[str, float]
+    replicas: Sequence[Sequence[str]]
+    """The ready members of each stage, with its holders."""
+
+    @cached_property
+    def sums(self) -> dict[int, float]:
+        """Stage -> its tokens/s."""
+        sums = dict.fromkeys(range(len(self.replicas)), 0.0)
+        for peer, stage in self.stages.items():
+            sums[stage] += self.speeds[peer]
+        return sums
+
+    @property
+    def slowest(self) -> int:
+        """The stage with the fewest tokens/s."""
+        return min(self.sums, key=self.sums.__getitem__)
+
+    @property
+    def rate(self) -> float:
+        """The run's tokens/s, as far as the stages and the links of the sites allow."""
+        context = self.context
+        workers = (
+            Worker(stage, self.speeds[peer], link_of(context.decision, peer)) for peer, stage in self.stages.items()
+        )
+        rate = min(self.sums.values())
+        for site, times in crossings(len(self.replicas), workers).items():
+            if times and (peak := context.speeds.site_peaks.get(site)):
+                rate = min(rate, LINK_ROOM * peak / times)
+        return rate
+
+    def moves_to(self, target: int, sources: Iterable[int], factor: float) -> Iterator[Move]:
+        """Yield the founders of stages that keep more than `factor` times the target's speed, the fastest first."""
+        context = self.context
+        sums = self.sums
+        for source in sorted(sorted(sources), key=sums.__getitem__, reverse=True):
+            movable = _dispensable(context, source, self.replicas[source], is_urgent=not sums[target])
+            # One that has had the stage before sees no further part of the model.
+            for peer in sorted(movable, key=lambda peer: target not in context.decision.assignments[peer]):
+                speed = self.speeds[peer]
+                if sums[source] - speed > factor * sums[target] and may_serve(context, peer, target):
+                    after = {**sums, source: sums[source] - speed, target: sums[target] + speed}
+                    yield Move(peer, source, target, sums[self.slowest], min(after.values()))
+
+    def gains_with(self, first: Move) -> bool:
+        """Whether a move makes the whole run faster, alone or with those that would follow it."""
+        if not first.before:
+            return True  # without a card, the stage stands still
+        placement = self
+        move: Move | None = first
+        while move is not None:  # each move takes a founder out of `replicas`
+            replicas = [[peer for peer in peers if peer != move.peer] for peers in placement.replicas]
+            placement = replace(placement, stages={**placement.stages, move.peer: move.target}, replicas=replicas)
+            if move.after >= OPEN_GAIN * first.before and placement.rate >= OPEN_GAIN * self.rate:
+                return True
+            move = next(placement.moves_to(placement.slowest, placement.sums, 1 / LACKING), None)
+        return False
 
 
 def _is_deserted(context: StepContext, stage: int) -> bool:

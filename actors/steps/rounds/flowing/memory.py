@@ -10,12 +10,14 @@ from actors.run_events.flow import WorkLeftOut, WorkResumed
 from actors.steps.averaging.messages import SumFault, SumsRefused
 from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.committed_view import Route
+from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.flow_orders import LINKS_LEVEL, SumsSource
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.consensus.round_trace import AveragedChunks
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message
 from actors.steps.core.shard_jobs import Purpose
+from actors.steps.core.site_load import Worker, crossings, link_of
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.useful_uplink import MBIT
 from actors.steps.pipeline.messages import LeftOut, PassLog
@@ -161,11 +163,25 @@ class FlowMemory(Part):
             self.ledger.remove_departed()
             return
         self.open()
+        self._note_site_peaks(change.decision)
         self.holder_rates.end_round()
         self.site_rates.end_round()
         self.pace.end_round()
         for peer in self.standings.end_round():
             context.notify(WorkResumed(context.step, context.name(peer)))
+
+    def _note_site_peaks(self, decision: Decision) -> None:
+        record = decision.record
+        if record is None or not (record.flows and record.work_seconds and decision.has_details):
+            return
+        work = record.work
+        workers = [
+            Worker(member.stage, len(work.get(member.name, ())), link_of(decision, member.peer_id))
+            for member in decision.members
+        ]
+        peaks = self._context.speeds.site_peaks
+        for site, times in crossings(self._context.setup.stages, workers).items():
+            peaks[site] = max(peaks.get(site, 0.0), times * record.tokens / record.work_seconds)
 
     def plan_adopted(self) -> None:
         """Voters get whole plans, so that any of them can continue the round."""

@@ -16,11 +16,11 @@ from itertools import pairwise
 from actors.run_events.flow import MicrobatchesDropped
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.decision import MemberReport
-from actors.steps.consensus.flow_orders import FlowState
+from actors.steps.consensus.flow_orders import LINKS_LEVEL, FlowState
 from actors.steps.consensus.leader_messages import Plan
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.core.founders import founders_among
-from actors.steps.core.pipeline_rates import QUEUEING, memory_limits, stage_time
+from actors.steps.core.pipeline_rates import memory_limits, stage_time, trip_times
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import MicrobatchDone
@@ -471,9 +471,12 @@ class FlowPlanner(RoundPlanner):
             speeds |= self.memory.standings.speeds(peers)
         times = [stage_time([speeds[peer] for peer in replicas]) for replicas in self._active]
         self._lead = self._lead_for(speeds)
+        self._note_transit(times)
         self.memory.window = self._window_for(speeds, times)
         extra_s = self._extra_times(times)
-        for replicas, limit in zip(self._active, memory_limits(context.setup, times), strict=True):
+        for replicas, limit in zip(
+            self._active, memory_limits(context.setup, times, context.speeds.transit_s), strict=True
+        ):
             speeds |= {peer: min(speeds[peer], limit) for peer in replicas}
         speeds |= self._spared_cards(speeds)
         choose = partial(LaneChoice, microbatches=context.setup.num_microbatches) if context.is_large else RouteChoice
@@ -508,6 +511,12 @@ class FlowPlanner(RoundPlanner):
                 found[peer] = speeds[peer] * min(1.0, max(LEAST_USE, lacking / of_cards))
         return found
 
+    def _note_transit(self, times: list[float]) -> None:
+        """Take what the quickest trips need beyond their passes."""
+        context = self._context
+        if context.decision.level >= LINKS_LEVEL and (shortest_s := self.memory.pace.shortest_s):
+            context.speeds.transit_s = max(0.0, shortest_s - sum(times) * context.setup.tokens_per_microbatch)
+
     def _window_for(self, speeds: dict[str, float], times: list[float]) -> int:
         """Return the microbatches that keep the slowest stage busy. More would only queue, and be lost with a member.
 
@@ -515,7 +524,8 @@ class FlowPlanner(RoundPlanner):
         """
         setup = self._context.setup
         rate = min(sum(speeds[peer] for peer in replicas) for replicas in self._active)
-        trip = max(QUEUEING * sum(times), self.memory.pace.shortest_s / setup.tokens_per_microbatch)
+        trip = trip_times(setup, times, self._context.speeds.transit_s)[0]
+        trip = max(trip, self.memory.pace.shortest_s / setup.tokens_per_microbatch)
         return math.ceil(QUEUED * max(setup.max_in_flight, rate * trip))
 
     def _extra_times(self, times: list[float]) -> dict[str, float]:
