@@ -268,3 +268,5 @@ class MeshStatus:
     """The seconds since a driver has last polled the observer; 0 while it has one."""
     is_open: bool = False
     """Whether strangers may contribute."""
+    round_work: dict[str, int] = field(default_factory=dict)
+    """In an open run: name -> its credited microbatches in the round that `latest` ends."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import islice
@@ -133,7 +134,17 @@ def describe_run(
         contributors=_contributors(protocol.context) if protocol else (),
         is_open=bool(spec.layout.reserved_stages),
         revoked=tuple(core.revoked) if spec.layout.reserved_stages else (),
+        round_work=_round_work(runtime.log.records) if spec.layout.reserved_stages else {},
     )
+
+
+def _round_work(records: Sequence[CommitRecord]) -> dict[str, int]:
+    work: Counter[str] = Counter()
+    for record in reversed(records):
+        if (record.era, record.slot) != (records[-1].era, records[-1].slot):
+            break
+        work.update({name: len(indices) for name, indices in record.counted.items()})
+    return dict(work)
 
 
 def _contributors(context: StepContext) -> tuple[ContributorStatus, ...]:

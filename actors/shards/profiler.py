@@ -157,6 +157,8 @@ class StepProfiler:
         # The time of both lines when it was counted last, and the part for microbatches that is not reported.
         self._line_times = [0.0, 0.0]
         self._for_microbatches = [0.0, 0.0]
+        self._lines_reported = [0.0, 0.0]
+        """The time of both lines at the last report."""
         self._timeline: TimelineRecorder | None = None
         self._interval = spec.averaging.interval
         self._step = -1
@@ -199,6 +201,7 @@ class StepProfiler:
         if self._began is None:
             self._began = self._settled_at
             self._link_news()
+            self._line_news()
         self._averaging = averaging
 
     def begin_step(self, step: int) -> None:
@@ -265,6 +268,7 @@ class StepProfiler:
         before = self._reported
         self._reported = times
         sent, received, arriving = self._link_news()
+        sending, receiving = self._line_news()
         rates = (self._links.transfers.uploads.bytes_per_s(), self._allowed_bytes_per_s)
         return StepProfile(
             seconds=round(seconds, DIGITS),
@@ -279,7 +283,15 @@ class StepProfiler:
             timeline=None if self._timeline is None else self._timeline.timeline(self._settled_at),
             up_bytes_per_s=round(min(filter(None, rates), default=0.0), 0),
             down_bytes_per_s=round(self._links.transfers.downloads.limit_bytes_per_s(), 0),
+            sending=sending,
+            receiving=receiving,
         )
+
+    def _line_news(self) -> list[float]:
+        """Return the seconds in which tensors have passed the uplink and the downlink since the last call."""
+        before = self._lines_reported
+        self._lines_reported = [line.seconds for line in self._lines]
+        return [round(now - earlier, DIGITS) for now, earlier in zip(self._lines_reported, before, strict=True)]
 
     def _link_news(self) -> tuple[int, int, list[tuple[str, float]]]:
         """Return bytes sent and received since the last call, and the senders that took the longest."""

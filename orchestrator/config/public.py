@@ -22,7 +22,7 @@ class PublicConfig:
     """Host:port at which strangers reach the door of each founding site. Empty: the hosts of the invitation, or this
     machine, at the port of `listen`."""
     min_up_mbps: Annotated[float, Interval(ge=0, le=1_000_000), Unit("Mbit/s")] = 0.0
-    """The slowest uplink that is admitted. Memory needs no setting: a stage has to fit."""
+    """The slowest link that is admitted, in either direction. Memory needs no setting: a stage has to fit."""
     min_tflops: Annotated[float, Interval(ge=0, le=1_000_000), Unit("TFLOP/s")] = 0.0
     """The slowest device that is admitted."""
     max_contributors: Annotated[int, Interval(ge=0, le=1_000)] = 0

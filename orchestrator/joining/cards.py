@@ -46,11 +46,12 @@ class Share:
     seats: int
     memory: int
     up_mbps: float
+    down_mbps: float = 0.0
 
     def of(self, machine: Machine) -> Machine:
         """Return the machine as one command may use it."""
         free = replace(machine.free, machine=min(machine.free.machine, self.memory))
-        return replace(machine, free=free, up_mbps=self.up_mbps)
+        return replace(machine, free=free, up_mbps=self.up_mbps, down_mbps=self.down_mbps)
 
     def limits(self, owners: RunConfig) -> list[str]:
         """Return the settings that divide the owner's limits."""
@@ -68,7 +69,7 @@ def own_share() -> Share | None:
 
 def equal_share(machine: Machine, seats: int) -> Share:
     """Return one of this many shares."""
-    return Share(seats, machine.free.machine // seats, machine.up_mbps / seats)
+    return Share(seats, machine.free.machine // seats, machine.up_mbps / seats, machine.down_mbps / seats)
 
 
 def with_card(machine: Machine, card: int) -> Machine:
@@ -88,6 +89,8 @@ def usable_cards(config: RunConfig, terms: Terms, machine: Machine, settings: Se
             limit = "its memory"
         elif 0 < last.up_mbps < terms.min_up_mbps:
             limit = "its uplink"
+        elif 0 < last.down_mbps < terms.min_up_mbps:
+            limit = "its downlink"
         elif seats * terms.disk_gb * 1e9 > disk_room(config):
             limit = "its disk"
         else:

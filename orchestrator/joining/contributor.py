@@ -12,7 +12,7 @@ import shlex
 import shutil
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -144,6 +144,7 @@ class ContributorRole:
         """A service starts with the machine, when a game or an upload may be using what the run needs."""
         while True:
             machine = self._system.measure(config, self.queue.uplink_mbps(terms.min_up_mbps))
+            machine = replace(machine, down_mbps=self.queue.down_mbps)
             self._notify(machine.sentence)
             missed = "; and ".join(shortfalls(config, terms, self._note_machine(machine), self._settings))
             if not missed:
@@ -157,6 +158,7 @@ class ContributorRole:
         if self._share is not None:
             machine = self._share.of(machine)
             self._client.limit_mbps = machine.up_mbps
+            self._client.down_limit_mbps = machine.down_mbps
         self._machine = machine
         self._client.tflops = machine.tflops
         write_atomic(self._folder / MEASURED, _MACHINE.dump_json(machine).decode())
@@ -189,7 +191,8 @@ class ContributorRole:
         """Return a ticket's config with the settings that fit. A resume may have changed what the run needs."""
         config = self._system.ticket_config(ticket, self._folder, self._own_settings)
         if self._machine is None or self._attempts.failures > 1:  # another program may have taken the memory
-            self._note_machine(self._system.measure(config, self._machine.up_mbps if self._machine else 0.0))
+            machine = self._system.measure(config, self._machine.up_mbps if self._machine else 0.0)
+            self._note_machine(replace(machine, down_mbps=self._machine.down_mbps if self._machine else 0.0))
         assert self._machine is not None
         if fitting_settings(config, self._machine, self._settings) is None:
             self._await_minimums(config, self.queue.terms())

@@ -56,6 +56,8 @@ class DoorQueue:
         self._clock = clock
         self.dismissal = ""
         """Why the door wants this machine's seat back, by its newest answer."""
+        self.down_mbps = 0.0
+        """The best rate of the downlink that `uplink_mbps` has seen; 0 if no door has measured it."""
         with contextlib.suppress(OSError):
             client.door = (waiting.folder / LAST_DOOR).read_text()
 
@@ -68,13 +70,15 @@ class DoorQueue:
     def uplink_mbps(self, least: float) -> float:
         """Return the best of a few rates, since other traffic only lowers them; 0 if no door has time to measure."""
         rates: list[float] = []
+        self.down_mbps = 0.0
         for attempt in range(MEASUREMENTS):
             if attempt:
-                self._waiting.wait("it measures its uplink again", RETRY_S / 2)
+                self._waiting.wait("it measures its link again", RETRY_S / 2)
                 self._ask("news")
             with contextlib.suppress(NoDoorError):
                 rates += filter(None, [self.client.uplink_mbps()])
-            if max(rates, default=0.0) >= least or len(rates) >= LOW_RATES:
+                self.down_mbps = max(self.down_mbps, self.client.down_mbps)
+            if min(max(rates, default=0.0), self.down_mbps or least) >= least or len(rates) >= LOW_RATES:
                 break
         return max(rates, default=0.0)
 

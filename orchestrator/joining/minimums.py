@@ -33,6 +33,8 @@ class Machine:
     up_mbps: float
     """0 if it is not known."""
     free: FreeMemory
+    down_mbps: float = 0.0
+    """0 if it is not known."""
 
     @property
     def sentence(self) -> str:
@@ -40,6 +42,8 @@ class Machine:
         memory = size(max(self.free.gpus, default=self.free.machine))
         speed = f"{self.tflops:.3g} TFLOP/s"
         uplink = f"an uplink of {_mbps(self.up_mbps)}" if self.up_mbps else "an uplink that no door had time to measure"
+        if self.up_mbps and self.down_mbps:
+            uplink += f" with a downlink of {_mbps(self.down_mbps)}"
         return f"This machine has {speed} ({self.device}), {memory} free, and {uplink}."
 
 
@@ -78,11 +82,12 @@ def shortfalls(config: RunConfig, terms: Terms, machine: Machine, settings: Sequ
             f"it needs {terms.min_tflops:.3g} TFLOP/s, which is {terms.min_tflops - machine.tflops:.3g} more than this "
             f"machine's {machine.tflops:.3g}"
         )
-    if 0 < machine.up_mbps < terms.min_up_mbps:
-        yield (
-            f"it needs an uplink of {_mbps(terms.min_up_mbps)}, which is {_mbps(terms.min_up_mbps - machine.up_mbps)} "
-            f"more than this machine's {_mbps(machine.up_mbps)}"
-        )
+    for direction, mbps in (("an uplink", machine.up_mbps), ("a downlink", machine.down_mbps)):
+        if 0 < mbps < terms.min_up_mbps:
+            yield (
+                f"it needs {direction} of {_mbps(terms.min_up_mbps)}, which is {_mbps(terms.min_up_mbps - mbps)} "
+                f"more than this machine's {_mbps(mbps)}"
+            )
 
 
 def costs(config: RunConfig, terms: Terms) -> str:

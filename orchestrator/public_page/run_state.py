@@ -9,7 +9,8 @@ from actors.run_events.leadership import StepPaused, StepResumed
 from actors.run_events.run_end import RunStopping
 from orchestrator.config.run_config import RunConfig
 from orchestrator.telemetry.incidents.waiting import waiting_for
-from orchestrator.telemetry.profile.bottleneck import find_bottleneck
+from orchestrator.telemetry.profile.bottleneck import Limit, find_bottleneck
+from orchestrator.telemetry.profile.round_bottleneck import round_bottleneck
 from orchestrator.telemetry.profile.run_profile import layers_by_stage
 
 SETTLE_S = 5.0
@@ -128,6 +129,8 @@ def bottleneck_of(status: MeshStatus) -> str:
         status.processor_waits,
         layers_by_stage(status.participants),
     )
+    if found is None or found.limit is not Limit.PROCESSORS:
+        found = round_bottleneck(status) or found
     return "" if found is None else found.sentence
 
 

@@ -106,6 +106,10 @@ class StepProfile:
     """Rate of the uplink while tensors waited for it, or `limits.up_mbps` if that is lower; 0 if neither is known."""
     down_bytes_per_s: float = field(default=0.0, metadata=ADDED)
     """The rate of the downlink, if that has set the pace at which tensors arrived; otherwise 0."""
+    sending: float = field(default=0.0, metadata=ADDED)
+    """The time in which tensors were on their way from this participant. Only flowing rounds have it."""
+    receiving: float = field(default=0.0, metadata=ADDED)
+    """The same for tensors on their way to it."""
 
     @property
     def busy(self) -> float:
@@ -243,6 +247,8 @@ class CommitRecord:
     """Whether the codecs learn from this flowing round. Of its single steps, the last one says so."""
     standing_by: tuple[tuple[str, float], ...] = field(default=(), metadata=ADDED)
     """Some contributors that get no work because of their links, each with the bytes/s of its slower direction."""
+    thin_downlinks: tuple[str, ...] = field(default=(), metadata=ADDED)
+    """Those of them whose slower direction is the downlink."""
 
     @property
     def flows(self) -> bool:

@@ -67,6 +67,10 @@ class MeasuredSpeeds:
         """Return the bytes/s of the slower direction of some peers' links."""
         return list(map(min, self.uplinks(peers), self.downlinks(peers)))
 
+    def is_downlink_slower(self, peer: str) -> bool:
+        """Whether that is the slower direction of a peer's link."""
+        return self.downlinks([peer])[0] < self.uplinks([peer])[0]
+
     def forget(self, peer: str) -> None:
         """Drop the measurement of a peer that has gone."""
         self._speeds.pop(peer, None)

@@ -271,8 +271,8 @@ class PlanFollower(Part):
             speed, traffic, profile = earlier.tokens_per_s, earlier.traffic, earlier.profile  # no record has them yet
         else:
             speed, traffic, profile = worker.measure(), self._traffic(), self._profile()
-        if context.decision.level < LINKS_LEVEL:
-            profile = replace(profile, down_bytes_per_s=0.0)
+        if context.decision.level < LINKS_LEVEL or order.flow is None:
+            profile = replace(profile, down_bytes_per_s=0.0, sending=0.0, receiving=0.0)
         report = ReadyToCommit(
             slot=order.slot,
             ballot=order.ballot,

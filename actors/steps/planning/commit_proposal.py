@@ -12,6 +12,7 @@ from statistics import median_low
 from actors.steps.consensus.commit_record import CommitRecord, LocalSteps, StepProfile
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.consensus.room import MAX_PROFILES as MAX_PROFILES
 from actors.steps.core.arrays import same_squares
@@ -214,7 +215,7 @@ def commit_record(
         view=context.view.number,
         era=len(context.decision.rollbacks),
         work_seconds=max(0.0, counted_at - context.times.decided_at),
-        profiles=_highest_loads({name: report.profile for name, report in by_name.items()}),
+        profiles=_highest_loads({name: report.profile for name, report in by_name.items()}, _site_witnesses(context)),
         max_attention_logit=max_attention_logit(context, prepared),
     )
 
@@ -266,9 +267,17 @@ def with_own_part(record: CommitRecord, me: Voter, report: ReadyToCommit) -> Com
     )
 
 
-def _highest_loads(profiles: Mapping[str, StepProfile]) -> dict[str, StepProfile]:
+def _site_witnesses(context: StepContext) -> set[str]:
+    """Return the names of the members whose profiles show whether the lab's link is full, however low their load."""
+    if not context.flows or context.decision.level < LINKS_LEVEL:
+        return set()
+    return set(map(context.name, founders_among(context, context.view.peers)))
+
+
+def _highest_loads(profiles: Mapping[str, StepProfile], first: Collection[str] = ()) -> dict[str, StepProfile]:
     measured = {name: profile for name, profile in profiles.items() if profile.seconds > 0}
-    return {name: measured[name] for name in nlargest(MAX_PROFILES, measured, key=lambda name: measured[name].load)}
+    names = nlargest(MAX_PROFILES, measured, key=lambda name: (name in first, measured[name].load))
+    return {name: measured[name] for name in names}
 
 
 def _mean(values: Sequence[float]) -> float | None:

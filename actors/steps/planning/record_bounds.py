@@ -32,7 +32,7 @@ def are_counts(values: Iterable[float]) -> bool:
 def is_profile(profile: StepProfile) -> bool:
     """Whether a profile is small, and its figures are numbers."""
     figures = (*(getattr(profile, name) for name in SUMMED), *profile.arriving.values(), profile.peak_flops)
-    figures += (profile.up_bytes_per_s, profile.down_bytes_per_s)
+    figures += (profile.up_bytes_per_s, profile.down_bytes_per_s, profile.sending, profile.receiving)
     small = len(profile.arriving) <= MAX_SENDERS and all(len(name) <= MAX_TEXT for name in profile.arriving)
     return small and all(abs(value) <= MAX_FIGURE for value in figures) and _is_timeline(profile.timeline)
 

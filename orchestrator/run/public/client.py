@@ -13,7 +13,17 @@ from actors.transport.connections.address import split_address
 from actors.transport.security.identity import Identity
 from actors.transport.wire.levels import NEWEST_LEVEL
 from orchestrator.run.public.line import PublicLine
-from orchestrator.run.public.messages import MAX_ANSWER_BYTES, MAX_PADDING, REQUEST, Answer, Request, frame, read_answer
+from orchestrator.run.public.messages import (
+    MAX_ANSWER_BYTES,
+    MAX_PADDING,
+    PADDING_FOLLOWS,
+    REQUEST,
+    Answer,
+    Request,
+    frame,
+    halves,
+    read_answer,
+)
 
 TIMEOUT_S = 10.0
 FIRST_PADDING = 256 << 10
@@ -28,12 +38,18 @@ class NoDoorError(Exception):
 def exchange_over_tcp(door: str, request: bytes, padding: int) -> bytes:
     """Send a request's frame and its padding to a door, and return the answer. Raises OSError and ValueError."""
     with socket.create_connection(split_address(door), TIMEOUT_S) as connection:
-        deadline = time.monotonic() + TIMEOUT_S * (7 if padding else 2)
+        deadline = time.monotonic() + TIMEOUT_S * (11 if padding else 2)
         connection.sendall(request)
         if padding and _read(connection, 1, deadline) == b"\1":
             connection.settimeout(deadline - time.monotonic())
             connection.sendall(secrets.token_bytes(padding))
-        length = int.from_bytes(_read(connection, 4, deadline), "big")
+        first = _read(connection, 1, deadline)
+        if padding and first == PADDING_FOLLOWS:
+            for size in halves(padding):
+                _read(connection, size, deadline)
+                connection.sendall(PADDING_FOLLOWS)
+            first = _read(connection, 1, deadline)
+        length = int.from_bytes(first + _read(connection, 3, deadline), "big")
         if length > MAX_ANSWER_BYTES:
             raise ValueError("what answers there is no door")
         return _read(connection, length, deadline)
@@ -53,7 +69,10 @@ class DoorClient:
     """How a request reaches a door. The simulation hands in its own."""
     tflops: float = 0.0
     limit_mbps: float = 0.0
-    """See `Request` for these two."""
+    down_limit_mbps: float = 0.0
+    """See `Request` for these three."""
+    down_mbps: float = 0.0
+    """The downlink that the last call of `uplink_mbps` has found; 0 if the door has not measured it."""
 
     def ask(self, wants: Literal["terms", "ticket", "news"], padding: int = 0) -> Answer:
         """Return a door's answer. Raises NoDoorError."""
@@ -74,9 +93,11 @@ class DoorClient:
         """Return the rate at which this machine can send to a door; 0 if that is busy. Raises NoDoorError."""
         padding = FIRST_PADDING
         while True:
-            mbps = self.ask("news", padding).up_mbps
-            if padding >= MAX_PADDING or mbps * MEASURED_S <= 8e-6 * padding:
-                return mbps
+            answer = self.ask("news", padding)
+            self.down_mbps = answer.down_mbps
+            slower = min(answer.up_mbps, answer.down_mbps or answer.up_mbps)
+            if padding >= MAX_PADDING or slower * MEASURED_S <= 8e-6 * padding:
+                return answer.up_mbps
             padding *= 4
 
     def _ask(self, door: str, wants: Literal["terms", "ticket", "news"], padding: int) -> Answer:
@@ -91,6 +112,8 @@ class DoorClient:
             padding=padding,
             tflops=self.tflops,
             limit_mbps=self.limit_mbps,
+            takes_padding=padding > 0,
+            down_limit_mbps=self.down_limit_mbps,
         )
         body = request.model_dump_json().encode()
         answer = self.exchange(door, frame(body, self.account.sign(REQUEST + body)), padding)

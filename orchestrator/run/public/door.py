@@ -41,6 +41,11 @@ LEAVING_S = 1800.0
 """A machine that is asked to leave blocks its seat for this long at most."""
 DISPLACING_S = 300.0
 """The least time between two such requests. Speeds are only claimed, so a liar must not empty the run."""
+IDLE_ROUNDS = 4
+"""A machine without credit in this many whole rounds in a row gives up its seat if others wait for one. A mishap costs
+two rounds, and a second one three."""
+OVERSTATED = 4.0
+"""A machine that has claimed this many times what it earns has no tenure, after `IDLE_ROUNDS` rounds."""
 
 
 def account_id(key: str) -> str:
@@ -74,6 +79,8 @@ class Applicant:
     """What it says that it has measured; 0 if it says nothing."""
     up_mbps: float = 0.0
     """Its uplink, as this door has measured it; 0 if it has not."""
+    down_mbps: float = 0.0
+    """The same for its downlink."""
 
 
 @dataclass
@@ -99,14 +106,33 @@ class Entry:
     """Why it should give up its seat; empty while it may stay."""
     dismissed_at: float = 0.0
     limit_mbps: float = 0.0
-    """The uplink that the run has measured, if that was too thin."""
+    """The slower direction of its link as the run has measured it, if that was too thin."""
     limited_s: float = 0.0
     """For so long after the dismissal does that count. It doubles each time, since each try costs a download."""
+    limit_is_down: bool = False
+    """Whether `limit_mbps` is the rate of its downlink."""
+    claimed_speed: float = 0.0
+    """The tokens/s that follow from its card and its link."""
+    earned_speed: float = 0.0
+    """The tokens/s that its credit shows; 0 before it has any."""
+    credited_at: float = 0.0
+    rounds: int = 0
+    idle_rounds: int = 0
+    """The whole rounds since its admission, and how many of the last ones have brought it no credit."""
+    was_idle: bool = False
+    """Whether it has lost its seat for that. It then stays out for `limited_s`."""
 
     @property
     def up_mbps(self) -> float:
-        """The lower of its known rates; 0 if there is none."""
-        return min(filter(None, (self.applicant.up_mbps, self.limit_mbps)), default=0.0)
+        """The lowest of its known rates, in either direction; 0 if there is none."""
+        return min(filter(None, (self.applicant.up_mbps, self.applicant.down_mbps, self.limit_mbps)), default=0.0)
+
+    @property
+    def slower_direction(self) -> str:
+        """The direction that has `up_mbps`."""
+        if self.up_mbps == self.limit_mbps:
+            return "downlink" if self.limit_is_down else "uplink"
+        return "uplink" if self.up_mbps == self.applicant.up_mbps else "downlink"
 
 
 @dataclass
@@ -179,7 +205,7 @@ class Door:
         self._free = 0
         self._displaced_at = now
         self.needed_mbps = 0.0
-        """The uplink without which a machine would slow the run down now. The caller sets it."""
+        """The rate in each direction without which a machine would slow the run down now. The caller sets it."""
         self._unadmitted = 0
         self.waiting = 0
         """The machines in the queue that are present."""
@@ -217,10 +243,11 @@ class Door:
     def lack_of(self, entry: Entry) -> str:
         """Return why a machine would not help now, and what it would need; empty if it would help."""
         if not 0 < entry.up_mbps < self.needed_mbps:
-            return ""
+            return _idle_reason(entry) if entry.was_idle else ""
         return (
-            f"with its uplink of {entry.up_mbps:.3g} Mbit/s, this machine would slow the run down. Beside the present "
-            f"contributors it needs {math.ceil(self.needed_mbps)} Mbit/s, and maybe less when more have come"
+            f"with its {entry.slower_direction} of {entry.up_mbps:.3g} Mbit/s, this machine would slow the run down. "
+            f"Beside the present contributors it needs {math.ceil(self.needed_mbps)} Mbit/s, and maybe less when more "
+            "have come"
         )
 
     def dismissal_of(self, applicant: Applicant) -> str:
@@ -233,13 +260,22 @@ class Door:
         if not entry.dismissal:
             entry.dismissal = reason
             entry.dismissed_at = now
-            if entry.limit_mbps:
-                entry.limited_s = min(LONGEST_LIMIT_S, 2 * entry.limited_s or KEEP_PLACE_S)
+            if entry.limit_mbps or entry.was_idle:
+                entry.limited_s = _next_limit_s(entry)
             self.changed = True
+
+    def free_idle_seats(self, now: float) -> None:
+        """The run is full: free as many seats that earn nothing as machines wait."""
+        leaving = sum(bool(entry.dismissal) and now - entry.dismissed_at < LEAVING_S for entry in self.seated)
+        idle = [entry for entry in self.seated if not entry.dismissal and entry.idle_rounds >= IDLE_ROUNDS]
+        idle.sort(key=attrgetter("idle_rounds"), reverse=True)
+        for entry in idle[: max(0, self.waiting - leaving)]:
+            entry.was_idle = True
+            self.dismiss(now, entry, _idle_reason(entry))
 
     def displace(self, now: float) -> None:
         """The run is full: free the seat of its slowest machine if a clearly faster one waits."""
-        settled = [entry for entry in self.seated if not entry.dismissal and now - entry.seated_at >= TENURE_S]
+        settled = [entry for entry in self.seated if not entry.dismissal and not _has_tenure(now, entry)]
         first = next((entry for entry in self._entries.values() if entry.place == 1), None)
         is_freeing = any(entry.dismissal and now - entry.dismissed_at < LEAVING_S for entry in self.seated)
         if first is None or not settled or is_freeing or now - self._displaced_at < DISPLACING_S:
@@ -291,11 +327,19 @@ class Door:
         if entry.seat:
             return Refused(entry.dismissal, final=False) if entry.dismissal else Admitted(entry.seat)
         known = entry.applicant
-        entry.applicant = replace(applicant, source=known.source, up_mbps=applicant.up_mbps or known.up_mbps)
+        entry.applicant = replace(
+            applicant,
+            source=known.source,
+            up_mbps=applicant.up_mbps or known.up_mbps,
+            down_mbps=applicant.down_mbps or known.down_mbps,
+        )
         self.changed |= entry.applicant != known
         entry.heard_at = now
         if now - entry.dismissed_at > entry.limited_s:
             entry.limit_mbps = 0.0
+            entry.was_idle = False
+        if entry.dismissal and now - entry.dismissed_at > LONGEST_LIMIT_S:  # its card may be free again
+            entry.earned_speed = 0.0
         if lack := self.lack_of(entry):
             return Refused(lack, final=False)
         if not entry.place:  # the next look finds its true place
@@ -340,6 +384,8 @@ class Door:
         entry.has_come = False
         entry.seated_at = now
         entry.dismissal = ""
+        entry.rounds = 0
+        entry.idle_rounds = 0
         self._seats.add(entry.seat)
         self.reserve(applicant.name, applicant.account)
         self._admissions.append(now)
@@ -387,6 +433,23 @@ class Door:
             entry.place = self.waiting if is_present else 0
 
 
+def _next_limit_s(entry: Entry) -> float:
+    return min(LONGEST_LIMIT_S, 2 * entry.limited_s or KEEP_PLACE_S)
+
+
+def _idle_reason(entry: Entry) -> str:
+    hours = (entry.limited_s if entry.dismissal else _next_limit_s(entry)) / 3600
+    return (
+        f"this machine has earned no credit in {entry.idle_rounds} rounds while others waited, so it may try again "
+        f"after {'an hour' if hours == 1 else f'{hours:g} hours'}"
+    )
+
+
+def _has_tenure(now: float, entry: Entry) -> bool:
+    has_overstated = entry.rounds >= IDLE_ROUNDS and 0 < OVERSTATED * entry.earned_speed < entry.claimed_speed
+    return now - entry.seated_at < TENURE_S and not has_overstated
+
+
 def _believed_speed(now: float, entry: Entry) -> float:
     has_stayed_away = entry.was_admitted and not entry.has_come and now - entry.seated_at < TENURE_S
     return 0.0 if has_stayed_away else entry.speed
@@ -394,7 +457,7 @@ def _believed_speed(now: float, entry: Entry) -> float:
 
 def _rank(now: float, entry: Entry) -> tuple[bool, int]:
     """Return what orders the queue before the numbers do. A machine that restarts within its tenure comes first."""
-    has_tenure = entry.has_come and not entry.dismissal and now - entry.seated_at < TENURE_S
+    has_tenure = entry.has_come and not entry.dismissal and _has_tenure(now, entry)
     return not has_tenure, -round(math.log(1 + _believed_speed(now, entry), SPEED_CLASS))
 
 

@@ -24,6 +24,8 @@ MAX_NAME_BYTES = 32
 SIGNATURE_BYTES = 64
 REQUEST = b"tessera/door-request/1\n"
 ANSWER = b"tessera/door-answer/1\n"
+PADDING_FOLLOWS = b"\2"
+"""No answer begins with this byte. The machine repeats it after each half of the door's padding."""
 Key = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 
 
@@ -57,7 +59,11 @@ class Request(BaseModel, frozen=True):
     tflops: Annotated[float, Field(ge=0, le=1e6)] = 0.0
     """What the machine has measured of itself; 0 if it has not."""
     limit_mbps: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
-    """Its `limits.up_mbps`."""
+    """Its `limits.up_mbps`, or this command's share of the machine's uplink."""
+    takes_padding: bool = False
+    """Whether the door may send as much padding back, by which it measures the machine's downlink."""
+    down_limit_mbps: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
+    """This command's share of the machine's downlink; 0 if it has all of it."""
 
 
 class Terms(BaseModel, frozen=True):
@@ -99,6 +105,8 @@ class Answer(BaseModel, frozen=True):
     terms: Terms | None = None
     up_mbps: float = 0.0
     """The rate at which the second half of the padding has come; 0 if the door had no time to measure it."""
+    down_mbps: float = 0.0
+    """The same for the padding that the door has sent back."""
     place: int = 0
     wait_s: float = 0.0
     ticket: str = ""
@@ -114,9 +122,14 @@ class Answer(BaseModel, frozen=True):
     state: str = ""
     """The state of the run, as on the page: starting, training, paused, stopped or finished."""
     needed_mbps: float = 0.0
-    """With a refusal: the uplink that the run needs now."""
+    """With a refusal: the rate that the run needs now, in each direction."""
     dismissal: str = ""
     """Why the machine should leave after its round, and queue again; empty if it may stay."""
+
+
+def halves(padding: int) -> tuple[int, int]:
+    """Return the sizes of the two parts of a padding. Only the second is timed: in the first, TCP is speeding up."""
+    return padding - padding // 2, padding // 2
 
 
 def frame(body: bytes, signature: bytes) -> bytes:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import secrets
 from collections import Counter
 from collections.abc import Callable
 
 from actors.transport.connections.acceptor import FairPlaces, FairRate, MemberSources, source_of
 from actors.transport.connections.listener_thread import ListenerThread
-from orchestrator.run.public.messages import MAX_REQUEST_BYTES, Request, read_request
+from orchestrator.run.public.messages import MAX_REQUEST_BYTES, PADDING_FOLLOWS, halves, read_request
 
 log = logging.getLogger("tessera.door")
 REQUESTS_PER_S = 400.0
@@ -20,10 +21,14 @@ MAX_MEASURED = 4
 """Uplinks that are measured at once. More would measure the door's own downlink."""
 REQUEST_S = 10.0
 PADDING_S = 60.0
+TURN_S = 10.0
+RETURN_S = 30.0
+"""How long a machine waits for the measurement of its downlink, and how long that may take."""
 CHUNK = 64 << 10
 
-Respond = Callable[[Request, str, float], bytes]
-"""Takes a request, its source and its measured uplink in Mbit/s, and returns the frame of the answer."""
+Respond = Callable[..., bytes]
+"""Takes a request, its source and its measured uplink in Mbit/s, and returns the frame of the answer. A measured
+downlink is a fourth argument."""
 
 
 class DoorPort(ListenerThread):
@@ -36,6 +41,9 @@ class DoorPort(ListenerThread):
         self._rate = FairRate(REQUESTS_PER_S, MemberSources())
         self._places = FairPlaces[asyncio.StreamWriter](MAX_CONNECTIONS, MemberSources())
         self._measured: set[str] = set()
+        self._sending = asyncio.Lock()
+        """Downlinks are measured one at a time, since they would divide the door's own uplink, which the run needs."""
+        self.measures_downlinks = False
         self._server: asyncio.Server | None = None
         self.refused: Counter[str] = Counter()
         """The connections that got no answer, by reason."""
@@ -77,30 +85,49 @@ class DoorPort(ListenerThread):
             if length > MAX_REQUEST_BYTES:
                 raise ValueError("it is too long")
             request = read_request(await reader.readexactly(length))
-        mbps = 0.0
+        rates = [0.0]
         if request.padding and source not in self._measured and len(self._measured) < MAX_MEASURED:
             self._measured.add(source)
             try:
                 async with asyncio.timeout(PADDING_S):
                     writer.write(b"\1")
-                    mbps = await self._measure(reader, request.padding)
+                    rates = [await self._measure(reader, request.padding)]
+                if request.takes_padding and self.measures_downlinks:
+                    rates.append(await self._measure_downlink(reader, writer, request.padding))
             finally:
                 self._measured.discard(source)
         elif request.padding:
             writer.write(b"\0")
         async with asyncio.timeout(REQUEST_S):
-            writer.write(self._respond(request, source, mbps))
+            writer.write(self._respond(request, source, *rates))
             writer.close()
             with contextlib.suppress(ConnectionError):
                 await writer.wait_closed()
 
     async def _measure(self, reader: asyncio.StreamReader, size: int) -> float:
-        """Return the Mbit/s of the second half of the padding. In the first, TCP is still speeding up."""
+        """Return the Mbit/s of the second half of the padding."""
         began = 0.0
-        for part in (size - size // 2, size // 2):
+        for part in halves(size):
             began = self._loop.time()
             for offset in range(0, part, CHUNK):
                 await reader.readexactly(min(CHUNK, part - offset))
+        return 8e-6 * (size // 2) / max(1e-4, self._loop.time() - began)
+
+    async def _measure_downlink(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, size: int) -> float:
+        """Send padding, and return the Mbit/s of its second half; 0 if other machines keep the door busy."""
+        try:
+            async with asyncio.timeout(TURN_S):
+                await self._sending.acquire()
+        except TimeoutError:
+            return 0.0
+        try:
+            async with asyncio.timeout(RETURN_S):
+                writer.write(PADDING_FOLLOWS + secrets.token_bytes(size))
+                await reader.readexactly(1)
+                began = self._loop.time()
+                await reader.readexactly(1)
+        finally:
+            self._sending.release()
         return 8e-6 * (size // 2) / max(1e-4, self._loop.time() - began)
 
     def _refuse(self, reason: str) -> None:

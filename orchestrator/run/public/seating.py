@@ -1,4 +1,4 @@
-"""Tells a door what the run needs: how many machines, with which uplink, and who should give up a seat. It is pure."""
+"""Tells a door what the run needs: how many machines, with which links, and who should give up a seat. It is pure."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ from operator import attrgetter
 
 from actors.interface.spec import step_setup
 from actors.interface.status import MeshStatus, RunPhase
+from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.steps.core.useful_uplink import MBIT, Offer, needed_uplink
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.public.capacity import free_seats, joining, most_seats, present, room
 from orchestrator.run.public.door import LEAVING_S, Door, Entry
+from orchestrator.run.public.earnings import note_round
 from sharding.plan.partition import partition
 
 JOINING_S = 3600.0
@@ -38,6 +40,10 @@ class Seating:
         self._joining_since: dict[str, float] = {}
         self._standing_by_since: dict[str, int] = {}
         """Name -> the first commit of those in a row whose records name it."""
+        self._round: tuple[int, int] | None = None
+        """Era and commit of the newest round whose credit is counted."""
+        self._members: set[str] = set()
+        """The contributors that could compute when that round had ended."""
 
     def review(self, door: Door, now: float, status: MeshStatus, banned: Collection[str] = ()) -> None:
         """Let the door look at the run."""
@@ -48,7 +54,11 @@ class Seating:
             if not entry.dismissal:
                 entry.limit_mbps = standing_by.get(entry.seat, 0.0) / MBIT
         for entry in (*seated, *asking):
-            entry.speed = self._speed(entry)
+            entry.claimed_speed = self._speed(entry)
+        if status.level >= LINKS_LEVEL:
+            self._note_round(door, now, status)
+        for entry in (*seated, *asking):
+            entry.speed = entry.earned_speed or entry.claimed_speed
         door.needed_mbps = self._needed_mbps(status, seated, asking)
         self._dismiss_idle(door, now, status, standing_by)
         self._joining_since = {name: self._joining_since.get(name, now) for name in joining(status)}
@@ -56,10 +66,35 @@ class Seating:
         stuck |= {entry.seat for entry in seated if entry.dismissal and now - entry.dismissed_at > LEAVING_S}
         door.look(now, room(self._config, status, stuck), present(status), banned)
         if status.phase == RunPhase.TRAINING and free_seats(self._config, status, stuck) <= 0:
+            door.free_idle_seats(now)
             door.displace(now)
 
+    def _note_round(self, door: Door, now: float, status: MeshStatus) -> None:
+        """Count the credit of a new round. A newcomer is judged once it has had a whole one, or its time to join."""
+        record = status.latest
+        if record is None or (record.era, record.commit) == self._round:
+            return
+        self._round = (record.era, record.commit)
+        members = present(status) - joining(status)
+        throughout = members & self._members
+        self._members = members
+        for entry in door.seated:
+            if not entry.dismissal:
+                entry.limit_is_down = entry.seat in record.thin_downlinks
+        work = status.round_work or {name: len(indices) for name, indices in record.work.items()}
+        if len({record.stages.get(name) for name in work if work[name]}) < self._config.layout.stages:
+            return  # the observer lacks the details, or a stage has lost all its work
+        seated = (entry for entry in door.seated if entry.has_come and not entry.dismissal)
+        judged = [
+            entry
+            for entry in seated
+            if entry.seat in throughout or now - max(entry.seated_at, entry.credited_at) > JOINING_S
+        ]
+        note_round(now, judged, work, record.stages)
+        door.changed |= bool(judged)
+
     def _speed(self, entry: Entry) -> float:
-        """Return a machine's tokens/s on its card or over its uplink, whichever is less."""
+        """Return a machine's tokens/s on its card or over its link, whichever is less."""
         flops = 1e12 * TRAINING_SHARE * (entry.applicant.tflops or self._config.public.min_tflops)
         return min(flops / self._cost.flops, self._uplink(entry) / self._cost.sent)
 
@@ -77,14 +112,14 @@ class Seating:
         cards = [one.tokens_per_s for one in computing if one.name not in homes and not one.is_holder]
         if len(cards) < len(setup.layout.reserved):
             return 0.0
-        crowd = [Offer(entry.speed, self._uplink(entry)) for entry in seated]
+        crowd = [Offer(entry.claimed_speed, self._uplink(entry)) for entry in seated]
         # Of those that other doors have admitted, only the speed is known, and so the least uplink.
         others = homes - {entry.seat for entry in seated}
         crowd += [
             Offer(one.tokens_per_s, one.tokens_per_s * self._cost.sent) for one in computing if one.name in others
         ]
-        best = heapq.nlargest(most_seats(self._config) - len(crowd), asking, key=attrgetter("speed"))
-        larger = crowd + [Offer(entry.speed, self._uplink(entry)) for entry in best]
+        best = heapq.nlargest(most_seats(self._config) - len(crowd), asking, key=attrgetter("claimed_speed"))
+        larger = crowd + [Offer(entry.claimed_speed, self._uplink(entry)) for entry in best]
         return min(needed_uplink(setup, cards, crowd), needed_uplink(setup, cards, larger)) / MBIT
 
     def _dismiss_idle(self, door: Door, now: float, status: MeshStatus, standing_by: Collection[str]) -> None:

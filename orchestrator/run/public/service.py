@@ -20,6 +20,7 @@ from actors.interface.status import MeshStatus, ParticipantStatus
 from actors.membership.state.statements import revocation
 from actors.participant.storage.state_dir import DOOR, owner_folder_at
 from actors.steps.consensus.contributors import MachineName, public_name
+from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.transport.connections.address import is_loopback, join_address, split_address, split_optional_port
 from actors.transport.connections.sockets import lan_host
 from actors.transport.security.identity import Identity, Owner, authority_id, chain_as_der
@@ -118,8 +119,9 @@ class DoorService:
         """The `folded` names of all founders that the run has shown."""
         self._founder_skeletons: set[str] = set()
         self._seating: Seating | None = None
-        self._uplinks: dict[tuple[str, str], float] = {}
-        """Account and machine -> the Mbit/s that this door has last measured, for the newest of them."""
+        self._links: dict[tuple[str, str], tuple[float, float]] = {}
+        """Account and machine -> the Mbit/s up and down that this door has last measured, for the newest of them."""
+        self._port: DoorPort | None = None
         self._lock = threading.Lock()
         self._door: Door | None = None
         self._status: MeshStatus | None = None
@@ -138,14 +140,14 @@ class DoorService:
         self.is_public = not is_loopback(host)
         with contextlib.ExitStack() as stack:
             try:
-                port = stack.enter_context(DoorPort(host, port, self._respond)).port
+                self._port = stack.enter_context(DoorPort(host, port, self._respond))
             except OSError as error:
                 raise ConfigError(
                     f"The door cannot listen at {join_address(host, port)}: {error.strerror or error}. Choose another "
                     "address with public.listen."
                 ) from None
             if self._owner is not None:
-                self._announce(host, port)
+                self._announce(host, self._port.port)
             stack.callback(self._save)
             stack.enter_context(self.credit.following())
             yield
@@ -202,6 +204,8 @@ class DoorService:
         """Take the state of the run; return the revocations that the driver has to give its participants."""
         revoked = set(status.revoked)
         self._run_state.take_status(self._clock(), status)
+        if self._port is not None:
+            self._port.measures_downlinks = status.level >= LINKS_LEVEL
         for founder in _founders(status):
             if folded(founder.name) not in self._founders:
                 self._founders.add(folded(founder.name))
@@ -292,20 +296,26 @@ class DoorService:
 
     # Requests
 
-    def _respond(self, request: Request, source: str, mbps: float) -> bytes:
+    def _respond(self, request: Request, source: str, mbps: float, down_mbps: float = 0.0) -> bytes:
         with self._lock:
             if mbps:
-                self._note_uplink(request, mbps)
+                self._note_link(request, mbps, down_mbps)
             answer = self.answer(request, source)
-        known = {"nonce": request.nonce, "start": self._start, "up_mbps": mbps, **self._certificates}
+        known = {
+            "nonce": request.nonce,
+            "start": self._start,
+            "up_mbps": mbps,
+            "down_mbps": down_mbps,
+            **self._certificates,
+        }
         body = answer.model_copy(update=known).model_dump_json(exclude_defaults=True).encode()
         return frame(body, self._key.sign(ANSWER + body))
 
-    def _note_uplink(self, request: Request, mbps: float) -> None:
-        self._uplinks.pop((request.key, request.machine), None)
-        self._uplinks[request.key, request.machine] = mbps
-        if len(self._uplinks) > MAX_WAITING:
-            del self._uplinks[next(iter(self._uplinks))]
+    def _note_link(self, request: Request, up_mbps: float, down_mbps: float) -> None:
+        self._links.pop((request.key, request.machine), None)
+        self._links[request.key, request.machine] = (up_mbps, down_mbps)
+        if len(self._links) > MAX_WAITING:
+            del self._links[next(iter(self._links))]
 
     def answer(self, request: Request, source: str) -> Answer:
         """Return the answer to a request that its account has signed."""
@@ -327,9 +337,16 @@ class DoorService:
             return Answer(finished=True)
         if self._door is None or self._terms is None or status is None or not status.level:
             return Answer(refusal="the run is starting")
-        up_mbps = self._uplinks.get((request.key, request.machine), 0.0)
-        up_mbps = min(up_mbps, request.limit_mbps or up_mbps)
-        applicant = Applicant(account_id(request.key), request.machine, request.name, source, request.tflops, up_mbps)
+        up_mbps, down_mbps = self._links.get((request.key, request.machine), (0.0, 0.0))
+        applicant = Applicant(
+            account_id(request.key),
+            request.machine,
+            request.name,
+            source,
+            request.tflops,
+            _usable_mbps(up_mbps, request.limit_mbps, self._door.needed_mbps),
+            _usable_mbps(down_mbps, request.down_limit_mbps, self._door.needed_mbps),
+        )
         if refusal := self._refusal(request, applicant, self._door, status):
             return Answer(refusal=refusal, final=True)
         terms = self._terms.model_copy(update={"settings": for_level(self._terms.settings, request.level)})
@@ -389,6 +406,13 @@ class DoorService:
             adapts=terms.adapts,
         )
         return Answer(ticket=ticket.encode())
+
+
+def _usable_mbps(measured: float, limit: float, needed: float) -> float:
+    """Return what a command has of a link; 0 if that is not known. Its own word can only count against it."""
+    if measured:
+        return min(measured, limit or measured)
+    return limit if limit < needed else 0.0
 
 
 def _founders(status: MeshStatus) -> tuple[ParticipantStatus, ...]:

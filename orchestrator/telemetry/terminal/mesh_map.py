@@ -17,7 +17,8 @@ from orchestrator.output.files import plain
 from orchestrator.telemetry.format.states import empty_stages, group_name, look_of, members_with_other_view
 from orchestrator.telemetry.format.text import count, duration, flops, layers, loss, moment, share, shorten, size
 from orchestrator.telemetry.incidents.waiting import OF_ABSENCE, only_way, waiting_for
-from orchestrator.telemetry.profile.bottleneck import find_bottleneck
+from orchestrator.telemetry.profile.bottleneck import Limit, find_bottleneck
+from orchestrator.telemetry.profile.round_bottleneck import round_bottleneck
 from orchestrator.telemetry.profile.run_profile import ACTIVITIES, layers_by_stage, time_shares
 from sharding.plan.partition import is_within
 
@@ -363,4 +364,6 @@ def profile_lines(status: MeshStatus) -> list[RenderableType]:
     averaged = averaging / max(1, averaging + boundaries)
     held = layers_by_stage(status.participants)
     bottleneck = find_bottleneck(status.profiles, stages, codec, averaged, status.processor_waits, held)
+    if bottleneck is None or bottleneck.limit is not Limit.PROCESSORS:
+        bottleneck = round_bottleneck(status) or bottleneck
     return [table, *([Text(bottleneck.sentence, "bold")] if bottleneck is not None else [])]

@@ -34,6 +34,7 @@ from orchestrator.joining.door_queue import DoorQueue
 from orchestrator.joining.last_join import last_join, remember_join
 from orchestrator.joining.role import RunEnded
 from orchestrator.run.participants.tickets import Ticket
+from orchestrator.run.public.client import DoorClient
 from orchestrator.run.public.messages import Answer
 from orchestrator.telemetry.terminal.contributor import Standing
 from tessera.process_system import ProcessSystem
@@ -352,3 +353,18 @@ def test_the_former_class_still_works_in_child_processes_whose_arguments_have_no
     ticket = Ticket.decode(commands[0][-1])
     assert ticket.voucher.key == b""
     assert Identity.load_or_create(joined_folder("lab", ticket.name) / ticket.name).has_certificate
+
+
+def test_a_thin_downlink_is_measured_again_and_then_named(config, monkeypatch):
+    rates = [3.0, 4.0, 2.0, 3.0]
+
+    def measure(client):
+        client.down_mbps = rates.pop()
+        return 50.0
+
+    monkeypatch.setattr(DoorClient, "uplink_mbps", measure)
+    with (
+        opened(replace(config, public=replace(config.public, min_up_mbps=10))),
+        pytest.raises(ConfigError, match=r"machine: it needs a downlink of 10.0 Mbit/s, which is 6.0 Mbit/s more"),
+    ):
+        Home().join()

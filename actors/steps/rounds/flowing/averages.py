@@ -444,7 +444,9 @@ class FlowAverages(RoundAverages):
             return record
         slowest = sorted((rate, peer) for peer, rate in self._memory.standings.standing_by.items())[:MAX_NAMED]
         standing_by = tuple((context.name(peer), rate) for rate, peer in slowest)
-        return replace(record, codec_learned=codec_learned and hands_on_sums(context), standing_by=standing_by)
+        thin = tuple(context.name(peer) for _, peer in slowest if context.speeds.is_downlink_slower(peer))
+        codec_learned = codec_learned and hands_on_sums(context)
+        return replace(record, codec_learned=codec_learned, standing_by=standing_by, thin_downlinks=thin)
 
     def _completed(self, decision: Decision) -> Decision:
         """Add what was dropped, and the trace. Tokens are the mean of what the stages have counted."""

@@ -232,7 +232,7 @@ class FlowMemory(Part):
         for peer, rate in standings.standing_by.items():
             if peer not in before:
                 rates = f"{rate / MBIT:.3g} Mbit/s, and needs {standings.needed_uplink / MBIT:.3g}"
-                direction = "downlink" if rate < context.speeds.uplinks([peer])[0] else "uplink"
+                direction = "downlink" if context.speeds.is_downlink_slower(peer) else "uplink"
                 self._tell(peer, f"{Cause.THIN.value}. Its {direction} has {rates} beside the present contributors")
         for peer in before:
             if peer in context.view.peers and standings.cause(peer) is None:

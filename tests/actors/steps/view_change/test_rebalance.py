@@ -6,8 +6,10 @@ from typing import Any
 
 import pytest
 
+from actors.steps.consensus.committed_view import Voter
 from actors.steps.core.step_state import StepContext
-from actors.steps.view_change.rebalance import Move, best_move, due_move
+from actors.steps.view_change.rebalance import Move, best_move, due_move, founder_move
+from sharding.config import AveragingConfig, LayoutConfig
 from tests.actors.steps.support.builders import context_of, decision_of, voters
 
 ANYWHERE = {peer: (0, 1, 2) for peer in "abcdefgh"}
@@ -155,3 +157,69 @@ def test_no_replica_moves_to_a_stage_that_is_too_large_for_it() -> None:
     context = table(stage_bytes=(100, 200))
     context.process.memory, context.peers.capacities = 199, {"b": 199, "c": 200}
     assert due_move(context, "abcd") == Move("c", 0, 1, 1.0, 2.0)
+
+
+def open_run(homes, cards, level=15, peak=0.0, home=10.0, max_in_flight=1000):
+    """Each stage has this many homes and cards of the lab, which make 30 tokens/s. The last one is reserved."""
+    kinds = {"home": homes, "card": cards, "holder": [2] * len(homes)}
+    members = [
+        Voter(f"{kind}{stage}.{number}", 1, f"{kind}{stage}.{number}", stage)
+        for kind, counts in kinds.items()
+        for stage, count in enumerate(counts)
+        for number in range(count)
+    ]
+    peers = [member.peer_id for member in members]
+    decision = decision_of(
+        members,
+        step=30,
+        level=level,
+        reserved=(len(homes),),
+        spares=tuple(peer for peer in peers if peer.startswith("holder")),
+        tickets={f"{peer}/1": peer for peer in peers if peer.startswith("home")},
+    )
+    context = context_of(
+        decision,
+        "holder0.0",
+        peers,
+        now=100.0,
+        stages=len(cards),
+        layout=LayoutConfig(stages=len(cards), reserved_stages=[-1], holders=2, max_model_share=1.0),
+        averaging=AveragingConfig(8, flowing=True),
+        rebalance=True,
+        max_in_flight=max_in_flight,
+    )
+    context.speeds.learn({peer: home if peer.startswith("home") else 30.0 for peer in peers})
+    context.speeds.site_peaks[""] = peak
+    context.times.changed_step = 0
+    context.times.changed_at = 0.0
+    return context
+
+
+@pytest.mark.parametrize(
+    ("homes", "cards", "changes", "move"),
+    [
+        ([9, 9, 9], [0, 0, 0, 6], {"level": 14}, (3, 0)),
+        ([12, 12, 12], [0, 0, 0, 7], {}, None),  # the next card would not follow, so another stage is as slow
+        ([3, 3, 3], [0, 0, 0, 8], {}, (3, 0)),  # three cards together double the speed
+        ([12, 8, 12], [0, 0, 0, 8], {"peak": 1000.0}, (3, 1)),
+        ([12, 8, 12], [0, 0, 0, 8], {"peak": 80.0}, None),  # the lab's link has never carried that much
+        ([12, 12, 8], [0, 0, 0, 8], {"peak": 80.0}, (3, 2)),  # next to the last stage, a card needs no more of it
+        ([12, 0, 12], [0, 0, 0, 8], {"peak": 1.0}, (3, 1)),
+        ([9, 9, 9], [0, 1, 0, 4], {}, (1, 3)),  # it gains nothing there, and takes the link
+        ([9, 9, 9], [0, 1, 0, 4], {"level": 14}, None),
+        ([15, 11, 15], [0, 1, 0, 4], {}, None),  # its stage would become the slowest
+    ],
+)
+def test_a_card_works_among_homes_only_if_the_whole_run_gains(homes, cards, changes, move):
+    context = open_run(homes, cards, **changes)
+    found = founder_move(context, context.view.peers)
+    assert (found and (found.source, found.target)) == move
+
+
+@pytest.mark.parametrize(("transit_s", "target"), [(0.0, None), (2.0, 0)])
+def test_a_home_moves_to_a_stage_that_long_trips_hold_back(transit_s, target):
+    context = open_run([2, 10], [0, 0, 5], max_in_flight=23)
+    context.speeds.learn({"home0.0": 50.0, "home0.1": 50.0, "home1.0": 20.0})
+    context.speeds.transit_s = transit_s
+    found = due_move(context, context.view.peers)
+    assert (found and found.target) == target

@@ -5,11 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from actors.interface.status import ContributorStatus
 from actors.steps.core.useful_uplink import MBIT
 from orchestrator.config.loading import load
 from orchestrator.planning.present_gain import gain_sentence, present_gain
-from orchestrator.run.public.door import TENURE_S, Admitted, Door, Refused
-from orchestrator.run.public.seating import Seating
+from orchestrator.run.public.door import IDLE_ROUNDS, TENURE_S, Admitted, Door, Refused
+from orchestrator.run.public.seating import JOINING_S, Seating
+from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.run.public.test_door import machine
 from tests.orchestrator.run.public.test_service import status_of
 
@@ -96,3 +98,65 @@ def test_a_machine_that_has_missed_its_seat_comes_last_only_for_some_hours(door,
     answers(seating, door, 1, [fast])
     seating.review(door, 900, with_home("another"))
     assert isinstance(answers(seating, door, later_s, [home(1, 1000, 12), fast])[1], Admitted) == comes_first
+
+
+def test_a_thin_downlink_is_refused_like_a_thin_uplink(door):
+    thin, good = answers(Seating(shipped()), door, 1, [replace(home(0, 1000), down_mbps=15), home(1, 1000)])
+    assert "with its downlink of 15 Mbit/s" in thin.reason and isinstance(good, Admitted)
+
+
+class FullRun:
+    """Has seats for the first two of three equal homes, and a round every 200 s."""
+
+    def __init__(self, door, level=15):
+        self.door = door
+        self.level = level
+        self.seating = Seating(shipped("public.max_contributors=2"))
+        self.homes = [home(number, 1000) for number in range(3)]
+        self.seats = [answer.name for answer in answers(self.seating, door, 1, self.homes[:2])]
+        self.now = 1
+
+    def play(self, *credits, members=2, waiting=1):
+        """Each credit is that of the second home in a round. Return why it has to leave."""
+        for credit in credits:
+            self.now += 200
+            stages = {f"s{stage}r0": stage for stage in range(self.seating.setup.stages)} | dict.fromkeys(self.seats, 0)
+            status = replace(
+                LAB,
+                level=self.level,
+                contributors=tuple(ContributorStatus(seat, "", 0) for seat in self.seats),
+                votes=(*LAB.votes, *(replace(LAB.votes[0], name=seat) for seat in self.seats[:members])),
+                latest=commit_record(self.now, stages=stages),
+                round_work=dict.fromkeys(stages, 100) | {self.seats[1]: credit},
+            )
+            answers(self.seating, self.door, self.now, self.homes[2 : 2 + waiting], status)
+        assert not self.door.dismissal_of(self.homes[0])
+        return self.door.dismissal_of(self.homes[1])
+
+
+def test_a_seat_without_credit_is_freed_only_for_one_who_waits_and_is_not_retaken_at_once(door):
+    run = FullRun(door)
+    assert not run.play(100, 0, 0, 0, 100, 0, 0, 0)
+    assert not run.play(0, waiting=0)
+    assert "earned no credit in 5 rounds" in run.play(0)
+    assert "after an hour" in answers(run.seating, door, run.now + 3500, run.homes[1:2])[0].reason
+    assert isinstance(answers(run.seating, door, run.now + 3700, run.homes[1:2])[0], Admitted)
+    assert not FullRun(Door(0, "door", 0, "start"), level=14).play(*[0] * 8)
+
+
+def test_a_newcomer_is_judged_by_whole_rounds_after_its_download(door):
+    run = FullRun(door)
+    assert not run.play(*[0] * int(JOINING_S / 400), members=1)
+    assert not run.play(*[0] * IDLE_ROUNDS)  # it has joined in the middle of the first
+    assert run.play(0)
+
+
+@pytest.mark.parametrize(("credit", "keeps_seat"), [(80, True), (10, False)])
+def test_a_seat_is_ranked_by_its_credit_and_not_by_its_claim(door, credit, keeps_seat):
+    run = FullRun(door)
+    assert not run.play(*[credit] * 4)
+    assert bool(run.play(credit)) != keeps_seat
+    run.now += TENURE_S
+    assert bool(run.play(credit)) != keeps_seat
+    if not keeps_seat:  # its claim does not bring it back before an equal one
+        assert isinstance(answers(run.seating, door, run.now + 1, run.homes[1:], with_home(run.seats[0]))[1], Admitted)

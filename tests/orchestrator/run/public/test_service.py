@@ -18,12 +18,14 @@ from orchestrator.joining.account import own_account
 from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.public import client as client_module
+from orchestrator.run.public import port
 from orchestrator.run.public.accounts import account_check
 from orchestrator.run.public.capacity import room
 from orchestrator.run.public.client import DoorClient, NoDoorError
 from orchestrator.run.public.door import account_id
 from orchestrator.run.public.files import OwnerFiles
 from orchestrator.run.public.line import PublicLine
+from orchestrator.run.public.messages import read_request
 from orchestrator.run.public.service import DoorService, contributors_settings
 from tests.ports import free_ports
 
@@ -277,3 +279,46 @@ def test_only_a_release_that_knows_the_splits_of_shards_is_sent_them(config, tmp
         client = client_of(tmp_path, "Ada")
         sent = [client.ask("terms").terms.settings, Ticket.decode(client.ask("ticket").ticket).settings]
     assert ["data.splits" in settings for settings in sent] == [level == 13] * 2
+
+
+def test_downlinks_are_measured_from_level_15_on_and_one_at_a_time(config, tmp_path, monkeypatch):
+    monkeypatch.setattr(port, "TURN_S", 0.01)
+    with opened(config) as service:
+        client = client_of(tmp_path, "Ada")
+        assert not client.ask("news", 1000).down_mbps
+        service.look(status_of(level=15))
+        assert client.uplink_mbps() and client.down_mbps
+        others = []
+        read = client_module._read
+
+        def read_after_another(connection, size, deadline):
+            if size == 500 and not others:  # the door is sending its padding to Ada
+                monkeypatch.setattr(port, "source_of", lambda host: "another home")
+                others.append(client_of(tmp_path, "Bo").ask("news", 2000))
+            return read(connection, size, deadline)
+
+        monkeypatch.setattr(client_module, "_read", read_after_another)
+        assert client.ask("news", 1000).down_mbps
+    assert others[0].up_mbps and not others[0].down_mbps
+
+
+@pytest.mark.parametrize(
+    ("measured", "shares", "refusal"),
+    [
+        ((400, 400), (0, 0), ""),
+        ((400, 400), (200, 200), ""),
+        ((400, 400), (50, 200), "uplink of 50 "),
+        ((400, 400), (200, 50), "downlink of 50 "),
+        ((400, 40), (0, 0), "downlink of 40 "),
+        ((40, 400), (1000, 0), "uplink of 40 "),
+        ((0, 0), (50, 0), "uplink of 50 "),  # the door has not measured this further card of a machine
+    ],
+)
+def test_the_cards_of_a_machine_count_with_their_shares_of_its_link(config, tmp_path, measured, shares, refusal):
+    with opened(config) as service:
+        service._door.needed_mbps = 100
+        client = client_of(tmp_path, "Ada")
+        client.exchange = lambda door, request, padding: service._respond(read_request(request[4:]), "", *measured)[4:]
+        client.limit_mbps, client.down_limit_mbps = shares
+        answer = client.ask("ticket")
+    assert refusal in answer.refusal and bool(answer.ticket) != bool(refusal)
