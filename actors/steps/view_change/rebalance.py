@@ -10,7 +10,7 @@ In a run with holders, the founders' GPUs follow `founder_move` instead, since s
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
 
 from actors.steps.consensus.flow_orders import LINKS_LEVEL
@@ -161,11 +161,11 @@ def founder_move(context: StepContext, ready: Collection[str], *, spent: bool = 
         if context.now >= since + ABSENCE_TIMEOUTS * setup.min_timeout_s:  # a card replaces a holder that stays away
             move = move or next(placement.moves_to(target, set(stages) - {target}, 0.0), None)
     helped = [stage for stage in stages if context.decision.contributors.intersection(replicas[stage])]
-    # While homes are on their way, a stage that can spare a card now may be the slowest in a moment.
-    factor = 0.0 if weighs_run and not pending(context) else CARRIED
+    # While machines are on their way, nobody knows which stage will be the slowest.
+    is_settled = weighs_run and not pending(context)
     for target in sorted(context.decision.reserved, key=placement.sums.__getitem__):
-        returns = placement.moves_to(target, helped, factor)
-        move = move or next((one for one in returns if not weighs_run or one.after >= NO_LOSS * one.before), None)
+        returns = placement.moves_to(target, helped, 0.0 if is_settled else CARRIED)
+        move = move or next((one for one in returns if not is_settled or one.after >= NO_LOSS * one.before), None)
     return move
 
 
@@ -230,8 +230,9 @@ class _Placement:
         move: Move | None = first
         while move is not None:  # each move takes a founder out of `replicas`
             replicas = [[peer for peer in peers if peer != move.peer] for peers in placement.replicas]
-            placement = replace(placement, stages={**placement.stages, move.peer: move.target}, replicas=replicas)
-            if move.after >= OPEN_GAIN * first.before and placement.rate >= OPEN_GAIN * self.rate:
+            stages = {**placement.stages, move.peer: move.target}
+            placement = _Placement(self.context, stages, carried_speeds(self.context, stages), replicas)
+            if min(placement.sums.values()) >= OPEN_GAIN * first.before and placement.rate >= OPEN_GAIN * self.rate:
                 return True
             move = next(placement.moves_to(placement.slowest, placement.sums, 1 / LACKING), None)
         return False
