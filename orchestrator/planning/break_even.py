@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from operator import attrgetter
 
+from orchestrator.config.public import PublicConfig
 from orchestrator.planning.figures import DAY_S
 from orchestrator.planning.lab_alone import LabAlone, days_alone
 from orchestrator.planning.layouts.lab_placement import LabPlacements
@@ -37,7 +38,7 @@ def paying_homes(plan: RunPlan, alone: LabAlone) -> int:
     layout = plan.best.layout
     stages = replace(plan.chosen.layout, stages=layout.stages, layers_per_stage=list(layout.layers))
     stages = replace(stages, replicas=max(1, (len(plan.best.members) - len(homes)) // layout.stages))
-    config = replace(plan.chosen, layout=stages, train=layout.applied_to(plan.chosen.train))
+    config = replace(plan.chosen, layout=stages, train=layout.applied_to(plan.chosen.train), public=PublicConfig())
 
     def pays(count: int) -> bool:
         machines = [*lab, *(homes[place * len(homes) // count] for place in range(count))]

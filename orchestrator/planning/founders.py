@@ -13,6 +13,7 @@ from actors.transport.emulation.shaping import OVERHEAD
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.layouts.open_forecasts import has_flowing_rounds
 from orchestrator.planning.layouts.placement import stages_of
+from orchestrator.planning.machines.at_the_door import link_mbps, peak_tflops
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.telemetry.format.text import count, flops, layers, share, size
 from sharding.plan.partition import StageSpec
@@ -153,9 +154,13 @@ def _lab_notes(plan: RunPlan, founders: Founders) -> Iterator[str]:
     elif in_lab > founders.machines:
         yield f"Every stage starts with equally many, which leaves {in_lab - founders.machines:,} of them unused."
     used = len(plan.best.members) - founders.machines
-    if 0 < used <= MOST_CONTRIBUTORS and used < len(plan.participants) - in_lab:
+    has_spare = used < len(plan.participants) - in_lab
+    if 0 < used <= MOST_CONTRIBUTORS and (has_spare or 0 < plan.config.public.max_contributors < used):
         yield f"With public.max_contributors={used}, further contributors wait until others leave."
     homes = [plan.participants[number] for number in plan.best.members if not plan.participants[number].lab]
-    slowest = min((home.connection.up for home in homes), default=math.inf) * OVERHEAD * 8e-6
-    if round(slowest, 3) < plan.config.public.min_up_mbps:
+    slowest = min(map(link_mbps, homes), default=math.inf)
+    if slowest < plan.config.public.min_up_mbps:
         yield f"The door would refuse some of these contributors. It needs public.min_up_mbps={math.floor(slowest)}."
+    weakest = min(map(peak_tflops, homes), default=math.inf)
+    if weakest < plan.config.public.min_tflops:
+        yield f"The door would refuse some of their cards. It needs public.min_tflops={math.floor(weakest)}."

@@ -42,6 +42,9 @@ class LabNeeds:
     disk_gb: float = 0.0
     disk_gb_per_day: float = 0.0
     """The room and the writes of a founder."""
+    down_mbps: float = 0.0
+    averaging_down_mbps: float = 0.0
+    """What `up_mbps` and `averaging_up_mbps` are for the uplink."""
 
 
 @dataclass(frozen=True)
@@ -84,6 +87,8 @@ def lab_needs(plan: RunPlan) -> LabNeeds:
         holder_memory_gib=founders.holder_memory_gib,
         up_mbps=MBPS * traffic.sent / best.forecast.pipeline.seconds,
         averaging_up_mbps=MBPS * traffic.averaged / best.forecast.averaging_s if traffic.averaged else 0.0,
+        down_mbps=MBPS * traffic.received / best.forecast.pipeline.seconds,
+        averaging_down_mbps=MBPS * traffic.averaged_in / best.forecast.averaging_s if traffic.averaged_in else 0.0,
     )
 
 

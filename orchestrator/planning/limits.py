@@ -61,8 +61,11 @@ def speed_limit(planned: PlannedLayout) -> SpeedLimit:
     if (lab := planned.lab_traffic) is not None:
         lab_up_s = lab.sent / lab.connection.up
         lab_down_s = lab.received / lab.connection.down
+    waiting_s = pipeline.seconds - max(compute_s, link_s, lab_up_s, lab_down_s) + forecast.agreement_s
+    if lab is not None:  # the averages take the same link
+        lab_up_s += lab.averaged / lab.connection.up
+        lab_down_s += lab.averaged_in / lab.connection.down
     lab_s = max(lab_up_s, lab_down_s)
-    waiting_s = pipeline.seconds - max(compute_s, link_s, lab_s) + forecast.agreement_s
     delay_s = _delays(step) + forecast.agreement_s
     total = forecast.seconds
     waiting = LimitKind.LATENCY if delay_s > waiting_s / 2 else LimitKind.FILLING

@@ -9,7 +9,9 @@ from rich.text import Text
 
 from orchestrator.planning.break_even import UPLINKS_MBPS
 from orchestrator.planning.figures import DAY_S
+from orchestrator.planning.gain import Gain
 from orchestrator.planning.improvements import Improvement
+from orchestrator.planning.lab_alone import LabAlone
 from orchestrator.planning.lab_needs import GIB, ContributorNeeds, LabNeeds
 from orchestrator.planning.outlook import LabOutlook
 from orchestrator.planning.run_plan import RunPlan
@@ -21,6 +23,10 @@ WORTH_NAMING = 1.05
 """A change that gains less than this is within a plan's error."""
 WHOLE_DAYS = 10
 """From this many days on, hours would only pretend to be known."""
+RANGE = (
+    "The low end has the worst loss penalties that the trials allow, and the high end the published one of local "
+    "steps in a large model. Both assume that more tokens make up for local steps."
+)
 
 
 def verdict(plan: RunPlan, outlook: LabOutlook) -> str:
@@ -55,28 +61,41 @@ def outlook_rows(plan: RunPlan, outlook: LabOutlook) -> Iterator[tuple[str, str]
 
 def _time_rows(plan: RunPlan, outlook: LabOutlook) -> Iterator[tuple[str, str]]:
     best = plan.best
+    if outlook.factors is not None:
+        yield "Gain", _gain(outlook.factors, outlook.paying_homes)
     used = outlook.contributor.machines if outlook.contributor else 0
     work = (
         f"{count(plan.tokens)} tokens, with {used:,} contributors. "
         f"Churn leaves {share(best.goodput)} of {count(best.tokens_per_s)} tokens/s"
     )
     yield "Open run", f"{_days(outlook.days.measured)} for {work}."
+    yield "Lab alone", _alone(outlook.alone)
     if unpriced := unpriced_settings(plan.chosen, best.layout.stages):
-        yield "Worth", not_priced_sentence(unpriced)
+        yield "Loss penalty", not_priced_sentence(unpriced)
     elif not plan.chosen.model.is_pretrained:
-        yield "Worth", _worth(plan)
-    yield "Lab alone", _alone(outlook)
+        yield "Loss penalty", _penalty(plan)
     if outlook.gain_low != outlook.gain_high:
-        yield "Range", _range(outlook)
+        yield "Range", RANGE
 
 
-def _worth(plan: RunPlan) -> str:
+def _gain(gain: Gain, paying_homes: int | None) -> str:
+    figure = f"{gain.figure:.2f}" if gain.low == gain.high else str(gain)
+    text = (
+        f"{figure} times as fast as the lab alone: the open run trains {gain.speed_factor:.2f} times its tokens a "
+        f"second, and needs {gain.token_factor:.2f} times the tokens."
+    )
+    if paying_homes:
+        text += f" It beats the lab alone from {paying_homes:,} such homes on."
+    return text
+
+
+def _penalty(plan: RunPlan) -> str:
     layout = plan.best.layout
     prices = priced(plan.chosen).prices
-    tokens = plan.tokens / prices.local_steps_factor(plan.chosen, layout.most_replicas)
     return (
-        f"It learns like a plain model of {prices.worth(plan.chosen, layout.stages):.2f} times the size on "
-        f"{count(tokens)} tokens, by {'your trial' if prices.is_from_trial else 'our trials of tiny models'}."
+        f"With its compression, it learns like a plain model of {prices.worth(plan.chosen, layout.stages):.2f} times "
+        f"the size. Its averages take {prices.local_steps_factor(plan.chosen, layout.most_replicas):.2f} times the "
+        f"tokens of exact ones. Both are from {'your trial' if prices.is_from_trial else 'our trials of tiny models'}."
     )
 
 
@@ -84,32 +103,22 @@ def _days(days: float) -> str:
     return f"{days:,.0f} days" if days >= WHOLE_DAYS else duration(days * DAY_S)
 
 
-def _alone(outlook: LabOutlook) -> str:
-    if outlook.alone is None or outlook.gain is None:
+def _alone(alone: LabAlone | None) -> str:
+    if alone is None:
         return "The model does not fit the lab's machines."
-    alone = outlook.alone
-    text = (
-        f"{_days(alone.days)} to the same loss, with {count(alone.parameters)} parameters and {count(alone.tokens)} "
-        f"tokens, {count(alone.batch)} a step, at {count(alone.tokens_per_s)} tokens/s. "
-    )
-    if outlook.gain < 1:
-        return f"{text}The lab is faster without contributors: the open run is {outlook.gain:.2f} times as fast."
-    text += f"Contributors make the lab {outlook.gain:.2f} times as fast."
-    if outlook.paying_homes:
-        text += f" The run beats the lab alone from {outlook.paying_homes:,} such homes on."
-    return text
-
-
-def _range(outlook: LabOutlook) -> str:
     return (
-        f"From {outlook.gain_low:.2f} times as fast with the worst evidence, to {outlook.gain_high:.2f} if local steps "
-        "cost what is published for large models."
+        f"{_days(alone.days)} to the same loss, with {count(alone.parameters)} parameters and {count(alone.tokens)} "
+        f"tokens, {count(alone.batch)} a step, at {count(alone.tokens_per_s)} tokens/s."
     )
 
 
 def _memory(card_gib: float, main_gib: float) -> str:
     main = f"{size(main_gib * GIB)} of main memory"
     return f"{size(card_gib * GIB)} on the card, {main}" if card_gib else main
+
+
+def _mbps(rate: float) -> str:
+    return f"{count(round(rate, 1))} Mbit/s"
 
 
 def _lab(needs: LabNeeds) -> str:
@@ -119,9 +128,9 @@ def _lab(needs: LabNeeds) -> str:
         text += (
             f", {needs.holders:,} holders without a card (each {size(needs.holder_memory_gib * GIB)} of main memory)"
         )
-    text += f", and an uplink of {count(round(needs.up_mbps, 1))} Mbit/s."
-    if needs.averaging_up_mbps > needs.up_mbps:
-        text += f" The plan uses {count(round(needs.averaging_up_mbps, 1))} Mbit/s to shorten the averages."
+    text += f", and a link of {_mbps(needs.up_mbps)} up and {_mbps(needs.down_mbps)} down."
+    if needs.averaging_up_mbps > needs.up_mbps or needs.averaging_down_mbps > needs.down_mbps:
+        text += f" Its averages use {_mbps(needs.averaging_up_mbps)} up and {_mbps(needs.averaging_down_mbps)} down."
     if needs.holders:
         text += (
             f" Together, the holders reserve {needs.holder_cores:,} cores and up to "

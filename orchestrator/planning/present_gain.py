@@ -35,4 +35,4 @@ def present_gain(config: RunConfig, status: MeshStatus) -> float | None:
 def gain_sentence(gain: float) -> str:
     """Say it to the lab."""
     verdict = "beats" if gain > 1 else "does not beat"
-    return f"The run {verdict} the lab alone now: it learns about {gain:.2f} times as fast, by the plan's prices."
+    return f"The run {verdict} the lab alone now: it learns about {gain:.2f} times as fast, by the plan's model."

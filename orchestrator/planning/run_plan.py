@@ -118,7 +118,7 @@ def _other_codecs(config: RunConfig, layout: RunLayout) -> Iterator[tuple[str, R
         for ratio in tried_ratios(config):
             codec = dataclasses.replace(config.codec, ratio=ratio)
             worth = priced(config).prices.worth(dataclasses.replace(config, codec=codec), layout.stages)
-            transforms.append((f"codec.ratio={ratio:g}", codec, f"the model is worth {worth:.2f} of its size"))
+            transforms.append((f"codec.ratio={ratio:g}", codec, f"learns like a model of {worth:.2f} times its size"))
     if config.model.is_pretrained:
         by_ratio = "codec.bits=0" if config.codec.even_bits else "codec.name=transform"
         transforms = [

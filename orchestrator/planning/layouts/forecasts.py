@@ -165,7 +165,9 @@ class LabTraffic:
     """The activations and gradients that leave the lab."""
     received: float
     averaged: float
-    """What the lab sends for averages. It receives about as much."""
+    """What the lab sends for averages."""
+    averaged_in: float = 0.0
+    """What it receives for them."""
 
 
 @dataclass(frozen=True)

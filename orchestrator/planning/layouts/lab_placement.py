@@ -25,6 +25,7 @@ from orchestrator.planning.layouts.candidates import REPLICA_GROWTH, STAGE_GROWT
 from orchestrator.planning.layouts.forecasts import RunLayout
 from orchestrator.planning.layouts.open_forecasts import OpenForecasts
 from orchestrator.planning.layouts.placement import Floats, Groups, Placement, stages_of
+from orchestrator.planning.machines.at_the_door import is_admitted
 from orchestrator.planning.steps.open_average import MOST_WITHOUT_GRID
 from orchestrator.planning.steps.planned_step import UNLIMITED
 from orchestrator.planning.worth.reached_loss import step_tokens
@@ -148,7 +149,10 @@ class LabPlacements:
         return list(dict.fromkeys(found))
 
     def configured(self) -> RunLayout | None:
-        """Return the config's stages and founders with the best number of contributors; None if they do not fit."""
+        """Return the config's stages and founders with the contributors that its door seats; None if they do not fit.
+
+        Without `public.max_contributors`, it has the best number of those that meet the door's minimums.
+        """
         forecasts = self._forecasts
         layout = self._config.layout
         train = self._config.train
@@ -159,15 +163,29 @@ class LabPlacements:
             return None
         layers = tuple(len(stage.layers) for stage in stages)
         found = []
-        for cut in self._cuts(layers):
+        is_filled = self._config.public.max_contributors > 0
+        for cut in self._behind_the_door(layers):
             placements = self._placements(cut, layout.replicas, int(cut.replicas[-1]), lends=True)
-            for replicas in cut.replicas.tolist():
+            for replicas in cut.replicas[-1:].tolist() if is_filled else cut.replicas.tolist():
                 placements += self._placements(cut, layout.replicas, replicas, lends=False)
             found += [
                 RunLayout(layers, one.groups, train.microbatch_size, train.num_microbatches) for one in placements
             ]
         ranked = sorted(dict.fromkeys(found), key=lambda one: forecasts.forecast(one).cost_s())
         return next(filter(forecasts.fits_memory, ranked), None)
+
+    def _behind_the_door(self, layers: tuple[int, ...]) -> list[_Cut]:
+        """Return the cuts whose contributors the door admits. If it has a limit, it seats the fastest."""
+        public = self._config.public
+        machines = self._forecasts.participants
+        pools = [[number for number in pool if is_admitted(machines[number], public)] for pool in self._pools]
+        cuts = self._cuts(layers, pools)
+        if not public.max_contributors:
+            return cuts
+        everybody = cuts[0]
+        speeds = everybody.rates[everybody.open].clip(min=0).mean(0)
+        fastest = sorted(everybody.contributors, key=lambda number: -speeds[number])
+        return self._cuts(layers, [fastest[: public.max_contributors]])
 
     # Layers
 
@@ -180,7 +198,7 @@ class LabPlacements:
         found = {}
         for stages in sorted(using_all.union(spread(2, most, STAGE_GROWTH))):
             if 2 <= stages <= most and len(self._reserved(stages)) < stages:
-                cuts = [cut for layers in self._layers(stages) for cut in self._cuts(layers)]
+                cuts = [cut for layers in self._layers(stages) for cut in self._cuts(layers, self._pools)]
                 if cuts:
                     found[stages] = self._staffed(cuts)
         return found
@@ -216,15 +234,15 @@ class LabPlacements:
                     found[layers] = None
         return list(found)
 
-    def _cuts(self, layers: tuple[int, ...]) -> list[_Cut]:
+    def _cuts(self, layers: tuple[int, ...], pools: Sequence[Sequence[int]]) -> list[_Cut]:
         """Return a cut for each pool of contributors."""
         stages = stages_of(layers)
         reserved = self._reserved(len(layers))
         rates = np.array([self._search.rates(stage) for stage in stages])
         fits_any = (np.delete(rates, reserved, axis=0).max(0) > 0).tolist()
         largest = max(self._forecasts.parameters(stage) for stage in stages if stage.index not in reserved)
-        pools = dict.fromkeys(tuple(number for number in pool if fits_any[number]) for pool in self._pools)
-        return [_Cut(layers, reserved, pool, rates, largest) for pool in pools]
+        fitting = dict.fromkeys(tuple(number for number in pool if fits_any[number]) for pool in pools)
+        return [_Cut(layers, reserved, pool, rates, largest) for pool in fitting]
 
     # Machines
 

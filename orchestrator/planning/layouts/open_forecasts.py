@@ -38,9 +38,10 @@ from orchestrator.planning.layouts.placement import Floats, Groups, Placement, s
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import Lab, PlannedParticipant
 from orchestrator.planning.steps import churn
-from orchestrator.planning.steps.open_average import MOST_WITHOUT_GRID, AverageTraffic, average_traffic
+from orchestrator.planning.steps.open_average import MOST_WITHOUT_GRID, average_traffic
 from orchestrator.planning.steps.pipeline_simulation import PipelineTimes
 from orchestrator.planning.steps.planned_step import UNLIMITED, StepForecast, agreement_s, crowding, leader_bytes
+from orchestrator.planning.steps.site_average import OpenStage, StageTraffic, round_traffic
 from orchestrator.planning.worth.reached_loss import token_factor
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.plan.memory import FP32, MemoryEstimate
@@ -103,6 +104,18 @@ class _Work:
     lab_received: Floats
 
 
+@dataclass(frozen=True)
+class _Average:
+    """One stage's average in a mean round."""
+
+    seconds: float
+    sent_vectors: Sequence[float]
+    """Those of each replica."""
+    lab_sent: float
+    """The bytes that leave the lab."""
+    lab_received: float
+
+
 class OpenForecasts(LayoutForecasts):
     """Predicts the layouts of one open run. Its estimates include the time that churn costs."""
 
@@ -121,6 +134,7 @@ class OpenForecasts(LayoutForecasts):
         self._run = ParticipantSections(**ParticipantSections.taken_from(config, model=self.costs.model))
         self._up = np.array([min(one.connection.up, UNLIMITED) for one in machines])
         self._down = np.array([min(one.connection.down, UNLIMITED) for one in machines])
+        self._links = np.stack([self._up, self._down], axis=1)
         self._delays = np.array([(one.lab.internet if one.lab else one.connection).delay_s for one in machines])
         self._in_lab = np.array([one.lab is not None for one in machines])
         self._loss_rates = np.array([0.0 if one.lab else churn.loss_rate(one.stay_s) for one in machines])
@@ -228,9 +242,12 @@ class OpenForecasts(LayoutForecasts):
         round_steps = self.costs.round_steps
         lab_rate = min(self.lab.internet.up, UNLIMITED) / opened if self.lab and holders else 0.0
         adding = uplinks + lab_rate * (replicas <= self._most_without_grid)
-        vectors_s = np.maximum((2 * replicas + holders - 2) / adding, (replicas + holders > 1) * replicas / uplinks)
+        copies = min(1, holders) if self.lab and self._flows else holders
+        vectors_s = np.maximum((2 * replicas + copies - 2) / adding, (replicas + holders > 1) * replicas / uplinks)
+        if self.lab is not None:
+            vectors_s = np.maximum(vectors_s, copies * (opened - 1) / self.lab.internet.down)  # one stage may be small
         seconds = work_s + np.maximum(host_s, vectors_s * parameters * self._config.averaging.bits / 8) / round_steps
-        rate = float(self._loss_rates[~self._in_lab].min())
+        rate = float(min(self._loss_rates[~self._in_lab], default=0.0))
         with np.errstate(divide="ignore"):  # a placement without speed takes for ever
             return seconds / churn.goodput(seconds * round_steps, rate)
 
@@ -239,7 +256,7 @@ class OpenForecasts(LayoutForecasts):
 
         More microbatches in flight take longer to drain. Where `in_flight` gains nothing, the config's number counts.
         """
-        averaging_s = max(seconds for seconds, _ in self._averages(layers, groups)) / self.costs.round_steps
+        averaging_s = max(average.seconds for average in self._averages(layers, groups)) / self.costs.round_steps
         work_s = np.min([self._work(layers, groups, numbers, one).seconds for one in {0, in_flight}], axis=0)
         seconds = work_s + averaging_s + self._ending_s(layers, groups)
         return np.asarray(seconds / churn.goodput(seconds * self.costs.round_steps, self._loss_rate(groups)))
@@ -254,10 +271,10 @@ class OpenForecasts(LayoutForecasts):
         totals = ((served * each[0]).tolist() for each in (work.compute_s, work.sent, work.received))
         forecast = StepForecast(
             PipelineTimes(float(work.seconds[0]), *totals),
-            tuple(seconds / round_steps for seconds, _ in averages),
+            tuple(average.seconds / round_steps for average in averages),
             self._ending_s(layout.layers, groups),
         )
-        step = replace(self.step(layout), sent_vectors=[one for _, traffic in averages for one in traffic.replicas])
+        step = replace(self.step(layout), sent_vectors=[sent for average in averages for sent in average.sent_vectors])
         return PlannedLayout(
             layout,
             tuple(number for group in groups for number in group),
@@ -266,7 +283,7 @@ class OpenForecasts(LayoutForecasts):
             layout.num_microbatches * layout.microbatch_size * self._config.train.seq_len,
             token_factor(self._config, layout.stages, max(map(len, groups))),
             churn.goodput(forecast.seconds * round_steps, self._loss_rate(groups)),
-            self._lab_traffic(layout, work, [traffic for _, traffic in averages]),
+            self._lab_traffic(work, averages),
         )
 
     def _boundary_bytes(self, stages: int) -> Floats:
@@ -343,33 +360,96 @@ class OpenForecasts(LayoutForecasts):
                 values += traits(self._config.optimizer).state_values(self.costs.model, stage)
         return FP32 * values / checkpoint.interval
 
-    def _averages(self, layers: Sequence[int], groups: Groups) -> list[tuple[float, AverageTraffic]]:
-        """Return the seconds and the traffic of each stage's average."""
-        stages = len(groups)
-        holders = [self._holders(stage, stages) for stage in range(stages)]
-        is_large = sum(map(len, groups)) + sum(holders) > StepSetup.max_links
-        in_lab = [self._in_lab[list(group)] for group in groups]
-        lab_rate = 0.0
-        if self.lab is not None:  # all stages average at the same time
-            sharing = sum(int(own.sum()) + count for own, count in zip(in_lab, holders, strict=True) if not own.all())
-            lab_rate = min(self.lab.internet.up, self.lab.internet.down, UNLIMITED) / max(1, sharing)
+    def _averages(self, layers: Sequence[int], groups: Groups) -> list[_Average]:
+        """Return each stage's average. All stages average at the same time, so they share the lab's link."""
+        stages = stages_of(layers)
+        traffic = self._traffic_by_sites(stages, groups)
+        for stage in stages:
+            if stage.index not in traffic:
+                traffic[stage.index] = self._traffic_by_members(stage, groups)
+        seconds = np.zeros(len(stages))
+        sums_share = self.costs.sums_a_round
+        for share, has_sums in ((1 - sums_share, False), (sums_share, True)):
+            sizes = [part + has_sums * sums for part, sums in map(self.costs.average_bytes, stages)]
+            seconds += share * self._average_seconds(stages, groups, traffic, sizes)
         found = []
-        for stage, group, own in zip(stages_of(layers), map(list, groups), in_lab, strict=True):
-            nbytes = self.costs.gradient_bytes(stage)
-            least_s = self._least_averaging_s(stage)
-            rates = np.minimum(self._up[group], self._down[group])
-            holder_rate = 0.0
-            if self.lab is not None and self._flows and nbytes:
-                # `least_s` is for two vectors. A holder cannot add more than its processor decodes.
-                holder_rate = min(self.lab.network.up, 2 * nbytes / least_s)
-                if not own.all():
-                    rates = np.where(own, np.minimum(rates, lab_rate), rates)
-                    holder_rate = min(holder_rate, lab_rate)
-            on_grid = is_large and len(group) > self._most_without_grid
-            traffic = average_traffic(tuple(rates.tolist()), holders[stage.index], holder_rate, is_large=on_grid)
-            seconds = max(AVERAGE_SLACK * traffic.seconds_per_byte * nbytes, least_s) + 2 * self._delays[group].max()
-            found.append((float(seconds) if len(group) + holders[stage.index] > 1 else 0.0, traffic))
+        for stage in stages:
+            own = traffic[stage.index]
+            lab_sent, lab_received = (vectors * self.costs.gradient_bytes(stage) for vectors in own.lab)
+            found.append(
+                _Average(float(seconds[stage.index]), [sent for sent, _ in own.replicas], lab_sent, lab_received)
+            )
         return found
+
+    def _average_seconds(
+        self, stages: Sequence[StageSpec], groups: Groups, traffic: dict[int, StageTraffic], sizes: Sequence[float]
+    ) -> Floats:
+        """Return how long each stage averages a vector of its size: its busiest link decides, or the processors."""
+        lab_s = 0.0
+        if self.lab is not None:
+            lab_sent, lab_received = np.dot(sizes, [traffic[stage.index].lab for stage in stages])
+            lab_s = max(lab_sent / self.lab.internet.up, lab_received / self.lab.internet.down)
+        seconds = np.zeros(len(stages))
+        for stage, group, nbytes in zip(stages, map(list, groups), sizes, strict=True):
+            if len(group) + self._holders(stage.index, len(stages)) > 1:
+                own = traffic[stage.index]
+                links_s = nbytes * (np.array(own.replicas) / self._links[group]).max()
+                moving_s = AVERAGE_SLACK * max(links_s, lab_s if any(own.lab) else 0.0)
+                seconds[stage.index] = max(moving_s, self._least_averaging_s(stage)) + 2 * self._delays[group].max()
+        return seconds
+
+    def _lab_share(self, groups: Groups) -> tuple[float, float] | None:
+        """Return the part of the lab's uplink and downlink that each stage with homes has; None without a lab."""
+        if self.lab is None:
+            return None
+        sharing = max(1, sum(not self._in_lab[list(group)].all() for group in groups))
+        return min(self.lab.internet.up, UNLIMITED) / sharing, min(self.lab.internet.down, UNLIMITED) / sharing
+
+    def _is_on_grid(self, stage: int, groups: Groups) -> bool:
+        members = sum(map(len, groups)) + sum(self._holders(other, len(groups)) for other in range(len(groups)))
+        return members > StepSetup.max_links and len(groups[stage]) > self._most_without_grid
+
+    def _traffic_by_sites(self, stages: Sequence[StageSpec], groups: Groups) -> dict[int, StageTraffic]:
+        """Return the traffic of the stages in which the lab gets each sum once."""
+        if not self._flows:
+            return {}
+        lab_share = self._lab_share(groups)
+        opened = {}
+        for stage, group in zip(stages, groups, strict=True):
+            homes = [number for number in group if not self._in_lab[number]]
+            if homes and not self._is_on_grid(stage.index, groups):
+                opened[stage] = OpenStage(
+                    nbytes=self.costs.average_bytes(stage)[0],
+                    parameters=self._trained(stage),
+                    homes=tuple(map(tuple, self._links[homes].tolist())),
+                    lab_parts=len(group) - len(homes),
+                    holders=self._holders(stage.index, len(stages)),
+                    lab_link=lab_share,
+                )
+        host_s = max(map(self._least_averaging_s, opened), default=0.0)
+        found = {}
+        for stage, traffic in zip(opened, round_traffic(tuple(opened.values()), host_s), strict=True):
+            of_homes = iter(traffic.replicas)
+            replicas = [(1.0, 1.0) if self._in_lab[number] else next(of_homes) for number in groups[stage.index]]
+            found[stage.index] = replace(traffic, replicas=tuple(replicas))
+        return found
+
+    def _traffic_by_members(self, stage: StageSpec, groups: Groups) -> StageTraffic:
+        """Return the same for a stage in which every member gets its own copy of each sum, and holders add nothing."""
+        group = list(groups[stage.index])
+        own = self._in_lab[group]
+        holders = self._holders(stage.index, len(groups))
+        lab_share = self._lab_share(groups)
+        rates = self._links[group].min(1)
+        leaves_lab = lab_share is not None and not own.all()
+        if lab_share is not None and leaves_lab:
+            rates = np.where(own, np.minimum(rates, min(lab_share) / max(1, own.sum() + holders)), rates)
+        sent = average_traffic(
+            tuple(rates.tolist()), holders, 0.0, is_large=self._is_on_grid(stage.index, groups)
+        ).replicas
+        lab_sent = float(np.dot(own, sent))
+        lab = (lab_sent, lab_sent + holders) if leaves_lab else (0.0, 0.0)
+        return StageTraffic(tuple((vectors, vectors) for vectors in sent), lab)
 
     def _least_averaging_s(self, stage: StageSpec) -> float:
         """A replica of a flowing round encodes its part, decodes the sums, and decodes and clips about one vector."""
@@ -396,13 +476,13 @@ class OpenForecasts(LayoutForecasts):
         members = [number for stage, group in enumerate(groups) if stage not in reserved for number in group]
         return float(self._loss_rates[members].mean()) if members else 0.0
 
-    def _lab_traffic(self, layout: RunLayout, work: _Work, averages: Sequence[AverageTraffic]) -> LabTraffic | None:
+    def _lab_traffic(self, work: _Work, averages: Sequence[_Average]) -> LabTraffic | None:
         if self.lab is None:
             return None
-        averaged = 0.0
-        for stage, group, traffic in zip(stages_of(layout.layers), layout.groups, averages, strict=True):
-            own = self._in_lab[list(group)]
-            vectors = traffic.holder * self._holders(stage.index, layout.stages) + np.dot(own, traffic.replicas)
-            averaged += 0.0 if own.all() else float(vectors) * self.costs.gradient_bytes(stage)
-        averaged /= self.costs.round_steps
-        return LabTraffic(self.lab.internet, float(work.lab_sent[0]), float(work.lab_received[0]), averaged)
+        return LabTraffic(
+            self.lab.internet,
+            sent=float(work.lab_sent[0]),
+            received=float(work.lab_received[0]),
+            averaged=sum(average.lab_sent for average in averages) / self.costs.round_steps,
+            averaged_in=sum(average.lab_received for average in averages) / self.costs.round_steps,
+        )

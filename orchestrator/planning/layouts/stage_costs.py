@@ -128,7 +128,8 @@ class StageCosts:
         self._averaging = config.averaging
         self.round_steps = mean_round_steps(config)
         """Steps from one average to the next."""
-        self._sums_a_round = min(1.0, self.round_steps * collecting_share(config.averaging, config.train.steps))
+        self.sums_a_round = min(1.0, self.round_steps * collecting_share(config.averaging, config.train.steps))
+        """The share of the rounds in which a codec learns."""
         # Even the smallest microbatches are in flight together, or a placement would fill cards that no layout fits.
         sequences = config.train.num_microbatches * config.train.microbatch_size
         self._least_train = replace(config.train, microbatch_size=1, num_microbatches=sequences)
@@ -136,7 +137,7 @@ class StageCosts:
         # A search asks for the same few kinds of stages thousands of times.
         self._known_without_memory: dict[tuple[int, ...], StageCost] = {}
         self._memories: dict[tuple[object, ...], float] = {}
-        self._gradients: dict[tuple[int, ...], float] = {}
+        self._gradients: dict[tuple[int, ...], tuple[float, float]] = {}
         self._updates: dict[tuple[float, ...], float] = {}
         self._parameters: dict[tuple[int, ...], int] = {}
         self._known_on_gpu: dict[tuple[int, ...], StageCost] = {}
@@ -272,10 +273,15 @@ class StageCosts:
 
     def gradient_bytes(self, stage: StageSpec) -> float:
         """Return the size of what the replicas of a stage average in a round."""
-        if (kind := self.kind(stage)) not in self._gradients:
+        part, sums = self.average_bytes(stage)
+        return part + sums * self.sums_a_round
+
+    def average_bytes(self, stage: StageSpec) -> tuple[float, float]:
+        """Return the size of a replica's part, and that of the codec's sums, which only some rounds have."""
+        kind = self.kind(stage)[1:]
+        if kind not in self._gradients:
             layout = gradient_layout(self.model, stage, self._codec)
-            sums = SUM_BYTES * layout.sums * self._sums_a_round
-            self._gradients[kind] = float(rounded_bytes(layout, self._averaging.bits) + sums)
+            self._gradients[kind] = (float(rounded_bytes(layout, self._averaging.bits)), float(SUM_BYTES * layout.sums))
         return self._gradients[kind]
 
     def rounding_s(self, stage: StageSpec) -> float:
@@ -300,7 +306,7 @@ class StageCosts:
             flops += (1.0 if is_card and in_bf16 and self._averaging.has_local_steps else MUON_COST) * muon_flops(
                 self.model, stage
             )
-        return flops / flops_per_s + learning_s * self._sums_a_round / self.round_steps
+        return flops / flops_per_s + learning_s * self.sums_a_round / self.round_steps
 
     def _boundary_of(self, number: int) -> _Boundary:
         codec = self._codec.at(number)

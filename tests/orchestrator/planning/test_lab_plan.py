@@ -52,8 +52,10 @@ def test_the_first_lines_and_the_json_answer_the_lab(tmp_path, capsys, monkeypat
     (tmp_path / "lab.yml").write_text(FILE)
     command = ["plan", *OPEN, "train.num_microbatches=64", "--participants", str(tmp_path / "lab.yml")]
     assert main(command) == 0
-    lines = [line for line in capsys.readouterr().out.splitlines() if line]
-    labels = ["Open run", "Worth", "Lab alone", "Range", "The lab needs", "A home needs", "Helps most"]
+    out, progress = capsys.readouterr()
+    assert "Planning the lab alone ..." in progress and "Planning the lab alone" not in out
+    lines = [line for line in out.splitlines() if line]
+    labels = ["Gain", "Open run", "Lab alone", "Loss penalty", "Range", "The lab needs", "A home needs", "Helps most"]
     assert lines[0].startswith("Contributors do not pay")
     assert [line[: len(label)] for line, label in zip(lines[2:], labels, strict=False)] == labels
     assert main([*command, "--json"]) == 0
@@ -64,6 +66,9 @@ def test_the_first_lines_and_the_json_answer_the_lab(tmp_path, capsys, monkeypat
     assert outlook["gain_low"] < outlook["gain"] < outlook["gain_high"] and best["worth"] < 1
     assert best["days_to_loss"] == pytest.approx(best["days"] * best["token_factor"] / best["goodput"], rel=1e-4)
     assert outlook["gain"] == pytest.approx(outlook["alone"]["days"] / outlook["days"]["measured"], rel=1e-4)
+    factors = outlook["factors"]
+    assert factors["token_factor"] == pytest.approx(20_000 * 64 * 1024 / outlook["alone"]["tokens"], rel=1e-4)
+    assert outlook["gain"] == pytest.approx(factors["speed_factor"] / factors["token_factor"], rel=1e-4)
     assert outlook["lab"]["machines"] == found["founders"]["machines"] <= 4
     assert found["export_needs_remote_code"] == (best["codec_ratio"] > 6)
 

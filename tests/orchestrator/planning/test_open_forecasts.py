@@ -9,6 +9,7 @@ import pytest
 
 from orchestrator.config.loading import load
 from orchestrator.planning.layouts.forecasts import RunLayout
+from orchestrator.planning.layouts.lab_placement import LabPlacements
 from orchestrator.planning.layouts.open_forecasts import OpenForecasts
 from orchestrator.planning.layouts.search import find_layouts
 from orchestrator.planning.limits import LimitKind, speed_limit
@@ -28,8 +29,8 @@ HOME = PlannedParticipant("home", 100e12, 24 * 2**30, HomeConnection.of_mbps(20,
 LAYOUT = RunLayout((8, 8, 8), (tuple(range(3, 11)), tuple(range(11, 19)), (0, 1, 2)), 1, 256)
 
 
-def machines(cards=3, homes=16, up_mbps=1000, home=HOME):
-    lab = Lab(HomeConnection.of_mbps(up_mbps, 1000, 25), HomeConnection.of_mbps(10_000, 10_000, 0.1))
+def machines(cards=3, homes=16, up_mbps=1000, home=HOME, down_mbps=1000):
+    lab = Lab(HomeConnection.of_mbps(up_mbps, down_mbps, 25), HomeConnection.of_mbps(10_000, 10_000, 0.1))
     return [replace(HOME, name="lab", lab=lab)] * cards + [home] * homes
 
 
@@ -75,6 +76,42 @@ def test_holders_shorten_the_average_by_what_the_lab_s_link_carries():
 def test_a_replica_sends_its_part_and_the_sums_that_it_owns(holders, holder_rate, vectors):
     traffic = average_traffic((1.0,) * 4, holders, holder_rate, is_large=False)
     assert (traffic.replicas, traffic.seconds_per_byte) == ((vectors,) * 4, vectors)
+
+
+def test_each_sum_enters_the_lab_once_and_its_downlink_carries_those_of_all_stages():
+    fibre = replace(HOME, connection=HomeConnection.of_mbps(1000, 1000, 25))
+    two, four = (forecast(f"layout.holders={holders}", home=fibre, down_mbps=20) for holders in (2, 4))
+    lab = two.lab_traffic
+    vectors = sum(two.step.gradient_bytes[:2]) / 16
+    assert lab == four.lab_traffic and lab.averaged == 0
+    assert vectors < lab.averaged_in < 1.8 * vectors, "the terms of checked sums come on top"
+    assert two.forecast.averaging_s == pytest.approx(lab.averaged_in / lab.connection.down, rel=0.06)
+    assert (speed_limit(two).kind, speed_limit(two).uplink) == (LimitKind.LAB_LINK, False)
+
+
+def test_a_home_s_thin_downlink_lengthens_the_average():
+    thin = replace(HOME, connection=HomeConnection.of_mbps(200, 5, 25))
+    planned = forecast(home=thin)
+    assert 16 * planned.forecast.averaging_s > max(planned.step.gradient_bytes[:2]) / thin.connection.down
+
+
+@pytest.mark.parametrize(
+    ("door", "seated"),
+    [
+        ([], 18),
+        (["public.min_up_mbps=100"], 6),
+        (["public.min_tflops=100"], 12),
+        (["public.min_up_mbps=10", "public.min_tflops=100"], 6),
+    ],
+)
+def test_the_config_gets_the_homes_that_its_door_seats(door, seated):
+    fibre = replace(HOME, connection=HomeConnection.of_mbps(200, 200, 25))
+    weak = replace(HOME, flops=20e12)
+    thin_downlink = replace(HOME, connection=HomeConnection.of_mbps(200, 5, 25))
+    everybody = machines(homes=0) + [fibre, weak, thin_downlink] * 6
+    config = load(None, [*OPEN, "layout.stages=3", "public.max_contributors=20", *door])
+    layout = LabPlacements(config, OpenForecasts(config, everybody)).configured()
+    assert sum(map(len, layout.groups)) == 3 + seated
 
 
 def test_on_a_grid_holders_add_nothing():
