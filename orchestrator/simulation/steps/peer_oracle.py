@@ -43,19 +43,28 @@ class PeerOracle:
 
     def review(self, *, at_once: bool = False) -> None:
         """Something changed. Every participant hears of it after a while, if it is still so then."""
-        world = self._world
-        rng = self._world.kernel.rng
-        for observer in world.nodes.values():
-            for peer in world.nodes.values():
-                if observer is peer or observer.condition in DOWN:
-                    continue
-                truth = self._truth(observer, peer)
-                if (truth, self._generations[peer.peer]) == self._seen.get((observer.peer, peer.peer), ("", 0)):
-                    continue
-                delay = rng.uniform(0.1, 1.5)
-                if truth != "up" and peer.condition is not Condition.CRASHED:
-                    delay = rng.uniform(*self.suspicion_s)
-                world.kernel.after(0.0 if at_once else delay, self._observe, observer, observer.generation, peer)
+        nodes = self._world.nodes.values()
+        for observer in nodes:
+            for peer in nodes:
+                self._review(observer, peer, at_once=at_once)
+
+    def introduce(self, node: Node[StepProtocol]) -> None:
+        """A newcomer and the others hear of each other at once. In a large world, that costs far less than `review`."""
+        for other in self._world.nodes.values():
+            self._review(other, node, at_once=True)
+            self._review(node, other, at_once=True)
+
+    def _review(self, observer: Node[StepProtocol], peer: Node[StepProtocol], *, at_once: bool = False) -> None:
+        if observer is peer or observer.condition in DOWN:
+            return
+        truth = self._truth(observer, peer)
+        if (truth, self._generations[peer.peer]) == self._seen.get((observer.peer, peer.peer), ("", 0)):
+            return
+        kernel = self._world.kernel
+        delay = kernel.rng.uniform(0.1, 1.5)
+        if truth != "up" and peer.condition is not Condition.CRASHED:
+            delay = kernel.rng.uniform(*self.suspicion_s)
+        kernel.after(0.0 if at_once else delay, self._observe, observer, observer.generation, peer)
 
     def repeat(self, observer: Node[StepProtocol]) -> None:
         """Tell a participant again of some peers that are up, as gossip does."""

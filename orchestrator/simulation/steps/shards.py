@@ -69,10 +69,12 @@ class Shards:
         self.engines: dict[str, Engine] = {}
         """By peer."""
         self.load_s = LOAD_S
+        """How long it takes to load a state."""
         self.inner_step_s = 0.05
         self.stage_factors: dict[int, float] = {}
         """Stage -> the factor of the time of its jobs."""
-        """How long it takes to load a state."""
+        self.seconds_of: Callable[[Node[StepProtocol], ShardEffect, float], float] = lambda node, effect, usual: usual
+        """Returns the time of a participant's pass, inner step, export or update, given its usual time."""
         self.job_seconds: Callable[[Job], float] = lambda job: compute_s * world.kernel.rng.uniform(0.5, 1.5)
         """How long a job takes at normal speed."""
         self.state_lost = False
@@ -154,18 +156,21 @@ class Shards:
         engine = self.engines[node.peer]
         match effect:
             case effects.Compute(job):
-                self._compute(node, engine, job)
+                usual_s = self.job_seconds(job) * self.stage_factors.get(node.core.stage, 1.0)
+                self._compute(node, engine, job, self.seconds_of(node, effect, usual_s))
             case effects.Recompute():
                 job = Job(JobKind.FORWARD, effect.step, effect.index, Purpose.TRAIN, ())
-                self.submit(node, cost_of(effect) * self.job_seconds(job), lambda: engine.passes.recompute(effect))
+                seconds = self.seconds_of(node, effect, cost_of(effect) * self.job_seconds(job))
+                self.submit(node, seconds, lambda: engine.passes.recompute(effect))
             case effects.Cheat(Lie.NAN):
                 engine.glitches += 1
             case effects.Cheat(lie):
                 self.submit(node, 0.0, lambda: engine.passes.cheat(lie))
             case effects.ExportGradient():
-                self.submit(node, 0.02, lambda: _gradient(engine, effect))
+                self.submit(node, self.seconds_of(node, effect, 0.02), lambda: _gradient(engine, effect))
             case effects.InnerStep(step):
-                self.submit(node, self.inner_step_s, lambda: self._inner_step(node, engine, step))
+                seconds = self.seconds_of(node, effect, self.inner_step_s)
+                self.submit(node, seconds, lambda: self._inner_step(node, engine, step))
             case effects.Discard():
                 self.submit(node, 0.0, engine.discard)
             case effects.ApplyUpdate():
@@ -180,10 +185,9 @@ class Shards:
                 self._world.say(node, ("load", str(effect.commit)))
                 self.submit(node, self.load_s, lambda: self._load(node, engine, effect))
 
-    def _compute(self, node: Node[StepProtocol], engine: Engine, job: Job) -> None:
+    def _compute(self, node: Node[StepProtocol], engine: Engine, job: Job, seconds: float) -> None:
         speed = engine.speed
         stage = node.core.stage
-        seconds = self.job_seconds(job) * self.stage_factors.get(stage, 1.0)
         first = node.core.context.step
         before = (job.step - first) * node.core.context.setup.num_microbatches
 
@@ -229,7 +233,7 @@ class Shards:
             late = (effect.step + context.me.stage) % 2  # as with large stages
             return events.Applied(effect.step, "" if late else parameter_hash(context.me.stage, engine.parameters))
 
-        self.submit(node, 0.05, work)
+        self.submit(node, self.seconds_of(node, effect, 0.05), work)
 
     def _hash(self, node: Node[StepProtocol], engine: Engine, number: int) -> None:
         hashed = events.ParametersHashed(number, parameter_hash(node.core.stage, engine.parameters))

@@ -94,6 +94,7 @@ class StepWorld(World[StepProtocol]):
         durable: whether disks keep anything when a process dies.
         liar: name of a participant that may break the rules; the others must not.
         layout_config: replaces `setup.layout`, as for an open run.
+        setup: replaces the whole setup.
         changes: to `step_setup`.
     """
 
@@ -110,6 +111,7 @@ class StepWorld(World[StepProtocol]):
         durable: bool = True,
         liar: str = "",
         layout_config: LayoutConfig | None = None,
+        setup: StepSetup | None = None,
         **changes: Any,
     ) -> None:
         super().__init__(seed, quality or Quality(0.02, 0.02), events.Tick, trace)
@@ -117,6 +119,7 @@ class StepWorld(World[StepProtocol]):
         self.setup = step_setup(len(replicas), **changes)
         if layout_config is not None:
             self.setup = replace(self.setup, layout=layout_config)
+        self.setup = setup or self.setup
         self.liar = liar
         self._make = partial(make, arrange=random.Random(f"parts {seed}").shuffle)
         self._meddle = meddle
