@@ -178,7 +178,7 @@ class OpenRunWorld(OpenStepWorld):
         self.storage.stage_s = 2 * host_time.WRITE_S * largest
         lab = self._add_site(LAB, run.lab.internet, run.lab.network.up)
         cards = iter(run.cards)
-        for node in self.nodes.values():
+        for node in sorted(self.nodes.values(), key=lambda node: (node.core.stage, node.name)):
             self.network.place(node.peer, lab)
             self.peers.groups[node.peer] = GROUP
             self._add_machine(node.name, run.holder if node.peer in self._holders else next(cards))
