@@ -32,6 +32,7 @@ scripts/bench weeks [--only versions documents leaks] [--versions N] [--facts FI
 scripts/bench soak [--steps N] [--output FOLDER] [--json PATH]
 scripts/bench local [--only FIGURE ...] [--json PATH]
 scripts/bench gpu [--preset PRESET ...] [--device cpu|pretended] [--json PATH]
+scripts/bench card [--only counts recompilations speed] [--documents TOKENS ...] [--repeats N] [--json PATH]
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ from rich.table import Table
 
 from benchmarks import checkpoint, club, corpus, elastic, idle, members, months, tickets, years
 from benchmarks.averaging import command as averaging
+from benchmarks.card import command as card
 from benchmarks.cheating import command as cheating
 from benchmarks.codecs import command as codecs
 from benchmarks.devices import gpu, local
@@ -95,6 +97,7 @@ BENCHMARKS = {
     "homes": homes,
     "local": local,
     "gpu": gpu,
+    "card": card,
     "tickets": tickets,
     "club": club,
     "members": members,

@@ -31,6 +31,10 @@ class Accelerator:
     """Whether the host may go on while a copy is under way, and free its source."""
     updates_exactly = True
     """Whether an optimizer's update has the same bits as on a CPU. If not, the CPU has to compute it."""
+    casts_in_kernels = False
+    """Whether an elementwise operator takes operands of several types without copying them first."""
+    fuses_norm = False
+    """Whether torch's RMSNorm is one kernel, which keeps only its input."""
     collectives = "gloo"
     """The backend of a process group with several such devices."""
 
@@ -90,6 +94,20 @@ class Accelerator:
         """Work beside the later kernels of other threads, but after their earlier ones."""
         yield
 
+    def offload(self, values: Tensor) -> Tensor:
+        """Begin to copy a tensor into the machine's memory, beside later kernels. Only `fetch` may read the copy."""
+        return values.to("cpu", non_blocking=self.pins)
+
+    def fetch(self, offloaded: Tensor, device: torch.device) -> Callable[[], Tensor]:
+        """Begin to copy such a tensor back. Return a function that returns it, and lets later kernels wait for it."""
+        values = offloaded.to(device, non_blocking=self.has_streams)
+        return lambda: values
+
+    @contextmanager
+    def attention_for_any_length(self) -> Iterator[None]:
+        """Choose only kernels of attention for which a new length costs nothing."""
+        yield
+
     def fuses_grouped_attention(self, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None) -> bool:
         """Whether a fused kernel takes these keys and values, which have fewer heads than the queries."""
         return True
@@ -97,7 +115,12 @@ class Accelerator:
 
 class _Nvidia(Accelerator):
     has_streams = True
+    casts_in_kernels = True
+    fuses_norm = torch.__version__ >= "2.9"
     collectives = "nccl"
+
+    def __init__(self) -> None:
+        self._copy_streams: dict[torch.device, torch.cuda.Stream] = {}
 
     def count(self) -> int:
         return torch.cuda.device_count()
@@ -150,6 +173,46 @@ class _Nvidia(Accelerator):
         stream.wait_stream(torch.cuda.default_stream(index))
         with torch.cuda.stream(stream):
             yield
+
+    def _copy_stream(self, device: torch.device) -> torch.cuda.Stream:
+        """Both directions share it, so that a tensor is fetched only after it has been offloaded."""
+        if device not in self._copy_streams:
+            self._copy_streams[device] = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+        return self._copy_streams[device]
+
+    def offload(self, values: Tensor) -> Tensor:
+        if not self.pins:  # the host waits for such a copy anyway
+            return values.cpu()
+        stream = self._copy_stream(values.device)
+        stream.wait_stream(torch.cuda.current_stream(values.device))
+        with torch.cuda.stream(stream):
+            offloaded = values.to("cpu", non_blocking=True)
+        values.record_stream(stream)  # or the allocator could hand its memory out during the copy
+        return offloaded
+
+    def fetch(self, offloaded: Tensor, device: torch.device) -> Callable[[], Tensor]:
+        stream = self._copy_stream(device)
+        with torch.cuda.stream(stream):
+            values = offloaded.to(device, non_blocking=True)
+        copied = stream.record_event()
+
+        def arrived() -> Tensor:
+            computing = torch.cuda.current_stream(device)
+            computing.wait_event(copied)
+            values.record_stream(computing)
+            return values
+
+        return arrived
+
+    @contextmanager
+    def attention_for_any_length(self) -> Iterator[None]:
+        """torch prefers cuDNN on an H100. That builds a plan for each new length, which can take a second."""
+        was_enabled = torch.backends.cuda.cudnn_sdp_enabled()  # type: ignore[no-untyped-call]
+        torch.backends.cuda.enable_cudnn_sdp(False)
+        try:
+            yield
+        finally:
+            torch.backends.cuda.enable_cudnn_sdp(was_enabled)
 
     def fuses_grouped_attention(self, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None) -> bool:
         """Only flash attention does. The memory-efficient kernel needs equally many heads."""

@@ -61,6 +61,8 @@ class JobResult:
     tally: PairTally = NO_TALLY
     not_finite: NotFinite | None = None
     attention_logit: float = 0.0
+    notice: str = ""
+    """What the user should hear about compiling, after one of the jobs."""
 
 
 @dataclass(frozen=True)

@@ -81,7 +81,7 @@ def _choices(run: ParticipantSections, given: Collection[str], *, on_gpu: bool) 
     """Yield the fastest first. Offload to the disk would wear it out, so only an owner chooses that."""
     in_flight = schedule_of(run.train).in_flight(run.layout.stages)
     counts = sorted({max(FEWEST_KEPT, in_flight * eighths // 8) for eighths in range(8)}, reverse=True)
-    recomputes: Choice = {"activation_checkpointing": True}
+    recomputes: Choice = {"activation_checkpointing": "auto" if on_gpu else True}
     activations = [{}, recomputes, *(recomputes | {"kept_microbatches": count} for count in counts)]
     offloads: list[Choice] = [{}, {"offload": "cpu"}] if on_gpu and run.local.zero_stage else [{}]
     for offload, kept in product(offloads, activations):

@@ -155,7 +155,9 @@ class RayShardGroup:
         size = max(result.size for result in results)
         tally = sum((result.tally for result in results), NO_TALLY)
         loss /= sequences[-1].stop
-        return JobResult(tensors, loss, seconds, times, size, results[0].turn, tally, attention_logit=logit)
+        return JobResult(
+            tensors, loss, seconds, times, size, results[0].turn, tally, attention_logit=logit, notice=results[0].notice
+        )
 
     async def submit(self, operation: Operation) -> Answer:
         """Carry out an operation on all devices; return their common answer."""

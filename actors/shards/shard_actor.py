@@ -12,7 +12,7 @@ import os
 import sys
 import threading
 import time
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -37,6 +37,7 @@ from actors.steps.core.effects import ApplyUpdate, ExportGradient, Recompute
 from actors.steps.core.shard_jobs import JobKind
 from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.slices import TensorSlice
+from checkpoint.storage.user_folders import UnusableFolderError, user_folder
 from sharding.local_config import DeviceKind
 from sharding.measurement.stopwatch import Activity, Stopwatch
 from sharding.plan.holders import is_large_stage
@@ -60,6 +61,17 @@ ACTIVITIES = {
     JobKind.WEIGHTS: Activity.BACKWARD,
 }
 """What the time of each kind of job counts for. The engine counts parts of it for other activities."""
+COMPILED_CODE = "TORCHINDUCTOR_CACHE_DIR"
+
+
+def _keep_compiled_code() -> None:
+    """torch's own cache is among the temporary files, which a reboot deletes. It remains if ours cannot be made."""
+    if COMPILED_CODE in os.environ:
+        return
+    with suppress(OSError, UnusableFolderError):
+        folder = user_folder("XDG_CACHE_HOME", ".cache") / "compiled"
+        folder.mkdir(parents=True, exist_ok=True)
+        os.environ[COMPILED_CODE] = str(folder)
 
 
 @ray.remote(
@@ -83,6 +95,9 @@ class ShardActor:
             device=reserved if spec.local.device == "auto" else spec.local.device,
             offload_dir=spec.local.offload_dir or str(Path(spec.folder) / "offload"),
         )
+        shares_card = 0 < spec.needs.gpus < 1 or spec.serve.while_training
+        if shares_card and self._local.activation_checkpointing == "auto":  # what is free there now has other uses
+            self._local = dataclasses.replace(self._local, activation_checkpointing=True)
         if spec.serve.only:
             os.environ.setdefault("GOMP_SPINCOUNT", SPINS)
             self._local = dataclasses.replace(self._local, threads=serving_threads(spec))
@@ -103,6 +118,8 @@ class ShardActor:
         """Build the stage; return what this rank holds."""
         if "torch" not in sys.modules:  # a fork has its huge pages already
             os.environ.setdefault(HUGE_PAGES, "1")
+        if self._local.compile is True or (self._local.compile and self._local.device == "cuda"):
+            _keep_compiled_code()
         gc.disable()  # importing torch and DeepSpeed makes a million objects that stay: a fifth of the time
         try:
             with self._explaining_memory():
@@ -177,7 +194,9 @@ class ShardActor:
         seconds = time.perf_counter() - began
         shard = self._shard
         logit = shard.take_attention_logit()
-        return JobResult(out, loss, seconds, self._times(), size, turn, shard.tally, shard.not_finite, logit)
+        compilation = getattr(self._engine, "compilation", None)
+        notice = "" if compilation is None else compilation.take_notice()
+        return JobResult(out, loss, seconds, self._times(), size, turn, shard.tally, shard.not_finite, logit, notice)
 
     def generate(self, batch: Batch) -> Computed:
         """Compute a batch of generation."""

@@ -343,6 +343,9 @@ class ShardSupervisor:
             with self._profiler.working():
                 result = await running
             if group is self._group:
+                if result.notice and self._built is not None:
+                    devices = describe_devices(self._built.devices)
+                    self._add_event(DevicesChosen(self._spec.name, devices, result.notice))
                 self._profiler.computed(job, result)
                 lines = self._profiler.line_seconds()
                 self._tell(
@@ -582,7 +585,8 @@ class ShardSupervisor:
         if number != self._number - 1:  # of a group that is closed already
             return
         text = describe_failure(self._spec, error)
-        if _lacks_memory_in_a_pass(error) and not (self._recomputes or self._spec.local.activation_checkpointing):
+        recomputes_all = self._recomputes or self._spec.local.activation_checkpointing is True
+        if _lacks_memory_in_a_pass(error) and not recomputes_all:
             self._recomputes = True
             self._add_event(CheckpointingTurnedOn(self._spec.name))
             self._lost(number, f"{self._spec.name} ran out of memory; new shards are being built")

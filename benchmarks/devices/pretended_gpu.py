@@ -3,7 +3,8 @@
 Values stay in the machine's memory, and some storages are said to be on `cuda:0`. As on a card, mixed operands,
 `.numpy()` of such a tensor and a host tensor in a call of NCCL are errors, and memory runs out. So is an attention
 mask that has lost its alignment. Copies, waits and the bytes that kernels move are counted.
-It cannot show kernels, races between streams, NCCL itself or speed. `change_card` makes it one of AMD's cards,
+It cannot show kernels, races between streams, NCCL itself or speed, and runs the formulas of compiled kernels as they
+are. `change_card` makes it one of AMD's cards,
 or Apple's GPU, which refuses float64, streams and pinned memory, and flushes subnormal results to zero.
 
     gpu = pretend()  # in a process of its own, before DeepSpeed is imported
@@ -35,6 +36,9 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
+
+from sharding.model import fusions
+from sharding.model.kernels import _RMSNorm
 
 DEVICE = torch.device("cuda", 0)
 APPLE_DEVICE = torch.device("mps", 0)
@@ -102,6 +106,8 @@ class Counts:
     """The same of copied bytes."""
     moved_bytes: int = 0
     """Of the operands and results of all operators but indexing and allocations: roughly, the memory's traffic."""
+    cudnn_attention: int = 0
+    """Calls of attention for which torch may choose cuDNN, which builds a plan for each length."""
     outer_products: int = 0
     """Calls of `bmm` that torch would send to Triton, which needs a compiler."""
     pinned_bytes: int = 0
@@ -237,6 +243,7 @@ class PretendedGpu:
         is_fused = has_flash or (not grouped and (is_recent or query.dtype is not torch.bfloat16))
         for counts in self._counting:
             counts.unfused_attention += not is_fused
+            counts.cudnn_attention += torch.backends.cuda.cudnn_sdp_enabled()  # type: ignore[no-untyped-call]
 
 
 def _storage(tensor: Tensor) -> Any:
@@ -410,6 +417,9 @@ class _Calls(TorchFunctionMode):
                 return self._to(args[0], name, non_blocking=kwargs.get("non_blocking", False))
             case "to":
                 return self._to(*args, **kwargs)
+            case "rms_norm" if gpu.holds(args[0]) and gpu.card.backend != "mps":
+                # On a processor, torch's would keep copies in fp32, which CUDA's fused kernel does not.
+                return _RMSNorm.apply(args[0], *args[2:])  # type: ignore[no-untyped-call]
             case "scaled_dot_product_attention" if gpu.holds(args[0]):
                 mask = args[3] if args[3:] else kwargs.get("attn_mask")
                 gpu.attend(args[0], masked=mask is not None, grouped=kwargs.get("enable_gqa", False))
@@ -477,6 +487,7 @@ def pretend(card: Card = Card()) -> PretendedGpu:
     _replace_cuda(gpu)
     _replace_nccl(gpu)
     _replace_speed(gpu)
+    fusions._compiled = lambda formula, backend: formula  # type: ignore[assignment]
     _watch_all_code(gpu, lambda: _Operators(gpu, target), lambda: _Calls(gpu, target))
     return gpu
 

@@ -26,10 +26,11 @@ from actors.steps.averaging.formats import RoundedFormat, decoded
 from actors.steps.checks.verdict import TOLERANCE
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
-from orchestrator.doctor.trial_result import TrialResult
+from orchestrator.doctor.trial_result import TrialResult, without_personal_details
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.planning.layouts.stage_costs import StageCosts
-from orchestrator.planning.machines.participants_file import GEFORCE_SHARE
+from orchestrator.planning.machines.participant import PlannedParticipant
+from orchestrator.planning.machines.participants_file import GEFORCE_SHARE, card_of, gpu_named
 from orchestrator.planning.machines.this_machine import is_too_old_for_4_bits
 from sharding.accelerators import accelerator
 from sharding.codecs.base import Array, Arrays
@@ -43,6 +44,7 @@ from sharding.generation.engine import ServingEngine
 from sharding.local_config import ComputeType, LocalConfig
 from sharding.model.stage import whole_model
 from sharding.plan.partition import partition
+from sharding.plan.presets import matrix_parameters
 from sharding.pretrained.families import model_settings
 from sharding.pretrained.files import WeightFiles
 from sharding.pretrained.names import hub_name
@@ -258,7 +260,7 @@ def _open_run(replica: Replica, result: TrialResult) -> None:
 
 
 def _open_plan(replica: Replica, result: TrialResult) -> None:
-    """Measure a short stage of the open run, beside what the plan assumes of it."""
+    """Measure a short stage of the open run, eager and compiled, beside what the plan assumes of it."""
     if replica.is_reference:
         return
     device = choose_device(replica.local.device)
@@ -275,23 +277,44 @@ def _open_plan(replica: Replica, result: TrialResult) -> None:
     kind.reset_peak_memory()
     engine = _open_engine(config, 0)
 
-    def both_passes(index: int) -> None:
-        engine.forward((LATE_STEP, index), tokens, True, labels)
-        engine.backward((LATE_STEP, index), gradient)
+    def speed(engine: StageEngine) -> float:
+        def both_passes(index: int) -> None:
+            engine.forward((LATE_STEP, index), tokens, True, labels)
+            engine.backward((LATE_STEP, index), gradient)
 
-    seconds = _median_seconds(both_passes, engine)
+        return tokens.size / _median_seconds(both_passes, engine)
+
+    speeds = {"": speed(engine)}
     engine.inner_step(LATE_STEP)
     peak = engine.peak_memory() - before
+    peak_flops = engine.peak_flops()
+    stage = engine.spec.stage
     config = replace(config, local=replace(config.local, dtype=engine.computes_on.compute_type))
-    cost = StageCosts(config).without_memory(engine.spec.stage)
-    planned_s = tokens.size * cost.flops / (GEFORCE_SHARE * engine.peak_flops()) + cost.microbatch_s
-    planned = stage_memory(Sections(**Sections.taken_from(config)), engine.spec.stage, on_gpu=True).gpu
+    planned_s = StageCosts(config).microbatch_s(stage, _as_planned(engine, peak_flops), in_flight=1)
+    planned = stage_memory(Sections(**Sections.taken_from(config)), stage, on_gpu=True).gpu
+    engine = _open_engine(replace(config, local=replace(config.local, compile=True)), 0)
+    assert engine.compilation is not None
+    if engine.compilation.chosen:
+        speeds["compiled_"] = speed(engine)
+    needed_flops = 6 * len(stage.layers) * matrix_parameters(config.model)  # of a token, without what is recomputed
     result.measured = {
-        "tokens_per_s": round(tokens.size / seconds),
+        **{f"{path}tokens_per_s": round(found) for path, found in speeds.items()},
         "planned_tokens_per_s": round(tokens.size / planned_s),
+        **{f"{path}share_of_peak": float(f"{found * needed_flops / peak_flops:.2g}") for path, found in speeds.items()},
         "card_mb": round(peak / 1e6),
         "planned_card_mb": round((planned.total - planned.imports) / 1e6),
     }
+    if not engine.compilation.chosen:
+        result.measured["compiled"] = without_personal_details(engine.compilation.take_notice())
+
+
+def _as_planned(engine: StageEngine, peak_flops: float) -> PlannedParticipant:
+    """Return an engine's card as the plan sees it: by its data sheet if that is known, and else by its peak."""
+    device = engine.computes_on
+    gpu = gpu_named(device.name)
+    card = None if gpu is None else card_of(gpu, bf16=device.compute_type == "bf16")
+    memory = accelerator(engine.device).properties().memory_bytes
+    return PlannedParticipant(device.name, GEFORCE_SHARE * peak_flops, memory, on_gpu=True, card=card)
 
 
 def _median_seconds(work: Callable[[int], object], engine: StageEngine) -> float:

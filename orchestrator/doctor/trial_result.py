@@ -13,6 +13,14 @@ NOT_FINITE = 1e30
 PATH = re.compile(r"""(['"])/.*?\1|(?<![\w:/])/\S+""")
 
 
+def without_personal_details(message: str) -> str:
+    """Return the first line of a message, without paths and the names of user and machine."""
+    line = PATH.sub("PATH", message.strip().partition("\n")[0])
+    for name in filter(None, (platform.node(), os.environ.get("USER"))):
+        line = re.sub(rf"\b{re.escape(name)}\b", "NAME", line)
+    return line[:500].removesuffix(".")
+
+
 @dataclass
 class TrialResult:
     """The result of one trial."""
@@ -37,11 +45,8 @@ class TrialResult:
             self.wrong.append(what)
 
     def fail(self, message: str) -> None:
-        """Record the first line of an error, without paths and the names of user and machine."""
-        line = PATH.sub("PATH", message.strip().partition("\n")[0])
-        for name in filter(None, (platform.node(), os.environ.get("USER"))):
-            line = re.sub(rf"\b{re.escape(name)}\b", "NAME", line)
-        self.error = line[:500].removesuffix(".")
+        """Record the first line of an error."""
+        self.error = without_personal_details(message)
 
     @property
     def verdict(self) -> str:

@@ -139,6 +139,7 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str], listen
     defaults = {"run_id": verbatim(ticket.run_id)}  # this machine's settings may refer to it
     if ticket.adapts:
         defaults["local.dtype"] = "auto"
+        defaults["local.compile"] = "auto"
     config = load(None, given, layers=[shared, verbatim({"mesh": site})], defaults=defaults)
     if ticket.adapts or ticket.is_hosted:
         config = with_most_cores(config, {NEW_NAMES.get(key, key) for key in own})

@@ -5,14 +5,13 @@ Legend: R rows (all dimensions before the last), N blocks of a row, S values of 
 
 from __future__ import annotations
 
-import numpy as np
 import torch
 from torch import Tensor
 
-from sharding.codecs.base import NOTHING, Array, Arrays, Codec, Known, check_arrays
+from sharding.codecs.base import NOTHING, Arrays, Codec, Known, check_arrays
 from sharding.codecs.coefficients.fixed_random import fixed_dither
 from sharding.codecs.formats import QuantizedFormat
-from sharding.codecs.shared_memory import on_device
+from sharding.codecs.shared_memory import on_device, to_arrays
 
 MARGIN = 1 + 2**-7
 """Ranges are this much wider than the values, so that their rounding and that of the offset cannot push a code out of
@@ -45,7 +44,7 @@ class QuantizedCodec(Codec):
 
     def encode(self, tensor: Tensor, known: Known = NOTHING) -> Arrays:
         """Return codes, ranges and offsets. They are computed on the tensor's device."""
-        return tuple(map(_array, self.quantize(tensor)))
+        return to_arrays(self.quantize(tensor))
 
     def quantize(self, tensor: Tensor) -> tuple[Tensor, ...]:
         """Return the same as tensors that stay on the device."""
@@ -81,8 +80,3 @@ class QuantizedCodec(Codec):
         x_RNS -= offsets.unsqueeze(-1).float() * (self._levels / OFFSETS)
         x_RNS *= range_RN1 / self._levels
         return x_RNS.reshape(codes.shape).to(self._dtype)
-
-
-def _array(tensor: Tensor) -> Array:
-    array: Array = np.ascontiguousarray(tensor.cpu().numpy())
-    return array

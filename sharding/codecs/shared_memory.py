@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 import torch
 from torch import Tensor
 
 from sharding.accelerators import accelerator
-from sharding.codecs.base import Array
+from sharding.codecs.base import Array, Arrays
 
 
 def share_memory(array: Array) -> Tensor:
@@ -30,6 +32,18 @@ def on_device(array: Array, device: str) -> Tensor:
     The array must not be pinned: CUDA has read other memory when this returns.
     """
     return share_memory(array).to(device, non_blocking=accelerator(device).has_streams)
+
+
+def to_arrays(parts: Sequence[Tensor]) -> Arrays:
+    """Return the parts of a message as C-contiguous arrays. From a GPU they come in one copy, with one wait."""
+    if parts[0].is_cpu:
+        return tuple(np.ascontiguousarray(part.numpy()) for part in parts)
+    joined = torch.cat([part.contiguous().view(-1).view(torch.uint8) for part in parts]).cpu().numpy()
+    pieces = np.split(joined, np.cumsum([part.nbytes for part in parts[:-1]]))
+    return tuple(
+        np.require(piece.view(str(part.dtype).removeprefix("torch.")).reshape(part.shape), requirements="A")
+        for piece, part in zip(pieces, parts, strict=True)
+    )
 
 
 class _Writable:

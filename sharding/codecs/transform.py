@@ -24,7 +24,6 @@ so far: at most one round at 32 bits, and 16 rounds at 4.
 
 from __future__ import annotations
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
@@ -43,7 +42,7 @@ from sharding.codecs.coefficients.quantizers import (
     to_logarithm,
 )
 from sharding.codecs.formats import TransformFormat
-from sharding.codecs.shared_memory import on_device
+from sharding.codecs.shared_memory import on_device, to_arrays
 
 SMALLEST_SHARE = 1e-3
 """The smallest fraction of the mean variance. Smaller coefficients have one bit anyway, so their size does not matter
@@ -86,7 +85,7 @@ class TransformCodec(Codec):
             parts = *rounded[:2], gains_BT1.squeeze(-1), *rounded[2:]
         else:
             parts = encode_rotated(self._unpredicted(x_BTK, known.ids), planes)
-        return tuple(np.ascontiguousarray(part.cpu().numpy()) for part in (*parts, scale_B1.view(torch.uint16)))
+        return to_arrays((*parts, scale_B1.view(torch.uint16)))
 
     def decode(self, arrays: Arrays, device: str = "cpu", known: Known = NOTHING) -> Tensor:
         """Return the tensor, computed on `device`. Raises ValueError when this codec cannot have made the arrays."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -18,7 +19,7 @@ from sharding.codecs.base import Array, Arrays, Codec
 from sharding.engine.common_state import CommonState
 from sharding.engine.named_state import NamedState
 from sharding.engine.passes import StagePasses
-from sharding.engine.received_measures import UsualDirection, root_mean_square
+from sharding.engine.received_measures import UsualDirection, size_on_device
 from sharding.engine.step_work import StepWork
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.pairs import PassId
@@ -68,9 +69,10 @@ class StageChecks:
             self.received_size = self.received_turn = -1.0
             return
         x_BTK = self._codecs.sent_channels(codec, x_BTD.detach())
-        self.received_size = root_mean_square(x_BTK)
+        reads = self._passes.reads
+        reads.later(size_on_device(x_BTK), partial(setattr, self, "received_size"))
         if not is_gradient:
-            self.received_turn = self._direction.add(x_BTK)
+            reads.later(self._direction.add_on_device(x_BTK), partial(setattr, self, "received_turn"))
 
     def _leaving(self, x_BTD: Tensor, is_gradient: bool) -> Tensor:
         distort = self.distort
@@ -100,6 +102,8 @@ class StageChecks:
         given = self._passes.receive(x, labels_BT, coding, PassId(step, index, trains=not scores))
         if perturb is not None and given.x.requires_grad:
             given = replace(given, x=_changed(given.x, perturb).requires_grad_(True))
+        if backward is not None and not scores:
+            given = self._passes.with_room(given)
         sent: Arrays = ()
         if isinstance(backward, float):
             if scores:

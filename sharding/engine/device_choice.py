@@ -142,7 +142,7 @@ def explaining_memory(local: LocalConfig, *, in_pass: bool = False, serves: bool
             raise
         on_gpu = local.device != "cpu" and not isinstance(error, MemoryError) and "CPUAllocator" not in str(error)
         useful = {
-            "local.activation_checkpointing=true": in_pass and not local.activation_checkpointing,
+            "local.activation_checkpointing=true": in_pass and local.activation_checkpointing is not True,
             "a smaller train.microbatch_size": in_pass,
             "a smaller serve.cache_mb": serves,
             "local.dtype=auto": on_gpu and local.dtype in ("model", "fp32"),

@@ -36,8 +36,10 @@ from sharding.config import DENSE, CodecConfig
 from sharding.engine.accumulator import Accumulator, sum_of_squares
 from sharding.engine.broadcast import from_first_rank
 from sharding.engine.calibration_step import CalibrationStep
+from sharding.engine.card_room import CardRoom
 from sharding.engine.checks import StageChecks
 from sharding.engine.common_state import CommonState
+from sharding.engine.compilation import Compilation
 from sharding.engine.custom_updates import inner_updates, outer_updates
 from sharding.engine.device_choice import choose_device, prepare_device
 from sharding.engine.former_members import FormerMembers
@@ -57,9 +59,11 @@ from sharding.measurement.stopwatch import Activity, Stopwatch
 from sharding.model.attention_probe import AttentionProbe
 from sharding.model.dropout import AdapterDropout
 from sharding.model.initial_values import InitialValues
+from sharding.model.interface import StageModule
+from sharding.model.kernel_trials import KernelShapes
 from sharding.model.loading import frozen_layers
 from sharding.model.preference import PreferenceLoss
-from sharding.model.stage import build_stage
+from sharding.model.stage import Stage, build_stage
 from sharding.model.subspace import learned_box
 from sharding.optimizers.builder import build_matrix_updates, build_optimizer, set_learning_rate
 from sharding.optimizers.stacked_muon import orthogonalized_in_bf16
@@ -160,7 +164,10 @@ class StageEngine(FormerMembers):
         self.stopwatch = Stopwatch(mark=accelerator(self.device).mark)
         """Counts encoding, the forward pass before a loss and updates; callers count what else they do."""
         torch.set_num_threads(local.threads)
-        deepspeed = import_deepspeed(self.device, compiles=local.compile is True)
+        # Only the built-in blocks have `Kernels`. Others are compiled as a whole, and only on demand.
+        has_kernels = not (spec.model.generic or spec.model.block)
+        compiles_blocks = local.compile is True and not has_kernels
+        deepspeed = import_deepspeed(self.device, compiles=compiles_blocks)
         join_group(spec.rank, local.world_size, spec.rendezvous, self.device)
         self.computes_on = prepare_device(self.device, local, spec.model.dtype, spec.model)
         """The device's name, and the type that it computes with."""
@@ -181,7 +188,7 @@ class StageEngine(FormerMembers):
         stage.activation_checkpointing = local.recomputes
         if stage.head is not None:
             stage.head.z_loss = spec.train.z_loss
-        if local.compile is True:
+        if compiles_blocks:
             stage.compile_blocks()
         slices = parameter_slices(stage, splits_tokens=ranks.tensor.splits_tokens)
         self._shapes = {name: one.shape for name, one in slices.items()}
@@ -233,7 +240,7 @@ class StageEngine(FormerMembers):
         # Factors that wait leave the cache and take memory, so they wait only if the schedule has a use for that.
         at_once = local.recomputes or spec.train.schedule != ScheduleName.ZERO_BUBBLE
         self._weights = WeightGradients(
-            stage, self._accumulator.add, at_once=at_once, compiled=local.compile is True, add_product=in_place
+            stage, self._accumulator.add, at_once=at_once, compiled=compiles_blocks, add_product=in_place
         )
         self._others = {name: one for name, one in self._parameters.items() if name not in self._weights}
         """Parameters whose gradients torch computes in the backward pass."""
@@ -241,6 +248,8 @@ class StageEngine(FormerMembers):
         preference = PreferenceLoss(plan) if spec.train.has_pairs and spec.stage.head else None
         dropout = AdapterDropout(stage, spec.model.lora_dropout, spec.seed, self.device)
         rows = proportional_ranges(spec.train.microbatch_size, (1.0,) * local.data_parallel)[ranks.data_rank]
+        self._work = StepWork()
+        adapts = local.activation_checkpointing == "auto" and accelerator(self.device).has_streams
         self._passes = StagePasses(
             stage,
             spec.stage,
@@ -252,12 +261,12 @@ class StageEngine(FormerMembers):
             preference,
             rows.start,
             local.world_size,
+            self._card_room() if adapts else None,
         )
         self.guard = self._passes.guard
         """Tests the inputs and results of passes, while its caller turns it on."""
-        self.probe = AttentionProbe(spec.train.attention_logit_every, compiled=local.compile is True)
+        self.probe = AttentionProbe(spec.train.attention_logit_every, compiled=compiles_blocks)
         """Has the largest attention logit of this rank's heads and rows, after a pass that was measured."""
-        self._work = StepWork()
         local_steps = spec.averaging.has_local_steps
         self._boxes = {name: box for name, shape in shapes.items() if (box := learned_box(spec.model, name, shape))}
         """The parameters of which only a part learns. Rounding or a cheat can put values elsewhere in an average."""
@@ -285,7 +294,36 @@ class StageEngine(FormerMembers):
         self._hash = ParameterHash(hashed, self._parameters, frozen_hash, self._trained_count, self.device)
         if local.world_size > 1:  # all process groups are formed by now
             calm_gloo_threads()
+        self.compilation = self._compile(stage) if has_kernels and local.compile else None
+        """Chooses between eager and compiled kernels, if this shard compiles them."""
         trim_heap(self._trained_count)
+
+    def _compile(self, stage: StageModule) -> Compilation | None:
+        spec = self.spec
+        if spec.local.compile == "auto" and self.device != "cuda":
+            return None
+        assert isinstance(stage, Stage)
+        computed = replace(spec.model, dtype=self.computes_on.compute_type)
+        tokens = -(-spec.train.microbatch_size // spec.local.data_parallel) * spec.train.seq_len
+        shapes = KernelShapes.of(computed, spec.stage, self._ranks.tensor, tokens, spec.train.z_loss, self.device)
+        compilation = Compilation(shapes, stage.use_kernels)
+        if spec.local.compile == "auto":
+            room = self._card_room()
+            ranks = spec.local.world_size  # each has a compiler of its own
+            compilation.compile_beside(ranks * room.host_bytes, room.spare_bytes(), ranks)
+        else:
+            compilation.compile_now()
+        return compilation
+
+    def _between_passes(self) -> None:
+        if self.compilation is not None:
+            self.compilation.advance()
+
+    def _card_room(self) -> CardRoom:
+        spec = self.spec
+        work = self._work
+        local = replace(spec.local, dtype=self.computes_on.compute_type)
+        return CardRoom(replace(spec, local=local), spec.stage, self.device, lambda: work.room_taken)
 
     def _tensor_weights(self) -> tuple[float, ...]:
         """Return the share of each tensor parallel rank: as configured, or by the measured speed of dissimilar GPUs."""
@@ -304,16 +342,20 @@ class StageEngine(FormerMembers):
 
         The codec `transform` needs the labels at all stages.
         """
+        self._between_passes()
         coding = self.spec.codec_steps.coding(key[0], -1 if keep else key[1])
         keep = keep and not self.spec.codec_steps.scores(key[0])
         given = self._passes.receive(x, labels_BT, coding, PassId(*key, trains=keep))
         if keep:
             given = self._probed(given, key)
         has_room = self._work.with_graphs < (self.spec.local.kept_microbatches or math.inf)
+        if keep and has_room:
+            given = self._passes.with_room(given)
         y_BTD = self._passes.output(given, keep=keep and has_room)
         with self.stopwatch.during(Activity.CODEC):
-            leaving_BTD = self._passes.tested(self._passes.leaving(y_BTD, False))
+            leaving_BTD = self._passes.leaving(y_BTD, False)
             sent = self._codecs.after.using(coding).forward.encode(leaving_BTD, given.known)
+            self._passes.tested(leaving_BTD)  # last, or the device would idle while the host starts the codec
         if keep:
             microbatch = Microbatch(given.x, y_BTD, given.known, given.message, sent, given.context, given.id)
             self._work.in_flight[key] = self._passes.put_aside(microbatch)
@@ -330,17 +372,18 @@ class StageEngine(FormerMembers):
         self._passes.bring_back(microbatch)
         with self.stopwatch.during(Activity.CODEC):
             g_BTD = after.decode_gradient(gradient, microbatch.y, microbatch.sent, microbatch.known)
-        self._passes.test_input(g_BTD)
-        self._passes.arriving(g_BTD, after.backward, True)
+        self._passes.admit(g_BTD, after.backward, is_gradient=True)
         if not microbatch.y.requires_grad:  # there was no room, or an inner step has changed the weights since
+            microbatch = self._passes.with_room(microbatch)
             microbatch = replace(microbatch, y=self._passes.output(microbatch, keep=True))
         return self._differentiate(key, microbatch, g_BTD, gradient, count=count)
 
     def loss(self, key: Key, x: Array | Arrays, labels_BT: Array, weight: float, *, count: bool = True) -> LossResult:
         """Run forward and `backward` of `weight` times the mean loss over this rank's tokens, on the last stage."""
+        self._between_passes()
         given = self._passes.receive(x, labels_BT, self.spec.codec_steps.coding(key[0]), PassId(*key))
         with self.stopwatch.during(Activity.FORWARD):
-            loss = self._passes.loss(self._probed(given, key), labels_BT)
+            loss = self._passes.loss(self._passes.with_room(self._probed(given, key)), labels_BT)
         microbatch = Microbatch(given.x, loss, given.known, given.message)
         gradient = self._differentiate(key, microbatch, torch.full_like(loss, weight), count=count)
         return LossResult(float(loss.detach()), gradient)
@@ -376,8 +419,9 @@ class StageEngine(FormerMembers):
         sent: Arrays = ()
         if inputs:
             with self.stopwatch.during(Activity.CODEC):
-                g_BTD = self._passes.tested(self._passes.leaving(gradients[0], True))
+                g_BTD = self._passes.leaving(gradients[0], True)
                 sent = self._codecs.before.encode_gradient(g_BTD, microbatch.received, microbatch.known)
+                self._passes.tested(g_BTD)
         if count:
             for name, one in zip(self._others, gradients[len(inputs) :], strict=True):
                 self._accumulator.add(name, one)

@@ -1,7 +1,7 @@
 """Activations of microbatches in flight, which wait in the machine's memory instead of the GPU's.
 
-With activation checkpointing they always do: only the input of each block is copied. Without it, a block keeps about
-twenty times as much, so they move only when the GPU is nearly full.
+With activation checkpointing they do, unless `CardRoom` has room for them: only the input of each block is copied, on a
+stream of its own. Without it, a block keeps about twenty times as much, so they move only when the GPU is nearly full.
 
 torch rounds each pinned block up to a power of two, which the estimate counts for rows of the full length. It also
 keeps the smaller blocks of trimmed rows, which are not counted and can at most double that.
@@ -47,7 +47,7 @@ class HostStash:
 
         The tensors themselves have to stay, because the backward pass begins and ends at them.
         """
-        values = tuple(_to_host(one.detach()) for one in tensors if self._always)
+        values = tuple(accelerator(one.device).offload(one.detach()) for one in tensors if self._always)
         for one in tensors if values else ():
             one.data = one.new_empty(()).expand(one.shape)
         return values
@@ -55,7 +55,7 @@ class HostStash:
     def bring_back(self, values: Sequence[Tensor], *tensors: Tensor) -> None:
         """Undo `put_aside`."""
         for kept, one in zip(values, tensors, strict=False):
-            one.data = kept.to(one.device, non_blocking=accelerator(one.device).has_streams)
+            one.data = accelerator(one.device).fetch(kept, one.device)()
 
     def during_loss(self) -> AbstractContextManager[None]:
         """Move the inputs of the last stage's blocks. Its backward pass follows at once, so nothing else has to."""
@@ -68,26 +68,45 @@ class HostStash:
             yield
             return
         parameters = {one.untyped_storage().data_ptr() for one in self._module.parameters()}
+        newest: _Offloaded | None = None
 
         def pack(tensor: Tensor) -> Any:
+            nonlocal newest
             if isinstance(tensor, nn.Parameter) or tensor.untyped_storage().data_ptr() in parameters:
                 return tensor
             if 0 in tensor.stride():  # a copy of a broadcast mask would lose the alignment that CUDA's attention needs
                 return tensor
-            return tensor.device, _to_host(tensor.detach()) if self._always else tensor.cpu()
+            if not self._always:  # the device is nearly full, so nothing may linger there or come back early
+                return _Offloaded(tensor.cpu(), tensor.device)
+            newest = _Offloaded(accelerator(tensor.device).offload(tensor.detach()), tensor.device, newest)
+            return newest
 
         with torch.autograd.graph.saved_tensors_hooks(pack, _unpack):
             yield
 
 
-def _to_host(tensor: Tensor) -> Tensor:
-    """The host need not wait for the copy: only a later copy in the same stream reads it."""
-    return tensor.to("cpu", non_blocking=accelerator(tensor.device).pins)
+class _Offloaded:
+    """A tensor in the machine's memory. The backward pass needs the one `before` it next, which is fetched ahead."""
+
+    def __init__(self, values: Tensor, device: torch.device, before: _Offloaded | None = None) -> None:
+        self._values = values
+        self._device = device
+        self._before = before
+        self._arrived: Callable[[], Tensor] | None = None
+
+    def _fetch(self) -> Callable[[], Tensor]:
+        if self._arrived is None:
+            self._arrived = accelerator(self._device).fetch(self._values, self._device)
+        return self._arrived
+
+    def take(self) -> Tensor:
+        """Return the tensor on its device."""
+        arrived = self._fetch()
+        self._arrived = None
+        if self._before is not None:
+            self._before._fetch()
+        return arrived()
 
 
-def _unpack(packed: Any) -> Tensor:
-    if isinstance(packed, Tensor):
-        return packed
-    device, values = packed
-    moved: Tensor = values.to(device, non_blocking=accelerator(device).has_streams)
-    return moved
+def _unpack(packed: Tensor | _Offloaded) -> Tensor:
+    return packed if isinstance(packed, Tensor) else packed.take()

@@ -5,16 +5,21 @@ Legend: B batch, T tokens, D channels at a boundary.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from sharding.codecs.base import Array, Arrays, Codec, Known
-from sharding.codecs.shared_memory import share_memory
+from sharding.codecs.shared_memory import on_device
+from sharding.engine.card_room import CardRoom
+from sharding.engine.device_reads import DeviceReads
 from sharding.engine.host_stash import HostStash
 from sharding.engine.stage_codecs import StageCodecs
 from sharding.finite import FiniteGuard
@@ -57,6 +62,9 @@ class Microbatch:
     """The values of `x` and `y`, while these wait outside the GPU."""
 
 
+Given = TypeVar("Given", StageInput, Microbatch)
+
+
 class StagePasses:
     """Decodes what a stage receives, and calls its module. It counts nothing and keeps nothing."""
 
@@ -72,6 +80,7 @@ class StagePasses:
         preference: PreferenceLoss | None,
         first_row: int,
         world_size: int = 1,
+        room: CardRoom | None = None,
     ) -> None:
         self._module = module
         self._stage = stage
@@ -84,6 +93,9 @@ class StagePasses:
         self._preference = preference
         self.first_row = first_row
         self._stash = HostStash(module, device)
+        self._room = room
+        self.reads = DeviceReads()
+        """What `arriving` measures is read together with the test of the same tensor."""
         self.guard = FiniteGuard(self._on_all_ranks if world_size > 1 else bool)
         self.arriving: Callable[[Tensor, Codec | None, bool], None] = lambda x, codec, is_gradient: None
         """A function that is shown each tensor that arrives, with the codec that has decoded it. Token ids have
@@ -97,37 +109,59 @@ class StagePasses:
         """Decode the message with the stage's input. A pass without an `id` has neither dropout nor pairs."""
         message = x if isinstance(x, tuple) else (x,)
         known = self.codecs.known(labels_BT)
+        context = self._module.context_of(labels_BT, self.device)
         codec = None if self._stage.embedding else self.codecs.before.using(coding).forward
         if codec is None:
             x_in = self._tokens(message[0])
         else:
             with self.stopwatch.during(Activity.CODEC):
                 x_in = codec.decode(message, self.device, known).requires_grad_(True)
-            self.test_input(x_in)
-        self.arriving(x_in, codec, False)
-        return StageInput(x_in, message, known, self._module.context_of(labels_BT, self.device), id)
+        self.admit(x_in, codec, is_gradient=False)
+        return StageInput(x_in, message, known, context, id)
+
+    def admit(self, x: Tensor, codec: Codec | None, *, is_gradient: bool) -> None:
+        """Measure and test what `codec` has decoded. Until a pass has a result, only this waits for the device."""
+        self.arriving(x, codec, is_gradient)
+        if codec is not None:
+            self.test_input(x)
+        self.reads.flush()
 
     def test_input(self, x_BTD: Tensor) -> None:
         """Test a decoded activation or gradient; see `FiniteGuard`. A collective call."""
-        self.guard.test_input(partial(_has_finite_norm, x_BTD))
+        self.guard.test_input(partial(self._has_finite_norm, x_BTD))
 
     def tested(self, x_BTD: Tensor) -> Tensor:
-        """Test and return a result. That comes before the codec, which may drop the channel or round the value."""
-        self.guard.test_result(partial(_has_finite_norm, x_BTD))
+        """Test and return a result as it was before the codec, which may drop the channel or round the value."""
+        self.guard.test_result(partial(self._has_finite_norm, x_BTD))
         return x_BTD
+
+    def _has_finite_norm(self, x: Tensor) -> bool:
+        """One reduction, which also finds values so large that a codec or the next layer would overflow."""
+        return math.isfinite(self.reads.now(torch.linalg.vector_norm(x.detach(), dtype=torch.float32)))
 
     def _on_all_ranks(self, holds: bool) -> bool:
         failures = torch.tensor(float(not holds), device=self.device)
         dist.all_reduce(failures)
         return not failures.item()
 
+    def with_room(self, given: Given) -> Given:
+        """Return an input whose pass keeps as much as the card has room for. A collective call."""
+        if self._room is None:
+            return given
+        keeping = self._room.keeping(given.x.shape[0] * given.x.shape[1])
+        return replace(given, context=replace(given.context, keeping=keeping))
+
     def output(self, given: StageInput | Microbatch, *, keep: bool) -> Tensor:
         """Return the activation for the next stage. With `keep`, a backward pass can follow."""
+        if keep and not given.context.keeping.offloads:
+            return self._call(given)
         with self._stash.during_forward() if keep else torch.no_grad():
             return self._call(given)
 
     def put_aside(self, microbatch: Microbatch) -> Microbatch:
         """Return a microbatch in the form in which it waits for its gradient; see `HostStash`."""
+        if not microbatch.context.keeping.offloads:
+            return microbatch
         return replace(microbatch, on_host=self._stash.put_aside(microbatch.x, microbatch.y))
 
     def bring_back(self, microbatch: Microbatch) -> None:
@@ -136,7 +170,7 @@ class StagePasses:
 
     def loss(self, given: StageInput, labels_BT: Array) -> Tensor:
         """Return the mean loss over this rank's tokens, or over its pairs, on the last stage."""
-        with self._stash.during_loss():
+        with self._stash.during_loss() if given.context.keeping.offloads else nullcontext():
             if self._preference is None or given.id is None:
                 return self._call(given, labels_BT)
             return self._call(given, labels_BT, partial(self._preference, given.id, self.first_row))
@@ -163,9 +197,4 @@ class StagePasses:
             return torch.autograd.grad(product.sum(), x_BTD)[0]
 
     def _tokens(self, tokens_BT: Array) -> Tensor:
-        return share_memory(tokens_BT).to(self.device, torch.int64)
-
-
-def _has_finite_norm(x: Tensor) -> bool:
-    """The norm takes one reduction, and also finds values so large that a codec or the next layer would overflow."""
-    return bool(torch.linalg.vector_norm(x.detach(), dtype=torch.float32).isfinite())
+        return on_device(tokens_BT.astype("int64", copy=False), self.device)

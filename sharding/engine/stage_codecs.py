@@ -10,7 +10,7 @@ For pretrained weights it learns only in the steps of a calibration, whose sums 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
@@ -20,7 +20,7 @@ from sharding.codecs.boundary import Boundary, build_boundary
 from sharding.codecs.coefficients.calibration import Calibration
 from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.learning_steps import EXACT
-from sharding.codecs.shared_memory import share_memory
+from sharding.codecs.shared_memory import on_device, share_memory
 from sharding.codecs.transform import TransformCodec
 from sharding.config import AveragingConfig, CodecConfig, ModelConfig
 from sharding.engine.named_state import SliceAddress, StateSlice
@@ -94,7 +94,9 @@ class StageCodecs:
         """Return what both sides know about a microbatch with these labels [B, T]. Only `transform` needs them."""
         if labels is None or not self._needs_labels:
             return Known()
-        return Known.of(share_memory(labels).to(self._device, torch.int64))
+        known = Known.of(share_memory(labels).long())  # on the host, which need not wait for the lengths then
+        assert known.ids is not None
+        return replace(known, ids=on_device(known.ids.numpy(), self._device))
 
     @staticmethod
     def sent_channels(codec: Codec, x_BTD: Tensor) -> Tensor:

@@ -22,6 +22,11 @@ class StepWork:
         """The number of microbatches in flight whose forward pass need not be repeated."""
         return sum(microbatch.y.requires_grad for microbatch in self.in_flight.values())
 
+    @property
+    def room_taken(self) -> int:
+        """The bytes of a card's room that the microbatches in flight have."""
+        return sum(_room_taken(microbatch) for microbatch in self.in_flight.values())
+
     def drop_graphs(self) -> None:
         """Call this when the weights are written to: the forward passes in flight then have to be repeated."""
         self.in_flight = {key: replace(one, y=one.y.detach()) for key, one in self.in_flight.items()}
@@ -31,3 +36,10 @@ class StepWork:
         self.in_flight = {}
         self.counted = set()
         self.stepped = 0
+
+
+def _room_taken(microbatch: Microbatch) -> int:
+    keeping = microbatch.context.keeping
+    if microbatch.y.requires_grad:
+        return keeping.nbytes
+    return 0 if keeping.offloads else microbatch.x.nbytes + microbatch.y.nbytes

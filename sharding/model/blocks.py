@@ -8,6 +8,9 @@ Legend: B batch, T tokens, D hidden size, N query heads, K key/value heads, H he
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+
 import torch
 import torch.nn.functional as functional
 from torch import Tensor, nn
@@ -15,9 +18,10 @@ from torch import Tensor, nn
 from sharding.accelerators import accelerator
 from sharding.config import ModelConfig
 from sharding.model.interface import NO_CONTEXT, PassContext
-from sharding.model.kernels import causal_attention, rms_norm
+from sharding.model.kernels import EAGER, Kernels, causal_attention, rms_norm
 from sharding.model.kv_cache import LayerCache, capacity_for
-from sharding.model.rotary import Scaling, rotary_tables, rotate
+from sharding.model.rotary import Scaling, rotary_tables
+from sharding.model.rotary import rotate as rotate
 from sharding.parallel.group import ALONE, TensorParallelGroup
 from sharding.parallel.layers import ColumnParallelLinear, RowParallelLinear
 from sharding.parallel.sequence import enter_layer
@@ -37,9 +41,9 @@ class RMSNorm(nn.Module):
         self.weight = nn.Parameter(torch.ones(hidden_size))
         self.eps = eps
 
-    def forward(self, x_BTD: Tensor) -> Tensor:
-        """Return the normalised x_BTD in the type of x."""
-        return rms_norm(x_BTD, self.weight, self.eps)
+    def forward(self, x_BTD: Tensor, kernel: Callable[[Tensor, Tensor, float], Tensor] = rms_norm) -> Tensor:
+        """Return the normalised x_BTD in the type of x. The `kernel` is called here, where ZeRO 3 has the weight."""
+        return kernel(x_BTD, self.weight, self.eps)
 
 
 class HeadNorm(SlicedWeight, RMSNorm):
@@ -105,9 +109,9 @@ class Attention(nn.Module):
             cos_TH = cos_TH[places]
             sin_TH = sin_TH[places]
             q, k, v = (one.reshape(1, batch * tokens, -1) for one in (q, k, v))
-        q_BNTH = rotate(self._split(q, self.num_heads, self.q_norm), cos_TH, sin_TH)
-        k_BKTH = rotate(self._split(k, self.num_kv_heads, self.k_norm), cos_TH, sin_TH)
-        v_BKTH = self._split(v, self.num_kv_heads)
+        q_BNTH = self._rotated(q, self.q_norm, cos_TH, sin_TH, context.kernels)
+        k_BKTH = self._rotated(k, self.k_norm, cos_TH, sin_TH, context.kernels)
+        v_BKTH = self._split(v).transpose(1, 2)
         if cache is not None:
             k_BKTH, v_BKTH = cache.extend(k_BKTH, v_BKTH)
         if self._kv_head_of is not None:
@@ -124,19 +128,29 @@ class Attention(nn.Module):
             grouped = k_BKTH.shape[1] != self.num_heads
             mixed_BNTH = functional.scaled_dot_product_attention(q_BNTH, k_BKTH, v_BKTH, visible, enable_gqa=grouped)
         elif texts:
-            apart = (torch.split(one, texts, 2) for one in (q_BNTH, k_BKTH, v_BKTH))
-            mixed_BNTH = torch.cat(list(map(causal_attention, *apart)), 2)
+            mixed_BNTH = _attention_by_text(q_BNTH, k_BKTH, v_BKTH, texts)
         else:
             mixed_BNTH = causal_attention(q_BNTH, k_BKTH, v_BKTH)
         y_BTD: Tensor = self.out(mixed_BNTH.transpose(1, 2).reshape(batch, tokens, -1))
         return y_BTD
 
-    def _split(self, x: Tensor, heads: int, norm: HeadNorm | None = None) -> Tensor:
-        batch, tokens, _ = x.shape
-        x_BTNH = x.view(batch, tokens, heads, self.head_size)
-        if norm is not None:
-            x_BTNH = norm(x_BTNH)
+    def _split(self, x: Tensor) -> Tensor:
+        batch, tokens, width = x.shape
+        return x.view(batch, tokens, width // self.head_size, self.head_size)
+
+    def _rotated(self, x: Tensor, norm: HeadNorm | None, cos_TH: Tensor, sin_TH: Tensor, kernels: Kernels) -> Tensor:
+        """Return queries or keys as attention takes them, [B, N, T, H]."""
+        if norm is None:
+            return kernels.rotation(self._split(x), cos_TH, sin_TH).transpose(1, 2)
+        x_BTNH: Tensor = norm(self._split(x), partial(kernels.normed_rotation, cos_TH=cos_TH, sin_TH=sin_TH))
         return x_BTNH.transpose(1, 2)
+
+
+def _attention_by_text(q_BNTH: Tensor, k_BKTH: Tensor, v_BKTH: Tensor, lengths: list[int]) -> Tensor:
+    """Texts are split and joined in the layout of the projections, so that neither pass has to copy them again."""
+    apart = (torch.split(one.transpose(1, 2), lengths, 1) for one in (q_BNTH, k_BKTH, v_BKTH))
+    mixed = [causal_attention(*(one.transpose(1, 2) for one in text)) for text in zip(*apart, strict=True)]
+    return torch.cat([one.transpose(1, 2) for one in mixed], 1).transpose(1, 2)
 
 
 def _fuses_groups(q_BNTH: Tensor, k_BKTH: Tensor, v_BKTH: Tensor, mask: Tensor | None) -> bool:
@@ -163,10 +177,10 @@ class FeedForward(nn.Module):
         self.down = RowParallelLinear(model.intermediate_size, model.hidden_size, columns, group)
         self._group = group
 
-    def forward(self, x_BTD: Tensor) -> Tensor:
+    def forward(self, x_BTD: Tensor, kernels: Kernels = EAGER) -> Tensor:
         """Return the feed-forward's output, which the block adds to the residual stream, x_BTD -> [B, T, D]."""
         x_BTD = enter_layer(x_BTD, self._group)
-        h_BTF = functional.silu(self.gate(x_BTD)) * self.up(x_BTD)
+        h_BTF = kernels.swiglu(self.gate(x_BTD), self.up(x_BTD))
         y_BTD: Tensor = self.down(h_BTF)
         return y_BTD
 
@@ -190,9 +204,10 @@ class Block(nn.Module):
 
     def forward(self, x_BTD: Tensor, cache: LayerCache | None = None, context: PassContext = NO_CONTEXT) -> Tensor:
         """Return the residual stream after attention and feed-forward."""
-        attended: Tensor = self.attention(self.attention_norm(x_BTD), cache, context)
+        kernels = context.kernels
+        attended: Tensor = self.attention(self.attention_norm(x_BTD, kernels.norm), cache, context)
         x_BTD = x_BTD + self._confined(attended)
-        added: Tensor = self.ffn(self.ffn_norm(x_BTD))
+        added: Tensor = self.ffn(self.ffn_norm(x_BTD, kernels.norm), kernels)
         return x_BTD + self._confined(added)
 
     def _confined(self, y_BTD: Tensor) -> Tensor:

@@ -12,7 +12,6 @@ from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
-from torch.utils.checkpoint import checkpoint
 
 from sharding.architecture import Architecture, TensorSpec
 from sharding.config import ModelConfig
@@ -128,9 +127,7 @@ class GenericStage(StageModule):
                 return end_pass(call.x)
             given = x.reshape(call.x.shape).to(call.x.dtype) if 0 < call.layer == layers.start else call.x
             block = partial(self.layers[str(call.layer)], **call.kwargs)
-            if self.activation_checkpointing and torch.is_grad_enabled():
-                block = partial(checkpoint, block, use_reentrant=False, preserve_rng_state=False)
-            y = block(given, *call.args)
+            y = self.call_block(block, layers.stop - 1 - call.layer, context, given, *call.args)
             return y if isinstance(y, Tensor) else y[0]
 
         ids_BT = context.ids if layers.start else x

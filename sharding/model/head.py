@@ -18,6 +18,7 @@ from torch.autograd.function import once_differentiable
 
 from sharding.config import ModelConfig
 from sharding.model.distillation import mean_divergence
+from sharding.model.kernels import EAGER
 from sharding.model.loss import mean_cross_entropy
 from sharding.packed_rows import is_symmetric
 from sharding.parallel.cross_entropy import parallel_softmax
@@ -34,6 +35,7 @@ class Head(ColumnParallelLinear):
     may_quantize = False
     z_loss = 0.0
     """`train.z_loss`. It adds to the gradients of the loss, and not to its value."""
+    kernels = EAGER
 
     def __init__(self, model: ModelConfig, group: TensorParallelGroup) -> None:
         self._ids = group.share(model.vocab_size)
@@ -106,19 +108,20 @@ class Head(ColumnParallelLinear):
         index_N1 = labels_N[:, None] - self._ids.start
         is_held_N1 = (index_N1 >= 0) & (index_N1 < len(self._ids)) if self._group.size > 1 else counts_N1
         index_N1 = index_N1.where(is_held_N1, 0)
-        ones_N1 = is_held_N1.float()
         x_ND = x_ND if g_VD is None else x_ND * counts_N1.to(x_ND.dtype)
-        chosen_N1 = torch.empty_like(ones_N1)
+        chosen_N1 = torch.empty_like(index_N1, dtype=torch.float32)
         needs_gradient = g_ND is not None or g_VD is not None
         for begin in range(0, len(x_ND), size):
             chunk = slice(begin, begin + size)
-            chosen_N1[chunk], p_nV = self._softmax(x_ND[chunk], index_N1[chunk], is_held_N1[chunk], needs_gradient)
-            if needs_gradient:
-                p_nV = p_nV.scatter_add_(1, index_N1[chunk], -ones_N1[chunk]).to(x_ND.dtype)  # the logits' gradient
-                p_nV = p_nV if weights_N is None else p_nV.mul_(weights_N[chunk, None])
+            if not needs_gradient:
+                chosen_N1[chunk] = self._chosen(x_ND[chunk], index_N1[chunk], is_held_N1[chunk])
+                continue
+            chosen_N1[chunk], p_nV = self._with_gradient(x_ND[chunk], index_N1[chunk], is_held_N1[chunk])
+            if weights_N is not None:
+                p_nV.mul_(weights_N[chunk, None])
             if g_ND is not None:
                 g_ND[chunk] = self.input_gradient(p_nV)
-            if needs_gradient and self.trained_rows is not None:
+            if self.trained_rows is not None:
                 p_nV = self.trained_rows.of_tokens(p_nV, len(self.token_rows))
                 if g_ND is not None:
                     g_ND[chunk] += p_nV @ self.token_rows
@@ -129,24 +132,22 @@ class Head(ColumnParallelLinear):
             g_ND.mul_(counts_N1.to(g_ND.dtype))
         return -chosen_N1.where(counts_N1, 0.0).sum()
 
-    def _softmax(self, x_nD: Tensor, index_n1: Tensor, is_held_n1: Tensor, needs_all: bool) -> tuple[Tensor, Tensor]:
-        """Return the logarithm of each label's probability, and all probabilities if they are needed; fp32.
+    def _logits(self, x_nD: Tensor) -> Tensor:
+        return self._with_rows(self.product(x_nD), x_nD)
 
-        The probabilities are the gradient of log Z. With a z-loss, they are that of log Z + z_loss * log^2 Z.
-        """
-        logits_nV = self._with_rows(self.product(x_nD), x_nD)
+    def _chosen(self, x_nD: Tensor, index_n1: Tensor, is_held_n1: Tensor) -> Tensor:
+        """Return the logarithm of each label's probability, fp32."""
         if self._group.size > 1:
-            logits_nV = logits_nV.float()
-            return parallel_softmax(logits_nV, index_n1, is_held_n1, self._group, self.z_loss)
-        log_nV = logits_nV.log_softmax(1, dtype=torch.float32)
-        chosen_n1 = log_nV.gather(1, index_n1)
-        if not needs_all:
-            return chosen_n1, log_nV
-        p_nV = log_nV.exp_()
-        if self.z_loss:
-            log_z_n1 = logits_nV.gather(1, index_n1) - chosen_n1
-            p_nV.mul_(1 + 2 * self.z_loss * log_z_n1)
-        return chosen_n1, p_nV
+            return parallel_softmax(self._logits(x_nD).float(), index_n1, is_held_n1, self._group)[0]
+        return self._logits(x_nD).log_softmax(1, dtype=torch.float32).gather(1, index_n1)
+
+    def _with_gradient(self, x_nD: Tensor, index_n1: Tensor, is_held_n1: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the same, and the gradient of this rank's logits in the type of x, with that of the z-loss."""
+        ones_n1 = is_held_n1.float()
+        if self._group.size == 1:
+            return self.kernels.loss(self._logits(x_nD), index_n1, ones_n1, self.z_loss)
+        chosen_n1, p_nV = parallel_softmax(self._logits(x_nD).float(), index_n1, is_held_n1, self._group, self.z_loss)
+        return chosen_n1, p_nV.scatter_add_(1, index_n1, -ones_n1).to(x_nD.dtype)
 
 
 class _MeanLoss(torch.autograd.Function):

@@ -7,18 +7,25 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import dataclass
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import numpy.typing as npt
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import saved_tensors_hooks
+from torch.utils.checkpoint import checkpoint
 
+from sharding.accelerators import accelerator
 from sharding.model.attention_probe import AttentionProbe
 from sharding.model.head import Head
+from sharding.model.kernels import EAGER, Kernels
 from sharding.model.kv_cache import KVCache
 from sharding.packed_rows import TextLengths, is_distilled, text_lengths, text_positions
 from sharding.parallel.layers import VocabParallelEmbedding, without_adapters
+from sharding.plan.keeping import Keeping
 
 
 @dataclass(frozen=True)
@@ -35,6 +42,10 @@ class PassContext:
     """Whether the even rows are the base model's copies of the odd ones; see `sharding.packed_rows`."""
     probe: AttentionProbe | None = None
     """What is shown the queries and keys of each layer, in a pass that is measured."""
+    keeping: Keeping = Keeping()  # noqa: RUF009 - it is frozen
+    """What the pass keeps in spite of activation checkpointing."""
+    kernels: Kernels = EAGER
+    """The stage's kernels when the pass began. A block that is computed again needs the same ones."""
 
     @classmethod
     def of(cls, labels_BT: npt.NDArray[Any] | None, device: str = "cpu", separator: int | None = None) -> PassContext:
@@ -42,13 +53,17 @@ class PassContext:
         if labels_BT is None:
             return cls()
         lengths = text_lengths(labels_BT, separator)
-        positions = torch.from_numpy(text_positions(lengths)).to(device) if lengths else None
+        positions = None
+        if lengths:
+            positions = torch.from_numpy(text_positions(lengths)).to(
+                device, non_blocking=accelerator(device).has_streams
+            )
         return cls(positions=positions, lengths=lengths, is_distilled=is_distilled(labels_BT))
 
     def of_odd_rows(self) -> PassContext:
         """Return the context of either half of a distilled microbatch."""
         ids, positions = (None if one is None else one[1::2] for one in (self.ids, self.positions))
-        return PassContext(ids, positions, self.lengths[1::2], probe=self.probe)
+        return replace(self, ids=ids, positions=positions, lengths=self.lengths[1::2], is_distilled=False)
 
 
 NO_CONTEXT = PassContext()
@@ -81,6 +96,17 @@ class StageModule(nn.Module, ABC):
     @abstractmethod
     def hidden(self, x: Tensor, cache: KVCache | None = None, context: PassContext = NO_CONTEXT) -> Tensor:
         """Compute all but the head: return x_BTW for the next stage, or the head's input x_BTD on the last stage."""
+
+    def call_block(self, block: Callable[..., Any], later: int, context: PassContext, x: Tensor, *others: Any) -> Any:
+        """Return what a block makes of its arguments, with activation checkpointing. `later` blocks follow it."""
+        block = partial(_with_any_length, block)
+        if not (self.activation_checkpointing and torch.is_grad_enabled()):
+            return block(x, *others)
+        if later >= context.keeping.blocks:
+            return checkpoint(block, x, *others, use_reentrant=False, preserve_rng_state=False)
+        # The innermost hooks count, so these hide the block from those that offload.
+        with saved_tensors_hooks(_unmoved, _unmoved) if context.keeping.offloads else nullcontext():
+            return block(x, *others)
 
     def forward(
         self,
@@ -119,6 +145,16 @@ class StageModule(nn.Module, ABC):
         return self.layers[str(layer)]
 
     def compile_blocks(self) -> None:
-        """Let torch compile each block when it first computes."""
+        """Let torch compile each block as a whole when it first computes. `Stage.use_kernels` needs fewer graphs."""
         for block in self.layers.values():
             block.compile()
+
+
+def _with_any_length(block: Callable[..., Any], x: Tensor, *others: Any) -> Any:
+    with accelerator(x.device).attention_for_any_length():
+        return block(x, *others)
+
+
+def _unmoved(tensor: Tensor) -> Tensor:
+    """A saved output would keep its own graph alive. ZeRO 3 exchanges the values of a parameter until it is used."""
+    return tensor if isinstance(tensor, nn.Parameter) else tensor.detach()

@@ -1,6 +1,7 @@
-"""Faster forms of RMSNorm, rotation and causal attention.
+"""The eager forms of what lies between a block's products: RMSNorm, rotation, SwiGLU and causal attention.
 
 Norm and rotation have backward passes of their own: fewer passes over memory, and less to keep, than autograd's.
+`sharding.model.fusions` has the compiled forms. In a block that is compiled as a whole,
 torch.compile gets the plain formulas, which it fuses by itself.
 
 Legend: B batch, T tokens, D the last dimension, N query heads, K key/value heads, H head size.
@@ -8,13 +9,16 @@ Legend: B batch, T tokens, D the last dimension, N query heads, K key/value head
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
-from torch.nn.functional import scaled_dot_product_attention
+from torch.nn.functional import scaled_dot_product_attention, silu
+
+from sharding.accelerators import accelerator
 
 # torch's attention on a CPU skips hidden keys only in blocks of 512, so it computes shorter sequences as a square.
 QUERY_BLOCK = 64
@@ -29,6 +33,8 @@ def rms_norm(x: Tensor, weight_D: Tensor, eps: float) -> Tensor:
     if torch.compiler.is_compiling():
         fp32 = x.float()
         return (fp32 * torch.rsqrt(fp32.square().mean(dim=-1, keepdim=True) + eps) * weight_D.float()).to(x.dtype)
+    if accelerator(x.device).fuses_norm and x.dtype is weight_D.dtype:
+        return torch.rms_norm(x, weight_D.shape, weight_D, eps)
     y: Tensor = _RMSNorm.apply(x, weight_D, eps)  # type: ignore[no-untyped-call]
     return y
 
@@ -70,13 +76,15 @@ def rotated(x: Tensor, cos_H: Tensor, sin_H: Tensor) -> Tensor:
 
 def _turn(x: Tensor, cos_H: Tensor, sin_H: Tensor, direction: int) -> Tensor:
     """The result has the layout of x, so that neither attention nor a projection has to copy it."""
-    fp32 = x.float()
+    given = x if accelerator(x.device).casts_in_kernels else x.float()
     sines = sin_H[..., : x.shape[-1] // 2]
-    y = fp32 * cos_H
-    first, second = fp32.chunk(2, dim=-1)
+    fp32 = given * cos_H
+    y = fp32 if given.dtype is fp32.dtype else torch.empty_like(fp32, dtype=x.dtype)
+    first, second = given.chunk(2, dim=-1)
+    fp32_first, fp32_second = fp32.chunk(2, dim=-1)
     y_first, y_second = y.chunk(2, dim=-1)
-    y_first.addcmul_(second, sines, value=-direction)
-    y_second.addcmul_(first, sines, value=direction)
+    torch.addcmul(fp32_first, second, sines, value=-direction, out=y_first)
+    torch.addcmul(fp32_second, first, sines, value=direction, out=y_second)
     return y.to(x.dtype)
 
 
@@ -91,6 +99,55 @@ class _Rotation(torch.autograd.Function):
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
         cos_H, sin_H = ctx.tables
         return _turn(gradients[0], cos_H, sin_H, -1), None, None
+
+
+def rotated_heads(x_BTNH: Tensor, cos_TH: Tensor, sin_TH: Tensor) -> Tensor:
+    """Return `rotated` queries or keys."""
+    return rotated(x_BTNH, cos_TH[:, None], sin_TH[:, None])
+
+
+def normed_rotated_heads(x_BTNH: Tensor, weight_H: Tensor, eps: float, cos_TH: Tensor, sin_TH: Tensor) -> Tensor:
+    """Return the same after the norm of each head."""
+    return rotated_heads(rms_norm(x_BTNH, weight_H, eps), cos_TH, sin_TH)
+
+
+def swiglu(gate: Tensor, up: Tensor) -> Tensor:
+    """Return silu(gate) * up."""
+    return silu(gate) * up
+
+
+def logit_gradient(logits_nV: Tensor, index_n1: Tensor, ones_n1: Tensor, z_loss: float) -> tuple[Tensor, Tensor]:
+    """Return the logarithm of each label's probability in fp32, and the gradient of the logits in their type.
+
+    Args:
+        logits_nV: of n tokens, for a vocabulary of V.
+        index_n1: the labels.
+        ones_n1: 1 for a token that counts, and else 0.
+        z_loss: adds the gradient of z_loss * log^2 Z.
+    """
+    log_nV = logits_nV.log_softmax(1, dtype=torch.float32)
+    chosen_n1 = log_nV.gather(1, index_n1)
+    p_nV = log_nV.exp_()
+    if z_loss:
+        log_z_n1 = logits_nV.gather(1, index_n1) - chosen_n1
+        p_nV.mul_(1 + 2 * z_loss * log_z_n1)
+    dtype = logits_nV.dtype
+    del logits_nV  # before the gradient takes its place
+    return chosen_n1, p_nV.scatter_add_(1, index_n1, -ones_n1).to(dtype)
+
+
+@dataclass(frozen=True)
+class Kernels:
+    """The functions that a pass of the built-in decoder calls between its products. Each may be a compiled one."""
+
+    norm: Callable[[Tensor, Tensor, float], Tensor] = rms_norm
+    rotation: Callable[[Tensor, Tensor, Tensor], Tensor] = rotated_heads
+    normed_rotation: Callable[..., Tensor] = normed_rotated_heads
+    swiglu: Callable[[Tensor, Tensor], Tensor] = swiglu
+    loss: Callable[[Tensor, Tensor, Tensor, float], tuple[Tensor, Tensor]] = logit_gradient
+
+
+EAGER = Kernels()
 
 
 def causal_attention(q_BNTH: Tensor, k_BKTH: Tensor, v_BKTH: Tensor) -> Tensor:

@@ -13,8 +13,8 @@ from typing import Any, cast
 import numpy.typing as npt
 import torch
 from torch import Tensor, nn
-from torch.utils.checkpoint import checkpoint
 
+from sharding.accelerators import accelerator
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.model.blocks import Block, RMSNorm
@@ -23,6 +23,7 @@ from sharding.model.head import Head
 from sharding.model.initial_values import InitialValues
 from sharding.model.initial_values import initial_value as initial_value
 from sharding.model.interface import NO_CONTEXT, PassContext, StageModule
+from sharding.model.kernels import EAGER, Kernels
 from sharding.model.kv_cache import KVCache
 from sharding.model.learned_ends import known_ids, stage_ends
 from sharding.model.loading import fill_stage
@@ -46,6 +47,7 @@ class Stage(StageModule):
     def __init__(self, model: ModelConfig, spec: StageSpec, group: TensorParallelGroup = ALONE) -> None:
         super().__init__()
         self._group = group
+        self._kernels = EAGER
         self._tokens = group.share(model.vocab_size)
         self.embedding = (
             VocabParallelEmbedding(model.vocab_size, model.hidden_size, group, model.pad_token_id)
@@ -70,12 +72,18 @@ class Stage(StageModule):
         for name, parameter in self.named_parameters():
             parameter.requires_grad_(is_adapter(name) or not model.lora_rank)
 
+    def use_kernels(self, kernels: Kernels) -> None:
+        """Compute later passes with these kernels. Passes in flight keep theirs."""
+        self._kernels = kernels
+        if self.head is not None:
+            self.head.kernels = kernels
+
     def context_of(self, labels_BT: npt.NDArray[Any] | None, device: str = "cpu") -> PassContext:
         """Return the context of a microbatch with these labels, with its ids if a codec may read them."""
         context = super().context_of(labels_BT, device)
         if labels_BT is None or not self.boundaries:
             return context
-        labels = torch.from_numpy(labels_BT.astype("int64")).to(device)
+        labels = torch.from_numpy(labels_BT.astype("int64")).to(device, non_blocking=accelerator(device).has_streams)
         return replace(context, ids=known_ids(labels.where(labels >= 0, ~labels & ID_BITS).roll(1, 1)))
 
     def last_before_boundary(self, layer: int) -> nn.Module:
@@ -102,18 +110,18 @@ class Stage(StageModule):
             is_continued = cache is not None and cache.layers[str(self._first_layer)].tokens
             ids_BT = x if is_continued else known_ids(x)
         x_BTD = own_tokens(self._through_ends(self._first_layer - 1, x_BTD, ids_BT), self._group)
-        for layer, module in self.layers.items():
+        if cache is None:
+            context = replace(context, kernels=self._kernels)
+        for number, (layer, module) in enumerate(self.layers.items(), 1):
             block = partial(own_forward, module) if self._has_own_blocks else partial(module, context=context)
             if cache is not None:
                 x_BTD = block(x_BTD, cache.layers[layer])
-            elif self.activation_checkpointing and torch.is_grad_enabled():
-                x_BTD = checkpoint(block, x_BTD, use_reentrant=False, preserve_rng_state=False)
             else:
-                x_BTD = block(x_BTD)
+                x_BTD = self.call_block(block, len(self.layers) - number, context, x_BTD)
             x_BTD = self._through_ends(int(layer), x_BTD, ids_BT)
         if self.norm is None:
             return all_tokens(x_BTD, self._group, tokens)
-        return enter_layer(self.norm(x_BTD), self._group)[:, :tokens]
+        return enter_layer(self.norm(x_BTD, context.kernels.norm), self._group)[:, :tokens]
 
     def mean_loss(self, logits_BTV: Tensor, labels_BT: Tensor) -> Tensor:
         """Return the mean cross-entropy of the last stage's output in nats; with tensor parallelism, of all ranks."""

@@ -49,8 +49,11 @@ class SlicedLinear(SlicedWeight, RecordingLinear):
 
     def forward(self, x: Tensor) -> Tensor:
         """Return this rank's outputs, from this rank's inputs."""
-        y = super().forward(x)
-        return y + self.lora_B(self.lora_A(x) * self.lora_scale) if self.lora_scale else y
+        if not self.lora_scale:
+            return super().forward(x)
+        # The adapter comes first: a recomputation ends with the last saved tensor, and may then skip the large product.
+        added: Tensor = self.lora_B(self.lora_A(x) * self.lora_scale)
+        return super().forward(x) + added
 
 
 @contextmanager

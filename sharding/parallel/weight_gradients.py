@@ -31,20 +31,38 @@ Record = Callable[[Tensor, Tensor], None]
 
 
 class _InputGradient(torch.autograd.Function):
-    """A linear layer without bias; its backward pass returns the gradient of the input and records the rest."""
+    """A linear layer without bias; its backward pass returns the gradient of the input and records the rest.
+
+    Without `computes`, its result has only the shape, and `_LateProduct` supplies the values.
+    """
 
     @staticmethod
-    def forward(ctx: Any, x: Tensor, weight: Tensor, record: Record) -> Tensor:
+    def forward(ctx: Any, x: Tensor, weight: Tensor, record: Record, computes: bool) -> Tensor:
         ctx.save_for_backward(x if weight.requires_grad else None, weight)
         ctx.record = record
-        return nn.functional.linear(x, weight)
+        return nn.functional.linear(x, weight) if computes else x.new_empty(()).expand(*x.shape[:-1], len(weight))
 
     @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, None, None]:
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, None, None, None]:
         x, weight = ctx.saved_tensors
         if x is not None:  # a frozen weight has no gradient
             ctx.record(x.detach(), gradients[0])
-        return gradients[0] @ weight if ctx.needs_input_grad[0] else None, None, None
+        return gradients[0] @ weight if ctx.needs_input_grad[0] else None, None, None, None
+
+
+class _LateProduct(torch.autograd.Function):
+    """Computes a product after `_InputGradient` has saved its factors, which torch does only when a function returns.
+
+    A recomputation ends with the last saved tensor. So it skips a block's last product, whose result nobody needs.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, shaped: Tensor, x: Tensor, weight: Tensor) -> Tensor:
+        return nn.functional.linear(x, weight)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
+        return gradients[0], None, None
 
 
 class RecordingLinear(nn.Linear):
@@ -55,6 +73,8 @@ class RecordingLinear(nn.Linear):
     """A function, set with `record`, that takes the weight's gradient if the layer has computed it by itself."""
     may_record = True
     """Whether the layer may record. False in a custom block, which may use the weight in other ways, or not at all."""
+    is_recomputed = False
+    """Whether activation checkpointing may run the layer again."""
     frozen: FrozenMatrix | None = None
     """With `model.frozen`, this takes the place of the weight, which is empty then."""
     may_quantize = True
@@ -74,7 +94,9 @@ class RecordingLinear(nn.Linear):
             return self.frozen(x) if self.bias is None else self.frozen(x) + self.bias
         if self.record is None or not torch.is_grad_enabled():
             return super().forward(x)
-        y: Tensor = _InputGradient.apply(x, self.weight, self.record)  # type: ignore[no-untyped-call]
+        y: Tensor = _InputGradient.apply(x, self.weight, self.record, not self.is_recomputed)  # type: ignore[no-untyped-call]
+        if self.is_recomputed:
+            y = _LateProduct.apply(y, x.detach(), self.weight.detach())  # type: ignore[no-untyped-call]
         return y if self.bias is None else y + self.bias
 
 
@@ -112,6 +134,7 @@ class WeightGradients:
         for name, layer in self._layers.items():
             layer.record = partial(self._record, name)
             layer.take = partial(self._take, name)
+            layer.is_recomputed = getattr(module, "activation_checkpointing", False)
 
     def __contains__(self, name: str) -> bool:
         return name in self._layers

@@ -393,8 +393,8 @@ def _activations(
     columns = round(model.intermediate_size * share)
     blocks = _blocks_bytes(model, stage, local, work, share, size, on_gpu=on_gpu)
     block = max(blocks, default=0)
-    if local.activation_checkpointing and on_gpu:  # the inputs of the blocks wait on the host
-        kept = 3 * size * model.boundary_width + block
+    if local.activation_checkpointing and on_gpu:  # the inputs of the blocks wait on the host; one comes back early
+        kept = 4 * size * model.boundary_width + block
     elif local.activation_checkpointing:  # inputs of the blocks; one block is computed again, and has gradients
         kept = flying * sum(round(CHECKPOINT_SHARE * one) for one in blocks) + 2 * block
     else:

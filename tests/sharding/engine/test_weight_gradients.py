@@ -12,7 +12,7 @@ from sharding.config import ModelConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.local_config import LocalConfig
 from sharding.model.loss import mean_cross_entropy
-from sharding.model.stage import Stage, whole_model
+from sharding.model.stage import whole_model
 from sharding.parallel import weight_gradients
 from sharding.plan import loss_chunks
 from sharding.plan.partition import partition
@@ -103,15 +103,20 @@ def test_one_weight_gradient_exists_at_a_time(checkpointing: bool, monkeypatch: 
     assert len(made) == 15  # seven in each of two layers, and the head
 
 
-def test_the_backward_pass_of_compiled_blocks_has_all_gradients(monkeypatch: pytest.MonkeyPatch) -> None:
-    plain = build_engine(SGD, model=MODEL)
-    plain.loss((0, 0), X, LABELS, 1.0)
-    expected = plain.export_gradient()
-    monkeypatch.setattr(Stage, "compile_blocks", lambda stage: None)  # it would take minutes
-    compiled = build_engine(SGD, model=MODEL, local=LocalConfig(device="cpu", compile=True))
-    monkeypatch.setattr(weight_gradients, "weight_gradient", None)
-    compiled.loss((0, 0), X, LABELS, 1.0)
-    assert np.allclose(compiled.export_gradient(), expected, atol=1e-7)
+def test_with_blocks_that_are_compiled_as_a_whole_torch_computes_the_weight_gradients() -> None:
+    whole = whole_model(MODEL, 0)
+    recorded = weight_gradients.WeightGradients(whole, lambda *_: pytest.fail(), at_once=True, compiled=True)
+    with recorded.recording((0, 0)):
+        whole(torch.from_numpy(X).long()).sum().backward()
+    assert all(name not in recorded and one.grad is not None for name, one in whole.named_parameters())
+
+
+def test_a_recomputed_block_skips_its_last_product(monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = build_engine(SGD, model=MODEL, local=LocalConfig(device="cpu", activation_checkpointing=True))
+    linear, products = torch.nn.functional.linear, []
+    monkeypatch.setattr(torch.nn.functional, "linear", lambda *given: products.append(1) or linear(*given))
+    engine.loss((0, 0), X, LABELS, 1.0)
+    assert len(products) == 2 * (7 + 6) + 1
 
 
 def test_a_discarded_microbatch_leaves_no_weight_gradient() -> None:

@@ -126,6 +126,8 @@ def test_a_card_takes_the_open_runs_path_with_muon_in_bf16_and_stays_within_its_
     (path, plan), counts = trials(Card(), ["open run", "open run's plan"])
     assert (path.verdict, plan.verdict) == ("ok", "ok"), (path, plan)
     assert 0 < plan.measured["card_mb"] <= plan.measured["planned_card_mb"]
+    paths = ("tokens_per_s", "compiled_tokens_per_s", "planned_tokens_per_s", "share_of_peak", "compiled_share_of_peak")
+    assert all(plan.measured[name] > 0 for name in paths), plan
     assert counts.calls["baddbmm"] and not counts.calls["_int_mm"]
     assert not any(place.startswith("stopwatch") for place in counts.waits_at)
 

@@ -94,7 +94,7 @@ def test_a_training_has_the_losses_of_the_cpu(case, request):
     assert expected[-1] < expected[0] - 0.01
     assert first.losses == pytest.approx(expected, abs=1e-5 if case.startswith("zero0 dense") else 0.05)
     assert all(other.hashes == first.hashes for other in others)
-    assert not any(counts.unfused_attention for counts in first.counts.values())
+    assert not any(counts.unfused_attention or counts.cudnn_attention for counts in first.counts.values())
 
 
 def test_a_training_on_apples_gpu_has_the_losses_of_the_cpu(request):
@@ -103,11 +103,11 @@ def test_a_training_on_apples_gpu_has_the_losses_of_the_cpu(request):
     assert found.losses == pytest.approx(train(None, 0, "", replace(setting, local=LocalConfig())).losses, abs=0.05)
 
 
-@pytest.mark.parametrize(("codec", "most_waits"), [("int8", 14), ("transform", 30)])
-def test_a_middle_stage_copies_and_waits_little(codec, most_waits):
+@pytest.mark.parametrize("codec", ["int8", "transform"])
+def test_a_middle_stage_copies_and_waits_little(codec):
     (training,) = on_gpus(train, Setting(codec=CODECS[codec], stages=3))
     forward, backward, update = (training.counts[name] for name in ("forward", "backward", "update"))
-    assert forward.waits + backward.waits <= most_waits, forward.waits_at + backward.waits_at
+    assert forward.waits + backward.waits <= 6, forward.waits_at + backward.waits_at
     assert update.copied_bytes / training.parameters <= (21 if codec == "int8" else 30), update.bytes_at
 
 

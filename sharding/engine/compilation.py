@@ -1,0 +1,160 @@
+"""Takes a stage from its eager kernels to compiled ones, without keeping the run waiting.
+
+With `local.compile=auto`, a process of its own compiles while the shard trains, and fills torch's cache. Before each
+later pass, the shard loads one kernel from there, and compares its results and its speed with those of the eager one.
+Whatever goes wrong, the shard goes on with the kernels that it has.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import warnings
+import weakref
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import asdict, replace
+
+from sharding.accelerators import accelerator
+from sharding.limits import available_memory
+from sharding.model import kernel_trials
+from sharding.model.fusions import Fusions
+from sharding.model.kernel_trials import DONE, TOLERANCES, KernelShapes, first_line, largest_distance, seconds_of
+from sharding.model.kernels import EAGER, Kernels
+
+COMPILER_ON_HOST = 2 << 30
+COMPILER_ON_CARD = 1 << 30
+"""The memory of the compiling process. This is assumed, not measured on a card."""
+LONGEST_LOAD_S = 15.0
+"""A kernel that takes longer to load was not in the cache. The others are then left, since passes have deadlines."""
+
+
+class NotCompiledError(Exception):
+    """The message says why a shard does not compile."""
+
+
+def check_compiler(spare_on_host: int, spare_on_card: int) -> None:
+    """Raise NotCompiledError unless a GPU's kernels can be compiled beside a shard that leaves this many bytes."""
+    if importlib.util.find_spec("triton") is None:
+        raise NotCompiledError("torch has no compiler for this GPU (Triton)")
+    if not any(map(shutil.which, (os.environ.get("CC") or "gcc", "clang"))):
+        raise NotCompiledError("this machine has no C compiler (gcc or clang)")
+    if spare_on_host < COMPILER_ON_HOST or spare_on_card < COMPILER_ON_CARD:
+        raise NotCompiledError("the compiler would take memory that the training needs")
+
+
+class Compilation:
+    """The choice between the eager and the compiled kernels of one shard.
+
+    Args:
+        shapes: of the shard's kernels.
+        use: called with the chosen kernels.
+    """
+
+    def __init__(self, shapes: KernelShapes, use: Callable[[Kernels], None]) -> None:
+        self._shapes = shapes
+        self._use = use
+        self._steps: Iterator[None] = iter(())
+        self._notice = ""
+        self.chosen: tuple[str, ...] = ()
+        """The names of the compiled kernels that are in use."""
+        self.is_done = True
+
+    def compile_now(self) -> None:
+        """Compile in this process, and use all kernels whose results are right."""
+        self._begin(self._trials(must_be_faster=False))
+        while not self.is_done:
+            self.advance()
+
+    def compile_beside(self, host_bytes: int, spare_on_card: int, ranks: int = 1) -> None:
+        """Start to compile in another process, if one for each rank fits beside shards that need `host_bytes`."""
+
+        def steps() -> Iterator[None]:
+            check_compiler((available_memory() - host_bytes) // ranks, spare_on_card)
+            yield from self._fill_cache()
+            yield from self._trials(must_be_faster=True, longest_s=LONGEST_LOAD_S)
+
+        self._begin(steps())
+        self.advance()
+
+    def advance(self) -> None:
+        """Take the next short step, if there is one. Call it between passes."""
+        if self.is_done:
+            return
+        try:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")
+                next(self._steps)
+        except StopIteration:
+            self.is_done = True
+        except Exception as error:  # compilers raise anything, and the eager kernels remain
+            self.is_done = True
+            why = str(error) if isinstance(error, NotCompiledError) else f"compiling has failed ({first_line(error)})"
+            self._notice = f"it trains without compiled kernels, because {why}"
+
+    def take_notice(self) -> str:
+        """Return one line about the outcome, once; an empty text before and after that."""
+        notice = self._notice
+        self._notice = ""
+        return notice
+
+    def _begin(self, steps: Iterator[None]) -> None:
+        os.environ.setdefault("TORCHINDUCTOR_COMPILE_THREADS", "1")  # each further one is a process with torch
+        self._steps = steps
+        self.is_done = False
+
+    def _fill_cache(self) -> Iterator[None]:
+        """Yield while the other process compiles. It has a deadline of its own, and ends when this one does."""
+        index = accelerator(self._shapes.device).selected()
+        command = [sys.executable, "-m", kernel_trials.__name__, json.dumps(asdict(self._shapes)), str(index)]
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+        with tempfile.TemporaryFile() as output:
+            process = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=output, stderr=output, env=environment, start_new_session=True
+            )
+            end = weakref.finalize(self, _end, process)
+            while process.poll() is None:
+                yield
+            end()
+            output.seek(0)
+            outcome = output.read().decode(errors="replace").strip().rpartition("\n")[2]
+        if outcome != DONE:
+            raise NotCompiledError(f"compiling has failed ({outcome[:200] or 'its process was ended'})")
+
+    def _trials(self, *, must_be_faster: bool, longest_s: float = float("inf")) -> Iterator[None]:
+        """Yield after each kernel, and hand over the better ones at the end."""
+        fusions = Fusions()
+        saved_s = defaultdict[str, float](float)
+        for name, sample in self._shapes.samples():
+            eager = getattr(EAGER, name)
+            compiled = getattr(fusions, name)
+            began = time.monotonic()
+            distance = largest_distance(eager, compiled, sample)
+            if distance > TOLERANCES[self._shapes.dtype]:
+                raise NotCompiledError(f"its compiled {name} differs from the eager one by {distance:.1g}")
+            if time.monotonic() - began > longest_s:
+                raise NotCompiledError("they take too long to load")
+            saved_s[name] += seconds_of(eager, sample) - seconds_of(compiled, sample) if must_be_faster else 0
+            del sample  # the next pass needs the memory
+            yield
+        fusions.may_compile = False
+        self.chosen = tuple(name for name, seconds in saved_s.items() if seconds >= 0)
+        if not self.chosen:
+            raise NotCompiledError("the eager ones are faster")
+        self._use(replace(EAGER, **{name: getattr(fusions, name) for name in self.chosen}))
+        self._notice = f"it trains with compiled kernels for {', '.join(self.chosen).replace('_', ' ')}"
+
+
+def _end(process: subprocess.Popen[bytes]) -> None:
+    if process.poll() is None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+    process.communicate()
