@@ -247,7 +247,7 @@ class OpenForecasts(LayoutForecasts):
         if self.lab is not None:
             vectors_s = np.maximum(vectors_s, copies * (opened - 1) / self.lab.internet.down)  # one stage may be small
         seconds = work_s + np.maximum(host_s, vectors_s * parameters * self._config.averaging.bits / 8) / round_steps
-        rate = float(min(self._loss_rates[~self._in_lab], default=0.0))
+        rate = float(min(self._loss_rates[~self._in_lab], default=churn.FAULTS_PER_S))
         with np.errstate(divide="ignore"):  # a placement without speed takes for ever
             return seconds / churn.goodput(seconds * round_steps, rate)
 
