@@ -40,6 +40,8 @@ from actors.steps.schema.packed_work import added_bytes
 QUEUED = 1.5
 """Origins are given this many times what they may have in flight, so that they never wait for a plan. With more, a
 lost member takes more microbatches with it."""
+USUAL_TRIP = 1.15
+"""Where memory bounds the work in flight, a trip takes this many times the quickest. Measured in virtual time."""
 REFILL = 0.25
 """The share of that which is released at once. Smaller batches follow speeds sooner, and need more plans."""
 IDLE = 0.35
@@ -512,10 +514,11 @@ class FlowPlanner(RoundPlanner):
         return found
 
     def _note_transit(self, times: list[float]) -> None:
-        """Take what the quickest trips need beyond their passes."""
+        """Take what trips need beyond the time that the replicas' speeds suggest."""
         context = self._context
         if context.decision.level >= LINKS_LEVEL and (shortest_s := self.memory.pace.shortest_s):
-            context.speeds.transit_s = max(0.0, shortest_s - sum(times) * context.setup.tokens_per_microbatch)
+            expected_s = trip_times(context.setup, times)[0] * context.setup.tokens_per_microbatch
+            context.speeds.transit_s = max(0.0, USUAL_TRIP * shortest_s - expected_s)
 
     def _window_for(self, speeds: dict[str, float], times: list[float]) -> int:
         """Return the microbatches that keep the slowest stage busy. More would only queue, and be lost with a member.
