@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from actors.interface.status import ContributorStatus, MeshStatus, ParticipantStatus, RunPhase, VoteStatus
+from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.steps.core.useful_uplink import MBIT
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.machines.participant import PlannedParticipant
@@ -46,9 +47,11 @@ class WorldDoor:
         for home in homes:
             self._applicants += 1
             key = f"home{self._applicants}"
-            mbps = min(home.connection.up, home.connection.down) / MBIT
-            applicant = Applicant(key, key, key, key, home.flops / GEFORCE_SHARE / 1e12, mbps)
-            if applicant.tflops >= self._public.min_tflops and mbps >= self._public.min_up_mbps:
+            rates = [home.connection.up / MBIT]
+            if self._world.setup.newest_level >= LINKS_LEVEL:
+                rates.append(home.connection.down / MBIT)
+            applicant = Applicant(key, key, key, key, home.flops / GEFORCE_SHARE / 1e12, *rates)
+            if applicant.tflops >= self._public.min_tflops and min(rates) >= self._public.min_up_mbps:
                 self.waiting[applicant] = home
 
     def _open(self) -> None:
@@ -82,4 +85,5 @@ class WorldDoor:
             votes=tuple(VoteStatus(member.name, "", 0, "") for member in participants),
             contributors=tuple(ContributorStatus(node.name, "", node.core.stage) for node in here),
             latest=record,
+            level=context.decision.level,
         )
