@@ -31,6 +31,8 @@ theme:
       primary: teal
       toggle: {icon: material/weather-sunny, name: Use light colours}
 
+extra_css: [site.css]
+
 plugins:
   - search
   - mkdocstrings:

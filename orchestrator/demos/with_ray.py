@@ -15,12 +15,16 @@ from collections.abc import Sequence
 from orchestrator.config.run_config import RayConfig
 from orchestrator.run.local.local_cluster import LocalCluster, use_token
 
+WORKER_START_S = 600
+"""All workers of a job start at once on this machine. If it is busy, that takes longer than the minute of Ray."""
+
 
 def main(command: Sequence[str]) -> int:
     """Return the command's exit code. It finds the cluster and its token in its environment."""
     if not command or shutil.which(command[0]) is None:
         sys.exit("Name a command to run beside Ray, such as `ray job submit -- python -m orchestrator train`.")
     use_token()
+    os.environ.setdefault("RAY_worker_register_timeout_seconds", str(WORKER_START_S))
     sys.stderr.write("Starting a private Ray cluster ...\n")
     try:
         cluster = LocalCluster(dashboard=True, object_store_mb=RayConfig().object_store_mb)
