@@ -15,7 +15,6 @@ from orchestrator.planning.machines.participant import Card
 from sharding.codecs.formats import Format
 from sharding.config import ModelConfig
 from sharding.plan.keeping import Keeping
-from sharding.plan.loss_chunks import chunk_tokens
 from sharding.plan.partition import StageSpec
 from sharding.plan.presets import matrix_parameters
 
@@ -34,15 +33,12 @@ SUM_BYTES = 10
 LOGIT_BYTES = 38
 """The loss and its gradient move this many bytes for each logit."""
 
-# For each weight of the head: the bytes of a microbatch, and further ones for each chunk of its logits.
-HEAD_BYTES = 14
-HEAD_CHUNK_BYTES = 4
-
 # What one side of a boundary does for a token, in both directions together.
-TRANSFORM_BYTES = 560
+TRANSFORM_BYTES = 490
 """The bytes that `transform` moves for each channel."""
-TRANSFORM_PRODUCTS = 6
-"""Its products in fp32 with a square matrix of its channels."""
+SENDER_PRODUCTS = 7
+RECEIVER_PRODUCTS = 3
+"""Its products in fp32 with a square matrix of its channels, where activations are sent and where they arrive."""
 ROUNDING_BYTES = 60
 """The bytes that any other codec moves for each channel. This is assumed, not counted."""
 
@@ -93,7 +89,7 @@ def card_work(
     Args:
         model: one that `is_counted`.
         stage: of that model.
-        boundaries: the format in which the stage sends at each of its boundaries.
+        boundaries: the format in which the stage sends at each of its boundaries, first at that to the stage before.
         keeping: which blocks keep their activations. The others are recomputed.
         sequences: of the microbatch.
         seq_len: the tokens of each.
@@ -119,13 +115,13 @@ def card_work(
     moved = layers * (values(FORWARD_VALUES) + values(BACKWARD_VALUES)) + recomputed * values(RECOMPUTED_VALUES)
     token_bytes = value_bytes * moved + stage.head * LOGIT_BYTES * model.vocab_size
     fp32_products = 0
-    for boundary in boundaries:
+    sides = [RECEIVER_PRODUCTS] * (not stage.embedding) + [SENDER_PRODUCTS] * (not stage.head)
+    for boundary, codec_products in zip(boundaries, sides, strict=True):
         channels = boundary.basis_channels or boundary.row_channels
-        fp32_products += TRANSFORM_PRODUCTS * 2 * channels**2
+        fp32_products += codec_products * 2 * channels**2
         token_bytes += max(TRANSFORM_BYTES * channels, ROUNDING_BYTES * model.boundary_width)
 
-    chunks = -(-tokens // chunk_tokens(tokens, model.vocab_size, model.hidden_size))
-    weight_bytes = SUM_BYTES * layers * matrices + (HEAD_BYTES + HEAD_CHUNK_BYTES * chunks) * head
+    weight_bytes = SUM_BYTES * (layers * matrices + head)
     offloaded = 2 * (recomputed + 2 - stage.head) * value_bytes * model.boundary_width if keeping.offloads else 0
     return CardWork(
         product_flops=tokens * products,
