@@ -18,17 +18,25 @@ AVERAGING_S = 15e-9
 # Around a round of local steps, on a core of 2 GHz: `scripts/bench open --only real-size`.
 BUILD_S = 55e-9
 PART_S = 4e-9
-ENCODE_S = 8e-9
-DECODE_S = 4e-9
-CLIP_S = 6e-9
+ENCODE_S = 3.2e-9
+DECODE_S = 1.5e-9
+"""These two are for 4 bits. A card that rounds its own part should be faster, but none was timed."""
+OTHER_BITS_FACTOR = 2.6
+"""With another number of bits, both take this many times as long."""
+CLIP_S = 5.5e-9
 """For each part that a replica adds, besides decoding it."""
-OUTER_STEP_S = 5e-9
+OUTER_STEP_S = 4e-9
 """With the copy of the new weights to a card."""
 HASH_S = 2e-9
 SWAP_S = 15e-9
 """To compute with the round's first weights after an inner step."""
 WRITE_S = 40e-9
 LOAD_S = 21e-9
+
+
+def flowing_average_s(bits: int) -> float:
+    """Return a replica's time for a rounded average: it encodes its part, decodes the sums, and adds a vector."""
+    return (ENCODE_S + 2 * DECODE_S) * (1.0 if bits == 4 else OTHER_BITS_FACTOR) + CLIP_S
 
 
 def host_s(run: Sections, replicas: int, round_steps: float, *, on_gpu: bool) -> float:

@@ -33,7 +33,7 @@ from orchestrator.planning.layouts.forecasts import (
     PlannedLayout,
     RunLayout,
 )
-from orchestrator.planning.layouts.host_time import CLIP_S, DECODE_S, ENCODE_S
+from orchestrator.planning.layouts.host_time import flowing_average_s
 from orchestrator.planning.layouts.placement import Floats, Groups, Placement, stages_of
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import Lab, PlannedParticipant
@@ -452,10 +452,9 @@ class OpenForecasts(LayoutForecasts):
         return StageTraffic(tuple((vectors, vectors) for vectors in sent), lab)
 
     def _least_averaging_s(self, stage: StageSpec) -> float:
-        """A replica of a flowing round encodes its part, decodes the sums, and decodes and clips about one vector."""
         if not self._flows or self._config.averaging.bits == 32:
             return super()._least_averaging_s(stage)
-        return (ENCODE_S + 2 * DECODE_S + CLIP_S) * self._trained(stage)
+        return flowing_average_s(self._config.averaging.bits) * self._trained(stage)
 
     def _holders(self, stage: int, stages: int) -> int:
         return 0 if stage in self._reserved(stages) else self._config.layout.holders

@@ -73,7 +73,11 @@ SLOWEST_CARD = 2e12
 LEARNING_SHARE = 0.25
 """`transform` learns in float64, at this share of the speed at which a CPU trains."""
 LEARNING_FLOPS_PER_S = 70e9
-"""It learns on the CPU, so at most at this speed, whatever GPU there is: that of four cores."""
+"""A CPU learns at most at this speed: that of four cores."""
+CARD_LEARNING_SHARE = 0.01
+"""A card learns by itself. In float64, a GeForce card has this share of the speed at which it trains."""
+HOST_LEARNING_S = 2.8 / 0.64e12
+"""For each FLOP of that, the host still works this long. It was measured at a width of 1,536."""
 UNPACKING = {"int8": 1.1, "int6": 1.2, "published": 1.2, "nf4": 3083 / 2413}
 """Passes through quantised weights take this much longer. That of NF4 is torchtune's LoRA over its QLoRA."""
 BLOCK_S = 0.0015
@@ -297,11 +301,14 @@ class StageCosts:
     def _update_s(self, stage: StageSpec, flops_per_s: float) -> float:
         formats = (boundary.formats[way] for boundary, _ in self._boundaries(stage) for way in Direction)
         learning = sum(format_.learning_flops(self.model.vocab_size) for format_ in formats)
-        learning_s = learning / min(LEARNING_SHARE * flops_per_s, LEARNING_FLOPS_PER_S)
+        is_card = flops_per_s >= SLOWEST_CARD
+        if is_card:
+            learning_s = learning * (HOST_LEARNING_S + 1 / (CARD_LEARNING_SHARE * flops_per_s))
+        else:
+            learning_s = learning / min(LEARNING_SHARE * flops_per_s, LEARNING_FLOPS_PER_S)
         flops = UPDATE_FLOPS * trained_parameters(self.model, stage)
         inner = traits(self._sections.optimizer)
         if inner.orthogonalizes or inner.is_custom:  # nobody has timed a custom one, so it counts as the slowest
-            is_card = flops_per_s >= SLOWEST_CARD
             in_bf16 = self._sections.local.compute_type(self.model.dtype, has_bf16=True) == "bf16"
             flops += (1.0 if is_card and in_bf16 and self._averaging.has_local_steps else MUON_COST) * muon_flops(
                 self.model, stage

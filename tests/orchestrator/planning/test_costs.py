@@ -148,11 +148,12 @@ def test_transform_costs_ten_products_with_a_matrix_of_its_channels() -> None:
     assert StageCosts(config("codec.name=transform")).of(FIRST).flops - StageCosts(config()).of(FIRST).flops == 1280
 
 
-def test_a_step_waits_until_transform_has_learned_which_a_gpu_does_not_speed_up() -> None:
+def test_a_step_waits_until_transform_has_learned_of_which_a_gpu_leaves_a_part_to_the_host() -> None:
     """A table has 514 rows. Each direction takes 6 x 8 x (514 x 8 + 2 x 64) FLOPs."""
     dense, transform = (LayoutForecasts(config(f"codec.name={name}"), TWO) for name in ("dense", "transform"))
     assert transform.step(LAYOUT).update_s - dense.step(LAYOUT).update_s == pytest.approx(2 * 203_520 / 0.25e6)
-    assert transform.costs.update_s(LAST, 1e18) == pytest.approx(2 * 203_520 / 70e9)
+    assert transform.costs.update_s(LAST, 1e12) == pytest.approx(2 * 203_520 / 70e9 + 200 * 2712 / 1e12)
+    assert transform.costs.update_s(LAST, 1e18) == pytest.approx(2 * 203_520 * 2.8 / 0.64e12, rel=1e-4)
     assert transform.estimate(LAYOUT.layers, LAYOUT.groups, [6])[0] > transform.step(LAYOUT).update_s
 
 
