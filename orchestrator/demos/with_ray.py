@@ -26,15 +26,22 @@ def main(command: Sequence[str]) -> int:
     use_token()
     os.environ.setdefault("RAY_worker_register_timeout_seconds", str(WORKER_START_S))
     sys.stderr.write("Starting a private Ray cluster ...\n")
-    try:
-        cluster = LocalCluster(dashboard=True, object_store_mb=RayConfig().object_store_mb)
-    except RuntimeError as error:
-        sys.exit(f"Cannot start a local Ray cluster: {error}")
-    with contextlib.closing(cluster):
+    with contextlib.closing(_start_cluster()) as cluster:
         sys.stderr.write(f"Its dashboard is at the job server's address, and asks for the token {cluster.token}\n")
         environment = os.environ | {"RAY_ADDRESS": cluster.address}
         environment.pop("RAY_API_SERVER_ADDRESS", None)  # it would send the job to another cluster
         return subprocess.run(command, env=environment, check=False).returncode
+
+
+def _start_cluster() -> LocalCluster:
+    """Ray gives its own processes 30 s to start, which a busy machine may exceed, so it gets a second attempt."""
+    store_mb = RayConfig().object_store_mb
+    with contextlib.suppress(RuntimeError):
+        return LocalCluster(dashboard=True, object_store_mb=store_mb)
+    try:
+        return LocalCluster(dashboard=True, object_store_mb=store_mb)
+    except RuntimeError as error:
+        sys.exit(f"Cannot start a local Ray cluster: {error}")
 
 
 if __name__ == "__main__":
