@@ -104,32 +104,30 @@ class DownloadTime(LineTime):
     def __init__(self) -> None:
         super().__init__()
         self._window_s = FIRST_WINDOW_S
-        self._windows: list[tuple[float, float]] = []
-        """The bytes and seconds of each complete window since the last fading."""
-        self._open_bytes = 0
-        self._open_s = 0.0
+        self._windows = [0.0] * MOST_WINDOWS
+        """The bytes that have arrived in each window since the last fading."""
 
     def add_transfer(self, peer: str, nbytes: int, began: float, ended: float) -> None:
         """Add an interval in which this many bytes arrived from a peer."""
-        before_s = self.seconds
         super().add_transfer(peer, nbytes, began, ended)
-        if self.seconds > before_s and self._open_s >= self._window_s:  # transfers that end together stay together
-            self._close_window()
-        self._open_bytes += nbytes
-        self._open_s += self.seconds - before_s
-
-    def _close_window(self) -> None:
-        self._windows.append((self._open_bytes, self._open_s))
-        self._open_bytes = 0
-        self._open_s = 0.0
-        if len(self._windows) == MOST_WINDOWS:
-            pairs = zip(self._windows[::2], self._windows[1::2], strict=True)
-            self._windows = [(first[0] + second[0], first[1] + second[1]) for first, second in pairs]
-            self._window_s = sum(seconds for _, seconds in self._windows) / len(self._windows)
+        busy_s = self.seconds - self._faded_at_s
+        while busy_s >= MOST_WINDOWS * self._window_s:
+            self._window_s *= 2
+            merged = [first + second for first, second in zip(self._windows[::2], self._windows[1::2], strict=True)]
+            self._windows = merged + [0.0] * len(merged)
+        # The line was busy throughout the interval, so that is the newest part of its busy time.
+        end = busy_s / self._window_s
+        length = (ended - began) / self._window_s
+        if length <= end % 1:
+            self._windows[int(end)] += nbytes
+            return
+        for index in range(max(0, int(end - length)), int(end) + 1):
+            self._windows[index] += nbytes * (min(end, index + 1) - max(end - length, index)) / length
 
     def limit_bytes_per_s(self) -> float:
         """Return the rate of this downlink if it has been full since the last fading; otherwise 0."""
-        rates = sorted(nbytes / seconds for nbytes, seconds in self._windows)
+        complete = int((self.seconds - self._faded_at_s) / self._window_s)
+        rates = sorted(nbytes / self._window_s for nbytes in self._windows[:complete])
         if len(rates) < FEWEST_WINDOWS or rates[len(rates) // 2] < STEADY * rates[-1]:
             return 0.0
         return rates[3 * len(rates) // 4]
@@ -138,9 +136,7 @@ class DownloadTime(LineTime):
         """Also begin the windows anew, so that a link that has fallen or recovered shows in the very next round."""
         super().fade()
         self._window_s = FIRST_WINDOW_S
-        self._windows = []
-        self._open_bytes = 0
-        self._open_s = 0.0
+        self._windows = [0.0] * MOST_WINDOWS
 
 
 class TransferTime(BusyTime):
