@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from statistics import median_low
 
 from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.steps.core.founders import founders_among, is_contributor, is_last_founder
@@ -41,8 +42,8 @@ STEADY_TIMEOUTS = 1.0
 CARRIED = 0.9
 LACKING = 0.75
 NO_LOSS = 0.99
-"""With flowing rounds, it leaves an open stage only if the run keeps this share of its speed. Its passes there take the
-site's link, so it does not wait for a gain."""
+"""With flowing rounds, it leaves an open stage that keeps this share of the median stage's speed. Its passes there take
+the site's link, so it does not wait for a gain."""
 LINK_ROOM = 1.4
 """Nobody can measure a site's link. It is believed to carry this many times the most that it has carried in the work of
 a round, which includes the time to fill and drain the pipeline."""
@@ -165,7 +166,7 @@ def founder_move(context: StepContext, ready: Collection[str], *, spent: bool = 
     is_settled = weighs_run and not pending(context)
     for target in sorted(context.decision.reserved, key=placement.sums.__getitem__):
         returns = placement.moves_to(target, helped, 0.0 if is_settled else CARRIED)
-        move = move or next((one for one in returns if not is_settled or one.after >= NO_LOSS * one.before), None)
+        move = move or next((one for one in returns if not is_settled or placement.can_spare(one)), None)
     return move
 
 
@@ -221,6 +222,11 @@ class _Placement:
                 if sums[source] - speed > factor * sums[target] and may_serve(context, peer, target):
                     after = {**sums, source: sums[source] - speed, target: sums[target] + speed}
                     yield Move(peer, source, target, sums[self.slowest], min(after.values()))
+
+    def can_spare(self, move: Move) -> bool:
+        """Whether a stage keeps up with most others without its founder. The slowest may be so only for a round."""
+        others = median_low(speed for stage, speed in self.sums.items() if stage != move.source)
+        return self.sums[move.source] - self.speeds[move.peer] >= NO_LOSS * others
 
     def gains_with(self, first: Move) -> bool:
         """Whether a move makes the whole run faster, alone or with those that would follow it."""

@@ -208,6 +208,7 @@ def open_run(homes, cards, level=15, peak=0.0, home=10.0, max_in_flight=1000):
         ([9, 9, 9], [0, 1, 0, 4], {}, (1, 3)),  # it gains nothing there, and takes the link
         ([9, 9, 9], [0, 1, 0, 4], {"level": 14}, None),
         ([15, 11, 15], [0, 1, 0, 4], {}, None),  # its stage would become the slowest
+        ([10, 10, 12], [0, 1, 0, 4], {}, None),  # the first stage may only have had a bad round
     ],
 )
 def test_a_card_works_among_homes_only_if_the_whole_run_gains(homes, cards, changes, move):
