@@ -15,6 +15,8 @@ from actors.steps.rounds.flowing.site_rates import SiteLoad, SiteRate
 
 DOWNLINK_MARGIN = 1.1
 """A home may have measured the pace of its senders instead of its downlink. With this margin, its share can grow."""
+HOLDER_MARGIN = 2.0
+"""A holder sends in short bursts, in which it measures less than its uplink has."""
 
 Counts = Mapping[str, int]
 """Replica -> its microbatches, in the order of its stage's group."""
@@ -107,7 +109,8 @@ def _links(context: StepContext, memory: FlowMemory, stage: int, counts: Counts)
         rates = None
         if site_of(context, first) or context.is_holder(first):
             rates = memory.site_rates.of(first if len(members) == 1 else site_of(context, first), stage, first_guess)
-            up = min(rates[0].believed, sum(speeds.uplinks(cards or holders or members)))
+            measured = sum(speeds.uplinks(cards or holders or members))
+            up = rates[0].within(measured if cards else HOLDER_MARGIN * measured)
             down = rates[1].believed
         elif parts:
             up = uplinks[first]

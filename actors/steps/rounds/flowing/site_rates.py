@@ -22,9 +22,16 @@ class SiteRate:
 
     first_guess: float
     believed: float
+    seen: float = 0.0
+    """What the last average that has used this direction has moved."""
+
+    def within(self, measured: float) -> float:
+        """Return the believed rate. Where it exceeds what the site's members have measured, an average must show it."""
+        return min(self.believed, max(measured, OVERRATED * self.seen))
 
     def averaged(self, seen: float, *, was_late: bool) -> None:
         """An average has moved this rate. If it was late, the link may have had no more."""
+        self.seen = seen or self.seen
         if was_late and seen:
             self.believed = OVERRATED * seen
         else:
