@@ -10,6 +10,9 @@ CROSSINGS = {JobKind.FORWARD: 0.5, JobKind.BACKWARD: 0.5, JobKind.LOSS: 1.0, Job
 """The share of a microbatch's traffic that goes with each kind of pass."""
 FADE = 0.75
 """The weight of earlier measurements after a step."""
+SENDERS_PACE = 2.0
+"""Tensors take up to this many times as long to arrive because their senders also send to others. If that counted
+against the receiver, one that got less work would seem slower, and get still less."""
 
 
 class SpeedMeter:
@@ -27,13 +30,13 @@ class SpeedMeter:
         self._upload_s = 0.0
         self._download_s = 0.0
 
-    def add(self, event: Computed) -> None:
-        """Take the times of a pass."""
+    def add(self, event: Computed, *, senders_set_pace: bool = False) -> None:
+        """Take the times of a pass. `senders_set_pace`: this replica's downlink is not known to be full."""
         self._computed += self._schedule.cost(event.job.kind)
         self._crossed += CROSSINGS.get(event.job.kind, 0.0)
         self._busy_s += event.seconds
         self._upload_s += event.upload_seconds
-        self._download_s += event.download_seconds
+        self._download_s += event.download_seconds / SENDERS_PACE if senders_set_pace else event.download_seconds
 
     def fade(self) -> None:
         """Let earlier passes count less."""

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 
 from actors.run_events.flow import WorkLeftOut
 from actors.steps.consensus.committed_view import Route
+from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.planned_route import PlanNumber
 from actors.steps.consensus.receipts import Work, seen_work
@@ -233,13 +234,19 @@ class FlowWork(RoundWork):
         current = self._round
         if current is None:
             return
-        self._meter.add(event)
+        self._meter.add(event, senders_set_pace=self._senders_set_pace)
         if self._meter.microbatch_s:
             self._worker.tokens_per_s = self._context.setup.tokens_per_microbatch / self._meter.microbatch_s
         self._worker.tell_speed(SUDDEN_CHANGE)
         self._met = current.running.pop(event.job.number, None)
         if self._met is not None and self._met.place != current.logged_place:
             self._send_log(current, self._met.place)
+
+    @property
+    def _senders_set_pace(self) -> bool:
+        context = self._context
+        reported = context.plan.reported
+        return context.decision.level >= LINKS_LEVEL and not (reported and reported.profile.down_bytes_per_s)
 
     def after_result(self) -> None:
         """It may have been the round's last one."""
