@@ -54,7 +54,7 @@ def test_founders_who_all_restart_before_the_first_checkpoint_return_to_their_sn
 
 
 def test_a_founder_that_has_missed_decisions_may_get_their_roster_from_a_stranger():
-    assert seeds.one(97_106).keys() & sybil.LEAVING
+    assert seeds.one(97_106, has_links=False).keys() & sybil.LEAVING
 
 
 def test_a_majority_of_contributors_gets_no_vote_no_reserved_stage_and_no_conviction(tmp_path):

@@ -14,6 +14,8 @@ from orchestrator.simulation.strangers.world import OpenWorld
 Mishap = Callable[[OpenWorld, Home, random.Random], None]
 THIN_BYTES_PER_S = (30.0, 300.0, 3000.0)
 """The model is so small that only such rates delay it as 1 Mbit/s delays a large one."""
+THIN_DOWN_BYTES_PER_S = (1e3, 3e3, 1e4)
+"""These are higher, since votes and gossip share a downlink with the tensors."""
 
 
 def _repeat(world: OpenWorld, fault: WorldFault, times: int, every_s: float) -> None:
@@ -121,3 +123,33 @@ OF_CROWDS: dict[str, Mishap] = {
     mishap.__name__: mishap for mishap in (wrong_sums, lab_outage, holders_reboot, replacement)
 }
 """These are for flowing rounds, too."""
+
+
+def thin_downlink(world: OpenWorld, home: Home, rng: random.Random) -> None:
+    """Its downlink nearly fails, and recovers."""
+    link = world.link_of(home).down
+    before = link.rate
+
+    def recover() -> None:
+        link.rate = before
+        world.changed()
+        world.kernel.at(link.overtake(0.0), world.changed)  # what has queued meanwhile is still on its way
+
+    link.rate = rng.choice(THIN_DOWN_BYTES_PER_S)
+    world.changed()
+    world.kernel.after(rng.uniform(10.0, 40.0), recover)
+
+
+def passing_holder_lost(world: OpenWorld, home: Home, rng: random.Random) -> None:
+    """The next holder that passes a sum on inside its site is lost at that moment."""
+    fault = rng.choice([reboot, switch_off, sleep])
+
+    def lose(holder: Home) -> None:
+        world.reached["a holder was lost while it passed sums on"] += 1
+        fault(world, holder, rng)
+
+    world.at_passing = lose
+
+
+OF_LINKS: dict[str, Mishap] = {mishap.__name__: mishap for mishap in (thin_downlink, passing_holder_lost)}
+"""These are for flowing rounds whose machines have links of their own."""

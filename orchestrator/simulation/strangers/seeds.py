@@ -4,12 +4,13 @@
 
 Three fifths of the contributors are one person. Each world draws that person's attacks, the owner's changes, a batch of
 garbage, mishaps of single machines, and restarts of founders. Most worlds have flowing rounds and holders, and
-with them unequal homes, a codec that learns, wrong sums and outages of the lab.
+with them unequal homes, unequal downlinks, sites, a codec that learns, wrong sums and outages of the lab.
 Beside the invariants of every run, `audit` says what must hold.
 """
 
 from __future__ import annotations
 
+import math
 import random
 import sys
 import tempfile
@@ -30,7 +31,7 @@ from orchestrator.simulation.runtime.world import SHM
 from orchestrator.simulation.seeds import parser, run_seeds
 from orchestrator.simulation.strangers.audit import OpenAudit
 from orchestrator.simulation.strangers.forgeries import FORGERIES, forge
-from orchestrator.simulation.strangers.mishaps import OF_CROWDS, OF_HOLDERS, OF_HOMES, OF_PARTS, reboot
+from orchestrator.simulation.strangers.mishaps import OF_CROWDS, OF_HOLDERS, OF_HOMES, OF_LINKS, OF_PARTS, reboot
 from orchestrator.simulation.strangers.sybil import ATTACKS, LEAVING
 from orchestrator.simulation.strangers.world import OpenWorld
 from sharding.config import AveragingConfig
@@ -42,6 +43,8 @@ KINDS = {(True, 2): 7, (True, 0): 1, (False, 2): 1, (False, 0): 1}
 """(Whether rounds flow, holders of each open stage) -> how many of ten worlds are of this kind."""
 ROUNDED_SHARE = 0.2
 """The share of the flowing worlds whose averages have two bits. The others are compared with an exact mean."""
+DOWN_BYTES_PER_S = (5e4, 2e5, 1e6, math.inf)
+"""The downlinks of homes. A site's machines share a link of four times such a rate."""
 SETTLE_S = 4000.0
 STEP_S = 1500.0
 """The time in which a world has to reach the step of its next event."""
@@ -94,8 +97,28 @@ def drawn_change(rng: random.Random, spec: ParticipantSpec) -> dict[str, Any]:
     return rng.choice(changes)
 
 
-def one(seed: int, contributors: int = 10, kind: tuple[bool, int] | None = None) -> Counter[str]:
-    """Run the world of a seed, of a given or drawn one of `KINDS`. Returns what was reached. Raises Violation."""
+def drawn_sites(rng: random.Random, stages: int) -> dict[str, str]:
+    """Return name of a founder -> its site. A holder passes sums on where its site has no card in its stage."""
+    places = rng.choice(
+        [
+            {"r0": "lab", "r1": "lab", "h0": "lab", "h1": "lab"},
+            {"r0": "lab", "r1": "lab", "h0": "lab"},
+            {"r0": "lab", "r1": "lab", "h0": "far", "h1": "far"},
+            {"r0": "lab", "r1": "far", "h0": "lab", "h1": "far"},
+            {"h0": "lab", "h1": "lab"},
+            {"h0": "lab", "h1": "lab"},
+        ]
+    )
+    return {f"s{stage}{place}": f"site-{site}" for stage in range(stages) for place, site in places.items()}
+
+
+def one(
+    seed: int, contributors: int = 10, kind: tuple[bool, int] | None = None, *, has_links: bool = True
+) -> Counter[str]:
+    """Run the world of a seed, of a given or drawn one of `KINDS`. Returns what was reached. Raises Violation.
+
+    has_links: whether a world with flowing rounds draws sites and downlinks.
+    """
     flowing, holders = kind or random.Random(f"kind {seed}").choices(list(KINDS), list(KINDS.values()))[0]
     rng = random.Random(f"open {seed}")
     stages, replicas = rng.choice([(2, 1), (3, 1), (2, 2), (3, 2)] if contributors <= 20 else [(5, 1), (4, 2)])
@@ -113,11 +136,23 @@ def one(seed: int, contributors: int = 10, kind: tuple[bool, int] | None = None)
         first = samples * rng.randint(14, 20)
         garbage = range(first, first + samples * interval) if rng.random() < 0.3 else range(0)
         quality = Quality(rng.choice([0.005, 0.02, 0.1]), rng.choice([0.0, 0.02]))
-        with OpenWorld(seed, spec, quality, 0.4, garbage, learns=flowing) as world:
-            return _play(world, rng, contributors)
+        links = random.Random(f"links {seed}") if flowing and has_links else None
+        sites = drawn_sites(links, stages) if links else None
+        with OpenWorld(seed, spec, quality, 0.4, garbage, learns=flowing, sites=sites) as world:
+            return _play(world, rng, contributors, links)
 
 
-def _play(world: OpenWorld, rng: random.Random, contributors: int) -> Counter[str]:
+def _limit_links(world: OpenWorld, rng: random.Random) -> list[tuple[int, str]]:
+    """Draw the rates of all links. Returns steps, and the mishaps of links at them."""
+    for site in world.sites.values():
+        site.up.rate = 4 * rng.choice(DOWN_BYTES_PER_S)
+        site.down.rate = 4 * rng.choice(DOWN_BYTES_PER_S)
+    for home in world.contributors:
+        world.link_of(home).down.rate = rng.choice(DOWN_BYTES_PER_S)
+    return [(rng.randint(6, world.spec.train.steps // 2), name) for name in OF_LINKS if rng.random() < 0.7]
+
+
+def _play(world: OpenWorld, rng: random.Random, contributors: int, links: random.Random | None) -> Counter[str]:
     audit = OpenAudit(world)
     world.until(lambda: 1 in world.invariants.decisions, 120, "the first decision")
     reserved = world.spec.layout.stages - 1
@@ -132,6 +167,8 @@ def _play(world: OpenWorld, rng: random.Random, contributors: int) -> Counter[st
     events += [(rng.randint(1, 18), "steer") for _ in range(rng.randint(0, 3))]
     events += [(rng.randint(2, 20), rng.choice(["restart", "restart-all"])) for _ in range(rng.choice([0, 1, 1, 2]))]
     events = [(step * world.spec.train.steps // STEPS, what) for step, what in events]
+    if links is not None:
+        events += _limit_links(world, links)
     for step, what in sorted(events + _drawn_mishaps(world, rng)):
         world.until(partial(_has_reached, world, step), STEP_S, f"step {step}")
         world.run(rng.uniform(0.0, 2.0))
@@ -145,8 +182,8 @@ def _play(world: OpenWorld, rng: random.Random, contributors: int) -> Counter[st
             ATTACKS[what](world, homes if what in LEAVING and rng.random() < 0.5 else sybils)
         elif what in FORGERIES:
             forge(world, sybils, FORGERIES[what])
-        elif what in OF_HOMES | OF_PARTS | OF_CROWDS:
-            (OF_HOMES | OF_PARTS | OF_CROWDS)[what](world, _victim(world, homes, rng), rng)
+        elif what in (mishaps := OF_HOMES | OF_PARTS | OF_CROWDS | OF_LINKS):
+            mishaps[what](world, _victim(world, homes, rng), rng)
         elif what in OF_HOLDERS:
             OF_HOLDERS[what](world, _victim(world, world.holders, rng), rng)
         elif what == "leader_reboots":

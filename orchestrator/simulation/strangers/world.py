@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -12,14 +12,14 @@ import numpy as np
 
 from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import TokenSourceOpener
-from actors.steps.averaging.messages import AllReducePhase, CodecSums, GradientSlice, SumsRefused
+from actors.steps.averaging.messages import AllReducePhase, CodecSums, GradientSlice, PartSize, SumsRefused
 from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.messages import Accepted
 from actors.steps.core import effects
 from actors.steps.core.steering_rules import owners_changes
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
-from orchestrator.simulation.network import Quality
+from orchestrator.simulation.network import Quality, Site
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.numpy_engine import Array
 from orchestrator.simulation.runtime.numpy_model import Reference, reference
@@ -32,6 +32,14 @@ from sharding.plan.steering import Change
 ORDER_AGAIN_S = 2.0
 
 
+def _is_passed_on(effect: effects.Effect) -> bool:
+    """Whether a holder sends the sum of a member with a part. Its own sums declare none."""
+    match effect:
+        case effects.Send(_, GradientSlice(phase=AllReducePhase.GATHER, part=PartSize(count=count))):
+            return count > 0
+    return False
+
+
 class OpenWorld(RuntimeWorld):
     """Founders begin the run, `contribute` adds a stranger, and `steer` is `tessera set`.
 
@@ -39,6 +47,7 @@ class OpenWorld(RuntimeWorld):
         spec: the run, with reserved stages. Only founders get its store.
         garbage: the samples that make the loss spike.
         learns: whether the stages have sums, as with a codec that learns.
+        sites: name of a founder -> the site in its certificate. The founders of a site share a link.
     """
 
     def __init__(
@@ -50,16 +59,27 @@ class OpenWorld(RuntimeWorld):
         garbage: range = range(0),
         *,
         learns: bool = False,
+        sites: Mapping[str, str] | None = None,
     ) -> None:
+        self.sites: dict[str, Site] = {}
+        """The link of each site that certificates name."""
+        self.at_passing: Callable[[Home], None] | None = None
+        """Called once, with the next holder that passes a sum on inside its site."""
+        self._site_names = sites or {}
+        self._groups: dict[str, str] = {}
         self.learns = learns
         self._sums: dict[tuple[int, int, int], Array] = {}
         self._tickets: dict[str, str] = {}
         self._tokens = OpenNumberedTokens(spec, garbage)
         tickets = self._tickets
+        groups = self._groups
 
         class TicketCrypto(StubCrypto):
             def ticket(self, credential: bytes) -> str:
                 return tickets.get(credential[:32].hex(), "")
+
+            def group(self, credential: bytes) -> str:
+                return groups.get(credential[:32].hex(), "")
 
         self.crypto = TicketCrypto
         layout = [spec.layout.replicas] * spec.layout.stages
@@ -74,6 +94,21 @@ class OpenWorld(RuntimeWorld):
         """The names of those whose sums are wrong."""
         if learns:
             self._engine = lambda own, seed: LearningEngine(own, seed, partial(self._learned, own.name))
+
+    def _add_home(self, spec: ParticipantSpec) -> Home:
+        home = super()._add_home(spec)
+        if name := self._site_names.get(spec.name):
+            self._groups[home.peer] = name
+            if name not in self.sites:
+                self.sites[name] = self.network.add_site(name)
+            self.network.place(home.peer, self.sites[name])
+        return home
+
+    def link_of(self, home: Home) -> Site:
+        """Return a machine's connection to the internet. It has no limits until its rates are set."""
+        if home.peer not in self.network.sites:
+            self.network.place(home.peer, self.network.add_site(home.name))
+        return self.network.sites[home.peer]
 
     def _learned(self, name: str, boundary: int, step: int, sums: Array) -> None:
         participant = self.named(name).participant
@@ -90,6 +125,11 @@ class OpenWorld(RuntimeWorld):
             home.participant.context.setup = with_sums(home.participant.context.setup)
         if isinstance(effect, effects.Send) and isinstance(effect.message, CodecSums | SumsRefused):
             self.reached[f"the message {type(effect.message).__name__}"] += 1
+        if home.spec.is_holder and _is_passed_on(effect):
+            self.reached["a holder has passed sums on"] += 1
+            if (at_passing := self.at_passing) is not None:
+                self.at_passing = None
+                self.kernel.after(0.0, at_passing, home)
         is_forged = isinstance(effect, effects.Send) and isinstance(effect.message, Accepted)
         if not (is_forged and home.peer in self._tickets):  # the rules for votes bind only honest voters
             super()._seen(home, effect)
