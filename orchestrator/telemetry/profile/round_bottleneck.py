@@ -68,6 +68,9 @@ class _Round:
             stages[self.record.stages[name]].append(name)
         tokens = self._steps * self.record.tokens * len(stages) / sum(self.work.values())
         loads = {name: count * tokens / self.record.throughput[name] / seconds for name, count in self.work.items()}
+        for name, profile in self.record.profiles.items():
+            if name in loads and name in self.homes and _slower(profile)[1] is Limit.DOWNLINK:
+                loads[name] = max(loads[name], profile.receiving / (self._steps * self.record.seconds))
         stage = max(stages, key=lambda stage: self._mean(stages[stage], loads))
         names = stages[stage]
         load = min(1.0, self._mean(names, loads))
@@ -83,8 +86,12 @@ class _Round:
             return site
         receivers = [name for name in homes if _slower(profiles[name])[1] is Limit.DOWNLINK]
         if 2 * len(receivers) > len(homes):
-            return self._home_links(Limit.DOWNLINK, receivers, load)
-        return self._home_links(Limit.UPLINK, [name for name in homes if name not in receivers], load)
+            found = self._home_links(Limit.DOWNLINK, receivers, load)
+        else:
+            found = self._home_links(Limit.UPLINK, [name for name in homes if name not in receivers], load)
+        if site is not None and len(stages) == 2:  # these homes pass only to the lab, so either end may be slow
+            return replace(found, limit=Limit.LINK, sentence=f"{found.sentence} or {site.sentence}")
+        return found
 
     def of_average(self) -> Bottleneck | None:
         """Return what has bounded the average. Each home sends and receives a part, and all together twice that."""
