@@ -28,6 +28,8 @@ CLIP_S = 5.5e-9
 OUTER_STEP_S = 4e-9
 """With the copy of the new weights to a card."""
 HASH_S = 2e-9
+FLOWING_ROUND_S = PART_S + OUTER_STEP_S + HASH_S
+"""What a flowing round takes before and after its average. The next plan waits for the hash."""
 SWAP_S = 15e-9
 """To compute with the round's first weights after an inner step."""
 WRITE_S = 40e-9
@@ -45,6 +47,10 @@ def host_s(run: Sections, replicas: int, round_steps: float, *, on_gpu: bool) ->
     each_round = local_steps * HOST_UPDATE_S + 2 * COPY_S * (on_gpu and (replicas > 1 or local_steps))
     steps = run if isinstance(run, StepSections) else StepSections(**Sections.taken_from(run))
     if steps.has_flowing_rounds:
-        each_round = PART_S + OUTER_STEP_S + HASH_S  # a plan waits for the hash
-    each_step = GPU_UPDATE_S if run.local.offload == "none" else HOST_UPDATE_S + 2 * COPY_S
-    return on_gpu * each_step + each_round / round_steps
+        each_round = FLOWING_ROUND_S
+    return on_gpu * inner_step_s(run) + each_round / round_steps
+
+
+def inner_step_s(run: Sections) -> float:
+    """Return what every update takes on a machine with a card, besides its FLOPs."""
+    return GPU_UPDATE_S if run.local.offload == "none" else HOST_UPDATE_S + 2 * COPY_S

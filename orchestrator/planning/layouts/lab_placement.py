@@ -165,8 +165,11 @@ class LabPlacements:
         found = []
         is_filled = self._config.public.max_contributors > 0
         for cut in self._behind_the_door(layers):
-            placements = self._placements(cut, layout.replicas, int(cut.replicas[-1]), lends=True)
-            for replicas in cut.replicas[-1:].tolist() if is_filled else cut.replicas.tolist():
+            # The leader staffs the stages about evenly, since the first one also bounds the work in flight.
+            even = max(1, math.ceil(len(cut.contributors) / len(cut.open)))
+            compared = [even] if is_filled else cut.replicas.tolist()
+            placements = self._placements(cut, layout.replicas, compared[-1], lends=True)
+            for replicas in compared:
                 placements += self._placements(cut, layout.replicas, replicas, lends=False)
             found += [
                 RunLayout(layers, one.groups, train.microbatch_size, train.num_microbatches) for one in placements

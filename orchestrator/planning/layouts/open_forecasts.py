@@ -1,8 +1,8 @@
 """How long the rounds of an open run take, with its lab, its holders, its checks and its churn.
 
 It is a formula and no simulation: a round has a hundred thousand passes, and its routes follow the shortest queues. So
-the replicas of a stage finish together, and the slowest stage sets the pace, unless the lab's link does. A flowing
-round fills and drains the pipeline once, and any other in each step.
+the replicas of a stage finish together, and the slowest stage or the lab's link bounds the pace. A flowing round stays
+below that bound by its queues (`queueing.py`). It fills and drains the pipeline once, and any other in each step.
 """
 
 from __future__ import annotations
@@ -33,14 +33,16 @@ from orchestrator.planning.layouts.forecasts import (
     PlannedLayout,
     RunLayout,
 )
-from orchestrator.planning.layouts.host_time import flowing_average_s
+from orchestrator.planning.layouts.host_time import FLOWING_ROUND_S, flowing_average_s, inner_step_s
 from orchestrator.planning.layouts.placement import Floats, Groups, Placement, stages_of
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import Lab, PlannedParticipant
 from orchestrator.planning.steps import churn
+from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.open_average import MOST_WITHOUT_GRID, average_traffic
 from orchestrator.planning.steps.pipeline_simulation import PipelineTimes
 from orchestrator.planning.steps.planned_step import UNLIMITED, StepForecast, agreement_s, crowding, leader_bytes
+from orchestrator.planning.steps.queueing import microbatch_interval_s
 from orchestrator.planning.steps.site_average import OpenStage, StageTraffic, round_traffic
 from orchestrator.planning.worth.reached_loss import token_factor
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
@@ -55,11 +57,12 @@ CHECK_BYTES = 2
 # Fitted to clean rounds of the real protocol in virtual time (`scripts/bench open --only rough`).
 DRAIN_TRIPS = 1.1
 """Filling and draining a flowing round takes as long as this many round trips of a microbatch, queues included."""
-QUEUE_SHARE = 0.035
-"""The slowest stage still waits for this share of its work, with `USUAL_IN_FLIGHT` microbatches for each replica."""
-USUAL_IN_FLIGHT = 4.0
 AVERAGE_SLACK = 1.03
 """An average takes this many times as long as its bytes."""
+
+# Deprecated: only programs of earlier releases read these.
+QUEUE_SHARE = 0.035
+USUAL_IN_FLIGHT = 4.0
 
 
 def lab_of(participants: Sequence[PlannedParticipant]) -> Lab | None:
@@ -314,8 +317,10 @@ class OpenForecasts(LayoutForecasts):
         received = of_stages(np.hstack([none, forward]) + np.hstack([backward, none]))
         link_s = np.maximum(sent / self._up[members], received / self._down[members])
         compute_s = self._compute_s(layers, groups, numbers, in_flight) * (1 + checked)
+        # A flowing round releases the next step while one is under way, but no more.
+        flying = np.minimum((in_flight or schedule_of(train).in_flight(stages)) * sizes[0], count * (1 + self._flows))
         if self._flows:  # an inner step repeats the forward passes in flight, of which earlier stages have more
-            waiting = np.minimum(1.0, USUAL_IN_FLIGHT * len(members) / count)[:, None] * np.linspace(1, 0, stages)
+            waiting = np.minimum(1.0, flying / count)[:, None] * np.linspace(1, 0, stages)
             compute_s *= 1 + of_stages(waiting) / (3 + self._config.local.recomputes)
         each_s = np.maximum(compute_s, link_s)
         shares = 1 / each_s / of_stages(by_stage(1 / each_s))
@@ -329,24 +334,38 @@ class OpenForecasts(LayoutForecasts):
 
         together = self.costs.round_steps if self._flows else 1.0  # steps from one empty pipeline to the next
         busiest = (np.ceil(served * together - 1e-6) / together * each_s).max(1)
-        if self.lab is not None:
-            internet = self.lab.internet
-            busiest = np.maximum(busiest, np.maximum(lab_sent / internet.up, lab_received / internet.down))
+        internet = self.lab.internet if self.lab else HomeConnection()
+        lab_s = np.stack([lab_sent / internet.up, lab_received / internet.down], axis=1)
+        busiest = np.maximum(busiest, lab_s.max(1))
         way = (shares * (compute_s + link_s + 2 * (self._delays[members] + HANDLING_S))).sum(1)
-        # A flowing round releases the next step while one is under way, but no more.
-        flying = np.minimum((in_flight or schedule_of(train).in_flight(stages)) * sizes[0], count * (1 + self._flows))
-        paced = np.maximum(busiest, count / flying * way)
         if self._flows:
-            queued = USUAL_IN_FLIGHT * len(members) / flying
-            starved_s = QUEUE_SHARE * np.minimum(queued, USUAL_IN_FLIGHT) * busiest
+            stepping_s = self._inner_step_s(layers, groups) / count[:, None]
+            demands_s = [
+                shares * compute_s + stepping_s,
+                shares * sent / self._up[members],
+                shares * received / self._down[members],
+                lab_s / count[:, None],
+            ]
+            paced = np.maximum(busiest, count * microbatch_interval_s(np.hstack(demands_s), way, flying))
             trip_s = paced * flying / count  # by Little's law
-            seconds = paced + starved_s + DRAIN_TRIPS * trip_s / together
+            seconds = paced + DRAIN_TRIPS * trip_s / together
         else:
+            paced = np.maximum(busiest, count / flying * way)
             replicas = len(members) / stages
             link_shares = (by_stage(served * link_s) / sizes).max(1) / busiest
             crowded = [crowding(replicas, n / replicas, share) for n, share in zip(numbers, link_shares, strict=True)]
             seconds = paced + way * (1 - 1 / stages + np.array(crowded))
         return _Work(seconds, served, compute_s, sent, received, lab_sent, lab_received)
+
+    def _inner_step_s(self, layers: Sequence[int], groups: Groups) -> Floats:
+        """Return how long each replica's device takes for a step of its own."""
+        found = []
+        for stage, group in zip(stages_of(layers), groups, strict=True):
+            members = [self.participants[number] for number in group]
+            on_card_s = self._trained(stage) * inner_step_s(self._sections)
+            update_s = {flops: self.costs.update_s(stage, flops) for flops in {machine.flops for machine in members}}
+            found += [update_s[machine.flops] + machine.on_gpu * on_card_s for machine in members]
+        return np.array(found)
 
     def _saved_bytes(self, layers: Sequence[int]) -> float:
         """Return a step's share of a checkpoint. The store is taken to be outside the lab."""
@@ -460,14 +479,16 @@ class OpenForecasts(LayoutForecasts):
         return 0 if stage in self._reserved(stages) else self._config.layout.holders
 
     def _ending_s(self, layers: Sequence[int], groups: Groups) -> float:
-        """Return a step's share of orders, votes and updates. Nearly all replicas take an inner step at one time."""
+        """Return a step's share of orders, votes and updates. A flowing round's inner steps are a part of its work."""
         round_steps = self.costs.round_steps
         delays = self._delays[np.concatenate(groups)].tolist()
         leader = list(groups[self._reserved(len(groups))[-1]])
         uplink = self.lab.internet.up if self.lab else float(self._up[leader].mean())
         decision_s = leader_bytes(len(delays), DECISION_BYTES + MEMBER_BYTES * len(delays)) / uplink
-        votes_s = agreement_s(delays) / round_steps if self._flows else agreement_s(delays, round_steps)
-        return votes_s + decision_s / round_steps + self._update_s(layers, groups)
+        if not self._flows:
+            return agreement_s(delays, round_steps) + decision_s / round_steps + self._update_s(layers, groups)
+        outer_step_s = FLOWING_ROUND_S * max(map(self._trained, stages_of(layers)))
+        return (agreement_s(delays) + decision_s + outer_step_s) / round_steps
 
     def _loss_rate(self, groups: Groups) -> float:
         """Return the mean `loss_rate` in the open stages."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from orchestrator.config.loading import load
@@ -17,6 +18,7 @@ from orchestrator.planning.machines.participant import Lab, PlannedParticipant
 from orchestrator.planning.steps import churn
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.open_average import MOST_WITHOUT_GRID, average_traffic
+from orchestrator.planning.steps.queueing import microbatch_interval_s
 
 OPEN = [
     *("model.preset=350m", "model.vocab_size=32000", "local.dtype=auto", "local.activation_checkpointing=true"),
@@ -44,6 +46,16 @@ def test_a_flowing_round_keeps_the_slowest_uplinks_busy_and_another_drains_in_ea
     boundary = flowing.step.boundaries[0]
     busy_s = 256 / 8 * (boundary.forward + boundary.backward) / HOME.connection.up
     assert busy_s < flowing.forecast.pipeline.seconds < 1.1 * busy_s < exact.forecast.pipeline.seconds
+
+
+def test_a_microbatch_waits_as_in_a_queue_with_fixed_times():
+    def interval_s(in_flight):
+        return microbatch_interval_s(np.ones((1, 10)), np.array([10.0]), np.array([in_flight]))[0]
+
+    assert interval_s(1) == pytest.approx(10, rel=1e-3), "alone, it never waits"
+    assert interval_s(10_000) == pytest.approx(1, rel=1e-3), "a full pipeline has the pace of its slowest link"
+    # Ten links that are busy for half the time hold 0.75 microbatches each, if those come from outside.
+    assert 0.95 * 2 < interval_s(7.5) < 2
 
 
 def test_checks_take_uplink():
