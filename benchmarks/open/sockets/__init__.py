@@ -1,0 +1,1 @@
+"""A small open run over real connections, and the same run in virtual time."""
