@@ -61,6 +61,7 @@ from orchestrator.run.ending.stopping import last_checkpoint_limit_s
 from orchestrator.run.features.averaging_advice import expected_slow_averaging
 from orchestrator.run.features.choice import features_of
 from orchestrator.run.features.feature import DriverContext, Feature
+from orchestrator.run.features.site_kinds import kind_of_site
 from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.local_cluster import LocalCluster, has_this_project, wait_while_kept, worker_environment
 from orchestrator.run.local.orphans import command_settings, orphaned_run
@@ -86,7 +87,6 @@ from orchestrator.run.participants.report import (
     check_not_finished,
     check_report_folder,
     continues_report,
-    is_contributor,
     open_telemetry,
     report_folder,
     show_report,
@@ -100,12 +100,14 @@ from orchestrator.run.site_ending import SiteEnding, hand_over_lines, stop_reaso
 from orchestrator.run.slurm.cluster import SlurmCluster
 from orchestrator.run.trying_out import show_model_in_use
 from orchestrator.telemetry.report.history import carry_history
-from orchestrator.trustee.members import member_key, member_trustee
-from orchestrator.trustee.sealed_run import owner_key, played_trustees, readers
+from orchestrator.trustee.sealed_run import readers
 from sharding.parts import REGISTERED
 
 MAX_LAUNCHES = 3
 """If a participant's process dies in so many launches, that is no accident, and the run fails."""
+EXPLAINED_ERRORS = (RunFailedError, ConfigError, CannotStartError)
+EXPECTED_ERRORS = (*EXPLAINED_ERRORS, ray.exceptions.RayError, OSError)
+"""These fail the run, and are no bug of the driver."""
 
 
 def run(config: RunConfig, command_line: str, *, local: bool, console: Console, watch: Watch | None = None) -> int:
@@ -142,10 +144,8 @@ def _start(config: RunConfig, command_line: str, local: bool, console: Console, 
     say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
     settings = command_settings(config)
     news: list[RunEvent] = []
-    # A club's host has seen the model and the data of a training run while she has gathered its members.
-    # To a contributor, warnings about them would be advice for the lab.
-    is_known = (config.mesh.hosted and config.site.trains) or is_contributor(config)
-    is_quiet = is_known and not config.telemetry.verbose
+    kind = kind_of_site(config)
+    is_quiet = not (kind.needs_warnings or config.telemetry.verbose)
     is_named_by_job = config.ray.address == SLURM and not config.run_id
     config = with_store(resolve_config(config, None if is_quiet else console, news.append), say)
     if is_named_by_job:  # only now is it known whether the job continues an open run, whose public line must stay
@@ -160,7 +160,7 @@ def _start(config: RunConfig, command_line: str, local: bool, console: Console, 
     driver: Driver | None = None
     earlier = earlier_runs(start)
     with claimed_run(config, folder), claimed_store(start, say, lambda: driver is not None and driver.is_outlived):
-        if not is_contributor(config):  # her one report folder serves all starts, and the door knows of the end
+        if kind.refuses_finished_run:
             check_not_finished(config, folder)
         check_report_folder(folder)
         if config.site.chooses_start:
@@ -222,7 +222,7 @@ class Driver:
 
     A driver with a `living` site launches nothing, and goes on where the site's dead driver has stopped. `settings` are
     the `command_settings` by which a later command is known to be the same. Everything beside launching and watching
-    is a `Feature`.
+    is a `Feature`, and what differs between sites is in their `SiteKind`.
     """
 
     def __init__(
@@ -236,6 +236,7 @@ class Driver:
     ) -> None:
         self._config = config
         self._site = config.site
+        self._kind = kind_of_site(config)
         self._folder = folder
         self._command_line = command_line
         self._console = console
@@ -244,6 +245,9 @@ class Driver:
         self._say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
         self._started: list[LaunchedParticipant] = []
         self._features: list[Feature] = []
+        self._cluster: LocalCluster | None = None
+        """The Ray cluster, if this driver has started it."""
+        self._note: Path | None = None
         self._has_report = False
         self._has_taken_over = living is None
         self.is_outlived = living is not None
@@ -260,86 +264,80 @@ class Driver:
             news: about the data, and the choice of that checkpoint.
             terminal: None to connect to a Ray cluster; else a local one is started, and writes its last words there.
         """
-        config = self._config
-        folder = self._folder
-        telemetry = self.telemetry
         outcome = "failed"
         failure = ""
         resumes = self._living is not None or continues_report(start)
-        cluster: LocalCluster | None = None
-        note: Path | None = None
         try:
             with sigterm_raises(), contextlib.ExitStack() as opened:
                 for feature in features_of(self._context(start)):
                     self._features.append(feature)
                     opened.enter_context(feature.opened())
-                if config.mesh.hosted:  # its command has locked the folder, so the last known step can be shown at once
-                    telemetry.record(folder, resume=resumes)
-                    telemetry.show_past()
-                if self._living is None:
-                    telemetry.phase("starting" if config.mesh.hosted else "starting Ray")
-                    cluster = None if terminal is None else _start_cluster(config, terminal)
-                    _connect(config, cluster)
-                    install_sigterm_handler()
-                    check_unused(config)
-                self._open_report(start, resumes)
-                note = _write_note(config, cluster, self._settings)
-                for feature in self._features:
-                    feature.connected()
-                start = self._prepare(start, news, is_local=cluster is not None)
+                self._set_up(start, terminal, resumes)
+                start = self._prepare(start, news, is_local=self._cluster is not None)
                 outcome = self._train(start)
                 failure = self._why_stopped() if outcome == "stopped" else ""
-        except StopRequestedError:
+        except KeyboardInterrupt as interrupt:
             outcome = "stopped"
-            failure = "stopped by the program that has started it"
-        except KeyboardInterrupt:
-            INTERRUPTED.set()
-            outcome = "stopped"
-            failure = "the driver was interrupted"
+            failure = _note_interrupt(interrupt)
         except (RunIdTakenError, ClusterUnreachableError):  # nothing of this run exists, so it has no report
-            telemetry.detach()
+            self.telemetry.detach()
             raise
-        except (RunFailedError, ConfigError, CannotStartError) as error:
-            failure = str(innermost_cause(error))  # what Ray passes on has the same class, and a traceback as text
-        except ray.exceptions.RayTaskError as error:
-            failure = reason(error) if is_explained(error) else f"A participant failed: {reason(error)}"
-        except ray.exceptions.RayError as error:
-            failure = f"Ray failed: {reason(error)}"
-        except OSError as error:  # the disk is full, or a folder cannot be written
-            failure = str(error)
-        except Exception as error:  # a bug, which the report names, too
-            failure = reason(error)
-            raise
+        except Exception as error:
+            failure = _explanation(error)
+            if not isinstance(error, EXPECTED_ERRORS):  # a bug, which the report names, too
+                raise
         finally:
             with ignored_interrupts():
-                for feature in self._features:
-                    feature.close()
-                if self._has_taken_over:
-                    self._end_site(outcome, failure, note, owns_cluster=cluster is not None)
-                else:  # the living site goes on as before, and writes the report
-                    telemetry.withdraw()
-                _disconnect()
-                if cluster is not None:
-                    if outcome == "failed":
-                        with contextlib.suppress(OSError):
-                            cluster.save_errors(folder / LIBRARY_LOG)
-                    cluster.close()
-                self._open_report(start, resumes)
-                telemetry.run_continues = self.is_outlived
-                for feature in self._features:
-                    feature.ended()
-                telemetry.finish(outcome, failure)
+                self._release(outcome, failure)
+                self._close_report(start, resumes, outcome, failure)
         return self._show_end(outcome, failure)
 
-    def _end_site(self, outcome: str, failure: str, note: Path | None, *, owns_cluster: bool) -> None:
+    def _set_up(self, start: RunConfig, terminal: int | None, resumes: bool) -> None:
+        """Connect to Ray, unless that was done to find a living site. Then open the report, and leave the note."""
+        config = self._config
+        if self._living is None:
+            self.telemetry.phase(self._kind.first_phase)
+            self._cluster = None if terminal is None else _start_cluster(config, terminal)
+            _connect(config, self._cluster)
+            install_sigterm_handler()
+            check_unused(config)
+        self._open_report(start, resumes)
+        self._note = _write_note(config, self._cluster, self._settings)
+        for feature in self._features:
+            feature.connected()
+
+    def _release(self, outcome: str, failure: str) -> None:
+        """End the features, the participants and the local cluster, as far as they have begun."""
+        for feature in self._features:
+            feature.close()
+        if self._has_taken_over:
+            self._end_site(outcome, failure)
+        else:  # the living site goes on as before, and writes the report
+            self.telemetry.withdraw()
+        _disconnect()
+        if self._cluster is None:
+            return
+        if outcome == "failed":
+            with contextlib.suppress(OSError):
+                self._cluster.save_errors(self._folder / LIBRARY_LOG)
+        self._cluster.close()
+
+    def _close_report(self, start: RunConfig, resumes: bool, outcome: str, failure: str) -> None:
+        self._open_report(start, resumes)  # the run may have failed before that
+        self.telemetry.run_continues = self.is_outlived
+        for feature in self._features:
+            feature.ended()
+        self.telemetry.finish(outcome, failure)
+
+    def _end_site(self, outcome: str, failure: str) -> None:
         """End the participants, and delete the files of the run that this machine no longer needs."""
         has_ray = not is_cluster_gone()
         if has_ray:
             self._end_for_guests(outcome, failure)
             _end_participants(self._started, quick=outcome == "stopped")
-        if note is not None:  # the run id was free on this cluster, so its files are those of this run
-            _delete_files(self._config, note)
-        if has_ray and owns_cluster and outcome == "stopped":  # `tessera stop` may still be asking
+        if self._note is not None:  # the run id was free on this cluster, so its files are those of this run
+            _delete_files(self._config, self._note)
+        if has_ray and self._cluster is not None and outcome == "stopped":  # `tessera stop` may still be asking
             wait_while_kept()
 
     def _context(self, config: RunConfig) -> DriverContext:
@@ -376,9 +374,7 @@ class Driver:
             is_asked = INTERRUPTED.is_set() or self.telemetry.stop_requested
             if is_asked or any((self._site.folder / name).exists() for name in (LEAVE, LEFT_FOR_LIMIT)):
                 return "only on this machine"
-            if self._config.mesh.hosted:
-                return "stopped for all by its host. The same commands bring the club back"
-            return "the run has ended for this machine"
+            return self._kind.stopped_by_others
         return "its participants have left, and others continue the run" if self.is_outlived else "stopped by a user"
 
     def _show_end(self, outcome: str, failure: str) -> int:
@@ -391,7 +387,7 @@ class Driver:
             self._say(failure if failure.startswith(outcome) else f"{outcome}: {failure}" if failure else outcome)
         if outcome == "failed" and (log := self._folder / LIBRARY_LOG).exists() and log.stat().st_size:
             self._say(f"Log of Ray and the participants: {log}")
-        if is_contributor(config):  # reports, curves and checkpoints are the lab's business
+        if not self._kind.shows_results:
             return EXIT_CODES[outcome]
         is_complete = show_report(telemetry, self._folder, console, has_curves=self._site.trains)
         events = telemetry.events()
@@ -422,13 +418,13 @@ class Driver:
         unusable: RunFailedError | None = None
         while True:
             try:
-                with self._trustees(start, is_chosen=is_chosen):
+                with self._kind.trustees(start, self._say, is_chosen=is_chosen):
                     return self._train_once(start, _loss_check(start, None if is_chosen else resumed_loss(start)))
             except RunFailedError as error:
                 if error.damaged_checkpoint is None:
                     raise
                 damaged = CheckpointId(*error.damaged_checkpoint)
-                if self._site.returns:  # a club's host chooses another one when her command starts again
+                if self._site.returns:  # its command chooses another one when it starts again
                     self.telemetry.report(CheckpointSkipped(damaged.folder, str(error)))
                 if is_chosen or not self._site.chooses_start:
                     raise
@@ -448,77 +444,25 @@ class Driver:
             except ConfigError as error:
                 raise unusable or error from None  # there is no checkpoint before it
 
-    def _trustees(self, start: RunConfig, *, is_chosen: bool) -> contextlib.AbstractContextManager[object]:
-        """Return what answers for the trustees of this machine while the run lasts."""
-        if not start.mesh.hosted:
-            return played_trustees(start, is_chosen=is_chosen)
-        key = owner_key(start.checkpoint) if self._site.manages else member_key(self._site.names[0])
-        return member_trustee(start, key, self._say)
-
     def _train_once(self, config: RunConfig, check_commit: Callable[[CommitRecord], None]) -> str:
-        telemetry = self.telemetry
-        started = self._started
         report = ReportOpener(config, self._command_line, str(self._folder))
         genesis = self._participants(config, report)
         if genesis is not None:
-            telemetry.begin(genesis)
+            self.telemetry.begin(genesis)
         for feature in self._features:
             feature.begin(config, genesis)
-        churn = ScheduledChurn(config, report, started, churn_schedule(config))
+        churn = ScheduledChurn(config, report, self._started, churn_schedule(config))
         log = FaultLog(fault_folder(report.folder))
         faults = DriverFaults(fault_schedule(config), initial_participants(config), log)
-        first = config.checkpoint.first_commit
-        renewal = PeriodicRenewal(config)
-        is_told_to_leave = (self._site.folder / LEAVE).exists if self._site.returns else lambda: False
-        grace_s = last_checkpoint_limit_s(config)
-
-        def on_commit(record: CommitRecord) -> None:
-            check_commit(record)
-            for feature in self._features:
-                feature.commit(record)
-
-        def on_status(status: MeshStatus) -> None:
-            for feature in self._features:
-                feature.status(status)
-
-        monitor = RunMonitor(
-            started,
-            first,
-            telemetry,
-            faults,
-            churn,
-            on_commit,
-            renewal,
-            is_told_to_leave,
-            grace_s,
-            on_status,
-            after=telemetry.newest if self._site.returns or self._living is not None else None,
-            is_patient=config.mesh.hosted,
-            # A lab's door and page need a fresh status, and living actors may be of a release that cannot wait.
-            rests=(config.mesh.hosted or is_contributor(config)) and self._living is None,
-        )
+        monitor = self._monitor(config, faults, churn, check_commit)
         try:
             self.is_outlived = False  # from here on, the run is this driver's to stop
             self._has_taken_over = True
             outcome = monitor.wait_for_end() if self._site.trains else monitor.wait_for_end(SERVING_POLL_INTERVAL_S)
         except KeyboardInterrupt as interrupt:
-            if not isinstance(interrupt, StopRequestedError):
-                INTERRUPTED.set()
-            ending = SiteEnding(self._context(config), monitor, self._features, self._console, interrupt)
-            choice = ending.choose()
-            if choice is OnSignal.GO_AWAY:
-                ending.go_away()
-                return "stopped"
-            if is_contributor(config) and isinstance(interrupt, StopRequestedError):
-                return "stopped"  # the run has been resumed, so nobody is there who could let it leave
-            if choice is OnSignal.LEAVE:
-                self.is_outlived = self._site.manages
-                ending.leave()
-                return "stopped"
-            if choice is OnSignal.DETACH:
-                ending.detach()
-            ending.stop_run()
-            raise
+            if self._end_early(config, monitor, interrupt) is OnSignal.STOP_RUN:
+                raise
+            return "stopped"
         self.is_outlived = outcome == "stopped" and not self._site.returns and monitor.all_have_left
         if self.is_outlived:
             for line in hand_over_lines(config):
@@ -529,6 +473,63 @@ class Driver:
             for feature in self._features:
                 feature.finish()
         return outcome
+
+    def _monitor(
+        self,
+        config: RunConfig,
+        faults: DriverFaults,
+        churn: ScheduledChurn,
+        check_commit: Callable[[CommitRecord], None],
+    ) -> RunMonitor:
+        """Return what watches the participants, and passes on to the features what it sees."""
+
+        def on_commit(record: CommitRecord) -> None:
+            check_commit(record)
+            for feature in self._features:
+                feature.commit(record)
+
+        def on_status(status: MeshStatus) -> None:
+            for feature in self._features:
+                feature.status(status)
+
+        site = self._site
+        has_attached = self._living is not None
+        return RunMonitor(
+            self._started,
+            first_commit=config.checkpoint.first_commit,
+            telemetry=self.telemetry,
+            faults=faults,
+            churn=churn,
+            check_commit=on_commit,
+            renew=PeriodicRenewal(config),
+            is_told_to_leave=(site.folder / LEAVE).exists if site.returns else lambda: False,
+            save_grace_s=last_checkpoint_limit_s(config),
+            on_status=on_status,
+            after=self.telemetry.newest if site.returns or has_attached else None,
+            is_patient=self._kind.is_patient,
+            rests=self._kind.rests and not has_attached,  # living actors may be of a release that cannot wait
+        )
+
+    def _end_early(self, config: RunConfig, monitor: RunMonitor, interrupt: KeyboardInterrupt) -> OnSignal:
+        """Act on a signal, or on a program's request to stop. Return what it has meant."""
+        is_request = isinstance(interrupt, StopRequestedError)
+        if not is_request:
+            INTERRUPTED.set()
+        ending = SiteEnding(self._context(config), monitor, self._features, self._console, interrupt)
+        choice = ending.choose()
+        if choice is OnSignal.GO_AWAY:
+            ending.go_away()
+            return choice
+        if is_request and not self._kind.leaves_on_request:
+            return OnSignal.LEAVE
+        if choice is OnSignal.LEAVE:
+            self.is_outlived = self._site.manages
+            ending.leave()
+            return choice
+        if choice is OnSignal.DETACH:
+            ending.detach()
+        ending.stop_run()
+        return OnSignal.STOP_RUN
 
     def _participants(self, config: RunConfig, report: ReportOpener) -> Genesis | None:
         """Launch this site's participants, or take over the living ones. Return how the run has begun."""
@@ -566,6 +567,27 @@ class Driver:
                 why = f"the run has failed where it was started: {failure}"
             calls = [participant.actor.stop.remote(why, save=False, failed=failed) for participant in self._started]
             ray.wait(calls, num_returns=len(calls), timeout=0.5)
+
+
+def _note_interrupt(interrupt: KeyboardInterrupt) -> str:
+    """Remember a signal for the command, and return why the run has stopped."""
+    if isinstance(interrupt, StopRequestedError):
+        return "stopped by the program that has started it"
+    INTERRUPTED.set()
+    return "the driver was interrupted"
+
+
+def _explanation(error: Exception) -> str:
+    """Return the report's sentence for an error that has failed the run."""
+    if isinstance(error, EXPLAINED_ERRORS):
+        return str(innermost_cause(error))  # what Ray passes on has the same class, and a traceback as text
+    if isinstance(error, ray.exceptions.RayTaskError):
+        return reason(error) if is_explained(error) else f"A participant failed: {reason(error)}"
+    if isinstance(error, ray.exceptions.RayError):
+        return f"Ray failed: {reason(error)}"
+    if isinstance(error, OSError):  # the disk is full, or a folder cannot be written
+        return str(error)
+    return reason(error)
 
 
 def _loss_check(config: RunConfig, expected: float | None) -> Callable[[CommitRecord], None]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 
 from actors.interface.status import MeshStatus
@@ -16,6 +17,7 @@ from orchestrator.run.features.catching_up import CatchingUp
 from orchestrator.run.features.evaluations import ScheduledEvaluations, evaluation_job
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.features.missed_records import MissedRecords
+from orchestrator.run.participants.report import continues_report
 from orchestrator.run.participants.voter_removal import removal_by_setting
 
 
@@ -93,6 +95,13 @@ class ClubRecords(Feature):
     """Completes a club member's records with what has happened while its machine was off."""
 
     _missed: MissedRecords | None = None
+
+    def opened(self) -> contextlib.AbstractContextManager[object]:
+        """Show the last known step at once. The club's command has locked the folder, so this need not wait for Ray."""
+        context = self.context
+        context.telemetry.record(context.folder, resume=context.has_attached or continues_report(context.config))
+        context.telemetry.show_past()
+        return super().opened()
 
     def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
         """Fetch what was missed before the first poll."""

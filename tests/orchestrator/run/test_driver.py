@@ -405,7 +405,7 @@ def test_a_finished_run_without_a_report_is_not_a_success(
 def test_a_finished_run_whose_final_parameters_are_not_saved_is_not_a_success(
     scene: Scene, monkeypatch: pytest.MonkeyPatch, events: list[RunEvent], code: int
 ) -> None:
-    def monitor(started: object, first: int, telemetry: Telemetry, *_: object, **options: object) -> object:
+    def monitor(started: object, telemetry: Telemetry, **options: object) -> object:
         def wait_for_end() -> str:
             for event in events:
                 telemetry.report(event, "amber-bear")

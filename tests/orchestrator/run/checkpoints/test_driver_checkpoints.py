@@ -74,10 +74,10 @@ def test_a_first_loss_far_above_that_of_the_checkpoint_leads_to_the_one_before(
         save(store, CheckpointId(0, commit), loss=2.0)
     losses = {10: 2.2, 20: 50.0}
 
-    def monitor(started: object, first: int, *others: Any, **options: object) -> object:
+    def monitor(started: object, first_commit: int, check_commit: Any, **options: object) -> object:
         def wait_for_end() -> str:
-            others[3](dataclasses.replace(next(commits(1, [])), step=first, loss=losses[first]))
-            others[3](dataclasses.replace(next(commits(1, [])), step=first + 1, loss=99.0))
+            check_commit(dataclasses.replace(next(commits(1, [])), step=first_commit, loss=losses[first_commit]))
+            check_commit(dataclasses.replace(next(commits(1, [])), step=first_commit + 1, loss=99.0))
             return "finished"
 
         return types.SimpleNamespace(wait_for_end=wait_for_end)
