@@ -61,7 +61,7 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
         keep_local_cluster(connection.address)
         texts = answers_in_time([actor.config_text.remote() for actor in actors.values()], ANSWER_S)
         watch = _Watch(connection)
-        watch.has_ended()
+        watch.poll()  # for the last checkpoint, in case the participants are gone before the next poll
         accepted = answers_in_time([actor.stop.remote(REASON) for actor in actors.values()], ANSWER_S)
         if accepted and not any(accepted):
             leave = f"tessera leave {run_id} {' '.join(actors)}"
@@ -176,25 +176,33 @@ class _Watch:
     def __init__(self, connection: RunConnection) -> None:
         self._connection = connection
         self.newest: MeshStatus | None = None
+        self._has_ended = False
         self._saving: set[str] = set()
         """Participants that were seen to stop with a last checkpoint."""
 
     def has_ended(self) -> bool:
-        """Ask once. The run's driver may have ended the participants already."""
+        """Poll, and return whether the run has ended."""
+        self.poll()
+        return self._has_ended
+
+    def poll(self) -> None:
+        """Ask once for the status. The run's driver may have ended the participants already."""
         time.sleep(POLL_S)
         try:
             self.newest = self._connection.status()
         except ConfigError:
-            return not self._connection.actors()
+            self._has_ended = not self._connection.actors()
+            return
         if self.newest.phase not in ENDED:
-            return False
+            self._has_ended = False
+            return
         statuses = self._connection.statuses()  # one that was cut off, or was restarting, ends before the others
         for status in statuses:
             if any(event.name == RunStopping.__name__ for event in status.events):
                 self._saving.add(status.observer)
         savers = [status for status in statuses if status.observer in self._saving]
         self.newest = max([self.newest, *savers], key=lambda status: (status.phase not in ENDED, _last_news(status)))
-        return self.newest.phase in ENDED
+        self._has_ended = self.newest.phase in ENDED
 
 
 def _last_news(status: MeshStatus) -> float:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from pathlib import Path
+from string import Template
 
 from orchestrator.data.errors import DataError
 from orchestrator.data.tokens.chat_template import ChatTemplate
@@ -17,6 +18,15 @@ from orchestrator.export.saved_model import SavedModel
 MODELFILE = "Modelfile"
 HEADER = "# Written by `tessera export`. Remove this line to keep your changes at the next export.\n"
 _MARK = "messagemark"
+_GO_TEMPLATE = Template(
+    "{{ if .System }}${before_system}{{ .System }}${after_system}{{ else }}${opening}{{ end }}"
+    '{{ $$last := "" }}{{ range .Messages }}{{ if or (eq .Role "user") (eq .Role "assistant") }}'
+    '{{ if eq $$last "" }}{{ else if eq .Role $$last }}${same_role}'
+    '{{ else if eq .Role "user" }}${to_question}{{ else }}${to_answer}{{ end }}'
+    "{{ .Content }}{{ $$last = .Role }}{{ end }}{{ end }}"
+    '{{ if eq $$last "user" }}${ending}{{ end }}'
+)
+"""`$$last` is a variable of Go: the role of the message before."""
 
 
 def modelfile(saved: SavedModel, folder: Path) -> dict[str, str]:
@@ -45,14 +55,14 @@ def go_template(template: ChatTemplate, beginning: str = "") -> str:
     opening = alone[0].removeprefix(beginning)
     before, after = (_between(template, "system", "user") or [alone[0], "\n\n"])[:2]
     _, to_answer, to_question, ending = turns
-    return (
-        f"{{{{ if .System }}}}{_text(before.removeprefix(beginning))}{{{{ .System }}}}{_text(after)}"
-        f"{{{{ else }}}}{_text(opening)}{{{{ end }}}}"
-        '{{ $last := "" }}{{ range .Messages }}{{ if or (eq .Role "user") (eq .Role "assistant") }}'
-        f'{{{{ if eq $last "" }}}}{{{{ else if eq .Role $last }}}}{_text(2 * chr(10))}'
-        f'{{{{ else if eq .Role "user" }}}}{_text(to_question)}{{{{ else }}}}{_text(to_answer)}{{{{ end }}}}'
-        "{{ .Content }}{{ $last = .Role }}{{ end }}{{ end }}"
-        f'{{{{ if eq $last "user" }}}}{_text(ending)}{{{{ end }}}}'
+    return _GO_TEMPLATE.substitute(
+        before_system=_text(before.removeprefix(beginning)),
+        after_system=_text(after),
+        opening=_text(opening),
+        same_role=_text("\n\n"),
+        to_question=_text(to_question),
+        to_answer=_text(to_answer),
+        ending=_text(ending),
     )
 
 

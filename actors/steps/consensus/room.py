@@ -75,6 +75,7 @@ class RunShape:
                 own = packed_own
             counted = work + Size(80, 1) * len(lengths) + Size(96, 2) * self.stages + Size(18, 2) * self.interval
         decision = members + counted + PROFILE * min(len(lengths), MAX_PROFILES) + remembered
+        # A row of a `RouteTable` has the microbatch, three numbers for its plan, the origin, and each stage's replica.
         row = Size(32 + 3 * self.stages, 5 + self.stages)
         routes = row * (self.microbatches + self.validation_microbatches) + Size(210, 3) * len(lengths)
         either = Size(max(decision.nbytes, routes.nbytes), max(decision.entries, routes.entries))

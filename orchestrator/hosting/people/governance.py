@@ -188,9 +188,12 @@ class Governance:
             return ""
         crypto = RunCrypto(self.log.identity, self._run_id)
         person = crypto.group(crypto.credential) or machine
-        stages = range(len(self._state.model.layer_shares.stages))
-        asked = (self._admission(self._name, person, machine_code(machine), stage) for stage in stages)
-        return next((one.problem for x in asked if (one := self._state.outcome(x.digest)) and one.problem), "")
+        for stage in range(len(self._state.model.layer_shares.stages)):
+            admission = self._admission(self._name, person, machine_code(machine), stage)
+            outcome = self._state.outcome(admission.digest)
+            if outcome and outcome.problem:
+                return outcome.problem
+        return ""
 
     def in_advance(self, name: str, code: str, stage: int) -> Question:
         """Return the question about a machine whose request has not come here."""

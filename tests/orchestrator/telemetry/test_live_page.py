@@ -94,10 +94,14 @@ def test_a_long_report_is_made_rarely(page: LivePage, clock: list[float], monkey
     monkeypatch.setattr(page._report, "to_dict", slowly)
     times = []
     for _ in range(120):
-        get(page) if len(times) < 1 else page._asked.set()
+        if times:
+            page._asked.set()  # as a request does, but without waiting for its answer
+        else:
+            get(page)
         before = clock[0]
         page.commit(next(runs.commits(1, MEMBERS)))
-        times += [before] if clock[0] > before else []
+        if clock[0] > before:
+            times.append(before)
         clock[0] += 1.0
     assert times == [100.0, 151.0, 202.0]
 
