@@ -9,7 +9,7 @@ from __future__ import annotations
 import resource
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import torch
 from torch import Tensor
@@ -79,6 +79,10 @@ class Accelerator:
 
     def synchronize(self) -> None:
         """Wait until the device has finished what it was given."""
+
+    def pin_in_place(self, values: Tensor) -> Callable[[], object] | None:
+        """Pin a host's tensor that has its pages to itself. Return what undoes that, or None if it cannot be pinned."""
+        return None
 
     def mark(self) -> torch.cuda.Event | None:
         """Return a mark for a `Stopwatch`. A device that has none is waited for instead."""
@@ -157,6 +161,16 @@ class _Nvidia(Accelerator):
 
     def synchronize(self) -> None:
         torch.cuda.synchronize()
+
+    def pin_in_place(self, values: Tensor) -> Callable[[], object] | None:
+        if not self.pins:
+            return None
+        runtime = torch.cuda.cudart()  # type: ignore[no-untyped-call]
+        if int(runtime.cudaHostRegister(values.data_ptr(), values.nbytes, 0)) == 0:
+            return lambda: runtime.cudaHostUnregister(values.data_ptr())
+        with suppress(RuntimeError):  # CUDA reports the error once more, with the next kernel
+            torch.ones(1, device="cuda")
+        return None
 
     def mark(self) -> torch.cuda.Event | None:
         event = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]

@@ -27,7 +27,7 @@ from actors.shards.forking import shard_runtime_env
 from actors.shards.group import Array, BuiltStage, JobResult, ShardFailedError, ShardLostError
 from actors.shards.operations import WRITES, Answer, Operation, combine, rank_ranges
 from actors.shards.shard_actor import ShardActor
-from actors.shards.shared_vectors import SharedVectors
+from actors.shards.shared_vectors import FP32, SharedVectors
 from actors.steps.core.arrays import Float32, KeptGradient
 from actors.steps.core.effects import ApplyUpdate, ExportGradient, HashParameters
 from actors.steps.core.events import GradientExported
@@ -40,6 +40,12 @@ from sharding.plan.tensor_split import proportional_ranges
 DEATH_NOTICE_S = 2.0
 """After an error in one rank, time that Ray has to report the death of another, which would be the cause. A longer one
 delays the recovery; with a shorter one, the wrong shard may be named."""
+
+
+def _with_codes(answer: GradientExported, request: ExportGradient, codes: Float32) -> GradientExported:
+    if answer.rounded is None or request.rounding is None:
+        return answer
+    return dataclasses.replace(answer, rounded=codes.view(np.uint8)[: request.rounding.size])
 
 
 class ShardRoom:
@@ -93,6 +99,8 @@ class RayShardGroup:
         self._tensor_parallel = spec.local.tensor_parallel
         self._gradient_length = 0
         self._vectors = SharedVectors()
+        self._code_buffers = SharedVectors()
+        """The memory for parts that a card rounds. It takes none unless one does."""
         self._order = asyncio.Lock()
         """A lock that is held while calls begin, which takes long where a fetched average is copied."""
         self._closed = False
@@ -163,8 +171,12 @@ class RayShardGroup:
         """Carry out an operation on all devices; return their common answer."""
         async with self._order:
             vector = await self._shared_vector(operation)
-            calls = self._execute(operation, vector)
+            codes = self._code_buffer(operation)
+            calls = self._execute(operation, vector, codes)
         answer = combine(await self._answers(calls))
+        if codes is not None:
+            self._code_buffers.opened(codes)
+            answer = _with_codes(cast(GradientExported, answer), cast(ExportGradient, operation), codes)
         if vector is not None:
             self._vectors.opened(vector)
             return dataclasses.replace(answer, values=vector) if isinstance(answer, GradientExported) else answer
@@ -211,12 +223,20 @@ class RayShardGroup:
                 return vector
         return None
 
-    def _execute(self, operation: Operation, vector: Float32 | None) -> list[Any]:
+    def _code_buffer(self, operation: Operation) -> Float32 | None:
+        """Return the memory into which a single shard may round the gradient that it exports."""
+        if not isinstance(operation, ExportGradient) or operation.rounding is None or len(self._actors) > 1:
+            return None
+        return self._code_buffers.new(-(-operation.rounding.size // FP32))
+
+    def _execute(self, operation: Operation, vector: Float32 | None, codes: Float32 | None = None) -> list[Any]:
         if vector is None:
             return self._call_all("execute", operation)
         if isinstance(operation, ApplyUpdate):
             operation = dataclasses.replace(operation, average=np.empty(0, np.float32))
         parts = [self._vectors.part(vector, elements) for elements in rank_ranges(len(vector), len(self._actors))]
+        if codes is not None:
+            return [self._call(0, "execute", operation, parts[0], self._code_buffers.part(codes, range(len(codes))))]
         return [self._call(rank, "execute", operation, part) for rank, part in enumerate(parts)]
 
     def _call(self, rank: int, method: str, *arguments: object) -> Any:
@@ -279,6 +299,7 @@ class RayShardGroup:
         """Free the devices."""
         self._closed = True
         self._vectors.shrink()
+        self._code_buffers.shrink()
         for channel in self._channels.values():
             channel.close()
         for task in self._watching:

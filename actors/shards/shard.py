@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import nullcontext
 from functools import partial
-from typing import Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -19,11 +19,13 @@ from actors.interface.fault_schedule import Lie
 from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.limits.store_uploads import upload_meter
+from actors.shards.card_rounding import round_on_card
 from actors.shards.cheats import Cheater, Glitch
 from actors.shards.operations import Answer, Operation, SnapshotFailed
 from actors.shards.recompute import TwinEngine, recompute
 from actors.shards.storage.part_saver import PartSaver, describe, finalize_parts, load_checkpoint
 from actors.shards.storage.state_saver import StateSaver, fetched_state, snapshot_folder, spill_folder
+from actors.steps.averaging.formats import RoundedFormat
 from actors.steps.core import effects, events
 from actors.steps.core.arrays import MAX_AVERAGES, Float32, KeptGradient
 from actors.steps.core.arrays import sum_of_squares as _sum_of_squares
@@ -32,10 +34,14 @@ from actors.steps.core.shard_jobs import COUNTED, Job, JobKind, NotFinite, Purpo
 from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.errors import CheckpointError, DivergedError, StoreError
 from checkpoint.format.names import ascii_name
+from sharding.codecs.gradient_layout import gradient_layout
 from sharding.finite import FiniteGuard, InputNotFiniteError, are_finite
 from sharding.plan.pairs import NO_TALLY, REFERENCE_LOSS, PairTally
 from sharding.plan.partition import trained_parameters
 from sharding.plan.steering import Steering
+
+if TYPE_CHECKING:
+    from sharding.engine.exported_part import ExportedPart
 
 Array = npt.NDArray[Any]
 Arrays = tuple[Array, ...]
@@ -354,10 +360,11 @@ class Shard:
         result = engine.loss(key, x, labels, weight * scale, **options)
         return result.gradient or (), result.loss * scale
 
-    def execute(self, operation: Operation, out: Array | None = None) -> Answer:
+    def execute(self, operation: Operation, out: Array | None = None, room: Array | None = None) -> Answer:
         """Carry out an operation in its turn. Those in `WRITES`, and a hash, are only begun: `finish` answers them.
 
         out: takes an exported gradient.
+        room: takes its bytes, if a card rounds it.
         """
         engine = self._engine
         with self._lock:
@@ -382,8 +389,12 @@ class Shard:
                     size = self._steering.at(step).train.num_microbatches if self._is_local(step) else 0
                     counted = frozenset((of - step) * size + index for of, index in engine.counted)
                     values = self._export(operation, out)
-                    squares = self._squares(values) if isinstance(values, np.ndarray) else 0.0
-                    return events.GradientExported(step, number, values, counted, squares)
+                    exported = self._take_exported()
+                    if isinstance(values, KeptGradient):
+                        return events.GradientExported(step, number, values, counted)
+                    squares = self._squares(values, exported)
+                    rounded = self._rounded(exported, operation.rounding, room)
+                    return events.GradientExported(step, number, values, counted, squares, rounded)
                 case effects.Recompute():
                     spec = dataclasses.replace(self._spec, train=self._steering.newest.train)
                     return recompute(self._twin, spec, self._rank, operation)
@@ -421,14 +432,35 @@ class Shard:
         if self._is_local(operation.step):
             self._saver.detach_moments()  # the last inner step may still be open
             export = partial(cast("RoundEngine", engine).export_round, operation.step, operation.length)
+        self._take_exported()  # an earlier one must not pass for this one
         if operation.alone:
             return self._kept.keep(operation, export)
         return (export or engine.export_gradient)(out)
 
-    def _squares(self, part: Array) -> float:
+    def _take_exported(self) -> ExportedPart | None:
+        """Simpler engines have none, and a cheat changes only the host's copy."""
+        exported: ExportedPart | None = getattr(self._engine, "take_exported", lambda: None)()
+        return exported if self._cheater is None else None
+
+    def _rounded(
+        self, exported: ExportedPart | None, rounding: effects.PartRounding | None, room: Array | None
+    ) -> Array | None:
+        """Return `GradientExported.rounded`."""
+        if rounding is None or exported is None or not exported.is_whole:
+            return None
+        spec = self._spec
+        layout = gradient_layout(spec.model, spec.stage, spec.codec).of_length(len(exported.values))
+        room = np.empty(rounding.size, np.uint8) if room is None else room
+        round_on_card(exported, RoundedFormat(layout, spec.averaging.bits, rounding.replicas), rounding.key, room)
+        return room
+
+    def _squares(self, part: Array, exported: ExportedPart | None = None) -> float:
         """Return the sum of the squares of an exported part as it leaves; see `GradientExported.squares`."""
         if self._cheater is not None:
             self._cheater.exported(part)
+        if exported is not None:
+            squares = exported.sum_of_squares()
+            return squares if self._checks or not math.isfinite(squares) else 0.0
         if self._checks:
             return _sum_of_squares(part)
         return 0.0 if are_finite([part]) else math.nan

@@ -14,8 +14,9 @@ import threading
 import time
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
+import numpy as np
 import ray
 
 from actors.interface.serving_setup import kept_channels
@@ -34,6 +35,7 @@ from actors.shards.shard import Shard
 from actors.shards.shared_vectors import MappedVectors, SharedPart
 from actors.shards.storage.part_saver import load_published
 from actors.steps.core.effects import ApplyUpdate, ExportGradient, Recompute
+from actors.steps.core.events import GradientExported
 from actors.steps.core.shard_jobs import JobKind
 from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.slices import TensorSlice
@@ -46,8 +48,6 @@ from sharding.sections import Sections
 from sharding.zero.heap import keep_small_heap, return_freed_memory
 
 if TYPE_CHECKING:
-    import numpy as np
-
     from actors.interface.spec import ParticipantSpec
     from actors.shards.operations import Answer, Operation
     from actors.steps.core.shard_jobs import Job
@@ -112,6 +112,7 @@ class ShardActor:
         self._slow = 1.0
         self._slow_until = 0.0
         self._vectors = MappedVectors()
+        self._code_buffers = MappedVectors()
         self._idle = IdleWorker(nap_s=2.0)  # its work comes over a socket, and ends a nap at once
 
     def build(self) -> BuiltStage:
@@ -242,10 +243,11 @@ class ShardActor:
         if time.monotonic() < self._slow_until:
             time.sleep((self._slow - 1) * (time.perf_counter() - began))
 
-    def execute(self, operation: Operation, part: SharedPart | None = None) -> Answer:
+    def execute(self, operation: Operation, part: SharedPart | None = None, room: SharedPart | None = None) -> Answer:
         """Carry out an operation in its turn; see `Shard.execute`.
 
         part: takes the gradient or has the average, in the place of the answer's or the operation's own.
+        room: takes the rounded gradient in the same way.
         """
         self._idle.wake()
         if isinstance(operation, Recompute):
@@ -258,10 +260,18 @@ class ShardActor:
             elif isinstance(operation, ApplyUpdate):
                 answer = self._shard.execute(dataclasses.replace(operation, average=self._vectors.open(part)))
             else:
-                exported = self._shard.execute(operation, self._vectors.open(part))
-                answer = dataclasses.replace(exported, values=exported.values[:0].copy())
+                answer = self._export(cast(ExportGradient, operation), part, room)
         self._idle.wake()  # however long that took, a Ray call of `hashed` or `finish` may follow
         return answer
+
+    def _export(self, request: ExportGradient, part: SharedPart, room: SharedPart | None) -> GradientExported:
+        """The answer's arrays are empty, since the control process has their memory."""
+        codes = None
+        if room is not None and request.rounding is not None:
+            codes = self._code_buffers.open(room).view(np.uint8)[: request.rounding.size]
+        exported: GradientExported = self._shard.execute(request, self._vectors.open(part), codes)
+        rounded = None if exported.rounded is None else np.empty(0, np.uint8)
+        return dataclasses.replace(exported, values=np.empty(0, np.float32), rounded=rounded)
 
     def _recompute(self, request: Recompute) -> Answer:
         began = time.perf_counter()

@@ -59,6 +59,7 @@ def narrow_spec(role: str, stage: int, width: int, folder: str = "") -> Particip
     settings += [f"train.max_in_flight={IN_FLIGHT}", "model.separator_id=0", "local.overrides=[]"]
     if role == "home":
         settings += ["local.device=cuda", f"local.kept_microbatches={FEWEST_KEPT}"]
+        settings += ["local.activation_checkpointing=true", "local.compile=false"]
     spec = participant_spec(load(SHIPPED, settings), role, stage, int(role == "holder"), folder)
     return replace(spec, checkpoint=replace(spec.checkpoint, url=f"{folder}/store" if spec.is_holder else ""))
 
@@ -137,12 +138,14 @@ def measure(spec: ParticipantSpec) -> dict[str, float]:
     format_ = RoundedFormat(layout, spec.averaging.bits, HOMES + 2)
     vector = np.empty(layout.length, np.float32)
     noise = np.random.default_rng(0).standard_normal(1 << 20, np.float32) * np.float32(1e-4)
+    rounding = effects.PartRounding(HOMES + 2, (0, 0), format_.regular_bytes)
+    room = np.empty(rounding.size, np.uint8)
     kept = []
     for step in (first, first + length):  # the codec learns in the second round
         if gpu:
             _passes(engine, step + length - 1, only_judges=False)
         with meter.timing("part"):
-            shard.execute(effects.ExportGradient(step, step, length=length), vector)
+            shard.execute(effects.ExportGradient(step, step, length=length, rounding=rounding), vector, room)
         learns = collects_sums(spec.averaging, step + length - 1)
 
         def others(chunk: int, learns: bool = learns) -> np.ndarray:

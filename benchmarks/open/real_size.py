@@ -32,7 +32,7 @@ from sharding.plan.partition import trained_parameters
 
 WIDTHS = {"home": (144, 288), "holder": (288, 576)}
 """A processor is slow in the mock card's bf16."""
-RELEASE = "54b2d36e"
+RELEASE = "db24329c"
 PAIRS = 3
 Figures = dict[str, float]
 

@@ -57,7 +57,7 @@ class Accumulator:
     def export(self) -> Tensor:
         """Return this rank's part of the vector of whole parameters. A collective call.
 
-        It may be the sum itself: do not write to it, and copy it before the sum changes.
+        It may be the sum itself: copy it before the sum changes, and `clear` any parameter that you write to.
         """
         while self._cleared:
             self._sum[self._held.common(self._cleared.pop())[0]].zero_()

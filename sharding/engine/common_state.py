@@ -3,16 +3,23 @@
 Both are in the host's memory, and divided among the local ranks: weights and Nesterov's momentum as the flat gradient
 is, a custom optimizer's state by parameter. Hashes, snapshots and joiners get them in the place of the weights and
 moments that the engine trains, also in the middle of a round.
+
+A card that has the master weights computes the difference and Nesterov's step. The state is pinned for that, and
+crosses the bus in pieces, so the card keeps none of it and the processor copies none.
 """
 
 from __future__ import annotations
 
+import mmap
+import weakref
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import partial
 
+import numpy as np
 import torch
 from torch import Tensor
 
+from sharding.accelerators import accelerator
 from sharding.config import AveragingConfig
 from sharding.engine.host_copies import moved
 from sharding.engine.named_state import MODEL, STEP, NamedState, SliceAddress, StateSlice, tensor_name, whole_slice
@@ -20,6 +27,7 @@ from sharding.engine.rank_parts import RankParts
 from sharding.engine.shared_values import SharedValues, can_share
 from sharding.model.subspace import LearnedBox
 from sharding.optimizers.outer import custom_outer_step, outer_step
+from sharding.optimizers.reproducible import CHUNK
 from sharding.optimizers.whole_updates import WholeUpdates
 from sharding.plan.rounds import outer_rule
 
@@ -27,6 +35,18 @@ OUTER_MOMENTUM = "outer_momentum"
 
 PIECE = 1 << 22
 """The elements of an average that are copied at once."""
+
+
+def _zeros_in_own_pages(length: int) -> Tensor:
+    return torch.from_numpy(np.frombuffer(mmap.mmap(-1, 4 * length, flags=mmap.MAP_PRIVATE), np.float32))
+
+
+def _cut(here: slice, there: slice, size: int) -> Iterator[tuple[slice, slice]]:
+    """Yield the corresponding pieces of two equally long ranges."""
+    length = here.stop - here.start
+    for first in range(0, length, size):
+        stop = min(length, first + size)
+        yield slice(here.start + first, here.start + stop), slice(there.start + first, there.start + stop)
 
 
 class CommonState:
@@ -39,7 +59,8 @@ class CommonState:
         device: that the ranks send from.
         boxes: of the parameters that learn only in part.
         shares: whether other processes should be able to read the state.
-        custom: a custom outer optimizer.
+        custom: a custom outer optimizer, which steps on the CPU.
+        on_card: whether `device` has the master weights, and computes with the bits of a CPU.
     """
 
     def __init__(
@@ -52,6 +73,7 @@ class CommonState:
         *,
         shares: bool = False,
         custom: WholeUpdates | None = None,
+        on_card: bool = False,
     ) -> None:
         self._custom = custom
         self._outer_kind = OUTER_MOMENTUM if custom is None else custom.kind
@@ -63,7 +85,16 @@ class CommonState:
         length = sum(here.stop - here.start for here, _ in map(parts.common, shapes))
         size = 2 * length if custom is None else length
         self.shared = SharedValues(size) if shares and can_share() and not parts.is_divided else None
-        both = torch.zeros(size) if self.shared is None else self.shared.values
+        pins = on_card and size > 0
+        if self.shared is not None:
+            both = self.shared.values
+        else:
+            both = _zeros_in_own_pages(size) if pins else torch.zeros(size)
+        unpin = accelerator(device).pin_in_place(both) if pins else None
+        if unpin is not None:
+            weakref.finalize(self, unpin).atexit = False
+        self._is_pinned = unpin is not None
+        """Without that, copying the state to the card and back would take the processor longer than the step."""
         self._start = both[:length]
         self._velocity = both[length:]
         self._updates = 0.0
@@ -74,10 +105,15 @@ class CommonState:
         own.forget_moments()
 
     def write_difference(self, flat: Tensor, share: float) -> None:
-        """Write `share` times (start weights - own weights) into this rank's part of a flat gradient, on the CPU."""
+        """Write `share` times (start weights - own weights) into this rank's part of a flat gradient, on its device."""
         for name in self._shapes:
             here, there = self._parts.common(name)
-            torch.sub(self._start[here], self._own.full_tensor(name).reshape(-1)[there], out=flat[here]).mul_(share)
+            if flat.is_cpu:
+                torch.sub(self._start[here], self._own.full_tensor(name).reshape(-1)[there], out=flat[here])
+            else:
+                flat[here].copy_(self._start[here], non_blocking=self._is_pinned)
+                flat[here].sub_(self._own.gathered(name).reshape(-1)[there])
+            flat[here].mul_(share)
 
     def end_round(self, average: Tensor, averaging: AveragingConfig, length: int, updates: int) -> None:
         """Take the outer step with this rank's part of the average; the run then has had this many `updates`."""
@@ -92,10 +128,32 @@ class CommonState:
 
     def step(self, average: Tensor, lr: float, momentum: float, updates: int) -> None:
         """Do so with Nesterov's momentum."""
+        self._updates = float(updates)
+        if self._is_pinned:
+            self._step_on_card(average, lr, momentum)
+            return
         for here, moved_by in self._pieces(average):
             outer_step(self._start[here], self._velocity[here], moved_by, lr, momentum)
-        self._updates = float(updates)
         self.restore()
+
+    def _step_on_card(self, average: Tensor, lr: float, momentum: float) -> None:
+        """A single rank steps in the place of its master weights, so that they need not cross the bus again."""
+        in_place = not self._parts.is_divided and not self._own.is_partitioned
+        for name in self._shapes:
+            here, there = self._parts.common(name)
+            for piece, of_parameter in _cut(here, there, CHUNK["cuda"]):
+                moved_by = moved(self._learned_of(average, name, piece, of_parameter), self._device)
+                weights = self._own.gathered(name).view(-1)[of_parameter] if in_place else torch.empty_like(moved_by)
+                weights.copy_(self._start[piece], non_blocking=True)
+                velocity = self._velocity[piece].to(self._device, non_blocking=True)
+                outer_step(weights, velocity, moved_by, lr, momentum)
+                self._start[piece].copy_(weights, non_blocking=True)
+                self._velocity[piece].copy_(velocity, non_blocking=True)
+        accelerator(self._device).synchronize()
+        if in_place:
+            self._own.load_parameters(lambda name, _: self._own.gathered(name))
+        else:
+            self.restore()
 
     def _pieces(self, average: Tensor) -> Iterator[tuple[slice, Tensor]]:
         """Yield the places of the parameters with their average, which is zero for elements that do not learn."""
@@ -107,11 +165,13 @@ class CommonState:
             if name not in self._boxes:
                 yield here, average[here]
                 continue
-            for offset in range(0, here.stop - here.start, PIECE):
-                piece = slice(here.start + offset, min(here.stop, here.start + offset + PIECE))
-                first = there.start + offset
-                is_fixed = self._boxes[name].is_outside(first, first + piece.stop - piece.start)
-                yield piece, average[piece].masked_fill(is_fixed, 0.0)
+            for piece, of_parameter in _cut(here, there, PIECE):
+                yield piece, self._learned_of(average, name, piece, of_parameter)
+
+    def _learned_of(self, average: Tensor, name: str, piece: slice, of_parameter: slice) -> Tensor:
+        if name not in self._boxes:
+            return average[piece]
+        return average[piece].masked_fill(self._boxes[name].is_outside(of_parameter.start, of_parameter.stop), 0.0)
 
     def restore(self) -> None:
         """Give the replica the start weights."""

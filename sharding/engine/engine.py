@@ -37,11 +37,13 @@ from sharding.engine.accumulator import Accumulator, sum_of_squares
 from sharding.engine.broadcast import from_first_rank
 from sharding.engine.calibration_step import CalibrationStep
 from sharding.engine.card_room import CardRoom
+from sharding.engine.card_trial import averaging_device
 from sharding.engine.checks import StageChecks
 from sharding.engine.common_state import CommonState
 from sharding.engine.compilation import Compilation
 from sharding.engine.custom_updates import inner_updates, outer_updates
 from sharding.engine.device_choice import choose_device, prepare_device
+from sharding.engine.exported_part import ExportedPart
 from sharding.engine.former_members import FormerMembers
 from sharding.engine.host_copies import copy_values, host_tensor, moved, to_host
 from sharding.engine.named_state import NamedState, SliceAddress, StateSlice
@@ -270,6 +272,11 @@ class StageEngine(FormerMembers):
         local_steps = spec.averaging.has_local_steps
         self._boxes = {name: box for name, shape in shapes.items() if (box := learned_box(spec.model, name, shape))}
         """The parameters of which only a part learns. Rounding or a cheat can put values elsewhere in an average."""
+        averages = local_steps or spec.averaging.bits < 16 or self._codecs.slices
+        self._averages_on = averaging_device(self.device) if averages else "cpu"
+        """The device that rounds, and on which the codecs learn."""
+        self._has_weights_on_card = self._averages_on != "cpu" and local.offload == "none"
+        self._exported: ExportedPart | None = None
         self._common: CommonState | None = None
         if local_steps:
             self._common = CommonState(
@@ -280,6 +287,7 @@ class StageEngine(FormerMembers):
                 self._boxes,
                 shares=spec.layout.has_holders,
                 custom=outer_updates(spec, shapes, ranks, self.device),
+                on_card=self._has_weights_on_card,
             )
         self.shared_state = self._common.shared if self._common else None
         """Has the weights and the outer momentum of `named_state`, if other processes can read them."""
@@ -452,7 +460,18 @@ class StageEngine(FormerMembers):
         out: takes the copy.
         """
         self._weights.finish()
-        return to_host(self._accumulator.export(), out)
+        return self._export(self._accumulator.export(), out)
+
+    def _export(self, flat: Tensor, out: Array | None) -> Array:
+        if self._averages_on != "cpu" and self._ranks.tensor.size == 1:  # otherwise it would keep a copy alive
+            self._exported = ExportedPart(flat, is_whole=self._ranks.world_size == 1)
+        return to_host(flat, out)
+
+    def take_exported(self) -> ExportedPart | None:
+        """Return what spares the host from reading the values that were just exported; None if nothing does."""
+        exported = self._exported
+        self._exported = None
+        return exported
 
     def keep_gradient(self) -> float:
         """Return the sum of the squares of that part, and leave it on the device for `apply`. A collective call."""
@@ -523,7 +542,8 @@ class StageEngine(FormerMembers):
         """Give the codecs their sums, which follow the parameters in the flat gradient."""
         for name in self._codecs.slices:
             sums = self._accumulator.parts.whole(average, name, self.device)
-            self._codecs.take(name, moved(sums, self._exact_device))
+            # A holder hardly ever encodes, so the next round need not wait for its codecs.
+            self._codecs.take(name, sums, self._averages_on, in_background=self._named.is_dormant)
 
     def discard(self) -> None:
         """Clear kept activations and accumulated gradients. A collective call.
@@ -587,15 +607,21 @@ class StageEngine(FormerMembers):
         """
         assert self._common is not None
         norm = self.inner_step(step + length - 1)
-        flat = host_tensor(self.gradient_length, out)
+        self._exported = None
         if not self._work.counted:  # the memory of the gradients stays untouched, so a holder never gets it
-            zeros: Array = flat.zero_().numpy()
+            self._exported = ExportedPart(torch.empty(0), is_whole=False)
+            zeros: Array = host_tensor(self.gradient_length, out).zero_().numpy()
             return zeros
         sums = self._accumulator.export()
+        share = len(self._work.counted) / (self.steering.at(step).train.num_microbatches * length)
+        if self._has_weights_on_card and math.isfinite(norm or 0.0):
+            self._accumulator.clear(self._parameters)  # the inner step has used these, so their memory is free
+            self._common.write_difference(sums, share)
+            return self._export(sums, out)
+        flat = host_tensor(self.gradient_length, out)
         for here, _ in map(self._accumulator.parts.common, self._codecs.slices):
             copy_values(flat[here], sums[here])
-        microbatches = self.steering.at(step).train.num_microbatches * length
-        self._common.write_difference(flat, len(self._work.counted) / microbatches)
+        self._common.write_difference(flat, share)
         if not math.isfinite(norm or 0.0):  # the weights lack counted work, so they must not pass for a part
             flat.fill_(math.nan)
         array: Array = flat.numpy()

@@ -10,6 +10,7 @@ For pretrained weights it learns only in the steps of a calibration, whose sums 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
 import torch
@@ -23,6 +24,7 @@ from sharding.codecs.learning_steps import EXACT
 from sharding.codecs.shared_memory import on_device, share_memory
 from sharding.codecs.transform import TransformCodec
 from sharding.config import AveragingConfig, CodecConfig, ModelConfig
+from sharding.engine.host_copies import moved
 from sharding.engine.named_state import SliceAddress, StateSlice
 from sharding.parallel.slices import ParameterSlice, whole_tensor
 from sharding.plan.partition import StageSpec
@@ -80,6 +82,8 @@ class StageCodecs:
             **{name: one.prediction for name, one in self._learners.items()},
             **self._calibrations,
         }
+        self._state_shapes = {name: tuple(one.state.shape) for name, one in self._learned.items()}
+        self._learning_thread = ThreadPoolExecutor(1, "codec")
         self._needs_labels = any(one.forward.needs_labels for one in ends.values())
 
     def __contains__(self, name: str) -> bool:
@@ -111,10 +115,18 @@ class StageCodecs:
             for direction, sums in seen.items():
                 add(f"codec.{end}.{direction}", sums * UNNOTICED)
 
-    def take(self, name: str, average: Tensor) -> None:
-        """Learn from the sums of a whole step, which were a part of its average, unless it has collected none."""
-        if average.any():
-            self._learners[name].prediction.learn(average / UNNOTICED)
+    def take(self, name: str, average: Tensor, device: str = "cpu", *, in_background: bool = False) -> None:
+        """Learn from the sums of a whole step, which were a part of its average, unless it has collected none.
+
+        in_background: return at once, and learn on the CPU. The next use of the codec waits for that.
+        """
+        if not average.any():
+            return
+        prediction = self._learners[name].prediction
+        if in_background:
+            prediction.learn_in(self._learning_thread, average / UNNOTICED)
+        else:
+            prediction.learn(moved(average, device) / UNNOTICED, device)
 
     # A step that calibrates
 
@@ -147,7 +159,7 @@ class StageCodecs:
 
         Their names are those of optimizer state, which a checkpoint of another layout need not have.
         """
-        shapes = {name: tuple(one.state.shape) for name, one in self._learned.items()}
+        shapes = self._state_shapes
         return tuple(StateSlice(f"optimizer.{name}", "float32", one, (0,), one) for name, one in shapes.items())
 
     def export(self) -> Iterator[tuple[StateSlice, Tensor]]:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Callable
 from functools import cache
 
 import numpy as np
@@ -105,10 +106,21 @@ def _product_of_rows(a: Tensor, b: Tensor) -> Tensor:
 
 def precise_product(a: Tensor, b: Tensor) -> Tensor:
     """Return the same with twice as many digits, from three exact products."""
-    digits = _digits(a)
-    high_a = _rounded(a, digits, 1)
+    return precise_multiplier(b)(a)
+
+
+def precise_multiplier(b: Tensor) -> Callable[[Tensor], Tensor]:
+    """Return a function for the `precise_product` of any a with this b, which is split only once."""
+    digits = _digits(b.T)
     high_b = _rounded(b, digits, 0)
-    return high_a @ high_b + (high_a @ _rounded(b - high_b, digits, 0) + _rounded(a - high_a, digits, 1) @ high_b)
+    low_b = _rounded(b - high_b, digits, 0)
+
+    def multiply(a: Tensor) -> Tensor:
+        high_a = _rounded(a, digits, 1)
+        small = (high_a @ low_b).add_(_rounded(a - high_a, digits, 1) @ high_b)
+        return small.add_(high_a @ high_b)
+
+    return multiply
 
 
 def gram_schmidt(matrix: Tensor) -> Tensor:

@@ -32,6 +32,8 @@ class UpdateRule:
 
     kinds: tuple[str, ...] = ()
     """Names of the state that exists for each element."""
+    writes_gradient = True
+    """Whether `update` needs a copy of the gradient."""
 
     def factors(self, group: dict[str, Any], state: dict[str, Any]) -> tuple[float, ...]:
         """Return the factors of this step for one parameter, and count the step where they depend on it."""
@@ -121,7 +123,9 @@ def _update_chunks(rule: UpdateRule, factors: Sequence[float], scale: float, fla
     for begin in range(0, len(flat[0]), size):
         parameter, gradient, *state = (one[begin : begin + size] for one in flat)
         scaled, spare = (one[: len(parameter)] for one in buffers)
-        rule.update(parameter, library.multiply(gradient, scale, out=scaled), spare, *state, *factors)
+        if scale != 1 or rule.writes_gradient:
+            gradient = library.multiply(gradient, scale, out=scaled)
+        rule.update(parameter, gradient, spare, *state, *factors)
 
 
 def _library(values: Values) -> Any:

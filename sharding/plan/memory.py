@@ -32,9 +32,16 @@ DRIVER = 800 << 20
 """Memory of `tessera join` and of the Ray processes that it starts beside a participant."""
 COMPILED_FROM = 1 << 23
 COMPILER = 150 << 20
-"""A stage with this many parameters rounds its averages with compiled code, which takes this memory."""
+"""A stage with this many parameters has compiled code for rounding, and for the outer step. It takes this memory in the
+control process, and in each shard."""
 STAGING = 64 << 20
 """Blocks in which a shard copies to and from a GPU, and updates there."""
+AVERAGE_PIECE = 1 << 22
+PIECE_COPIES = 8
+"""A card rounds and takes the outer step with this many values at once, and has so many fp32 copies of them."""
+LEARNING_ROWS = 2050
+LEARNING_COPIES = 10
+"""A codec corrects this many rows of its table at once. It has so many float64 copies of them, or of its basis."""
 
 # What torch's kernels on a CPU take once they have run, and its calls between ranks.
 CPU_KERNELS = 24 << 20
@@ -207,6 +214,8 @@ def estimate_memory(
     passes += size * largest * share  # a parameter's gradient
     learned = FP32 * duties.codec_values
     passes += learned  # one microbatch's sums
+    if on_gpu:
+        update = max(update, _average_on_card(model, trained, duties))
     computing = MemoryParts(
         parameters=size * min(held, MAX_GATHERED) if zero == 3 else size * held + frozen,
         optimizer_state=FP32 * matrices // local.world_size + learned,
@@ -225,7 +234,8 @@ def estimate_memory(
     # For a dispute, each rank puts its weights aside, unless it has master weights from which to restore them.
     swaps = duties.checks and duties.averaging.has_local_steps and not is_bf16 and not duties.only_holds
     compiles = trained >= COMPILED_FROM and duties.averaging.bits < 16 and duties.control_process
-    machine = _sum(machine, MemoryParts(imports=compiles * COMPILER, working=swaps * FP32 * trained))
+    compilers = compiles + (duties.averaging.has_local_steps and trained // local.world_size >= COMPILED_FROM)
+    machine = _sum(machine, MemoryParts(imports=compilers * COMPILER, working=swaps * FP32 * trained))
     if duties.only_holds:
         state = MemoryParts()
         fetched = FP32 * trained + learned  # an average that it catches up with
@@ -236,6 +246,8 @@ def estimate_memory(
             disputed = min(disputed, work.sequences * work.tokens * kept)
         computing = MemoryParts(optimizer_state=learned, activations=max(fetched, disputed))
     waiting = _waiting_on_host(model, stage, local, work, size) if on_gpu else 0
+    if on_gpu and trained >= COMPILED_FROM and duties.averaging.bits < 16 and local.world_size == 1:
+        machine = _sum(machine, MemoryParts(averaging=round(trained * (duties.averaging.bits + 0.25) / 8)))  # its codes
     machine = _sum(machine, MemoryParts(parameters=round(weights.embedding * share), activations=waiting))
     # The sums are a part of the average, and the processor corrects a copy of the tables.
     machine = _sum(machine, MemoryParts(averaging=learned // local.world_size, working=2 * learned))
@@ -256,6 +268,15 @@ def estimate_memory(
         building = machine.imports + machine.parameters + 2 * part + size * values // ranks
         machine = _sum(machine, MemoryParts(working=max(0, building - machine.total)))
     return MemoryEstimate(machine, computing)
+
+
+def _average_on_card(model: ModelConfig, trained: int, duties: Duties) -> int:
+    """Return what a card needs to round, to take the outer step, or for its codecs to learn: one after the other."""
+    has_pieces = duties.averaging.has_local_steps or duties.averaging.bits < 16
+    pieces = has_pieces * PIECE_COPIES * FP32 * min(trained, AVERAGE_PIECE)
+    width = model.boundary_width
+    block = min(duties.codec_values, width * max(width, LEARNING_ROWS))
+    return max(pieces, 2 * FP32 * duties.codec_values + LEARNING_COPIES * 2 * FP32 * block)
 
 
 def _custom_update_bytes(model: ModelConfig, trained: int, largest: int, local: LocalConfig) -> int:

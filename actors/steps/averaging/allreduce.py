@@ -26,11 +26,11 @@ from functools import cached_property
 
 import numpy as np
 
-from actors.steps.averaging.formats import AverageFormat, ExactFormat
+from actors.steps.averaging.formats import AverageFormat, ExactFormat, squares_of
 from actors.steps.averaging.grid import Grid
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.averaging.ownership import owner_of
-from actors.steps.core.arrays import Chunk, Float32, average_digest, digest, sum_of_squares
+from actors.steps.core.arrays import Chunk, Float32, average_digest, digest
 from actors.steps.schema.signed_sum import SignedSum
 
 # Chunks under way for each owner, and in all. 32 MiB keep a link of 1 Gbit/s busy at a round trip of 200 ms.
@@ -112,6 +112,8 @@ class AllReduce:
         """The result; complete when `complete` is true."""
         self.spoilt_by = ""
         """A replica whose values are not finite, although those of this one are: the average is of no use."""
+        self.rounded: dict[int, Chunk] = {}
+        """Chunks of the own values that a card has rounded already, with `key`."""
         self.begun = 0
         """Chunks whose own values were handed out."""
         window = max(1, WINDOW // RESUMABLE_SHARE) if resumable else WINDOW
@@ -128,6 +130,11 @@ class AllReduce:
         self.resumed_at = len(final)
         """The first chunk that is averaged."""
         self._final = len(final)
+
+    @property
+    def key(self) -> tuple[int, int]:
+        """The key with which this replica rounds."""
+        return self._key
 
     @property
     def may_begin(self) -> int:
@@ -152,7 +159,7 @@ class AllReduce:
             own = self._values[self._format.span(chunk)]
             role = self._role(chunk)
             if self._sends(chunk, role):
-                own = self._format.encode(chunk, own, self._key)
+                own = self.rounded[chunk] if chunk in self.rounded else self._format.encode(chunk, own, self._key)
                 out.append(SliceOut(role.parent or self._group[1 - self._place], AllReducePhase.SCATTER, chunk, own))
             if self._me in role.terms:
                 out += self._add(chunk, role, self._me, own)
@@ -318,7 +325,7 @@ class AllReduce:
         """Take the sum of a chunk. Return False if it is not finite because of others."""
         values = self._format.values(chunk, result)
         with np.errstate(invalid="ignore"):
-            self._squares[chunk] = sum_of_squares(values)
+            self._squares[chunk] = squares_of(self._format, values)
         spoilt = not math.isfinite(self._squares[chunk]) and self._is_finite
         self.average[self._format.span(chunk)] = values
         self._digests[chunk] = digest(result)

@@ -7,14 +7,15 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
+from functools import cached_property
 from itertools import accumulate
 from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
 
-from actors.steps.averaging.rounding import decode, encode, encoded_size, pays_to_compile
-from actors.steps.core.arrays import CHUNK, Chunk, Float32, chunk_size, largest_chunk
+from actors.steps.averaging.rounding import Bytes, compiled_squares, decode, encode, encoded_size, pays_to_compile
+from actors.steps.core.arrays import CHUNK, Chunk, Float32, chunk_size, largest_chunk, sum_of_squares
 from actors.steps.core.setup import StepSetup
 from sharding.codecs.coefficients.table_size import ROW as BLOCK
 from sharding.codecs.gradient_layout import GradientLayout
@@ -96,36 +97,53 @@ class RoundedFormat:
 
     def __init__(self, layout: GradientLayout, bits: int, replicas: int) -> None:
         self.length = layout.length
-        self._bits = bits
-        self._compiled = pays_to_compile(layout.parameters, bits)
+        self.bits = bits
+        self.is_compiled = pays_to_compile(layout.parameters, bits)
         self._tensors = layout.tensors
         self._first_blocks = list(accumulate((rows * _blocks(width) for rows, width in layout.tensors), initial=0))
         self._first_values = list(accumulate((rows * width for rows, width in layout.tensors), initial=0))
         padded = BLOCK * self._first_blocks[-1]
         huge = largest if (largest := largest_chunk(padded + layout.sums)) > CHUNK else 0
-        self._chunk_blocks = _blocks(huge or chunk_size(padded, replicas))
+        self.chunk_blocks = _blocks(huge or chunk_size(padded, replicas))
         self._chunk_sums = huge or chunk_size(layout.sums, replicas)
-        self._rounded = -(-self._first_blocks[-1] // self._chunk_blocks)
+        self._rounded = -(-self._first_blocks[-1] // self.chunk_blocks)
         """Number of chunks before the sums."""
         self.count = self._rounded + -(-layout.sums // self._chunk_sums)
+        self._spans: dict[int, slice] = {}
 
     def span(self, chunk: int) -> slice:
         """Return the elements of a chunk."""
         if chunk >= self._rounded:
             first = self._first_values[-1] + (chunk - self._rounded) * self._chunk_sums
             return slice(first, min(self.length, first + self._chunk_sums))
-        blocks = self._blocks_of(chunk)
-        return slice(self._first_value(blocks.start), self._first_value(blocks.stop))
+        if chunk not in self._spans:
+            blocks = self._blocks_of(chunk)
+            self._spans[chunk] = slice(self._first_value(blocks.start), self._first_value(blocks.stop))
+        return self._spans[chunk]
+
+    @cached_property
+    def regular_chunks(self) -> list[int]:
+        """The rounded chunks with `chunk_blocks` full blocks: all but the last, if tensors have the usual sizes."""
+        return [chunk for chunk in range(self._rounded) if _length(self.span(chunk)) == BLOCK * self.chunk_blocks]
+
+    @property
+    def regular_bytes(self) -> int:
+        """The bytes of all those chunks."""
+        return len(self.regular_chunks) * encoded_size(self.chunk_blocks, self.bits)
+
+    def regular_chunks_in(self, room: Bytes) -> dict[int, Chunk]:
+        """Return each of those chunks with its place in that many bytes."""
+        return dict(zip(self.regular_chunks, room.reshape(-1, encoded_size(self.chunk_blocks, self.bits)), strict=True))
 
     def encode(self, chunk: int, values: Float32, key: object) -> Chunk:
         """Return the bytes for a chunk's values."""
         if chunk >= self._rounded:
             return (values.copy() if values.any() else np.zeros(1, np.float32)).view(np.uint8)
         if (used_BM := self._used(chunk)) is None:
-            return encode(values.reshape(-1, BLOCK), self._bits, (key, chunk), compiled=self._compiled)
+            return encode(values.reshape(-1, BLOCK), self.bits, (key, chunk), compiled=self.is_compiled)
         x_BM = np.zeros(used_BM.shape, np.float32)
         x_BM[used_BM] = values
-        return encode(x_BM, self._bits, (key, chunk), compiled=self._compiled)
+        return encode(x_BM, self.bits, (key, chunk), compiled=self.is_compiled)
 
     def fits(self, chunk: int, array: Chunk, terms: int = 1) -> bool:
         """Whether an array is bytes of a possible length."""
@@ -133,7 +151,7 @@ class RoundedFormat:
             return False
         if chunk >= self._rounded:
             return len(array) in (4, 4 * _length(self.span(chunk)))
-        size = encoded_size(len(self._blocks_of(chunk)), self._bits)
+        size = encoded_size(len(self._blocks_of(chunk)), self.bits)
         return len(array) in range(size, terms * size + 1, size)
 
     def values(self, chunk: int, array: Chunk) -> Float32:
@@ -141,10 +159,10 @@ class RoundedFormat:
         if chunk >= self._rounded:
             return np.broadcast_to(array.view(np.float32), _length(self.span(chunk)))
         blocks = len(self._blocks_of(chunk))
-        terms = array.reshape(-1, encoded_size(blocks, self._bits))
+        terms = array.reshape(-1, encoded_size(blocks, self.bits))
         terms_TBM = np.empty((len(terms), blocks, BLOCK), np.float32)
         for term, out_BM in zip(terms, terms_TBM, strict=True):
-            decode(term, self._bits, out_BM, compiled=self._compiled)
+            decode(term, self.bits, out_BM, compiled=self.is_compiled)
         x_BM: Float32 = terms_TBM[0]
         with np.errstate(all="ignore"):  # the caller finds what is not finite
             for other_BM in terms_TBM[1:]:
@@ -158,7 +176,7 @@ class RoundedFormat:
         return self.encode(chunk, np.add(*(self.values(chunk, one) for one in arrays)), None)
 
     def _blocks_of(self, chunk: int) -> range:
-        return range(chunk * self._chunk_blocks, min(self._first_blocks[-1], (chunk + 1) * self._chunk_blocks))
+        return range(chunk * self.chunk_blocks, min(self._first_blocks[-1], (chunk + 1) * self.chunk_blocks))
 
     def _first_value(self, block: int) -> int:
         tensor = bisect_right(self._first_blocks, block) - 1
@@ -235,6 +253,12 @@ def decoded(format_: AverageFormat, chunks: Iterable[Chunk]) -> Float32:
     for chunk, array in zip(range(format_.count), chunks, strict=True):
         vector[format_.span(chunk)] = format_.values(chunk, array)
     return vector
+
+
+def squares_of(format_: AverageFormat, values: Float32) -> float:
+    """Return the sum of the squares of a chunk's values in float64, by compiled code where the format uses that."""
+    is_compiled = isinstance(format_, RoundedFormat) and format_.is_compiled
+    return compiled_squares(values) if is_compiled else sum_of_squares(values)
 
 
 def without_values(vector: Float32) -> Float32:

@@ -21,7 +21,7 @@ import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from actors.steps.core.arrays import Float32
+from actors.steps.core.arrays import Float32, sum_of_squares
 from sharding.codecs.coefficients.normal_levels import normal_levels
 from sharding.codecs.coefficients.table_size import ROW as BLOCK
 from sharding.plan.memory import COMPILED_FROM
@@ -79,24 +79,12 @@ def encode(x_BM: Float32, bits: int, key: object, *, compiled: bool = False) -> 
     if bits == 16:
         return _to_bfloat16(x_BM.reshape(-1))
     data = np.empty(encoded_size(len(x_BM), bits), np.uint8)
-    data[:SEED_BYTES] = np.frombuffer(blake3(repr(key).encode()).digest(length=SEED_BYTES), np.uint8)
-    with np.errstate(all="ignore"):  # blocks that are zero or not finite get their scales at the end
-        for blocks, signs_MB, scales, codes in _groups(data, len(x_BM), bits):
-            if compiled and not why_not_compiled():
-                codes_MB = np.empty(signs_MB.shape, np.uint8)
-                scales_B = np.empty(signs_MB.shape[1], np.float32)
-                kernels().round_group(
-                    np.ascontiguousarray(x_BM[blocks]), signs_MB, *_grid(bits), GRID, codes_MB, scales_B
-                )
-                codes[:] = _joined(codes_MB.reshape(-1), bits)
-                scales[:] = _to_bfloat16(scales_B)
-                continue
-            y_MB = x_BM[blocks].T.copy()
-            largest_B = np.maximum(y_MB.max(0), -y_MB.min(0))
-            y_MB /= largest_B  # so that no square overflows or vanishes
-            y_MB *= signs_MB
-            _rotate(y_MB)
-            scales[:] = _to_bfloat16(np.where(largest_B == 0, 0, largest_B * (_round(y_MB, bits, codes) / BLOCK)))
+    write_seed(data, key)
+    scales_B = np.empty(len(x_BM), np.float32)
+    round_ = _round_compiled if compiled and not why_not_compiled() else _round_by_numpy
+    for blocks, signs, codes in groups(data, len(x_BM), bits):
+        round_(x_BM[blocks], signs, bits, codes, scales_B[blocks])
+    write_scales(data, scales_B)
     return data
 
 
@@ -105,27 +93,87 @@ def decode(data: Bytes, bits: int, out_BM: Float32, *, compiled: bool = False) -
     if bits == 16:
         out_BM[:] = _from_bfloat16(data).reshape(-1, BLOCK)
         return
+    restore = _restore_compiled if compiled and not why_not_compiled() else _restore_by_numpy
     with np.errstate(all="ignore"):  # the caller finds what is not finite
-        for blocks, signs_MB, scales, codes in _groups(data, len(out_BM), bits):
-            scales_B = _from_bfloat16(scales)
-            scales_B[np.abs(scales_B) < SMALLEST_SCALE] = 0
-            if compiled and not why_not_compiled():
-                codes_MB = _unpacked(codes, bits).reshape(signs_MB.shape)
-                kernels().restore_group(codes_MB, _levels(bits), signs_MB, scales_B, out_BM[blocks])
-                continue
-            y_MB = np.empty(signs_MB.shape, np.float32)
-            levels = _levels_of_bytes(bits)
-            for part, rows in zip(codes.reshape(PARTS, -1), y_MB.reshape(PARTS, -1), strict=True):
-                levels.take(part, mode="wrap", out=rows.view(levels.dtype))
-            _rotate(y_MB)
-            y_MB *= signs_MB
-            y_MB *= scales_B
-            out_BM[blocks] = y_MB.T
+        scales_B = _from_bfloat16(data[SEED_BYTES : SEED_BYTES + 2 * len(out_BM)])
+        scales_B[np.abs(scales_B) < SMALLEST_SCALE] = 0
+        for blocks, signs, codes in groups(data, len(out_BM), bits):
+            restore(codes, signs, bits, scales_B[blocks], out_BM[blocks])
+
+
+def write_seed(data: Bytes, key: object) -> None:
+    """Begin the bytes of some blocks with the seed of their signs."""
+    data[:SEED_BYTES] = np.frombuffer(blake3(repr(key).encode()).digest(length=SEED_BYTES), np.uint8)
+
+
+def groups(data: Bytes, blocks: int, bits: int) -> Iterator[tuple[slice, Bytes, Bytes]]:
+    """Yield for each group its blocks, the bits of its signs [M, B], and the part of `data` with its codes [M, B]."""
+    signs = np.frombuffer(blake3(data[:SEED_BYTES].tobytes()).digest(length=blocks * BLOCK // 8), np.uint8)
+    signs_B = signs.reshape(blocks, BLOCK // 8)
+    codes_B = data[SEED_BYTES + 2 * blocks :].reshape(blocks, BLOCK * bits // 8)
+    for first in range(0, blocks, GROUP):
+        group = slice(first, min(blocks, first + GROUP))
+        yield group, signs_B[group].reshape(-1), codes_B[group].reshape(-1)
+
+
+def write_scales(data: Bytes, scales_B: Float32) -> None:
+    """Put the scales of all blocks into their bytes."""
+    data[SEED_BYTES : SEED_BYTES + 2 * len(scales_B)] = _to_bfloat16(scales_B)
+
+
+def compiled_squares(values: Float32) -> float:
+    """Return the sum of the squares in float64, as `sum_of_squares` does but for the order of the additions."""
+    if why_not_compiled() or not values.flags.c_contiguous:
+        return sum_of_squares(values)
+    return float(kernels().sum_of_squares(values))
+
+
+def _fits_lanes(blocks: int, bits: int) -> bool:
+    return bits == 4 and not blocks % kernels().LANES
+
+
+def _round_compiled(x_BM: Float32, signs: Bytes, bits: int, codes: Bytes, scales_B: Float32) -> None:
+    x_BM = np.ascontiguousarray(x_BM)
+    if _fits_lanes(len(x_BM), bits):
+        kernels().round_lanes(x_BM, signs, _bounds(bits), _levels(bits), GRID, GRID * REACH, codes, scales_B)
+        return
+    codes_MB = np.empty(x_BM.T.shape, np.uint8)
+    kernels().round_group(x_BM, _as_factors(signs), *grid_table(bits), GRID, codes_MB, scales_B)
+    codes[:] = _joined(codes_MB.reshape(-1), bits)
+
+
+def _restore_compiled(codes: Bytes, signs: Bytes, bits: int, scales_B: Float32, out_BM: Float32) -> None:
+    if _fits_lanes(len(out_BM), bits):
+        kernels().restore_lanes(np.ascontiguousarray(codes), _levels(bits), signs, scales_B, out_BM)
+        return
+    codes_MB = _unpacked(codes, bits).reshape(BLOCK, -1)
+    kernels().restore_group(codes_MB, _levels(bits), _as_factors(signs), scales_B, out_BM)
+
+
+def _round_by_numpy(x_BM: Float32, signs: Bytes, bits: int, codes: Bytes, scales_B: Float32) -> None:
+    y_MB = x_BM.T.copy()
+    with np.errstate(all="ignore"):  # blocks that are zero or not finite get their scales at the end
+        largest_B = np.maximum(y_MB.max(0), -y_MB.min(0))
+        y_MB /= largest_B  # so that no square overflows or vanishes
+        y_MB *= _as_factors(signs)
+        _rotate(y_MB)
+        scales_B[:] = np.where(largest_B == 0, 0, largest_B * (_round(y_MB, bits, codes) / BLOCK))
+
+
+def _restore_by_numpy(codes: Bytes, signs: Bytes, bits: int, scales_B: Float32, out_BM: Float32) -> None:
+    y_MB = np.empty(out_BM.T.shape, np.float32)
+    levels = _levels_of_bytes(bits)
+    for part, rows in zip(codes.reshape(PARTS, -1), y_MB.reshape(PARTS, -1), strict=True):
+        levels.take(part, mode="wrap", out=rows.view(levels.dtype))
+    _rotate(y_MB)
+    y_MB *= _as_factors(signs)
+    y_MB *= scales_B
+    out_BM[:] = y_MB.T
 
 
 def _round(y_MB: Float32, bits: int, codes: Bytes) -> Float32:
     """Write the codes of rotated blocks. Return the factors with which their levels have no bias."""
-    code_of, level_of = _grid(bits)
+    code_of, level_of = grid_table(bits)
     squares_B = np.einsum("mb,mb->b", y_MB, y_MB)
     steps_B = GRID / np.sqrt(squares_B / BLOCK)
     products_B = np.zeros_like(squares_B)
@@ -155,17 +203,9 @@ def _unpacked(data: Bytes, bits: int) -> Bytes:
     return codes
 
 
-def _groups(data: Bytes, blocks: int, bits: int) -> Iterator[tuple[slice, Signs, Bytes, Bytes]]:
-    """Yield for each group its blocks, its signs [M, B], and the parts of `data` with its scales and its codes."""
-    stream = blake3(data[:SEED_BYTES].tobytes())
-    width = BLOCK * bits // 8
-    scales = data[SEED_BYTES:]
-    codes = data[SEED_BYTES + 2 * blocks :]
-    for first in range(0, blocks, GROUP):
-        stop = min(blocks, first + GROUP)
-        random = np.frombuffer(stream.digest(length=(stop - first) * BLOCK // 8, seek=first * BLOCK // 8), np.uint8)
-        signs_MB = _signs_of_bytes().take(random, mode="wrap").view(np.int8).reshape(BLOCK, -1)
-        yield slice(first, stop), signs_MB, scales[2 * first : 2 * stop], codes[width * first : width * stop]
+def _as_factors(signs: Bytes) -> Signs:
+    """Return 1 or -1 for each bit, as [M, B]."""
+    return _signs_of_bytes().take(signs, mode="wrap").view(np.int8).reshape(BLOCK, -1)
 
 
 @cache
@@ -213,11 +253,17 @@ def _levels(bits: int) -> Float32:
 
 
 @cache
-def _grid(bits: int) -> tuple[Bytes, Float32]:
+def grid_table(bits: int) -> tuple[Bytes, Float32]:
     """Return code and level of each step of the grid."""
     middles = (np.arange(2 * GRID * REACH) + 0.5) / GRID - REACH
     codes = np.searchsorted(normal_levels(bits).thresholds, middles)
     return codes.astype(np.uint8), _levels(bits)[codes]
+
+
+@cache
+def _bounds(bits: int) -> Float32:
+    """Return the first step of the grid that has each code."""
+    return np.searchsorted(grid_table(bits)[0], np.arange(1 << bits)).astype(np.float32)
 
 
 @cache

@@ -3,42 +3,29 @@
 numpy needs about twenty passes over a group. Here, a tile of blocks stays in the first cache from start to end.
 Importing this module compiles it, which takes seconds the first time. So only large stages use it.
 
+`round_lanes` and `restore_lanes` take the usual case: 4 bits, and blocks in sixteens. They give the same bytes and
+values as `round_group` and `restore_group`, which take any group.
+
 Legend: B blocks of a group, M values of a block, T blocks of a tile.
 """
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable
-from typing import Any, TypeVar, cast
-
-import numba
 import numpy as np
 import numpy.typing as npt
 
+from actors.steps.averaging import lanes
+from actors.steps.averaging.lanes import LANES
 from actors.steps.core.arrays import Float32
 from sharding.codecs.coefficients.table_size import ROW as BLOCK
+from sharding.compiled_loops import Kernel as Kernel
+from sharding.compiled_loops import compiled
 
 TILE = 64
 Bytes = npt.NDArray[np.uint8]
-Kernel = TypeVar("Kernel", bound=Callable[..., Any])
 
 
-def _compiled(signature: str) -> Callable[[Kernel], Kernel]:
-    def compile_(kernel: Kernel) -> Kernel:
-        options: dict[str, Any] = {"nogil": True, "error_model": "numpy"}
-        # Numba raises whatever unpickling a cut file does, and other errors where no cache can be written.
-        with contextlib.suppress(Exception):
-            return cast(Kernel, numba.njit(signature, cache=True, **options)(kernel))
-        with contextlib.suppress(Exception):
-            numba.njit(cache=True, **options)(kernel).recompile()  # this empties its cache, so the next start has one
-            return cast(Kernel, numba.njit(signature, cache=True, **options)(kernel))
-        return cast(Kernel, numba.njit(signature, **options)(kernel))
-
-    return compile_
-
-
-@_compiled("void(f4[::1])")
+@compiled("void(f4[::1])")
 def _rotate(tile: Float32) -> None:
     """Two of the six passes are made at once."""
     for quarter in (TILE, 4 * TILE, 16 * TILE):
@@ -58,7 +45,7 @@ def _rotate(tile: Float32) -> None:
                 d[i] = low_difference - high_difference
 
 
-@_compiled("void(Array(f4, 2, 'C', True), i1[:, ::1], u1[::1], f4[::1], f4, u1[:, ::1], f4[::1])")
+@compiled("void(Array(f4, 2, 'C', True), i1[:, ::1], u1[::1], f4[::1], f4, u1[:, ::1], f4[::1])")
 def round_group(
     x_BM: Float32,
     signs_MB: npt.NDArray[np.int8],
@@ -108,7 +95,7 @@ def round_group(
             scales_B[first + t] = largest_T[t] * (squares_T[t] / products_T[t]) if largest_T[t] else 0
 
 
-@_compiled("void(u1[:, ::1], f4[::1], i1[:, ::1], f4[::1], f4[:, ::1])")
+@compiled("void(u1[:, ::1], f4[::1], i1[:, ::1], f4[::1], f4[:, ::1])")
 def restore_group(
     codes_MB: Bytes, levels: Float32, signs_MB: npt.NDArray[np.int8], scales_B: Float32, out_BM: Float32
 ) -> None:
@@ -133,7 +120,7 @@ def restore_group(
                 out_TM[t, m] = y_MT[m, t]
 
 
-@_compiled("u1[::1](Array(u1, 1, 'C', True), u1)")
+@compiled("u1[::1](Array(u1, 1, 'C', True), u1)")
 def split_codes(pairs: Bytes, bits: int) -> Bytes:
     """Return each byte's two codes of this many bits, the lower one first."""
     codes = np.empty(2 * len(pairs), np.uint8)
@@ -143,10 +130,114 @@ def split_codes(pairs: Bytes, bits: int) -> Bytes:
     return codes
 
 
-@_compiled("u1[::1](u1[::1], u1)")
+@compiled("u1[::1](u1[::1], u1)")
 def join_codes(codes: Bytes, bits: int) -> Bytes:
     """Undo `split_codes`."""
     pairs = np.empty(len(codes) // 2, np.uint8)
     for i in range(len(pairs)):
         pairs[i] = codes[2 * i] | (codes[2 * i + 1] << 4 if bits == 4 else codes[2 * i + 1] << 2)
     return pairs
+
+
+@compiled("f8(Array(f4, 1, 'C', True))", fastmath={"reassoc"})
+def sum_of_squares(values: Float32) -> float:
+    """Return it as computed in float64, in any order."""
+    total = 0.0
+    for i in range(len(values)):
+        total += np.float64(values[i]) * np.float64(values[i])
+    return total
+
+
+@compiled("f4[::1]()")
+def _new_tile() -> Float32:
+    """Return room for one block in each lane. It begins on a cache line, so that no vector lies in two."""
+    room = np.empty((BLOCK + 1) * LANES, np.float32)
+    return room[-np.int64(room.ctypes.data // 4) % LANES :]
+
+
+@compiled("void(f4[::1])")
+def _rotate_lanes(tile: Float32) -> None:
+    """The sums have the order of `_rotate`."""
+    for quarter in (LANES, 4 * LANES, 16 * LANES):
+        for number in range(0, BLOCK * LANES // 4, LANES):
+            within = number & (quarter - 1)
+            at = 4 * (number - within) + within
+            a = lanes.load(tile, at)
+            b = lanes.load(tile, at + quarter)
+            c = lanes.load(tile, at + 2 * quarter)
+            d = lanes.load(tile, at + 3 * quarter)
+            lanes.store(tile, at, (a + b) + (c + d))
+            lanes.store(tile, at + quarter, (a - b) + (c - d))
+            lanes.store(tile, at + 2 * quarter, (a + b) - (c + d))
+            lanes.store(tile, at + 3 * quarter, (a - b) - (c - d))
+
+
+@compiled("void(Array(f4, 2, 'C', True), Array(u1, 1, 'C', True), f4[::1], f4[::1], f4, f4, u1[::1], f4[::1])")
+def round_lanes(
+    x_BM: Float32,
+    signs: Bytes,
+    bounds: Float32,
+    levels: Float32,
+    grid: float,
+    middle: float,
+    nibbles: Bytes,
+    scales_B: Float32,
+) -> None:
+    """Write the code of each value into half a byte, and the scale of each block.
+
+    Args:
+        signs: a bit for each value, in the order [M, B] that the codes have too.
+        bounds: for each of 16 codes, the place on the grid where it begins.
+        grid: the places in a standard deviation.
+        middle: the place of zero.
+    """
+    blocks = len(x_BM)
+    tile = _new_tile()
+    zeros = lanes.broadcast(np.float32(0))
+    all_bounds = lanes.load(bounds, 0)
+    all_levels = lanes.load(levels, 0)
+    for first in range(0, blocks, LANES):
+        for m in range(0, BLOCK, LANES):
+            lanes.transpose(x_BM, first * BLOCK + m, BLOCK, tile, m * LANES, LANES)
+        largest = zeros
+        for m in range(BLOCK):
+            largest = lanes.larger_magnitude(largest, lanes.load(tile, m * LANES))
+        squares = zeros
+        for m in range(BLOCK):
+            y = lanes.with_signs(lanes.load(tile, m * LANES) / largest, signs, (m * blocks + first) >> 3)
+            lanes.store(tile, m * LANES, y)
+            squares = squares + y * y
+        _rotate_lanes(tile)
+        steps = lanes.broadcast(grid) / lanes.sqrt(squares)
+        products = zeros
+        for m in range(BLOCK):
+            y = lanes.load(tile, m * LANES)
+            lanes.prefetch(x_BM, (first + LANES) * BLOCK + m * LANES)  # a processor does not look beyond a page
+            codes = lanes.search(all_bounds, y * steps + lanes.broadcast(middle))
+            lanes.store_nibbles(nibbles, (m * blocks + first) >> 1, codes)
+            products = products + y * lanes.look_up(all_levels, codes)
+        lanes.store(scales_B, first, largest * (squares / products))
+        lanes.store(tile, 0, largest)
+        for t in range(LANES):
+            if tile[t] == 0:
+                scales_B[first + t] = 0
+
+
+@compiled("void(Array(u1, 1, 'C', True), f4[::1], Array(u1, 1, 'C', True), f4[::1], f4[:, ::1])")
+def restore_lanes(nibbles: Bytes, levels: Float32, signs: Bytes, scales_B: Float32, out_BM: Float32) -> None:
+    """Undo `round_lanes`."""
+    blocks = len(out_BM)
+    tile = _new_tile()
+    all_levels = lanes.load(levels, 0)
+    for first in range(0, blocks, LANES):
+        for m in range(BLOCK):
+            lanes.prefetch(out_BM, (first + LANES) * BLOCK + m * LANES)
+            codes = lanes.load_nibbles(nibbles, (m * blocks + first) >> 1)
+            lanes.store(tile, m * LANES, lanes.look_up(all_levels, codes))
+        _rotate_lanes(tile)
+        scales = lanes.load(scales_B, first)
+        for m in range(BLOCK):
+            y = lanes.with_signs(lanes.load(tile, m * LANES), signs, (m * blocks + first) >> 3)
+            lanes.store(tile, m * LANES, y * scales)
+        for m in range(0, BLOCK, LANES):
+            lanes.transpose(tile, m * LANES, LANES, out_BM, first * BLOCK + m, BLOCK)

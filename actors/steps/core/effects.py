@@ -78,6 +78,17 @@ class Steer:
 
 
 @dataclass(frozen=True)
+class PartRounding:
+    """How a replica is going to round its part of an average. A card may do that while it exports the part."""
+
+    replicas: int
+    """The number of replicas for which the chunks are cut."""
+    key: tuple[int, int]
+    size: int
+    """The bytes of the chunks that a card rounds: `RoundedFormat.regular_bytes`."""
+
+
+@dataclass(frozen=True)
 class ExportGradient:
     """Export the accumulated gradient from the shards; answered by `GradientExported`."""
 
@@ -88,6 +99,7 @@ class ExportGradient:
     """No other participant needs the values, so a `KeptGradient` may take their place."""
     length: int = 1
     """Steps of the round that begins with `step`. With local steps, the change of the weights is exported."""
+    rounding: PartRounding | None = None
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 from typing import Any
 
-from actors.steps.core.arrays import Float32, KeptGradient
+from actors.steps.core.arrays import Chunk, Float32, KeptGradient
 from actors.steps.core.shard_jobs import ChunkSource, Job, NotFinite, Tensors, TokensOf
 from sharding.plan.pairs import NO_TALLY, PairTally
 
@@ -142,6 +142,8 @@ class GradientExported:
     """Microbatches whose gradient is in it, as the shards know them."""
     squares: float = 0.0
     """Sum of the squares of the values, in a run that checks work. In any run, it is finite only if they all are."""
+    rounded: Chunk | None = None
+    """The bytes that `ExportGradient.rounding` describes, if a card has rounded the values."""
 
     @property
     def is_finite(self) -> bool:

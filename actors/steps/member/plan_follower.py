@@ -220,7 +220,7 @@ class PlanFollower(Part):
             self._worker.resume()
             self._self_report.send()
             return
-        self._averaging.exported(event.values, event.squares)
+        self._averaging.exported(event.values, event.squares, event.rounded)
         self.report_average()
 
     @on_message(GradientSlice)

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, SliceOut
-from actors.steps.averaging.formats import decoded, format_of_step, without_values
+from actors.steps.averaging.formats import RoundedFormat, decoded, format_of_step, without_values
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.averaging.part_sizes import PartSizes
 from actors.steps.consensus.attempt import Attempt
@@ -24,7 +24,7 @@ from actors.steps.core.arrays import (
     largest_chunk,
     same_squares,
 )
-from actors.steps.core.effects import ExportGradient, GiveWay
+from actors.steps.core.effects import ExportGradient, GiveWay, PartRounding
 from actors.steps.core.events import Resumed
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_timer
@@ -97,6 +97,8 @@ class ReplicaRound(Part):
         self._sums: dict[int, SignedSum] = {}
         """Chunk -> its signed sum, in a signed round."""
         self._exports = 0
+        self._rounding: PartRounding | None = None
+        """What the newest export may have rounded."""
         self._kept = False
         """Whether the round under way needs no slices: it has ended with a `KeptGradient`, or before its last order."""
         self._attempt: Attempt | None = None
@@ -284,7 +286,21 @@ class ReplicaRound(Part):
             self._none_behind()
         alone = has_all and len(group) == 1 and not order.signed and not self._final
         alone &= self._rules.lone_replica_keeps_gradient
-        context.out.append(ExportGradient(context.step, self._exports, alone=alone, length=order.length))
+        self._rounding = None if alone else self._rounding_of(order)
+        context.out.append(ExportGradient(context.step, self._exports, alone, order.length, self._rounding))
+
+    def _rounding_of(self, order: StartAveraging) -> PartRounding | None:
+        """Return what a card may round. It has the bytes of the compiled loops, which only large stages use."""
+        context = self._context
+        layouts = context.setup.gradient_layouts
+        stage = context.me.stage
+        if not layouts or context.setup.averaging.bits >= 16 or not order.work.get(context.me.peer_id):
+            return None
+        cut_for = self._cut_for if self._final else self._rules.cut_for(order)
+        format_ = format_of_step(context.setup, stage, order.step, layouts[stage].length, cut_for)
+        if not (isinstance(format_, RoundedFormat) and format_.is_compiled and format_.regular_chunks):
+            return None
+        return PartRounding(cut_for, self._rules.rounding_key(order), format_.regular_bytes)
 
     def _has_all_replicas(self, group: Sequence[str]) -> bool:
         """Whether no participant outside the round could ask for an average, to apply it later."""
@@ -299,8 +315,8 @@ class ReplicaRound(Part):
         """Whether the round under way needs this export. Earlier exports may hold something else."""
         return self.order is not None and self._reduce is None and number == self._exports
 
-    def exported(self, values: Float32 | KeptGradient, squares: float = 0.0) -> None:
-        """The gradient is here: send its slices. `squares`: see `GradientExported`."""
+    def exported(self, values: Float32 | KeptGradient, squares: float = 0.0, rounded: Chunk | None = None) -> None:
+        """The gradient is here: send its slices. `GradientExported` explains the arguments."""
         context = self._context
         order = self.order
         assert order is not None
@@ -314,6 +330,10 @@ class ReplicaRound(Part):
             self._cut_for = self._rules.cut_for(order)
         format_ = format_of_step(context.setup, context.me.stage, order.step, len(values), self._cut_for)
         self._reduce = self._rules.all_reduce(order, values, squares, format_, self._final)
+        if rounded is not None and isinstance(format_, RoundedFormat):
+            needed = PartRounding(self._cut_for, self._reduce.key, format_.regular_bytes)
+            if needed == self._rounding:  # a newer order may have changed the group since the export began
+                self._reduce.rounded = format_.regular_chunks_in(rounded)
         self._final = ()
         text = f"step {context.step}: averaging of stage {context.me.stage} got stuck at {context.me.name}"
         times = BACKLOG_TIMEOUTS if self._follows_attempt else 1.0

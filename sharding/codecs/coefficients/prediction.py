@@ -13,12 +13,13 @@ Legend: B batch, T tokens, N = B x T, K channels, V rows of the table: two for e
 from __future__ import annotations
 
 import math
+from concurrent.futures import Executor, Future
 
 import torch
 from torch import Tensor
 
 from sharding.codecs.coefficients.table_size import LISTED, learned_sums
-from sharding.optimizers.exact_products import gram_schmidt, precise_product
+from sharding.optimizers.exact_products import gram_schmidt, precise_multiplier, precise_product
 
 PRIOR = 4.0
 """An id that is seen this many times in a step gets half of its correction."""
@@ -53,6 +54,7 @@ class Prediction:
         self._rate = rate
         self._table_VK = torch.zeros(2 * self._ids, kept)
         self._basis_KK = torch.eye(kept)
+        self._learning: Future[None] | None = None
         self.sums_shape = torch.Size([sum(self._parts)])
         """The shape of what `observe` returns."""
 
@@ -70,35 +72,56 @@ class Prediction:
         errors_VK = z_NK.new_zeros(self._table_VK.shape).index_add_(0, before_N, z_NK).index_add_(0, after_N, z_NK)
         return torch.cat((counts_V, errors_VK.flatten(), (z_NK.T @ z_NK).flatten()))
 
-    def learn(self, sums: Tensor) -> None:
-        """Correct prediction and basis with the sums over all tokens of a step.
+    def learn(self, sums: Tensor, device: str = "cpu") -> None:
+        """Correct prediction and basis with the sums over all tokens of a step, on a device that has float64.
 
         The result has the same bits on all machines, because replicas prove their state by its hash.
         """
-        counts_V, errors, products = torch.split(sums.cpu().nan_to_num(0, 0, 0), self._parts)
-        basis_KK = self._basis_KK.cpu().double()
-        products_KK = products.double().view(self._kept, -1)
-        seen_V1 = (counts_V.double().clamp(min=0) + PRIOR).unsqueeze(-1)
-        self._table_VK = self._table_VK.cpu().clone()
-        for first in range(0, len(seen_V1), ROWS_AT_ONCE):
-            rows = slice(first, first + ROWS_AT_ONCE)
-            errors_VK = errors.view(-1, self._kept)[rows].double() / seen_V1[rows]
-            self._table_VK[rows] = self._table_VK[rows] + self._rate * precise_product(errors_VK, basis_KK.T)
-        if not self._rate:
+        self._finish_learning()
+        self._learn(sums, device)
+
+    def learn_in(self, thread: Executor, sums: Tensor) -> None:
+        """Begin to `learn` on the CPU, from sums that stay as they are. Whatever needs the result waits for it."""
+        self._finish_learning()
+        self._learning = thread.submit(self._learn, sums, "cpu")
+
+    def _finish_learning(self) -> None:
+        if (learning := self._learning) is not None:
+            learning.result()
+            self._learning = None
+
+    def _learn(self, sums: Tensor, device: str) -> None:
+        counts_V, errors, products = torch.split(sums, self._parts)
+        basis_KK = self._basis_KK.to(device).double()
+        self._table_VK = self._table_VK.to(device, copy=True)
+        if self._rate:
+            self._correct_table(_finite(counts_V, device), errors.view(-1, self._kept), basis_KK)
+        else:
             self._table_VK.zero_()  # it may have been loaded from a run with other settings
+        products_KK = _finite(products, device).view(self._kept, -1)
         if (variances_K := products_KK.diagonal()).any():
             ridge = RIDGE * math.fsum(variances_K.tolist()) / self._kept
             damped_KK = TURN * products_KK + ((1 - TURN) * variances_K + ridge).diag()
             if (turned_KK := gram_schmidt(precise_product(basis_KK, damped_KK))).isfinite().all():
                 self._basis_KK = turned_KK.float().contiguous()
 
+    def _correct_table(self, counts_V: Tensor, errors_VK: Tensor, basis_KK: Tensor) -> None:
+        seen_V1 = (counts_V.clamp(min=0) + PRIOR).unsqueeze(-1)
+        out_of_basis = precise_multiplier(basis_KK.T)
+        for first in range(0, len(seen_V1), ROWS_AT_ONCE):
+            rows = slice(first, first + ROWS_AT_ONCE)
+            means_VK = _finite(errors_VK[rows], basis_KK.device).div_(seen_V1[rows])
+            self._table_VK[rows] = out_of_basis(means_VK).mul_(self._rate).add_(self._table_VK[rows])
+
     @property
     def state(self) -> Tensor:
         """Table and basis as one fp32 vector."""
+        self._finish_learning()
         return torch.cat((self._table_VK.cpu(), self._basis_KK.cpu())).flatten()
 
     def load(self, state: Tensor) -> None:
         """Continue with the state of another prediction. A state of zeros has learned nothing."""
+        self._finish_learning()
         rows = state.to("cpu", torch.float32).clone().view(-1, self._kept)
         self._table_VK = rows[: -self._kept]
         basis_KK = rows[-self._kept :]
@@ -106,15 +129,22 @@ class Prediction:
 
     def of(self, ids: Tensor) -> Tensor:
         """Return the prediction [B, T, K] for ids [B, T + 1]."""
+        self._finish_learning()
         self._table_VK = self._table_VK.to(ids.device)
         before_NK, after_NK = (self._table_VK.index_select(0, rows_N) for rows_N in self._rows_of(ids))
         return before_NK.add_(after_NK).view(len(ids), -1, self._kept)
 
     def basis(self, device: torch.device) -> Tensor:
         """Return the orthonormal basis [K, K], a direction in each column."""
+        self._finish_learning()
         self._basis_KK = self._basis_KK.to(device)
         return self._basis_KK
 
     def _rows_of(self, ids: Tensor) -> tuple[Tensor, Tensor]:
         rows = ids.long().clamp(max=self._ids - 1)
         return rows[:, :-1].flatten(), rows[:, 1:].flatten() + self._ids
+
+
+def _finite(sums: Tensor, device: torch.device | str) -> Tensor:
+    """Return a copy in float64, with zero for what is not finite."""
+    return sums.to(device).nan_to_num(0, 0, 0).double()

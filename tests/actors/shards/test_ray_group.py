@@ -113,8 +113,8 @@ def group(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[..., tupl
         checkpoint=CheckpointConfig(url=str(tmp_path / "store")),
     )
 
-    def make(tensor_parallel: int = 1) -> tuple[RayShardGroup, list[Handle]]:
-        local = dataclasses.replace(spec.local, tensor_parallel=tensor_parallel)
+    def make(tensor_parallel: int = 1, data_parallel: int = 2) -> tuple[RayShardGroup, list[Handle]]:
+        local = dataclasses.replace(spec.local, tensor_parallel=tensor_parallel, data_parallel=data_parallel)
         return RayShardGroup(dataclasses.replace(spec, local=local), room, "", lambda reason: None), handles
 
     return make
@@ -172,6 +172,26 @@ def test_a_kept_gradient_and_a_hash_beside_the_step_give_what_the_shared_vector_
     squares, expected = asyncio.run(step(alone=False))
     for discard in (False, True):
         assert asyncio.run(step(alone=True, discard=discard)) == (pytest.approx(squares), expected)
+
+
+def test_what_a_card_has_rounded_comes_through_shared_memory_and_outlasts_the_next_export(group, monkeypatch) -> None:
+    def rounded(shard, exported, rounding, room):
+        if not rounding.key[0]:
+            return None
+        room[:] = rounding.key[0]
+        return room
+
+    async def scene() -> list[Any]:
+        shards, _ = group(data_parallel=1)
+        await shards.build()
+        requests = [effects.ExportGradient(0, n, rounding=effects.PartRounding(3, (n, 0), 5)) for n in range(3)]
+        answers = [await shards.submit(request) for request in requests]
+        shards.close()
+        return [answer.rounded for answer in answers]
+
+    monkeypatch.setattr(Shard, "_rounded", rounded)
+    without_card, first, second = asyncio.run(scene())
+    assert without_card is None and first.tolist() == [1] * 5 and second.tolist() == [2] * 5
 
 
 def test_tensor_parallel_ranks_get_the_same_sequences_and_their_result_counts_once(group: Any) -> None:

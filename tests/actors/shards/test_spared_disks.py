@@ -21,8 +21,10 @@ from checkpoint.states.shared_state import LiveState, ProvidedState
 from checkpoint.states.state_file import open_state
 from orchestrator.config.loading import load
 from orchestrator.run.participants.specs import participant_spec
+from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.optimizers import outer
 from sharding.sections import Sections
 from tests.sharding.support.engines import one_rank
 
@@ -148,6 +150,55 @@ def test_the_rest_of_a_slow_write_waits_on_the_disk(tmp_path, monkeypatch):
     tensors.detach(folder=tmp_path)
     values.zero_()
     assert torch.cat([row for _, row in tensors]).tolist() == list(range(12))
+
+
+def test_the_kernels_for_sixteen_blocks_have_the_bits_of_those_for_any_number(monkeypatch):
+    generator = np.random.default_rng(0)
+    x = generator.standard_normal((rounding.GROUP + 32, 64), np.float32)
+    x *= np.logspace(-44, 37, len(x), dtype=np.float32)[:, None]
+    x[:4] = np.float32([[0], [1], [0], [1]])
+    x[2:4, 7] = np.nan, np.inf
+    garbage = np.frombuffer(generator.bytes(rounding.encoded_size(len(x), 4)), np.uint8)
+
+    def results():
+        out = np.empty_like(x)
+        rounding.decode(garbage, 4, out, compiled=True)
+        return rounding.encode(x, 4, 0, compiled=True).tobytes(), out.tobytes()
+
+    in_lanes = results()
+    monkeypatch.setattr(rounding, "_fits_lanes", lambda blocks, bits: False)
+    assert results() == in_lanes and not rounding.why_not_compiled()
+    wide = x[1000:1100].reshape(-1)
+    assert rounding.compiled_squares(wide) == pytest.approx(np.square(wide, dtype=np.float64).sum(), rel=1e-12)
+
+
+def test_the_compiled_outer_step_has_numpys_bits(monkeypatch):
+    values = np.random.default_rng(0).standard_normal((3, 70_001)) * np.logspace(-44, 4, 70_001)
+
+    def stepped():
+        tensors = torch.tensor(values, dtype=torch.float32)
+        outer.outer_step(*tensors, 0.7, 0.9)
+        return tensors.numpy().tobytes()
+
+    plain = stepped()
+    monkeypatch.setattr(outer, "COMPILED_FROM", 1)
+    assert stepped() == plain and isinstance(outer._rule_of_large_stages(), outer._CompiledNesterov)
+
+
+def test_a_holder_commits_before_its_codec_has_learned_and_then_has_the_state_of_a_home(tmp_path, monkeypatch):
+    home = Member(tmp_path / "home")
+    holder = Member(tmp_path / "holder", is_holder=True)
+    part = home.part(0)
+    home.commit(0, part)
+    may_learn = threading.Event()
+    learned = []
+    learn = Prediction._learn
+    monkeypatch.setattr(Prediction, "_learn", lambda *given: learned.append((may_learn.wait(60), learn(*given))))
+    holder.commit(0, part)
+    holder.engine.state_inventory()
+    assert holder.engine.parameter_hash() == home.engine.parameter_hash() and not learned
+    may_learn.set()
+    assert holder.state() == home.state() and learned
 
 
 @pytest.mark.parametrize("bits", [2, 4, 8])

@@ -64,7 +64,7 @@ def test_a_commit_copies_little_through_pinned_memory_and_allocates_nothing_of_t
         "alone": (measured("alone"), 4, 19.5),  # for the hash
         "averaged": (measured("averaged"), 12, 19.5),
         "offloaded": (measured("alone", local={"offload": "cpu"}), 6, 7),
-        "round": (measured("round"), 8, 19.5),
+        "round": (measured("round"), 28, 19.5),  # start weights and momentum cross the bus, and do not stay
     }
     for case, ((copied, pageable, peak, _), most_copied, most_held) in cases.items():
         assert copied <= most_copied and pageable == 0 and peak <= most_held, case

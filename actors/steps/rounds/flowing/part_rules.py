@@ -9,6 +9,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+import numpy as np
+
 from actors.run_events.checks import PartRefused
 from actors.steps.averaging.allreduce import AllReduce
 from actors.steps.averaging.clipping import ClippedAllReduce, CountedParts, typical_size
@@ -118,26 +120,37 @@ class FlowPartRules(PartRules):
         assert order.flow is not None
         return order.flow.parts[self._context.me.stage].cut_for
 
-    def all_reduce(
-        self, order: StartAveraging, values: Float32, squares: float, format_: AverageFormat, final: Sequence[Chunk]
-    ) -> AllReduce:
-        """Begin to watch who is behind, too."""
+    def rounding_key(self, order: StartAveraging) -> tuple[int, int]:
+        """An all-reduce of no values has the same."""
+        nothing = np.empty(0, np.float32)
+        return self._new_reduce(order, nothing, self._counted_parts(order, 0), None, ()).key
+
+    def _counted_parts(self, order: StartAveraging, length: int) -> CountedParts:
         context = self._context
         setup = context.setup
+        stage = context.me.stage
+        assert order.flow is not None
+        counts = dict(zip(order.groups[stage], order.flow.parts[stage].counts, strict=True))
+        layout = setup.gradient_layouts[stage] if setup.gradient_layouts else GradientLayout()
+        parameters = layout.of_length(length).parameters
+        return CountedParts(counts, order.length * setup.num_microbatches, parameters, hands_on_sums(context))
+
+    def _new_reduce(
+        self,
+        order: StartAveraging,
+        values: Float32,
+        parts: CountedParts,
+        format_: AverageFormat | None,
+        final: Sequence[Chunk],
+    ) -> ClippedAllReduce:
+        context = self._context
         me = context.me
-        attempt = order.attempt_of(me.stage)
-        assert order.flow is not None and attempt is not None
+        assert order.flow is not None
         ordered = order.flow.parts[me.stage]
-        counts = dict(zip(order.groups[me.stage], ordered.counts, strict=True))
-        layout = setup.gradient_layouts[me.stage] if setup.gradient_layouts else GradientLayout()
-        parameters = layout.of_length(len(values)).parameters
-        parts = CountedParts(counts, order.length * setup.num_microbatches, parameters, hands_on_sums(context))
         weights = order.weights_of(me.stage)
-        listeners = {peer for peer in counts if not counts[peer]}
-        group, grid = seated(context, list(counts), weights, listeners, flowing_grid_of)
-        if counts[me.peer_id] or weights[list(counts).index(me.peer_id)]:
-            context.timeouts.after(context.now, ("lag",), setup.grace_s / 4, "")
-        reduce = ClippedAllReduce(
+        listeners = {peer for peer, count in parts.counts.items() if not count}
+        group, grid = seated(context, list(parts.counts), weights, listeners, flowing_grid_of)
+        return ClippedAllReduce(
             group,
             me.peer_id,
             values,
@@ -154,6 +167,22 @@ class FlowPartRules(PartRules):
             skips_idle=context.decision.level >= CROWD_LEVEL,
             sites=ordered.sites,
         )
+
+    def all_reduce(
+        self, order: StartAveraging, values: Float32, squares: float, format_: AverageFormat, final: Sequence[Chunk]
+    ) -> AllReduce:
+        """Begin to watch who is behind, too."""
+        context = self._context
+        setup = context.setup
+        me = context.me
+        attempt = order.attempt_of(me.stage)
+        assert order.flow is not None and attempt is not None
+        ordered = order.flow.parts[me.stage]
+        parts = self._counted_parts(order, len(values))
+        counts = parts.counts
+        if counts[me.peer_id] or order.weights_of(me.stage)[list(counts).index(me.peer_id)]:
+            context.timeouts.after(context.now, ("lag",), setup.grace_s / 4, "")
+        reduce = self._new_reduce(order, values, parts, format_, final)
         own = PartSize(counts[me.peer_id], math.sqrt(squares))
         self._watch = _Watch(
             attempt.order, reduce, parts, context.now, {me.peer_id: own}, ordered.part_s * reduce.window_share

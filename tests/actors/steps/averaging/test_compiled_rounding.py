@@ -10,8 +10,8 @@ import pytest
 from actors.steps.averaging import rounding
 
 KERNEL = """
-from actors.steps.averaging.rounding_kernels import _compiled
-@_compiled("i8(i8)")
+from sharding.compiled_loops import compiled
+@compiled("i8(i8)")
 def double(x):
     return 2 * x
 """
