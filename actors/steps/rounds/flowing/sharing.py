@@ -15,8 +15,9 @@ from actors.steps.rounds.flowing.site_rates import SiteLoad, SiteRate
 
 DOWNLINK_MARGIN = 1.1
 """A home may have measured the pace of its senders instead of its downlink. With this margin, its share can grow."""
-HOLDER_MARGIN = 2.0
-"""A holder sends in short bursts, in which it measures less than its uplink has."""
+SITE_MARGIN = 4.0
+"""A founder whose site's link is not full sends in short bursts, and measures only about a quarter of it. With a larger
+margin, a lab whose link is really that slow would miss the deadlines of its first average."""
 
 Counts = Mapping[str, int]
 """Replica -> its microbatches, in the order of its stage's group."""
@@ -109,8 +110,7 @@ def _links(context: StepContext, memory: FlowMemory, stage: int, counts: Counts)
         rates = None
         if site_of(context, first) or context.is_holder(first):
             rates = memory.site_rates.of(first if len(members) == 1 else site_of(context, first), stage, first_guess)
-            measured = sum(speeds.uplinks(cards or holders or members))
-            up = rates[0].within(measured if cards else HOLDER_MARGIN * measured)
+            up = rates[0].within(SITE_MARGIN * sum(speeds.uplinks(cards or holders or members)))
             down = rates[1].believed
         elif parts:
             up = uplinks[first]
@@ -129,8 +129,7 @@ def able_to_add(context: StepContext, memory: FlowMemory, counts: Counts) -> set
     newcomers = {peer for peer in senders & contributors if not context.speeds.has_uplink(peer)}
     able = senders - newcomers if 2 * len(newcomers) <= len(senders) else set(senders)
     able.update(peer for peer in counts if context.is_holder(peer) and not memory.standings.probes(peer))
-    stalled = {peer for peer in able if memory.led.stalls[peer] and (peer in contributors or peer not in senders)}
-    return able.difference(stalled, memory.standings.adding_nothing)
+    return {peer for peer in able if not memory.led.stalls[peer] and peer not in memory.standings.adding_nothing}
 
 
 def learn_site_rates(context: StepContext, running: RunningAverage) -> None:
