@@ -434,8 +434,8 @@ class FlowAverages(RoundAverages):
         averages = self._memory.led.averages.values()
         self._memory.unready = {peer for running in averages for peer in running.counts if peer not in running.ready_at}
         if not has_sums:
-            for running in averages:
-                learn_site_rates(self._context, running)
+            for stage, running in self._memory.led.averages.items():
+                learn_site_rates(self._context, running, self._memory.site_rates.help[stage])
 
     def _with_standings(self, record: CommitRecord, *, codec_learned: bool) -> CommitRecord:
         """Add what the report and the door need to know."""

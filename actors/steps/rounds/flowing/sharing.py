@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from actors.steps.averaging.link_shares import OVERRATED, Party, round_shares, whole_weights, with_shares
 from actors.steps.core.founders import founders_among, site_of
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.useful_uplink import LAB_UPLINK
 from actors.steps.rounds.flowing.memory import FlowMemory, RunningAverage
-from actors.steps.rounds.flowing.site_rates import SiteLoad, SiteRate
+from actors.steps.rounds.flowing.site_rates import SiteHelp, SiteLoad, SiteRate
 
 DOWNLINK_MARGIN = 1.1
 """A home may have measured the pace of its senders instead of its downlink. With this margin, its share can grow."""
@@ -68,6 +68,10 @@ def sharing_of(context: StepContext, memory: FlowMemory, stages: Mapping[int, Co
         return Sharing({})
     planned = dict(zip(crossing, round_shares(list(crossing.values()), context.setup.part_host_s), strict=True))
     own = planned[stage]
+    site_help = memory.site_rates.help[stage]
+    if not site_help.alone_s:
+        (alone,) = round_shares([[link.party for link in _without_sites(links[stage])]])
+        site_help.alone_s = max(context.setup.part_host_s, alone.seconds) + context.setup.heartbeat_s
     adders = [link.senders or (link.holders if own.holders_add else ()) for link in links[stage]]
     if not any(share for share, peers in zip(own.shares, adders, strict=True) if peers):
         return Sharing({})
@@ -119,7 +123,19 @@ def _links(context: StepContext, memory: FlowMemory, stage: int, counts: Counts)
             up = down = math.inf
         party = Party(up / vector, down / vector, parts, len(holders), adds=bool(cards))
         links.append(_Link(members, party, cards, holders, rates))
-    return links
+    return _without_sites(links) if memory.site_rates.help[stage].rest else links
+
+
+def _without_sites(links: list[_Link]) -> list[_Link]:
+    """Return the links with only the homes as adders, if any of them may add."""
+    if not any(link.senders for link in links if link.rates is None):
+        return links
+    return [
+        link
+        if link.rates is None
+        else _Link(link.members, replace(link.party, holders=0, adds=False), rates=link.rates)
+        for link in links
+    ]
 
 
 def able_to_add(context: StepContext, memory: FlowMemory, counts: Counts) -> set[str]:
@@ -132,14 +148,15 @@ def able_to_add(context: StepContext, memory: FlowMemory, counts: Counts) -> set
     return {peer for peer in able if not memory.led.stalls[peer] and peer not in memory.standings.adding_nothing}
 
 
-def learn_site_rates(context: StepContext, running: RunningAverage) -> None:
+def learn_site_rates(context: StepContext, running: RunningAverage, site_help: SiteHelp) -> None:
     """An average is about to be committed: note what the sites' links have carried, and in which time."""
     founders = [running.ready_at[peer] for peer in founders_among(context, running.ready_at)]
     senders = sorted(running.ready_at.get(peer, math.inf) for peer in running.senders)
     # No minority of slow or dishonest homes can make a link seem slow.
     seconds = max(min(founders, default=math.inf), senders[len(senders) // 2]) - running.began_at
-    if running.attempt.chunks or not 0 < seconds < math.inf:
+    if running.attempt.chunks or not running.loads or not 0 < seconds < math.inf:
         return
+    site_help.averaged(seconds, sites_added=any(load.adds for load in running.loads))
     was_late = seconds > OVERRATED * running.planned_s + context.setup.heartbeat_s
     for load in running.loads:
         for rate, nbytes in zip(load.rates, load.nbytes, strict=True):

@@ -6,14 +6,18 @@ site is faster still. So the leader goes by what averages have moved, and tries 
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass
 
 from actors.steps.averaging.link_shares import OVERRATED
 
-RECOVERY = 1.05
+RECOVERY = 1.02
 """A rate that has fallen regains this factor in each round, up to the first guess. Nothing else would show that a link
 has recovered while it is thought too slow to be used."""
 AFTER_STALL = 0.5
+LONGEST_REST = 16
+LONGEST_HELP = 32
+"""In rounds. After this many in which sites have added chunks, the homes show once more what they can do alone."""
 
 
 @dataclass
@@ -53,11 +57,44 @@ class SiteLoad:
     """Whether the site adds chunks. Otherwise no share could make its load smaller."""
 
 
+@dataclass
+class SiteHelp:
+    """Whether sites have shortened a stage's average by adding chunks.
+
+    Homes that exchange most bytes with a slow site measure its link instead of their own, and then seem to need it all
+    the more. So the time that counts is the one which they would have taken before the sites began to add.
+    """
+
+    alone_s: float = 0.0
+    """That time; 0 if it has to be found anew."""
+    rest: int = 0
+    """The rounds in which sites add nothing."""
+    _next_rest: int = 1
+    _rounds: int = 0
+
+    def averaged(self, seconds: float, *, sites_added: bool) -> None:
+        """An average has taken this time."""
+        if not sites_added:
+            self.alone_s = 0.0
+            self.rest = max(0, self.rest - 1)
+            self._rounds = 0
+            return
+        self._rounds += 1
+        if seconds > self.alone_s:
+            self.rest = self._next_rest
+            self._next_rest = min(LONGEST_REST, 2 * self._next_rest)
+        elif self._rounds >= LONGEST_HELP:
+            self.rest = 1
+            self._next_rest = 1
+
+
 class SiteRates:
     """The rates of the uplink and the downlink, for each site and stage. A new leader begins with the first guess."""
 
     def __init__(self) -> None:
         self._rates: dict[tuple[str, int], tuple[SiteRate, SiteRate]] = {}
+        self.help: defaultdict[int, SiteHelp] = defaultdict(SiteHelp)
+        """By stage."""
         self._used: set[tuple[str, int]] = set()
 
     def of(self, site: str, stage: int, first_guess: float) -> tuple[SiteRate, SiteRate]:

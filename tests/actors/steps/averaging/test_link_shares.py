@@ -80,6 +80,6 @@ def test_a_sites_rate_follows_what_averages_have_moved():
     for seen, was_late in [(100, False), (10, False), (40, True), (0, True), (0, False), (60, False)]:
         up.averaged(seen, was_late=was_late)
         believed.append(round(up.believed))
-    assert believed == [125, 125, 50, 52, 55, 75]
+    assert believed == [125, 125, 50, 51, 52, 75]
     assert (up.within(10.0), up.within(1000.0)) == (75, 75)
     assert SiteRates().of("site-lab", 0, 100.0)[0].within(10.0) == 10

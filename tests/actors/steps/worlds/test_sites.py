@@ -10,7 +10,11 @@ import pytest
 
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.core import effects
+from actors.steps.core.setup import LostStagePolicy
+from actors.steps.core.useful_uplink import MBIT
 from actors.steps.protocol import StepProtocol
+from benchmarks.open.world import OpenRunWorld
+from tests.actors.steps.worlds.small_runs import home, small_run
 from tests.actors.steps.worlds.test_flowing_rounds import INTERVAL, Homes, workers
 
 pytestmark = pytest.mark.slow
@@ -76,9 +80,18 @@ def test_each_sum_enters_a_site_once_and_all_its_members_have_the_average(change
     assert world.rounds[-1][1].view.peers == set(world.rounds[-1][1].holders)
 
 
-def test_the_released_level_sends_each_holder_its_own_copy():
-    world = Sites(newest_level=14)
-    assert max(world.entered.values()) == 2
+def test_a_released_run_comes_back_at_its_level_with_a_copy_for_each_holder_and_holders_that_add():
+    world = Sites(newest_level=14, part_host_s=1.0, part_bytes=1000, on_stage_lost=LostStagePolicy.WAIT)
+    world.setup = replace(world.setup, newest_level=15)
+    for node in world.up():
+        world.fault("kill", node, 5.0)
+    world.next_round()
+    world.entered.clear()
+    world.owners.clear()
+    assert workers(world.next_round()) == workers(world.clean)
+    assert {node.core.context.setup.newest_level for node in world.up()} == {15}
+    assert world.rounds[-1][1].level == 14
+    assert max(world.entered.values()) == 2 and world.owners >= {"s0h0", "s0h1"}
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze", "silent"])
@@ -124,3 +137,37 @@ def test_a_ban_on_adding_that_is_only_a_guess_expires():
         adds.append(bool(world.parts().weights.get(world.home.peer)))
         world.next_round()
     assert adds == [False, False, True]
+
+
+def timed(homes, lab_up, lab_down, rounds):
+    """Return a world with links of these Mbit/s, after some rounds with all its homes."""
+    world = OpenRunWorld(small_run((8.0, 1.0), part=40e6, chunks=60, interval=2), founders=[0, 1])
+    world.site("lab").up.rate = lab_up * MBIT
+    world.site("lab").down.rate = lab_down * MBIT
+    for machine in homes:
+        world.seat(machine)
+    for _ in range(1 + rounds):
+        world.next_round()
+    return world
+
+
+@pytest.mark.parametrize(
+    ("lab_up", "lab_down", "adds"), [(1000, 1000, True), (1000, 20, False), (10, 1000, False)], ids=str
+)
+def test_holders_add_for_thin_homes_unless_a_direction_of_the_labs_link_is_too_slow(lab_up, lab_down, adds):
+    world = timed([home(20)] * 5, lab_up, lab_down, rounds=3)
+    homes_alone_s = 1.8 * 40e6 / (20 * MBIT)
+    last = world.profiles[-1]
+    assert ("parts" in last.links["lab"][1].nbytes) == adds
+    assert last.average_s < (0.8 if adds else 1.25) * homes_alone_s
+    assert len(workers(world.rounds[-1][1].record)) == 6
+
+
+def test_an_average_does_not_wait_for_a_home_whose_downlink_is_thin():
+    world = timed([home(200)] * 5, 1000, 1000, rounds=1)
+    clean_s = world.profiles[-1].average_s
+    world.site("c0").down.rate = 8 * MBIT
+    for _ in range(3):
+        record = world.next_round()
+    assert "c0" not in workers(record)
+    assert world.profiles[-1].average_s < clean_s + 1.5 * world.setup.heartbeat_s
