@@ -39,15 +39,21 @@ class Improvement:
 def improvements(plan: RunPlan) -> list[Improvement]:
     """Return the changes of a plan that has a lab, first those that are up to the lab, and each by their gain."""
     config = plan.chosen
-    now_s = least_open_cost(config, OpenForecasts(config, plan.participants, plan.costs))
+    fewest = _fewest_stages(plan)
+    now_s = least_open_cost(config, OpenForecasts(config, plan.participants, plan.costs), fewest_stages=fewest)
     found = []
     for change, is_up_to_lab, machines in _other_machines(plan.participants):
-        cost_s = least_open_cost(config, OpenForecasts(config, machines, plan.costs), now_s)
+        cost_s = least_open_cost(config, OpenForecasts(config, machines, plan.costs), now_s, fewest)
         found.append(Improvement(change, now_s / min(now_s, cost_s), is_up_to_lab))
     for variants in (_deeper_models(plan), _other_batches(plan)):
         gains = [_to_the_same_loss(plan, change, variant) for change, variant in variants]
         found += sorted(filter(None, gains), key=lambda one: -one.gain)[:1]
     return sorted(found, key=lambda one: (not one.is_up_to_lab, -one.gain))
+
+
+def _fewest_stages(plan: RunPlan) -> int:
+    """None of these changes makes a much shorter pipeline the best, and searching those takes most of the time."""
+    return plan.best.layout.stages - 1
 
 
 def _other_machines(machines: Sequence[PlannedParticipant]) -> Iterator[tuple[str, bool, list[PlannedParticipant]]]:
@@ -94,7 +100,7 @@ def _other_batches(plan: RunPlan) -> Iterator[tuple[str, RunConfig]]:
 
 def _to_the_same_loss(plan: RunPlan, change: str, config: RunConfig) -> Improvement | None:
     """Return what a config gains with as many tokens as the plan's loss takes; None if it cannot reach that."""
-    layouts = find_layouts(with_tokens(config, plan.tokens), plan.participants)
+    layouts = find_layouts(with_tokens(config, plan.tokens), plan.participants, fewest_stages=_fewest_stages(plan))
     if not layouts:
         return None
     layout = layouts[0].layout

@@ -108,6 +108,11 @@ def with_traffic_settings(
     if sum(map(len, by_codec)) == 1:
         return by_codec[0][0]
     seconds: list[tuple[RunConfig, float]] = []
+    if has_all_costs and all(has_flowing_rounds(variant) for variants in by_codec for variant in variants):
+        for variants in by_codec:  # here the mildest settings are usually the best, and then rule the others out
+            longest = min((cost for _, cost in seconds), default=math.inf)
+            seconds += zip(variants, reversed(least_costs(variants[::-1], participants, longest, 1.0)), strict=True)
+        return min(seconds, key=lambda pair: pair[1])[0]
     if has_all_costs:
         for variants in reversed(by_codec):  # the strongest codec is usually the best, and then rules the others out
             longest = ROUNDING_WORTH * min((cost for _, cost in seconds), default=math.inf)

@@ -98,9 +98,13 @@ class _Options:
 
 
 class LabPlacements:
-    """Places the participants of one run. Configs that differ only in how they average can share it."""
+    """Places the participants of one run. Configs that differ only in how they average can share it.
 
-    def __init__(self, config: RunConfig, forecasts: OpenForecasts) -> None:
+    Its shortlist has no placement with fewer stages than `fewest_stages`.
+    """
+
+    def __init__(self, config: RunConfig, forecasts: OpenForecasts, fewest_stages: int = 2) -> None:
+        self._fewest_stages = max(2, fewest_stages)
         machines = forecasts.participants
         self._config = config
         self._forecasts = forecasts
@@ -200,7 +204,7 @@ class LabPlacements:
         using_all = {cards // founders for founders in range(1, cards + 1)}
         found = {}
         for stages in sorted(using_all.union(spread(2, most, STAGE_GROWTH))):
-            if 2 <= stages <= most and len(self._reserved(stages)) < stages:
+            if self._fewest_stages <= stages <= most and len(self._reserved(stages)) < stages:
                 cuts = [cut for layers in self._layers(stages) for cut in self._cuts(layers, self._pools)]
                 if cuts:
                     found[stages] = self._staffed(cuts)

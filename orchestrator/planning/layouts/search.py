@@ -39,17 +39,17 @@ ESTIMATE_ERROR = 0.03
 
 
 def find_layouts(
-    config: RunConfig, participants: Sequence[PlannedParticipant], *, fastest: bool = False
+    config: RunConfig, participants: Sequence[PlannedParticipant], *, fastest: bool = False, fewest_stages: int = 2
 ) -> list[PlannedLayout]:
     """Return simulated layouts, first the one that reaches a loss soonest, and at most one for each number of stages.
 
     Empty if the participants do not have the memory for any, or `train` would accept none. With `fastest`, only the
-    time of a step counts.
+    time of a step counts. `fewest_stages` shortens the search for a run that has a lab.
     """
     forecasts = forecasts_for(config, participants)
     is_thorough = not config.model.is_pretrained
     ranking = Ranking(config, forecasts, fastest=fastest, is_thorough=is_thorough)
-    _add(ranking, _searched(config, forecasts))
+    _add(ranking, _searched(config, forecasts, fewest_stages))
     found: dict[int, PlannedLayout] = {}
     passes = 0
     rivals = _Budget()
@@ -71,9 +71,9 @@ def find_layouts(
     return sorted(found.values(), key=lambda one: one.cost_s(fastest))[:MAX_SIMULATED]
 
 
-def _searched(config: RunConfig, forecasts: LayoutForecasts) -> list[Family] | LabPlacements:
+def _searched(config: RunConfig, forecasts: LayoutForecasts, fewest_stages: int = 2) -> list[Family] | LabPlacements:
     if isinstance(forecasts, OpenForecasts) and forecasts.lab is not None:
-        return LabPlacements(config, forecasts)
+        return LabPlacements(config, forecasts, fewest_stages)
     return families(config, forecasts)
 
 
@@ -84,9 +84,11 @@ def _add(ranking: Ranking, searched: list[Family] | LabPlacements) -> None:
         ranking.add_families(searched)
 
 
-def least_open_cost(config: RunConfig, forecasts: OpenForecasts, longest: float = math.inf) -> float:
+def least_open_cost(
+    config: RunConfig, forecasts: OpenForecasts, longest: float = math.inf, fewest_stages: int = 2
+) -> float:
     """Return the `cost_s` of an open run's best layout; infinity if none fits, or perhaps if it exceeds `longest`."""
-    return _least_cost(config, forecasts, _searched(config, forecasts), longest)
+    return _least_cost(config, forecasts, _searched(config, forecasts, fewest_stages), longest)
 
 
 def least_costs(

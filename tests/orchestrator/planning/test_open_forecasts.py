@@ -50,12 +50,11 @@ def test_a_flowing_round_keeps_the_slowest_uplinks_busy_and_another_drains_in_ea
 
 def test_a_microbatch_waits_as_in_a_queue_with_fixed_times():
     def interval_s(in_flight):
-        return microbatch_interval_s(np.ones((1, 10)), np.array([10.0]), np.array([in_flight]))[0]
+        return microbatch_interval_s(np.ones((1, 1000)), np.array([1000.0]), np.array([in_flight]))[0]
 
-    assert interval_s(1) == pytest.approx(10, rel=1e-3), "alone, it never waits"
-    assert interval_s(10_000) == pytest.approx(1, rel=1e-3), "a full pipeline has the pace of its slowest link"
-    # Ten links that are busy for half the time hold 0.75 microbatches each, if those come from outside.
-    assert 0.95 * 2 < interval_s(7.5) < 2
+    assert interval_s(1) == pytest.approx(1000, rel=1e-3), "alone, it never waits"
+    assert interval_s(1_000_000) == pytest.approx(1, rel=1e-3), "a full pipeline has the pace of its slowest link"
+    assert interval_s(750) == pytest.approx(2, rel=1e-3), "an M/D/1 queue that is busy half the time holds 0.75"
 
 
 def test_checks_take_uplink():
